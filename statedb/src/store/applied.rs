@@ -214,8 +214,8 @@ impl AppliedStore {
             let mut batch = Batch::default();
             for (key, value) in changes {
                 let before = current.tree.get(&key).map_err(|error| explain(&self.path, "read", error))?;
-                if let Some(before) = before {
-                    summary.remove(&before);
+                if let Some(before) = &before {
+                    summary.remove(before);
                 }
                 match value {
                     Some(value) => {
@@ -223,7 +223,9 @@ impl AppliedStore {
                         summary.add(&framed);
                         batch.insert(key, framed);
                     }
-                    None => batch.remove(key),
+                    None if before.is_some() => batch.remove(key),
+                    // Most opens are closed before they are stored.
+                    None => {}
                 }
             }
             batch.insert(META_KEY, summary.seal_with(meta));

@@ -109,16 +109,25 @@ impl fmt::Display for FrameError {
 /// If the payload is longer than 4 GiB, which its limits rule out.
 #[must_use]
 pub fn seal(kind: Kind, context: &[u8], payload: &[u8]) -> Vec<u8> {
-    let len = u32::try_from(payload.len()).expect("stored values are limited to far less than 4 GiB");
-    let mut framed = Vec::with_capacity(HEADER_LEN + payload.len());
-    framed.extend_from_slice(&MAGIC);
-    framed.push(kind as u8);
-    framed.push(FORMAT_VERSION);
-    framed.extend_from_slice(&len.to_le_bytes());
-    let checksum = checksum(&framed, context, payload);
-    framed.extend_from_slice(&checksum.to_le_bytes());
-    framed.extend_from_slice(payload);
+    let mut framed = Vec::new();
+    append_sealed(&mut framed, kind, context, &[payload]);
     framed
+}
+
+/// Appends a frame to `frames`, whose payload consists of several parts. Otherwise like [`seal`].
+pub(super) fn append_sealed(frames: &mut Vec<u8>, kind: Kind, context: &[u8], parts: &[&[u8]]) {
+    let len: usize = parts.iter().map(|part| part.len()).sum();
+    frames.reserve(HEADER_LEN + len);
+    let len = u32::try_from(len).expect("stored values are limited to far less than 4 GiB");
+    let begin = frames.len();
+    frames.extend_from_slice(&MAGIC);
+    frames.extend_from_slice(&[kind as u8, FORMAT_VERSION]);
+    frames.extend_from_slice(&len.to_le_bytes());
+    frames.resize(begin + HEADER_LEN, 0);
+    parts.iter().for_each(|part| frames.extend_from_slice(part));
+    let (header, payload) = frames[begin..].split_at_mut(HEADER_LEN);
+    let checksum = checksum(&header[..CHECKSUM_OFFSET], context, payload);
+    header[CHECKSUM_OFFSET..].copy_from_slice(&checksum.to_le_bytes());
 }
 
 /// Checks a frame, and returns its payload.

@@ -54,16 +54,15 @@ pub enum Change {
 }
 
 impl Change {
-    fn encode(&self) -> Vec<u8> {
-        let position = |tag, Position { term, index }| {
-            [&[tag][..], &u64::to_le_bytes(term), &u64::to_le_bytes(index)].concat()
+    /// Appends its frame to `frames`.
+    fn encode(&self, frames: &mut Vec<u8>) {
+        let (tag, Position { term, index }, payload) = match self {
+            Self::Append(Entry { position, payload }) => (1, *position, &payload[..]),
+            Self::Truncate { from } => (2, Position { term: 0, index: *from }, &[][..]),
+            Self::Purge(upto) => (3, *upto, &[][..]),
         };
-        let payload = match self {
-            Self::Append(Entry { position: at, payload }) => [&position(1, *at)[..], &payload[..]].concat(),
-            Self::Truncate { from } => position(2, Position { term: 0, index: *from }),
-            Self::Purge(upto) => position(3, *upto),
-        };
-        format::seal(Kind::TailChange, &[], &payload)
+        let parts = [&[tag][..], &term.to_le_bytes(), &index.to_le_bytes(), payload];
+        format::append_sealed(frames, Kind::TailChange, &[], &parts);
     }
 
     /// `None` if these are not the bytes of a change.
@@ -344,7 +343,7 @@ impl OpenTail {
         }
         let mut frames = Vec::new();
         for change in changes {
-            frames.extend(change.encode());
+            change.encode(&mut frames);
             self.changes += 1;
         }
         let newest = self.changes;
