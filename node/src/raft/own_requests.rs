@@ -1,7 +1,8 @@
 //! Requests of this node's SMB service that another node proposes, because that one leads.
 //!
 //! This node decides them too, like every replica, when it applies their entries. It does so before the
-//! leader's answer arrives, because the leader first tells its followers that an entry is committed.
+//! leader's answer arrives, unless it is behind: the leader tells its followers at once that an entry is
+//! committed, and holds the answer back for a moment.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -42,6 +43,11 @@ impl OwnRequests {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Answer>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Whether the node that forwards this command learns its outcome by applying its entry.
+pub(super) fn is_decided_by_sender(command: &Command) -> bool {
+    key(command).is_some()
 }
 
 fn key(command: &Command) -> Option<Key> {

@@ -1,9 +1,11 @@
 //! Serves the lanes that peers open: a follower receives entries, and a leader receives proposals.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt, SinkExt, Stream, StreamExt, TryStreamExt};
+use futures::future::{Fuse, FusedFuture};
+use futures::{FutureExt, Sink, SinkExt, Stream, StreamExt, TryStreamExt, stream};
 use openraft::raft::AppendEntriesRequest;
 use proto::WireError;
 use proto::convert::required;
@@ -14,7 +16,7 @@ use tracing::warn;
 use super::super::bounds::Known;
 use super::super::server::IS_RECOVERING;
 use super::super::types::TypeConfig;
-use super::super::{ProposeError, RaftNode, convert};
+use super::super::{ProposeError, RaftNode, convert, own_requests};
 use super::{Frames, Lane, LaneError};
 use crate::access::Caller;
 use crate::error_chain::chain;
@@ -22,6 +24,17 @@ use crate::transport::Stream as Connection;
 
 /// How many proposals of one lane are in progress at most. Further ones are not read until some are answered.
 const UNDER_WAY_MAX: usize = 4096;
+
+/// How long an answer that the peer does not wait for may be held back, so that it shares a write with later
+/// ones. Three nodes need seven writes for a commit instead of ten. Shorter than any timeout of a peer.
+const HELD_BACK_MAX: Duration = Duration::from_millis(20);
+
+/// An answer for a peer.
+struct Answer<M> {
+    message: M,
+    /// Whether it has to be sent at once.
+    is_awaited: bool,
+}
 
 /// Serves one connection until it is closed or this node stops.
 pub(in super::super) async fn serve(node: Arc<RaftNode>, stream: Connection, caller: Caller) {
@@ -66,19 +79,23 @@ async fn serve_lane(node: Arc<RaftNode>, stream: Connection, caller: &Caller) ->
 /// Passes the entries of a leader to openraft, and returns the answers.
 async fn take_entries(node: &RaftNode, from: u64, lane: Lane<pb::AppendRequest>) -> Result<(), LaneError> {
     let (mut outgoing, incoming) = lane.split();
-    let mut answers = std::pin::pin!(node.raft.stream_append(requests(from, node.known(), incoming)));
-    while let Some(answer) = answers.next().await {
-        // Raft has stopped.
-        let Ok(answer) = answer else { break };
-        if let Ok(Some(upto)) = &answer {
+    let results = Box::pin(node.raft.stream_append(requests(from, node.known(), incoming)));
+    let answers = stream::unfold((results, None), |(mut results, acknowledged)| async move {
+        // An error means that Raft has stopped.
+        let result = results.next().await?.ok()?;
+        let upto = result.as_ref().ok().copied().flatten();
+        if let Some(upto) = upto {
             node.acknowledgements.reach(upto.index).await;
         }
         // Checked again: this node may just have learnt that its disk is an old copy.
         if !node.voting.remembers() {
-            break;
+            return None;
         }
-        outgoing.send(convert::append_result_to_pb(&answer)).await?;
-    }
+        // A request that only says what is committed gets the same answer as the one before it.
+        let is_awaited = upto.is_none() || upto != acknowledged;
+        Some((Ok(Answer { message: convert::append_result_to_pb(&result), is_awaited }), (results, upto)))
+    });
+    send(answers, &mut outgoing).await?;
     // openraft keeps the other half of the connection until the next request comes. The leader sends none
     // while it waits for an answer, so it has to see the end of this half.
     outgoing.close().await
@@ -108,33 +125,21 @@ fn requests(
 
 /// Proposes the commands of a peer, many at the same time.
 async fn propose(node: &RaftNode, lane: Lane<pb::ProposeRequest>) -> Result<(), LaneError> {
-    let (mut outgoing, mut incoming) = lane.split();
-    let mut under_way = FuturesUnordered::new();
-    loop {
-        tokio::select! {
-            request = incoming.try_next(), if under_way.len() < UNDER_WAY_MAX => match request? {
-                Some(request) => under_way.push(answer(node, request)),
-                None => return Ok(()),
-            },
-            Some(response) = under_way.next() => {
-                outgoing.feed(response).await?;
-                // Answers that are ready at the same time are sent together.
-                while let Some(Some(response)) = under_way.next().now_or_never() {
-                    outgoing.feed(response).await?;
-                }
-                outgoing.flush().await?;
-            }
-        }
-    }
+    let (outgoing, incoming) = lane.split();
+    let answers = incoming.map_ok(|request| answer(node, request).map(Ok));
+    send(answers.try_buffer_unordered(UNDER_WAY_MAX), outgoing).await
 }
 
-async fn answer(node: &RaftNode, request: pb::ProposeRequest) -> pb::ProposeResponse {
+async fn answer(node: &RaftNode, request: pb::ProposeRequest) -> Answer<pb::ProposeResponse> {
     use pb::propose_response::Result as PbResult;
     let command = required("ProposeRequest", "command", request.command).and_then(Command::try_from);
+    let is_decided_by_peer = command.as_ref().is_ok_and(own_requests::is_decided_by_sender);
     let proposed = match command {
         Ok(command) => node.propose_local(command).await,
         Err(error) => Err(ProposeError::Refused { reason: error.to_string() }),
     };
+    // The peer needs the outcome from here only if it is behind.
+    let is_awaited = !(is_decided_by_peer && proposed.is_ok());
     let result = match proposed {
         Ok((log_id, outcome)) => {
             PbResult::Applied(pb::Applied { log_id: Some(log_id.into()), outcome: Some((&outcome).into()) })
@@ -147,5 +152,64 @@ async fn answer(node: &RaftNode, request: pb::ProposeRequest) -> pb::ProposeResp
             PbResult::Unknown(pb::Unknown {})
         }
     };
-    pb::ProposeResponse { id: request.id, result: Some(result) }
+    Answer { message: pb::ProposeResponse { id: request.id, result: Some(result) }, is_awaited }
+}
+
+/// Sends answers until their stream ends. Those that are ready at the same time are sent together.
+async fn send<M>(
+    answers: impl Stream<Item = Result<Answer<M>, LaneError>>,
+    mut outgoing: impl Sink<M, Error = LaneError> + Unpin,
+) -> Result<(), LaneError> {
+    let mut answers = pin!(answers.fuse());
+    // Not cancelled by an earlier write: to set a timer for each commit costs more than a needless flush.
+    let mut held_back = pin!(Fuse::terminated());
+    while !answers.is_done() {
+        let (mut ready, mut is_due) = tokio::select! {
+            biased;
+            () = &mut held_back, if !held_back.is_terminated() => (None, true),
+            answer = answers.next() => (answer, false),
+        };
+        while let Some(Answer { message, is_awaited }) = ready.transpose()? {
+            outgoing.feed(message).await?;
+            is_due |= is_awaited;
+            ready = answers.next().now_or_never().flatten();
+        }
+        if is_due {
+            outgoing.flush().await?;
+        } else if held_back.is_terminated() {
+            held_back.set(tokio::time::sleep(HELD_BACK_MAX).fuse());
+        }
+    }
+    outgoing.flush().await
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+    use tokio::time::Instant;
+    use tokio_util::codec::{FramedRead, FramedWrite};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_that_is_not_awaited_is_sent_with_the_next_one_or_after_a_moment() {
+        let (near, far) = duplex(1024);
+        let (answers, queue) = futures::channel::mpsc::unbounded();
+        tokio::spawn(send(queue, FramedWrite::new(near, Frames::<()>::default())));
+        let answer = |id, is_awaited| {
+            let message = pb::ProposeResponse { id, result: None };
+            answers.unbounded_send(Ok(Answer { message, is_awaited })).expect("the task runs");
+        };
+        let (mut received, began) =
+            (FramedRead::new(far, Frames::<pb::ProposeResponse>::default()), Instant::now());
+        let mut next = async || (received.next().await.unwrap().unwrap().id, began.elapsed());
+
+        answer(1, false);
+        assert_eq!(next().await, (1, HELD_BACK_MAX));
+        answer(2, false);
+        let pause = Duration::from_millis(1);
+        tokio::time::sleep(pause).await;
+        answer(3, true);
+        assert_eq!([next().await, next().await], [2, 3].map(|id| (id, HELD_BACK_MAX + pause)));
+    }
 }
