@@ -4,6 +4,9 @@
 //! All requests take the same steps: decode, wait for room, propose, encode. A request that waits for a break
 //! releases its room, because the client that has to acknowledge the break may need it. The cluster limits
 //! how many requests may wait.
+//!
+//! Tens of thousands of requests a second take these steps. So each `select!` first tries what is usually
+//! ready, and rare steps are boxed: the future of a request is copied when its task starts.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,7 +17,7 @@ use proto::pb::handles::v1 as pb;
 use proto::pb::handles::v1::handle_response::Result as Said;
 use proto::pb::handles::v1::handle_service_server::{HandleService as Rpc, HandleServiceServer};
 use statedb::{OpenedHow, Outcome, Request as SmbRequest};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -54,6 +57,7 @@ impl HandleService {
             // If the server calls Watch after this answer, the state that it gets must have the open: the
             // server closes opens that are missing. Usually this node has applied the entry already.
             tokio::select! {
+                biased;
                 () = self.raft.applied_through(log_id.index) => {}
                 () = attached.ended.cancelled() => return Err(self.point.gone()),
             }
@@ -82,6 +86,7 @@ impl HandleService {
             // Removes finished tasks, so that there are no more tasks than requests in progress.
             while tasks.try_join_next().is_some() {}
             let next = tokio::select! {
+                biased;
                 next = requests.message() => next,
                 () = responses.closed() => return,
                 () = self.point.stop().cancelled() => Err(self.point.gone()),
@@ -137,7 +142,7 @@ impl HandleService {
         let cancels = match &request {
             // Here this is a request id. The cluster needs the sequence, which is known when the other
             // request waits.
-            SmbRequest::Cancel { sequence: other } => Some(under_way.progress(*other)),
+            SmbRequest::Cancel { sequence: other } => Some(under_way.sequence_of(*other)),
             _ => None,
         };
         let entry = under_way.begin(request_id).ok_or_else(|| {
@@ -146,6 +151,7 @@ impl HandleService {
             ))
         })?;
         let room = tokio::select! {
+            biased;
             room = attached.room(len) => room,
             () = responses.closed() => return Err(Status::cancelled("the caller has closed the stream")),
             () = attached.ended.cancelled() => return Err(self.point.gone()),
@@ -166,7 +172,7 @@ impl HandleService {
                 };
                 self.decide(&attached, request, &mut room, pending).await
             }
-            Some(progress) => self.cancel(&attached, progress).await,
+            Some(sequence) => Box::pin(self.cancel(&attached, sequence)).await,
         };
         let said = match decided {
             Ok(answer) => Ok(response(request_id, Said::Answer(answer))),
@@ -196,7 +202,7 @@ impl HandleService {
         let node = attached.owner.node;
         if self.raft.read(|state| delayed_reclaim::names_unknown(state, &request)) {
             tokio::select! {
-                () = self.raft.caught_up() => {}
+                () = Box::pin(self.raft.caught_up()) => {}
                 () = attached.ended.cancelled() => return Err(NoAnswer::Ever(self.point.gone())),
             }
         }
@@ -214,7 +220,7 @@ impl HandleService {
             Answer::Waiting(waiting) => {
                 pending(waiting.sequence()).await;
                 *room = None;
-                let decided = waiting.decided().await.map_err(failed)?;
+                let decided = Box::pin(waiting.decided()).await.map_err(failed)?;
                 *room = Some(attached.room(0).await);
                 decided
             }
@@ -226,15 +232,9 @@ impl HandleService {
     async fn cancel(
         &self,
         attached: &Attached,
-        progress: Option<watch::Receiver<Option<u64>>>,
+        sequence: oneshot::Receiver<u64>,
     ) -> Result<pb::Answer, NoAnswer> {
-        let sequence = match progress {
-            Some(mut progress) => {
-                progress.wait_for(Option::is_some).await.ok().and_then(|sequence| *sequence)
-            }
-            None => None,
-        };
-        let Some(sequence) = sequence else {
+        let Ok(sequence) = sequence.await else {
             // The other request is already decided.
             let now = self.raft.read(statedb::State::now);
             return Ok(answer(&Outcome::Cancelled, None, now));
@@ -252,9 +252,8 @@ struct Begun {
     request_id: u64,
     attached: Arc<Attached>,
     request: SmbRequest,
-    /// For a cancel: the progress of the other request. An inner `None` if that is already answered, or
-    /// unknown.
-    cancels: Option<Option<watch::Receiver<Option<u64>>>>,
+    /// For a cancel: the sequence of the other request ([`UnderWay::sequence_of`]).
+    cancels: Option<oneshot::Receiver<u64>>,
     entry: Entry,
     room: Option<Room>,
 }
@@ -271,9 +270,18 @@ fn response(request_id: u64, said: Said) -> pb::HandleResponse {
     pb::HandleResponse { request_id, result: Some(said) }
 }
 
-/// The unanswered requests of a stream, and the sequences of those that wait.
+/// The unanswered requests of a stream.
 #[derive(Clone, Debug, Default)]
-struct UnderWay(Arc<Mutex<HashMap<u64, watch::Sender<Option<u64>>>>>);
+struct UnderWay(Arc<Mutex<HashMap<u64, Progress>>>);
+
+/// How far an unanswered request is.
+#[derive(Debug)]
+enum Progress {
+    /// It has no first answer yet. These cancels wait for its sequence.
+    Asked(Vec<oneshot::Sender<u64>>),
+    /// It waits for a break, with this sequence.
+    Waits(u64),
+}
 
 /// A request id in use. Dropping this frees it.
 struct Entry {
@@ -288,25 +296,33 @@ impl UnderWay {
         if under_way.contains_key(&request_id) {
             return None;
         }
-        under_way.insert(request_id, watch::Sender::new(None));
+        under_way.insert(request_id, Progress::Asked(Vec::new()));
         Some(Entry { request_id, under_way: self.clone() })
     }
 
-    /// Receives the sequence of a request when it starts to wait, and is closed when it is answered. `None`
-    /// if there is no such request.
-    fn progress(&self, request_id: u64) -> Option<watch::Receiver<Option<u64>>> {
-        self.lock().get(&request_id).map(watch::Sender::subscribe)
+    /// Receives the sequence of a request when it waits for a break. Closed without one if the request is
+    /// answered before, or if there is no such request.
+    fn sequence_of(&self, request_id: u64) -> oneshot::Receiver<u64> {
+        let (sender, receiver) = oneshot::channel();
+        match self.lock().get_mut(&request_id) {
+            Some(Progress::Asked(cancels)) => cancels.push(sender),
+            Some(Progress::Waits(sequence)) => sender.send(*sequence).expect("the receiver is here"),
+            None => {}
+        }
+        receiver
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, watch::Sender<Option<u64>>>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Progress>> {
         self.0.lock().expect("no holder of this lock can panic")
     }
 }
 
 impl Entry {
     fn waits(&self, sequence: u64) {
-        if let Some(progress) = self.under_way.lock().get(&self.request_id) {
-            progress.send_replace(Some(sequence));
+        let before = self.under_way.lock().insert(self.request_id, Progress::Waits(sequence));
+        if let Some(Progress::Asked(cancels)) = before {
+            // A receiver is gone if the stream has ended.
+            cancels.into_iter().for_each(|cancel| _ = cancel.send(sequence));
         }
     }
 }

@@ -233,6 +233,8 @@ fn text_of_address(bytes: &[u8]) -> String {
 #[derive(Debug)]
 pub struct SmbdConnection {
     stream: UnixStream,
+    /// The bytes of the last read. Kept, so that no request has to prepare a buffer.
+    read: Vec<u8>,
     received: FrameBuffer,
     /// The process and user at the other end, as the kernel reports them.
     peer: UCred,
@@ -254,6 +256,7 @@ impl SmbdConnection {
         let (received, expected) = (FrameBuffer::new(), Vec::new());
         Ok(Self {
             stream,
+            read: Vec::with_capacity(READ_LEN),
             received,
             peer,
             request_id: 0,
@@ -412,17 +415,15 @@ impl SmbdConnection {
     }
 
     async fn receive(&mut self) -> Result<Option<(u32, Request)>, ConnectionError> {
-        let mut bytes = [0; READ_LEN];
         loop {
             let frame = self.received.take_frame().map_err(|source| self.frame_error(source))?;
             if let Some(frame) = frame {
                 return Request::decode(&frame).map(Some).map_err(|source| self.frame_error(source));
             }
-            match self.stream.read(&mut bytes).await {
+            self.read.clear();
+            match self.stream.read_buf(&mut self.read).await {
                 Ok(0) => return Ok(None),
-                Ok(read) => {
-                    self.received.push(&bytes[..read]).map_err(|source| self.frame_error(source))?;
-                }
+                Ok(_) => self.received.push(&self.read).map_err(|source| self.frame_error(source))?,
                 // A killed process has not read everything, which resets the connection.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
                 Err(error) => return Err(error.into()),
