@@ -26,7 +26,7 @@ use crate::transport::Stream as Connection;
 const UNDER_WAY_MAX: usize = 4096;
 
 /// How long an answer that the peer does not wait for may be held back, so that it shares a write with later
-/// ones. Three nodes need seven writes for a commit instead of ten. Shorter than any timeout of a peer.
+/// ones. Three nodes need seven writes for a commit instead of ten.
 const HELD_BACK_MAX: Duration = Duration::from_millis(20);
 
 /// An answer for a peer.
@@ -80,7 +80,7 @@ async fn serve_lane(node: Arc<RaftNode>, stream: Connection, caller: &Caller) ->
 async fn take_entries(node: &RaftNode, from: u64, lane: Lane<pb::AppendRequest>) -> Result<(), LaneError> {
     let (mut outgoing, incoming) = lane.split();
     let results = Box::pin(node.raft.stream_append(requests(from, node.known(), incoming)));
-    let answers = stream::unfold((results, None), |(mut results, acknowledged)| async move {
+    let answers = stream::unfold((results, None), |(mut results, mut before)| async move {
         // An error means that Raft has stopped.
         let result = results.next().await?.ok()?;
         let upto = result.as_ref().ok().copied().flatten();
@@ -91,9 +91,11 @@ async fn take_entries(node: &RaftNode, from: u64, lane: Lane<pb::AppendRequest>)
         if !node.voting.remembers() {
             return None;
         }
-        // A request that only says what is committed gets the same answer as the one before it.
-        let is_awaited = upto.is_none() || upto != acknowledged;
-        Some((Ok(Answer { message: convert::append_result_to_pb(&result), is_awaited }), (results, upto)))
+        // The request after new entries says that they are committed, and gets the same answer again. Further
+        // ones are heartbeats, which have a timeout.
+        let is_awaited = upto.is_none() || upto != before;
+        before = upto.filter(|_| is_awaited);
+        Some((Ok(Answer { message: convert::append_result_to_pb(&result), is_awaited }), (results, before)))
     });
     send(answers, &mut outgoing).await?;
     // openraft keeps the other half of the connection until the next request comes. The leader sends none
