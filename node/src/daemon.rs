@@ -39,19 +39,13 @@ use crate::smb::processes::Processes;
 use crate::smb::service::SmbService;
 use crate::tls::Tls;
 use crate::transport::Transport;
-use crate::{dfs, failovers, http, liveness, rpc, upkeep};
+use crate::{dfs, failovers, http, liveness, os, rpc, upkeep};
 
 /// How long this node's own address may take to answer. This process itself gives the answer.
 const ANSWERS_ITSELF_WITHIN: Duration = Duration::from_secs(2);
 
 /// How long open connections may take to end when this process shuts down.
 const SHUTDOWN_WITHIN: Duration = Duration::from_secs(2);
-
-/// How many threads run the tasks of a node. A change of an open is a chain of short steps, each of which
-/// wakes the next. On one thread that costs nothing. Between threads, each step costs a system call, and
-/// often a processor must wake up. One thread handles thousands of changes a second, and leaves the other
-/// processors to `smbd`. Slow work has its own threads: the disk, libtdb, snapshots.
-const WORKERS: usize = 1;
 
 /// File mode of the lease page beside the unix socket for SMB servers. The users of the socket may read the
 /// page.
@@ -65,14 +59,17 @@ const LEASE_PAGE_MODE: u32 = 0o640;
 pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()> {
     allow_all_descriptors();
     raise_priority();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(WORKERS).enable_all().build()?;
-    // As a task, because the thread that calls `block_on` is not a worker, and would have to be woken for
-    // each step.
-    let result = runtime
-        .block_on(async { tokio::spawn(run_until_stopped(Arc::new(config), newest_version)).await })?;
+    // One thread runs all tasks. A change of an open is a chain of short steps, and between threads each step
+    // would cost a system call. Slow work has its own threads: the disk, libtdb, snapshots.
+    //
+    // This scheduler runs the oldest task first, so all requests that have arrived share the next write. The
+    // scheduler for several threads runs the newest task first, so each request would get its own write.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    // As a task, so that a panic becomes an error.
+    let result = runtime.block_on(runtime.spawn(run_until_stopped(Arc::new(config), newest_version)));
     // A thread that is still blocked must not delay the end of this process.
     runtime.shutdown_timeout(SHUTDOWN_WITHIN);
-    result
+    result?
 }
 
 /// Gives this process a higher priority than the processes of `smbd`, which wait for it. After the death of a
@@ -326,7 +323,8 @@ async fn serve(
         Arc::clone(&problems),
         hooks,
         &stop,
-    )?;
+    )
+    .await?;
     tokio::spawn(dfs::run(Arc::clone(&config), raft, problems, stop.clone()));
     // It is set only here.
     let _ = smb_service.set(Arc::clone(&service));
@@ -365,9 +363,7 @@ impl Answers for PeerAnswers {
     async fn remember_clients(&self, of: NodeId, clients: Vec<ConnectedClients>) -> Result<(), WireError> {
         let idle_clients = Arc::clone(&self.idle_clients);
         // On another thread, because there may be thousands of them.
-        tokio::task::spawn_blocking(move || idle_clients.remember(of, &clients))
-            .await
-            .expect("it does not panic, and waits for the runtime's end")
+        os::run_blocking(move || idle_clients.remember(of, &clients)).await
     }
 }
 

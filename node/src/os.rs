@@ -11,6 +11,16 @@ pub(crate) use crate::simulation::os::{
     LogStore, StdTcpStream, TcpStream, boot_id, spawn_blocking, spawn_thread,
 };
 
+/// Does work on a thread that may block, while the other tasks of this thread go on.
+pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down, and this task with it.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
 /// What a real node uses.
 pub(crate) mod real {
     use std::io;

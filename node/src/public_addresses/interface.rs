@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::LinkAddr;
 use tokio::process;
-use tokio::runtime::Handle;
+use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -81,9 +81,11 @@ impl Interface {
             // To start a program may take long, if the disk hangs.
             let run = move || {
                 let _permit = permit;
-                Handle::current().block_on(async { timeout(IP_WITHIN, ip.output()).await })
+                // The runtime of the node stands still while it waits for this thread at its end.
+                let runtime = Builder::new_current_thread().enable_all().build()?;
+                runtime.block_on(async { timeout(IP_WITHIN, ip.output()).await })?
             };
-            spawn_blocking(run).await.map_err(io::Error::other)??
+            spawn_blocking(run).await.map_err(io::Error::other)?
         };
         let failure = match timeout(IP_WITHIN, running).await {
             Ok(Ok(output)) if output.status.success() => return Ok(()),

@@ -105,11 +105,7 @@ impl Voting {
         write: impl FnOnce(&ElectionStore) -> Result<(), StoreError> + Send + 'static,
     ) -> Result<(), StoreError> {
         let store = Arc::clone(&self.store);
-        match os::spawn_blocking(move || write(&store)).await {
-            Ok(written) => written,
-            // The runtime is shutting down, and this task with it.
-            Err(_) => std::future::pending().await,
-        }
+        os::run_blocking(move || write(&store)).await
     }
 
     /// Waits until every leader lease from before the restart is over.

@@ -43,6 +43,7 @@ use crate::config::{Config, SambaConfig};
 use crate::error_chain::chain;
 use crate::hooks::Hooks;
 use crate::lease::ServiceLease;
+use crate::os;
 use crate::proposer::Proposer;
 use crate::public_addresses::OwnAddresses;
 use crate::raft::RaftNode;
@@ -117,7 +118,7 @@ impl SmbService {
     /// # Errors
     ///
     /// If this Samba cannot be served. The error says what to change.
-    pub fn prepare(
+    pub async fn prepare(
         config: &Config,
         samba: &SambaConfig,
         raft: Arc<RaftNode>,
@@ -127,7 +128,8 @@ impl SmbService {
         stop: &CancellationToken,
     ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
         // smbd may answer slowly. Other tasks of this thread, such as Raft's, must not wait for it.
-        let smbd = Arc::new(tokio::task::block_in_place(|| SmbdSetup::read(samba, Arc::clone(&problems)))?);
+        let (of_samba, reported) = (samba.clone(), Arc::clone(&problems));
+        let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, reported)).await?);
         let was_open = frame::make_private_dir(&samba.run_dir).map_err(|source| SmbServiceError::RunDir {
             operation: "make a private directory in",
             path: samba.run_dir.clone(),
@@ -171,8 +173,8 @@ impl SmbService {
             proposer.subscribe(),
         );
         // The reconciler is subscribed already, so it learns of every later change.
-        let opens = raft.read(State::copy_opens);
-        tokio::task::block_in_place(|| tracker.replace_all(opens.iter().map(|open| &open.description)));
+        let (opens, tracking) = (raft.read(State::copy_opens), Arc::clone(&tracker));
+        os::run_blocking(move || tracking.replace_all(opens.iter().map(|open| &open.description))).await;
         let listener = listen(&samba.run_dir.join(frame::SOCKET_FILE))?;
         let (reconciled, found) = (reconciler.reconciled(), reconciler.found());
         tokio::spawn(reconciler.run(stop.clone()));
@@ -527,15 +529,11 @@ impl SmbService {
         info!(incarnation = %owner.incarnation, opens = mine.len(), "smbd is registered");
         // After a restart of this sidecar there may be hundreds of thousands of opens, and other tasks need
         // this thread.
-        let opens = Arc::new(tokio::task::block_in_place(|| {
-            LocalOpens::new(
-                Arc::clone(&proposer),
-                Arc::clone(&self.raft),
-                Arc::clone(&self.smbd),
-                Arc::clone(&self.tracker),
-                mine,
-            )
-        }));
+        let opens = {
+            let (proposer, raft) = (Arc::clone(&proposer), Arc::clone(&self.raft));
+            let (smbd, tracker) = (Arc::clone(&self.smbd), Arc::clone(&self.tracker));
+            Arc::new(os::run_blocking(move || LocalOpens::new(proposer, raft, smbd, tracker, mine)).await)
+        };
         let gate = Arc::new(Gate::new(
             Arc::clone(&opens),
             self.reconciled.clone(),
@@ -593,7 +591,8 @@ impl SmbService {
             () = incarnation.ended.cancelled() => return,
         };
         let (found, missing) = found.map(|found| (found.opens, found.missing)).unwrap_or_default();
-        let mut processes = tokio::task::block_in_place(|| incarnation.opens.learn_processes(found));
+        let opens = Arc::clone(&incarnation.opens);
+        let mut processes = os::run_blocking(move || opens.learn_processes(found)).await;
         for open in missing {
             if let Err(error) = incarnation.capture.record_is_missing(open).await {
                 debug!(durable_file_id = %open, %error, "cannot close an open whose record is missing");

@@ -37,6 +37,7 @@ use super::mounts::Mounts;
 use super::{TreeConnect, TreeConnects};
 use crate::error_chain::chain;
 use crate::hooks::{HookEvent, Hooks};
+use crate::os;
 use crate::proposer::{Proposer, RequestError};
 use crate::raft::RaftNode;
 
@@ -487,7 +488,8 @@ impl Gate {
         let may_be_unreachable =
             move |open: &OpenDescription| has_mounts_inside || open.file.device != device;
         let orphans = self.raft.orphans_of(by_device, may_be_unreachable).await;
-        let is_unreachable = |open: &Open| {
+        let directory = root.directory.clone();
+        let is_unreachable = move |open: &Open| {
             let (id, image) = (open.description.durable_file_id, OpenImage::decode(&open.description.image));
             let image = match image {
                 Ok(image) => image,
@@ -503,7 +505,7 @@ impl Gate {
                 return false;
             }
             let file = Directory::new(&format!("{}/{}", image.cookie().service_path, image.path()));
-            let is_beside = mounts.are_together(&file, &root.directory);
+            let is_beside = mounts.are_together(&file, &directory);
             let here = if is_beside { Some(device) } else { mounts.device_at(&file) };
             let is_unreachable = here != Some(image.file().device);
             if is_unreachable {
@@ -511,10 +513,11 @@ impl Gate {
             }
             is_unreachable
         };
-        let unreachable: Vec<_> = tokio::task::block_in_place(|| {
+        let unreachable: Vec<_> = os::run_blocking(move || {
             let unreachable = orphans.iter().filter(|open| is_unreachable(open));
             unreachable.map(|open| Request::Close(open.description.durable_file_id)).collect()
-        });
+        })
+        .await;
         let closed = self.proposer.propose_all(unreachable).await?;
         Ok(closed.iter().map(|(log_id, _)| log_id.index).max().unwrap_or(0))
     }
