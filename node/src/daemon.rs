@@ -26,7 +26,7 @@ use crate::idle_clients::IdleClients;
 use crate::lease::ServiceLease;
 use crate::metrics::exposition::Sources;
 use crate::public_addresses::{self, OwnAddresses};
-use crate::raft::{Answers, RaftNode, RaftNodeConfig};
+use crate::raft::{Answers, LogLimits, RaftNode, RaftNodeConfig};
 use crate::readiness::Readiness;
 use crate::rpc::attach::AttachPoint;
 use crate::rpc::events::EventService;
@@ -140,6 +140,7 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
         transport: transport.clone(),
         data_dir: config.node.data_dir.clone(),
         memory_dir: config.node.memory_dir.clone(),
+        log_limits: LogLimits::DEFAULT,
         timing: config.cluster.timing,
         lease: Arc::clone(&lease),
         fingerprint: config.cluster.fingerprint(),

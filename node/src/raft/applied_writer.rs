@@ -2,11 +2,12 @@
 //!
 //! Applying does not wait for the copy, which may lag behind. Changed records are only read and encoded when
 //! they are written. So a record that changes often is written once in [`WRITE_EVERY`], and a record that is
-//! added and removed meanwhile is never written. After a failure the next change returns the error, and Raft
-//! stops the node.
+//! added and removed meanwhile is never written. A busy node writes only before its log is purged: after the
+//! death of a node, the processor time goes to the clients that reclaim their opens. After a failure the next
+//! change returns the error, and Raft stops the node.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -19,8 +20,13 @@ use crate::error_chain::chain;
 use crate::os;
 
 /// How long changes are collected before they are written together. This leaves the disk and the processor to
-/// the log, for which clients wait. A restart has to replay this much more of the log.
+/// the log, for which clients wait. A restart has to replay this much more of the log, unless the node was
+/// busy.
 const WRITE_EVERY: Duration = Duration::from_millis(500);
+
+/// A node is busy if it has more changes of opens than this within [`WRITE_EVERY`]. To write so many opens
+/// takes about 10 ms.
+const BUSY_ABOVE: usize = 1000;
 
 /// Sends work to the thread. The thread ends when the last clone is dropped.
 #[derive(Clone, Debug)]
@@ -38,6 +44,10 @@ pub(super) struct Status {
     synced_next: AtomicU64,
     /// Whether the thread already knows that there is something to write.
     is_told: AtomicBool,
+    /// How many changes of opens there were in the current period of [`WRITE_EVERY`].
+    changed_opens: AtomicUsize,
+    /// Whether the node was busy in the period before.
+    was_busy: AtomicBool,
     /// Whether there may be persistent opens. Once true, it stays so until the process ends.
     has_persistent: AtomicBool,
 }
@@ -46,6 +56,16 @@ impl Status {
     /// The first failure of a store. Raft stops because of it, but reports a less precise error.
     pub(super) fn failure(&self) -> Option<&StoreError> {
         self.failure.get()
+    }
+
+    /// Whether so many opens change that the copy is only written if the log has to be purged.
+    pub(super) fn is_busy(&self) -> bool {
+        self.was_busy.load(Ordering::Relaxed) || self.changed_opens.load(Ordering::Relaxed) > BUSY_ABOVE
+    }
+
+    /// Begins the next period in which changes are counted.
+    fn begin_period(&self) {
+        self.was_busy.store(self.changed_opens.swap(0, Ordering::Relaxed) > BUSY_ABOVE, Ordering::Relaxed);
     }
 
     /// Notes that there may be persistent opens.
@@ -112,8 +132,10 @@ impl AppliedWriter {
         Arc::clone(&self.status)
     }
 
-    /// Notes that something has changed, so that it is written within [`WRITE_EVERY`].
-    pub(super) fn changed(&self) -> Result<(), StoreError> {
+    /// Notes that the state has changed, and in how many opens. That is written within [`WRITE_EVERY`],
+    /// unless the node is busy.
+    pub(super) fn changed(&self, opens: usize) -> Result<(), StoreError> {
+        self.status.changed_opens.fetch_add(opens, Ordering::Relaxed);
         if self.status.is_told.swap(true, Ordering::AcqRel) {
             return self.status.failure.get().map_or(Ok(()), |failure| Err(failure.clone()));
         }
@@ -127,16 +149,14 @@ impl AppliedWriter {
         self.wait(receiver).await
     }
 
-    /// Waits until all changes are written and synced.
-    pub(super) async fn sync(&self) -> Result<(), StoreError> {
+    /// Waits until the copy has the effects of the entry at `index` and is synced.
+    pub(super) async fn ensure_synced(&self, index: u64) -> Result<(), StoreError> {
+        if self.status.synced_next.load(Ordering::Acquire) > index {
+            return Ok(());
+        }
         let (done, receiver) = oneshot::channel();
         self.send(Job::Sync { done })?;
         self.wait(receiver).await
-    }
-
-    /// Waits until the copy has the effects of the entry at `index` and is synced.
-    pub(super) async fn ensure_synced(&self, index: u64) -> Result<(), StoreError> {
-        if self.status.synced_next.load(Ordering::Acquire) > index { Ok(()) } else { self.sync().await }
     }
 
     fn send(&self, job: Job) -> Result<(), StoreError> {
@@ -188,8 +208,11 @@ impl<F: Fn() -> Option<Batch>> Thread<F> {
             let job = tokio::select! {
                 job = queue.recv() => job,
                 () = sleep_until(write_at.unwrap_or_else(Instant::now)), if write_at.is_some() => {
-                    write_at = None;
-                    self.write()?;
+                    self.status.begin_period();
+                    write_at = self.status.is_busy().then(|| Instant::now() + WRITE_EVERY);
+                    if write_at.is_none() {
+                        self.write()?;
+                    }
                     continue;
                 }
             };
@@ -243,8 +266,6 @@ impl<F: Fn() -> Option<Batch>> Thread<F> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicUsize;
-
     use statedb::store::applied::Table;
 
     use super::*;
@@ -270,7 +291,7 @@ mod tests {
         let writer = AppliedWriter::start(store, None, unwritten).expect("starts");
         for index in 0..=NEWEST {
             applied.store(index, Ordering::Release);
-            writer.changed().expect("the store works");
+            writer.changed(1).expect("the store works");
         }
         writer.ensure_synced(NEWEST).await.expect("the store works");
         let looked = looks.load(Ordering::Acquire);
@@ -284,5 +305,35 @@ mod tests {
         assert_eq!(stored.meta, NEWEST.to_be_bytes());
         assert_eq!(stored.records.len(), 1);
         assert_eq!(stored.records[0].value, NEWEST.to_be_bytes());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_node_writes_when_the_changes_have_ended() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = AppliedStore::open(dir.path()).expect("opens");
+        let (status, writes) = (Arc::new(Status::default()), Arc::new(AtomicUsize::new(0)));
+        let unwritten = {
+            let writes = Arc::clone(&writes);
+            move || {
+                writes.fetch_add(1, Ordering::Relaxed);
+                None
+            }
+        };
+        // As a task, so that its time is that of this test.
+        let (jobs, queue) = mpsc::unbounded_channel();
+        tokio::spawn(Thread { store, unwritten, status: Arc::clone(&status), written_next: 0 }.run(queue));
+        let writer = AppliedWriter { jobs, status };
+        let seen = || (writer.status.is_busy(), writes.load(Ordering::Relaxed));
+
+        for _ in 0..10 {
+            writer.changed(BUSY_ABOVE + 1).expect("the store works");
+            tokio::time::sleep(WRITE_EVERY / 2).await;
+            assert_eq!(seen(), (true, 0));
+        }
+        tokio::time::sleep(3 * WRITE_EVERY).await;
+        assert_eq!(seen(), (false, 1));
+        writer.changed(BUSY_ABOVE).expect("the store works");
+        tokio::time::sleep(2 * WRITE_EVERY).await;
+        assert_eq!(seen(), (false, 2));
     }
 }

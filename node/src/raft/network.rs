@@ -37,6 +37,7 @@ use super::bounds::Known;
 use super::convert;
 use super::identity::Identity;
 use super::lane::{self, Forwarder, LaneError, LeaderLane};
+use super::purge::Retention;
 use super::state_machine::SnapshotState;
 use super::types::{LogId, TypeConfig, Vote};
 use super::{MESSAGE_LEN_MAX, StartError};
@@ -69,6 +70,7 @@ struct Shared {
     /// A connection counts as broken after this time without an answer.
     silence_max: Duration,
     liveness: Arc<Liveness>,
+    retention: Retention,
 }
 
 #[derive(Debug)]
@@ -169,8 +171,14 @@ impl Peers {
             let (address, acknowledged) = (address.clone(), Acknowledged::default());
             connections.insert(*peer, Connections { address, bulk, control, forwarder, acknowledged });
         }
-        let transport = transport.clone();
-        Ok(Self { shared: Arc::new(Shared { transport, envelopes, connections, silence_max, liveness }) })
+        let (transport, retention) = (transport.clone(), Retention::default());
+        let shared = Shared { transport, envelopes, connections, silence_max, liveness, retention };
+        Ok(Self { shared: Arc::new(shared) })
+    }
+
+    /// Which entries the peers still need.
+    pub(super) fn retention(&self) -> &Retention {
+        &self.shared.retention
     }
 
     /// Every peer.
@@ -392,11 +400,15 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             let results = self.lane.append(transport, &self.address, hello, self.silence_max, input).await;
             note(target, &mut self.is_reached, &results);
             let results = results.map_err(|error| lane_failed(&error))?;
-            let acknowledged = &self.acknowledged;
+            let (acknowledged, retention) = (&self.acknowledged, self.peers.retention());
             let checked = results.map(move |answer| {
-                answer
-                    .map_err(|error| lane_failed(&error))
-                    .and_then(|answer| acknowledged.check(target, term, answer))
+                let answer = answer.map_err(|error| lane_failed(&error))?;
+                match acknowledged.check(target, term, answer)? {
+                    Ok(Some(upto)) if retention.is_too_far_behind(upto.index) => {
+                        Err(NetworkError::from_string("it is too far behind, and gets a snapshot").into())
+                    }
+                    answer => Ok(answer),
+                }
             });
             Ok(checked.boxed())
         })
@@ -426,9 +438,10 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let mut peer = self.peer()?;
         let cancel = std::pin::pin!(cancel);
+        let keeps_entries = self.peers.retention().sends_snapshot();
         if !self.takes_entries().await {
             // A snapshot is a copy of the whole state, and the peer may be away for days.
-            drop(snapshot);
+            drop((snapshot, keeps_entries));
             let again = async {
                 while !self.takes_entries().await {
                     tokio::time::sleep(LOOK_AGAIN_AFTER).await;
@@ -445,7 +458,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let chunks =
             send_snapshot(peer.envelope, &vote, snapshot).map_err(|error| NetworkError::new(&error))?;
         // Without a time limit: the peer answers when it has stored all opens. If the peer is gone, the
-        // connection ends.
+        // connection ends. If its disk hangs, another attempt would hang, too, and the log is purged at its
+        // limit all the same.
         let response = tokio::select! {
             response = peer.client.install_snapshot(chunks) => {
                 response.map_err(|status| failed(&status))?.into_inner()
@@ -524,7 +538,7 @@ mod tests {
     use futures::SinkExt;
     use proto::pb::smb::v1 as smb;
     use statedb::store::log::LogState;
-    use statedb::{ClusterVersion, Limits, LogId, Timestamp};
+    use statedb::{ClusterVersion, Command, Limits, LogId, Timestamp};
 
     use super::super::identity::Identity;
     use super::super::tests::{Cluster, TIMING};
@@ -568,6 +582,25 @@ mod tests {
         let option = RPCOption::new(Duration::from_millis(TIMING.heartbeat_interval_ms));
         let answers = connection.stream_append(Box::pin(ended()), option).await;
         assert_eq!(answers.unwrap().count().await, 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_stream_of_a_follower_ends_if_it_keeps_the_log_from_being_purged() {
+        let cluster = Cluster::new().await;
+        let (leader, follower) = (cluster.node(cluster.leader().await), cluster.follower().await);
+        let (newest, _) = leader.propose_until_answered(Command::ExpireOpens).await.unwrap();
+        cluster.node(follower).applied_through(newest.index).await;
+        let prev_log_id = Some(convert::log_id(newest));
+        let mut connection = leader.peers.connection(follower);
+        let mut heartbeat = async || {
+            let (vote, entries) = (leader.vote(), Vec::new());
+            let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: None };
+            connection.append_entries(request, RPCOption::new(Duration::from_secs(30))).await
+        };
+        leader.peers.retention().give_up(newest.index);
+        assert!(heartbeat().await.unwrap().is_success());
+        leader.peers.retention().give_up(newest.index + 1);
+        assert!(heartbeat().await.unwrap_err().to_string().contains("too far behind"));
     }
 
     #[test]

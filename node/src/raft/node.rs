@@ -35,6 +35,7 @@ use super::clock::LeaderClock;
 use super::identity::{Identity, TooOld};
 use super::log_storage::{LastPosition, LogStorage};
 use super::network::Peers;
+use super::purge::LogLimits;
 use super::recovery::RecoveryStatus;
 use super::server::{Answers, RaftService};
 use super::state_digest::{Comparison, StateDigest};
@@ -42,7 +43,7 @@ use super::state_machine::{AppliedState, LoadError, Raft, StateChange, StateMach
 use super::sync_time::SyncTimes;
 use super::types::TypeConfig;
 use super::voting::Voting;
-use super::{applied_writer, lane, log_size, network, recovery, state_digest, types, voting};
+use super::{applied_writer, lane, network, recovery, state_digest, types, voting};
 use crate::config::Timing;
 use crate::error_chain::chain;
 use crate::events::EventRing;
@@ -91,19 +92,6 @@ const PEER_ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 /// How often openraft sends its own heartbeats, in units of `heartbeat_interval`.
 const HEARTBEAT_EVERY: u32 = 5;
 
-/// After this many applied entries, the stored state is synced and the log is purged. At 1 KiB an entry, the
-/// log stays at about 20 MiB plus its last chunk, and a restart replays it within a fraction of a second. If
-/// entries are longer, `log_size` purges the log earlier.
-pub(super) const SNAPSHOT_EVERY_ENTRIES: u64 = 10_000;
-
-/// How many entries stay in the log after a purge, for followers that were disconnected for a moment. Without
-/// these entries they would need a snapshot.
-const KEEP_ENTRIES: u64 = 10_000;
-
-/// A follower that is further behind gets a snapshot instead of entries. More than the log ever keeps, so
-/// that entries are sent as long as they exist.
-const SNAPSHOT_LAG_ENTRIES: u64 = 2 * (SNAPSHOT_EVERY_ENTRIES + KEEP_ENTRIES);
-
 /// How many entries one message has at most. It is also bounded in bytes.
 const REPLICATE_ENTRIES_MAX: u64 = 512;
 
@@ -121,6 +109,8 @@ pub struct RaftNodeConfig {
     /// A directory in a file system in memory (tmpfs), for the newest entries of the log. Without it, this
     /// node acknowledges entries only when they are synced.
     pub memory_dir: Option<PathBuf>,
+    /// How long the log gets.
+    pub log_limits: LogLimits,
     /// The times until the cluster has settings. A new cluster starts with these times and `limits`.
     pub timing: Timing,
     /// The lease of the SMB service beside this node. It is extended from now on.
@@ -262,6 +252,7 @@ impl RaftNode {
             transport,
             data_dir,
             memory_dir,
+            log_limits,
             timing,
             lease,
             fingerprint,
@@ -295,11 +286,12 @@ impl RaftNode {
         )?;
         recovery::settle_votes(id, &voting, &peers).await?;
         let applied = state_machine.shared();
-        let stores = state_machine.writer().status();
+        let writer = state_machine.writer();
+        let stores = writer.status();
         let log = Arc::new(log);
         let weak_log = Arc::downgrade(&log);
         let election = Arc::clone(voting.store());
-        let log_storage = LogStorage::new(log, state_machine.writer(), election, tail).await?;
+        let log_storage = LogStorage::new(log, writer.clone(), election, tail).await?;
         let (acknowledgements, sync_times) = (log_storage.acknowledgements(), log_storage.sync_times());
         let last_position = log_storage.last();
         let raft_config =
@@ -307,7 +299,6 @@ impl RaftNode {
         let raft = Raft::new(id, Arc::new(raft_config), peers.clone(), log_storage, state_machine)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
-        tokio::spawn(log_size::watch(raft.clone(), weak_log.clone()));
         let metrics = raft.metrics();
         let (leader_sender, leader) = watch::channel(None);
         let (failure_sender, failure) = watch::channel(None);
@@ -358,7 +349,8 @@ impl RaftNode {
                     node.take_part(),
                     node.compare_starts(),
                     node.acknowledge_early(),
-                    node.elect_any_in_the_end()
+                    node.elect_any_in_the_end(),
+                    node.keep_log_short(log_limits, writer)
                 )
             }
         };
@@ -522,7 +514,7 @@ impl RaftNode {
             opens.sort_unstable_by_key(|open| open.description.durable_file_id);
             opens
         };
-        os::spawn_blocking(list).await.expect("a list does not panic, and waits for the runtime's end")
+        os::run_blocking(list).await
     }
 
     /// The orphans of these shares for which `is_wanted` returns true. Commands do not wait for the list.
@@ -548,7 +540,7 @@ impl RaftNode {
             let of_shares = opens.iter().filter(|open| shares.contains(&open.description.share));
             of_shares.filter(&is_wanted).cloned().collect()
         };
-        os::spawn_blocking(list).await.expect("a list does not panic, and waits for the runtime's end")
+        os::run_blocking(list).await
     }
 
     /// The newest applied entry, and its changes. A read after a change sees the effects.
@@ -980,9 +972,9 @@ fn openraft_config(times: &Times) -> openraft::Config {
         election_timeout_min: Millis::from(VOTE_WITHIN).0,
         election_timeout_max: Millis::from(VOTE_WITHIN).0 + 1,
         max_payload_entries: REPLICATE_ENTRIES_MAX,
-        replication_lag_threshold: SNAPSHOT_LAG_ENTRIES,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY_ENTRIES),
-        max_in_snapshot_log_to_keep: KEEP_ENTRIES,
+        // `purge` decides when the state is stored and the log is purged.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX,
         // Followers write an entry while the leader syncs it, not after that.
         broadcast_submitted_on_append: Some(true),
         // After a restart, a peer gets entries again within a few heartbeats.

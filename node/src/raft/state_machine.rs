@@ -452,7 +452,7 @@ impl StateMachine {
             (machine.state.applied(), changes, machine.unix_origin_ms, machine.up())
         };
         self.shared.set_up(up);
-        self.writer.changed().map_err(io::Error::other)?;
+        self.writer.changed(changes.opens.len()).map_err(io::Error::other)?;
         let are_new = applied.map(|applied| applied.index) > self.shared.replays_through;
         if are_new {
             self.shared.events.push(events, unix_origin_ms);
@@ -773,11 +773,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotState;
 
-    /// Syncs the stored copy up to the current state, because openraft purges the log up to this snapshot
-    /// next.
+    /// Only tells openraft how far it may purge the log. The log itself makes sure that the stored copy has
+    /// the effects of the entries that it purges.
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotState>> {
         let meta = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner).snapshot_meta();
-        self.writer.sync().await.map_err(io::Error::other)?;
         Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotState::Applied })
     }
 }

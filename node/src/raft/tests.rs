@@ -7,8 +7,10 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{RaftMetrics, StorageError};
 use proto::pb::raft::v1 as pb;
@@ -27,11 +29,14 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
+use tonic::body::Body;
+use tonic::codegen::http;
+use tower::ServiceExt;
 
 use super::identity::Identity;
 use super::lane::LaneError;
 use super::log_storage::LogStorage;
-use super::node::{SNAPSHOT_EVERY_ENTRIES, open};
+use super::node::open;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::*;
@@ -105,6 +110,27 @@ pub(super) struct Cluster {
     voters: BTreeMap<NodeId, String>,
     /// The newest cluster version that nodes support which are started from now on.
     newest_version: ClusterVersion,
+    log_limits: LogLimits,
+    snapshots: Arc<Snapshots>,
+}
+
+/// The snapshots that leaders send to the nodes of a cluster.
+#[derive(Default)]
+struct Snapshots {
+    /// How many have begun to arrive.
+    received: AtomicU64,
+    /// While this is locked, no node stores one.
+    stored: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Snapshots {
+    /// Counts and delays a request if it is a snapshot.
+    async fn admit(&self, path: &str) {
+        if path.ends_with("/InstallSnapshot") {
+            self.received.fetch_add(1, Ordering::Relaxed);
+            drop(self.stored.lock().await);
+        }
+    }
 }
 
 /// A node with a separate runtime. Dropping the runtime ends the node at any point of its work.
@@ -129,11 +155,17 @@ impl Cluster {
     }
 
     async fn of(nodes: u64) -> Self {
+        Self::with_log_limits(nodes, LogLimits::DEFAULT).await
+    }
+
+    async fn with_log_limits(nodes: u64, log_limits: LogLimits) -> Self {
         let mut cluster = Self {
             running: BTreeMap::new(),
             dirs: BTreeMap::new(),
             voters: BTreeMap::new(),
             newest_version: ClusterVersion::NEWEST,
+            log_limits,
+            snapshots: Arc::default(),
         };
         let mut listeners = Vec::new();
         for id in 1..=nodes {
@@ -156,6 +188,7 @@ impl Cluster {
             transport: Transport::PlainText,
             data_dir: data_dir.to_owned(),
             memory_dir: Some(data_dir.join("memory")),
+            log_limits: self.log_limits,
             timing: TIMING,
             lease: Arc::new(ServiceLease::new()),
             fingerprint: 7,
@@ -168,6 +201,17 @@ impl Cluster {
         let config = self.config(id, self.dirs[&id].path());
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("a runtime");
+        let snapshots = Arc::clone(&self.snapshots);
+        let admit = tower::layer::layer_fn(move |routes: tonic::service::Routes| {
+            let snapshots = Arc::clone(&snapshots);
+            tower::service_fn(move |request: http::Request<Body>| {
+                let (snapshots, routes) = (Arc::clone(&snapshots), routes.clone());
+                async move {
+                    snapshots.admit(request.uri().path()).await;
+                    routes.oneshot(request).await
+                }
+            })
+        });
         let started = runtime.spawn(async move {
             let node = RaftNode::start(config).await.expect("starts");
             let service = node.server(NoAnswers);
@@ -176,7 +220,7 @@ impl Cluster {
             node.liveness().serve(beats);
             tokio::spawn(Arc::clone(&node).serve_lanes(lanes));
             let calls = listen::calls(calls);
-            tokio::spawn(listen::server().add_service(service).serve_with_incoming(calls));
+            tokio::spawn(listen::server().layer(admit).add_service(service).serve_with_incoming(calls));
             node
         });
         let node = started.await.expect("it does not panic");
@@ -1136,8 +1180,8 @@ async fn a_log_of_long_entries_is_purged_too() {
     const IMAGE_LEN: usize = 60_000;
     /// Enough entries to exceed the size limit of the log, but far fewer than its limit of entries.
     const ENTRIES: u64 = 220;
-    assert!(OPENS * ENTRIES * IMAGE_LEN as u64 > 3 * log_size::LOG_LEN_MAX / 2);
-    const { assert!(ENTRIES < SNAPSHOT_EVERY_ENTRIES) };
+    assert!(OPENS * ENTRIES * IMAGE_LEN as u64 > 3 * LogLimits::DEFAULT.len);
+    const { assert!(ENTRIES < LogLimits::DEFAULT.kept_entries) };
 
     let mut cluster = Cluster::of(1).await;
     let leader = cluster.leader().await;
@@ -1157,13 +1201,71 @@ async fn a_log_of_long_entries_is_purged_too() {
         assert_eq!(ask(cluster.node(1), 58, OPENS + entry, [update]).await, [Outcome::Updated]);
         longest = longest.max(len_of(&log));
     }
-    assert!(longest < log_size::LOG_LEN_MAX, "the log had {longest} bytes");
+    assert!(longest < 2 * LogLimits::DEFAULT.len, "the log had {longest} bytes");
 
     let kept = tables(cluster.node(1));
     cluster.kill(1).await;
     cluster.restart(1).await;
     within(async || cluster.node(1).caught_up().await).await;
     assert_eq!(tables(cluster.node(1)), kept);
+}
+
+/// The newest entry that a node has purged. 0 if there is none.
+fn purged(node: &RaftNode) -> u64 {
+    node.metrics.borrow_watched().purged.map_or(0, |purged| purged.index)
+}
+
+/// Commits entries until `is_done`. Returns the index of the last one.
+async fn commit_until(leader: &RaftNode, is_done: impl Fn(u64) -> bool) -> u64 {
+    within(async || {
+        loop {
+            let (log_id, _) = leader.propose_until_answered(Command::ExpireOpens).await.expect("it runs");
+            if is_done(log_id.index) {
+                return log_id.index;
+            }
+        }
+    })
+    .await
+}
+
+/// Kills a follower, and commits entries until it needs a snapshot. Starts it again, and commits entries
+/// until the snapshot arrives. Returns the follower, the leader and the newest entry.
+async fn snapshot_is_sent(cluster: &mut Cluster) -> (u64, Arc<RaftNode>, u64) {
+    let away = cluster.follower().await;
+    cluster.register(away, 61).await;
+    cluster.kill(away).await;
+    let leader = Arc::clone(&cluster.running[&cluster.leader().await].node);
+    let missed = commit_until(&leader, |_| true).await;
+    commit_until(&leader, |_| purged(&leader) > missed).await;
+    cluster.restart(away).await;
+    let newest = commit_until(&leader, |_| cluster.snapshots.received.load(Ordering::Relaxed) > 0).await;
+    (away, leader, newest)
+}
+
+/// Without these entries, a node of a busy cluster would get one snapshot after the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_entries_after_a_snapshot_are_kept_until_the_peer_has_stored_it() {
+    let mut cluster = Cluster::with_log_limits(3, LogLimits { kept_entries: 2, ..LogLimits::DEFAULT }).await;
+    let storing = Arc::clone(&cluster.snapshots.stored).lock_owned().await;
+    let (away, leader, sent) = snapshot_is_sent(&mut cluster).await;
+    let began = Instant::now();
+    commit_until(&leader, |index| index > sent + 20 && began.elapsed() > 5 * purge::LOOK_EVERY).await;
+    assert!(purged(&leader) <= sent, "the snapshot ends at {sent}, the purge at {}", purged(&leader));
+
+    drop(storing);
+    cluster.rejoins(away).await;
+    commit_until(&leader, |_| purged(&leader) > sent).await;
+    cluster.register(away, 62).await;
+    cluster.states_are_equal();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_log_is_purged_at_its_limit_although_a_peer_never_stores_its_snapshot() {
+    let limits = LogLimits { kept_entries: 2, len: 4096, len_for_peers: 16 * 1024 };
+    let mut cluster = Cluster::with_log_limits(3, limits).await;
+    let _hangs = Arc::clone(&cluster.snapshots.stored).lock_owned().await;
+    let (_, leader, sent) = snapshot_is_sent(&mut cluster).await;
+    commit_until(&leader, |_| purged(&leader) > sent).await;
 }
 
 /// A hook could end a server that works again.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use proto::pb::ops::v1 as pb;
 
-/// With less free space for its data directory, a node gets a warning. The log takes up to 128 MiB, and the
-/// stored copies of a large state as much again.
+/// With less free space for its data directory, a node gets a warning. The log takes about 300 MiB while a
+/// peer is far behind, and the stored copies of a large state 128 MiB.
 const DISK_FREE_MIN: u64 = 512 * 1024 * 1024;
 
 /// How many entries a node may be behind the newest one. While it gets them, the others cannot commit with

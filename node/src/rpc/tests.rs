@@ -37,7 +37,7 @@ use crate::access::Role;
 use crate::config::Timing;
 use crate::lease::ServiceLease;
 use crate::liveness;
-use crate::raft::{RaftNode, RaftNodeConfig};
+use crate::raft::{LogLimits, RaftNode, RaftNodeConfig};
 use crate::transport::Transport;
 use crate::upkeep;
 
@@ -74,6 +74,7 @@ impl Sidecar {
             transport: Transport::PlainText,
             data_dir: dir.path().join("data"),
             memory_dir: None,
+            log_limits: LogLimits::DEFAULT,
             timing: TIMING,
             lease: Arc::clone(&lease),
             fingerprint: 7,

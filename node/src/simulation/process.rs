@@ -18,7 +18,7 @@ use super::smb_server::{self, Answer, Ask, Serving};
 use crate::config::Timing;
 use crate::error_chain::chain;
 use crate::lease::ServiceLease;
-use crate::raft::{NoAnswers, RaftNode, RaftNodeConfig};
+use crate::raft::{LogLimits, NoAnswers, RaftNode, RaftNodeConfig};
 use crate::rpc::listen::{self, Sorted};
 use crate::transport::Transport;
 use crate::{liveness, upkeep};
@@ -66,6 +66,7 @@ impl Process {
             transport: Transport::PlainText,
             data_dir: data_dir.to_owned(),
             memory_dir: Some(memory_dir.to_owned()),
+            log_limits: LogLimits::DEFAULT,
             timing: Timing::default(),
             lease: Arc::new(ServiceLease::new()),
             fingerprint: 7,
