@@ -8,8 +8,9 @@
 //!
 //! One seed determines the cluster, what its clients do, and what goes wrong: links that are cut (also in one
 //! direction, or again and again), late and lost packets, processes that are killed or stopped, machines that
-//! lose power, one or all of them, slow and failing disks, clocks that are fast, slow or set, and data
-//! directories that were wiped, damaged or replaced by an old copy. Meanwhile, in every millisecond:
+//! lose power, one or all of them, slow, full and failing disks, clocks that are fast, slow or set, and data
+//! directories that were wiped, damaged or replaced by an old copy. A killed process loses what it has not
+//! written. Most clusters have short logs, so that nodes need snapshots. Meanwhile, in every millisecond:
 //!
 //! - no open is lost that a client was told to have;
 //! - an open belongs to the SMB server that has granted it as long as the lease of that server lasts;
@@ -36,8 +37,8 @@
 //! # What is left out
 //!
 //! - A second lost disk in one run: it could lose a majority.
-//! - Full disks. The data directories are real files. A machine without power loses what it has
-//!   not synced of its log and its votes, but nothing of the stored copy of the state.
+//! - Failed writes of the votes and of the stored state. The data directories are real files, and only the
+//!   log notices a full or failing disk.
 //! - Samba, its shim and TLS. The chaos tests (`tests/src/chaos`) have them, without a seed that reproduces a
 //!   run.
 
@@ -49,10 +50,11 @@ mod process;
 mod smb_server;
 mod world;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
-use std::{env, panic, thread};
+use std::{env, iter, panic, thread};
 
 use self::world::World;
 use crate::telemetry::{self, LogFormat};
@@ -120,11 +122,22 @@ fn run(seed: u64) -> Result<String, String> {
 
 #[test]
 fn no_promise_is_broken_by_faults_and_every_cluster_recovers() {
-    let mut failed = Vec::new();
-    for seed in seeds() {
-        let (Ok(report) | Err(report)) = run(seed).inspect_err(|_| failed.push(seed));
+    let seeds = Mutex::new(seeds().into_iter());
+    let next = || seeds.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let fails = |seed: &u64| {
+        let result = run(*seed);
+        let (Ok(report) | Err(report)) = &result;
         eprintln!("{report}");
-    }
+        result.is_err()
+    };
+    // A long run takes all processors. Otherwise other tests need them.
+    let is_long = env::var_os(SEEDS_VARIABLE).is_some();
+    let threads = thread::available_parallelism().ok().filter(|_| is_long).map_or(1, usize::from);
+    let failed: BTreeSet<u64> = thread::scope(|scope| {
+        let work = || iter::from_fn(next).filter(fails).collect::<Vec<_>>();
+        let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
+        threads.into_iter().flat_map(|thread| thread.join().expect("it does not panic")).collect()
+    });
     assert!(failed.is_empty(), "these seeds fail, for the reasons above: {failed:?}");
 }
 

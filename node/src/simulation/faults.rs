@@ -1,12 +1,12 @@
 //! What can go wrong, and how it ends.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::network::Link;
+use super::os::DiskFailure;
 use super::world::World;
 
 /// A fault.
@@ -31,8 +31,8 @@ pub(super) enum Fault {
     DamagedDisk { node: u64, loses_power: bool, for_ms: u64 },
     /// The disk of a node gets slow.
     SlowDisk { node: u64, sync_max_ms: u64, for_ms: u64 },
-    /// The disk of a node refuses to write. The process ends, and starts again later.
-    FailingDisk { node: u64, for_ms: u64 },
+    /// Disks refuse to write. The processes end, and are started again and again.
+    FailingDisks { nodes: Vec<u64>, failure: DiskFailure, for_ms: u64 },
     /// The time of day of a node is set.
     SetClock { node: u64, wrong_s: i64 },
     /// Nothing happens for a while.
@@ -75,8 +75,8 @@ impl Fault {
         }
     }
 
-    /// Draws the next fault.
-    pub(super) fn random(world: &mut World) -> Self {
+    /// Draws the next fault. With `is_crash`, processes are killed or machines lose power.
+    pub(super) fn random(world: &mut World, is_crash: bool) -> Self {
         let nodes: Vec<u64> = world.nodes.keys().copied().collect();
         let random = &mut world.random;
         let node = nodes[random.random_range(0..nodes.len())];
@@ -92,7 +92,7 @@ impl Fault {
         let for_ms = random.random_range(1..4000);
         // Raft allows a minority to forget. The promise to clients needs the others.
         let has_forgotten = world.nodes.values().any(|node| node.forgot_at_ms.is_some());
-        match random.random_range(0..100) {
+        match random.random_range(if is_crash { 50..70 } else { 0..100 }) {
             0..20 => Self::Links { links, link: Link { is_cut: true, ..Link::SOUND }, for_ms },
             20..30 => {
                 let delay_max_ms = random.random_range(3..300);
@@ -116,9 +116,15 @@ impl Fault {
                 let number = random.random_range(2..=nodes.len());
                 Self::LosePower { nodes: nodes.into_iter().sample(random, number), for_ms }
             }
-            70..82 => Self::Stop { node, for_ms },
-            82..89 => Self::SlowDisk { node, sync_max_ms: random.random_range(5..400), for_ms },
-            89..93 => Self::FailingDisk { node, for_ms },
+            70..79 => Self::Stop { node, for_ms },
+            79..82 => {
+                let number = random.random_range(1..=nodes.len());
+                let nodes = nodes.into_iter().sample(random, number);
+                Self::FailingDisks { nodes, failure: DiskFailure::Full, for_ms }
+            }
+            82..87 => Self::SlowDisk { node, sync_max_ms: random.random_range(5..400), for_ms },
+            87..89 => Self::SlowDisk { node, sync_max_ms: random.random_range(400..5000), for_ms },
+            89..93 => Self::FailingDisks { nodes: vec![node], failure: DiskFailure::Broken, for_ms },
             93..96 => Self::SetClock { node, wrong_s: random.random_range(-100_000_000..100_000_000) },
             96..99 if !has_forgotten => Self::DamagedDisk { node, loses_power: random.random(), for_ms },
             _ => Self::None,
@@ -182,12 +188,14 @@ impl Fault {
             }
             Self::SlowDisk { node, sync_max_ms, for_ms } => {
                 later(for_ms, Later::Disk(node));
-                world.nodes[&node].machine.disk.slow_down(Some(Duration::from_millis(sync_max_ms)));
+                world.nodes[&node].machine.disk.slow_down(Some(sync_max_ms));
             }
-            Self::FailingDisk { node, for_ms } => {
-                later(for_ms, Later::Disk(node));
-                later(for_ms, Later::Start(node));
-                world.nodes[&node].machine.disk.fail(true);
+            Self::FailingDisks { nodes, failure, for_ms } => {
+                for node in nodes {
+                    later(for_ms, Later::Disk(node));
+                    later(for_ms, Later::Start(node));
+                    world.nodes[&node].machine.disk.fail(Some(failure));
+                }
             }
             Self::SetClock { node, wrong_s } => {
                 world.nodes[&node].machine.wrong_s.store(wrong_s, Ordering::Relaxed);
@@ -228,7 +236,7 @@ impl Later {
             Self::Disk(node) => {
                 let disk = &world.nodes[&node].machine.disk;
                 disk.slow_down(None);
-                disk.fail(false);
+                disk.fail(None);
             }
         }
     }

@@ -39,6 +39,9 @@ const CONNECT_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// How long an end that has set no time limit waits for a sign of the other one: ten probes, one each second.
 const SILENCE_MAX: Duration = Duration::from_secs(11);
 
+/// How often that limit is checked. To read it takes a system call.
+const SILENCE_CHECKED_EVERY_MS: u64 = 50;
+
 /// The address of a node.
 pub(super) fn address(node: u64) -> SocketAddr {
     let last = u8::try_from(node).expect("a few nodes");
@@ -195,7 +198,8 @@ impl State {
         }
         let is_cut = self.link(end.node, other.node).is_cut || self.link(other.node, end.node).is_cut;
         if is_cut {
-            if self.now_ms - end.reached_at_ms > end.silence_max_ms() {
+            let silent_ms = self.now_ms - end.reached_at_ms;
+            if silent_ms.is_multiple_of(SILENCE_CHECKED_EVERY_MS) && silent_ms >= end.silence_max_ms() {
                 end.end(Some(io::ErrorKind::TimedOut), woken);
             }
         } else if !other.is_open && end.coming.is_empty() {

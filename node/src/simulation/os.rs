@@ -176,58 +176,82 @@ pub(crate) fn boot_id() -> io::Result<u128> {
 #[derive(Clone, Debug)]
 pub(super) struct Disk(Arc<Mutex<DiskState>>);
 
+/// Why a disk does not write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DiskFailure {
+    /// Its syncs fail.
+    Broken,
+    /// Its syncs fail, and the log cannot be opened.
+    Full,
+}
+
+impl DiskFailure {
+    fn error(self, operation: &'static str, dir: &Path) -> StoreError {
+        let code = if self == Self::Full { libc::ENOSPC } else { libc::EIO };
+        let source = Arc::new(io::Error::from_raw_os_error(code));
+        StoreError::Io { operation, path: dir.to_owned(), source }
+    }
+}
+
 #[derive(Debug)]
 struct DiskState {
     random: StdRng,
     /// The longest sync of the log, in milliseconds.
     sync_max_ms: u64,
-    /// Whether syncs of the log fail.
-    is_failing: bool,
-    /// Whether one has failed since the process was started. Then all later ones fail, too.
-    has_failed: bool,
+    /// The same without a fault.
+    usual_sync_max_ms: u64,
+    /// Why syncs of the log fail. `None` if they work.
+    failure: Option<DiskFailure>,
+    /// The first failure since the process was started. After it, all syncs fail.
+    has_failed: Option<DiskFailure>,
     /// How many bytes of each file of the log are synced.
     synced: BTreeMap<PathBuf, u64>,
 }
 
 impl Disk {
-    /// How long a sync takes at most on a disk without faults.
-    const SYNC_MAX_MS: u64 = 3;
-
-    pub(super) fn new(seed: u64) -> Self {
-        let random = StdRng::seed_from_u64(seed);
-        let (sync_max_ms, synced) = (Self::SYNC_MAX_MS, BTreeMap::new());
+    /// A disk on which a sync takes up to `sync_max_ms`.
+    pub(super) fn new(seed: u64, sync_max_ms: u64) -> Self {
+        let (random, synced) = (StdRng::seed_from_u64(seed), BTreeMap::new());
         Self(Arc::new(Mutex::new(DiskState {
             random,
             sync_max_ms,
-            is_failing: false,
-            has_failed: false,
+            usual_sync_max_ms: sync_max_ms,
+            failure: None,
+            has_failed: None,
             synced,
         })))
     }
 
     /// Makes every sync take up to this time. `None` ends the fault.
-    pub(super) fn slow_down(&self, sync_max: Option<Duration>) {
-        let sync_max = sync_max.map_or(u128::from(Self::SYNC_MAX_MS), |longest| longest.as_millis());
-        self.lock().sync_max_ms = u64::try_from(sync_max).expect("a short time");
+    pub(super) fn slow_down(&self, sync_max_ms: Option<u64>) {
+        let mut disk = self.lock();
+        disk.sync_max_ms = sync_max_ms.unwrap_or(disk.usual_sync_max_ms);
     }
 
     /// Makes every sync fail, or work again.
-    pub(super) fn fail(&self, is_failing: bool) {
-        self.lock().is_failing = is_failing;
+    pub(super) fn fail(&self, failure: Option<DiskFailure>) {
+        self.lock().failure = failure;
     }
 
     /// Whether a sync has failed since the process was started.
     pub(super) fn has_failed(&self) -> bool {
-        self.lock().has_failed
+        self.lock().has_failed.is_some()
     }
 
     /// Notes that a new process uses the disk.
     pub(super) fn process_started(&self) {
-        self.lock().has_failed = false;
+        self.lock().has_failed = None;
     }
 
-    /// Notes that the log was opened, which syncs all its files.
-    fn opened(&self, dir: &Path) {
+    /// Fails if there is no space to open the log in `dir`.
+    fn check_space(&self, dir: &Path) -> Result<(), StoreError> {
+        let mut disk = self.lock();
+        disk.has_failed = disk.failure.filter(|failure| *failure == DiskFailure::Full);
+        disk.has_failed.map_or(Ok(()), |failure| Err(failure.error("open the log in", dir)))
+    }
+
+    /// Notes that all files of the log in `dir` are synced as they are now.
+    fn all_synced(&self, dir: &Path) {
         if let Ok(written) = lengths(dir) {
             self.lock().synced = written;
         }
@@ -238,18 +262,27 @@ impl Disk {
         self.lock().synced.clear();
     }
 
-    /// Loses what a machine without power loses: any part of the log that was not synced, and perhaps the
-    /// votes since `data_dir` was made. The stored copy of the state keeps everything, so it may be ahead of
-    /// the log.
-    pub(super) fn lose_power(&self, data_dir: &Path) -> io::Result<()> {
+    /// Loses what a killed process has not written: any part of the log that was not synced.
+    pub(super) fn lose_unwritten(&self) -> io::Result<()> {
         let mut disk = self.lock();
         let DiskState { random, synced, .. } = &mut *disk;
         // A file may have been removed since, by the node or with its directory.
-        for (path, synced) in synced.iter_mut().filter(|(path, _)| path.exists()) {
+        for (path, synced) in synced.iter().filter(|(path, _)| path.exists()) {
             let file = File::options().write(true).open(path)?;
-            // What is left is on disk.
-            *synced = random.random_range(*synced..=file.metadata()?.len());
-            file.set_len(*synced)?;
+            file.set_len(random.random_range(*synced..=file.metadata()?.len()))?;
+        }
+        Ok(())
+    }
+
+    /// Loses what a machine without power loses: any part of the log that was not synced, and perhaps the
+    /// votes since `data_dir` was made.
+    pub(super) fn lose_power(&self, data_dir: &Path) -> io::Result<()> {
+        self.lose_unwritten()?;
+        let mut disk = self.lock();
+        let DiskState { random, synced, .. } = &mut *disk;
+        // What is left is on disk.
+        for (path, synced) in synced.iter_mut().filter(|(path, _)| path.exists()) {
+            *synced = path.metadata()?.len();
         }
         // The length of this file never changes.
         let vote = data_dir.join("vote");
@@ -290,14 +323,18 @@ impl Disk {
         Ok(format!("{name} is {what}"))
     }
 
-    /// Notes that the log is synced up to these lengths of its files, or returns true if the disk has failed.
-    fn sync_ended(&self, written: BTreeMap<PathBuf, u64>) -> bool {
+    /// Notes that the log is synced up to these lengths of its files, unless the disk has failed.
+    fn sync_ended(&self, written: BTreeMap<PathBuf, u64>) -> Result<(), DiskFailure> {
         let mut disk = self.lock();
-        disk.has_failed |= disk.is_failing;
-        if !disk.has_failed {
-            disk.synced = written;
+        disk.has_failed = disk.has_failed.or(disk.failure);
+        if let Some(failure) = disk.has_failed {
+            return Err(failure);
         }
-        disk.has_failed
+        for (path, len) in written {
+            let synced = disk.synced.entry(path).or_default();
+            *synced = len.max(*synced);
+        }
+        Ok(())
     }
 
     /// How long the next sync takes.
@@ -335,14 +372,14 @@ impl Deref for LogStore {
 /// The methods that wait for the disk. They hide those of the real log.
 impl LogStore {
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
+        let Some(Machine { disk, .. }) = Machine::current() else {
+            return Ok(Self { log: real::LogStore::open(dir)?, unsynced: None });
+        };
+        disk.check_space(dir)?;
         let log = real::LogStore::open(dir)?;
-        let unsynced = Machine::current().map(|machine| {
-            machine.disk.opened(dir);
-            let (unsynced, queue) = mpsc::unbounded_channel();
-            tokio::spawn(sync(machine.disk, dir.to_owned(), queue));
-            unsynced
-        });
-        Ok(Self { log, unsynced })
+        let (unsynced, queue) = mpsc::unbounded_channel();
+        tokio::spawn(sync(disk, dir.to_owned(), queue));
+        Ok(Self { log, unsynced: Some(unsynced) })
     }
 
     pub(crate) fn append(
@@ -374,7 +411,16 @@ impl LogStore {
     }
 
     pub(crate) fn purge(&self, upto: Position, on_synced: OnSynced) -> Result<(), StoreError> {
-        self.write(on_synced, |log, on_synced| log.purge(upto, on_synced))
+        let Some(Machine { disk, .. }) = Machine::current() else { return self.log.purge(upto, on_synced) };
+        let files = || lengths(self.dir()).expect("the directory of the log can be read").len();
+        let before = files();
+        self.write(on_synced, |log, on_synced| log.purge(upto, on_synced))?;
+        // The real log removes files after the sync of the purge, and before its next sync.
+        self.sync(Box::new(drop))?;
+        if files() < before {
+            disk.all_synced(self.dir());
+        }
+        Ok(())
     }
 
     pub(crate) fn sync(&self, on_synced: OnSynced) -> Result<(), StoreError> {
@@ -398,14 +444,15 @@ impl LogStore {
 
 /// Reports writes as synced. Those that are made during a sync share the next one, as on a real disk.
 async fn sync(disk: Disk, dir: PathBuf, mut queue: mpsc::UnboundedReceiver<Unsynced>) {
+    // By now the node has opened the log and restored it from its tail. Both wait for the real disk.
+    disk.all_synced(&dir);
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, usize::MAX).await > 0 {
         let written = lengths(&dir).expect("the directory of the log can be read");
         let took = disk.next_sync();
         tokio::time::sleep(took).await;
-        if disk.sync_ended(written) {
-            let source = Arc::new(io::Error::from_raw_os_error(libc::EIO));
-            let error = StoreError::Io { operation: "sync", path: dir.clone(), source };
+        if let Err(failure) = disk.sync_ended(written) {
+            let error = failure.error("sync", &dir);
             batch.iter_mut().for_each(|(_, result)| *result = Err(error.clone()));
         }
         batch.drain(..).for_each(|(on_synced, result)| on_synced(result.map(|_| took)));

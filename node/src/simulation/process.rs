@@ -23,6 +23,16 @@ use crate::rpc::listen::{self, Sorted};
 use crate::transport::Transport;
 use crate::{liveness, upkeep};
 
+/// What is the same on all nodes of a cluster.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Setup {
+    /// How many there are.
+    pub(super) nodes: u64,
+    /// Without these directories, every entry waits for the disks.
+    pub(super) has_memory_dirs: bool,
+    pub(super) log_limits: LogLimits,
+}
+
 /// A running process. Dropping it kills the process at this moment.
 #[derive(Debug)]
 pub(super) struct Process {
@@ -50,10 +60,10 @@ pub(super) struct Shared {
 }
 
 impl Process {
-    /// Starts node `machine.id` of a cluster of `nodes` nodes.
+    /// Starts node `machine.id` of a cluster.
     pub(super) fn start(
         machine: Machine,
-        nodes: u64,
+        setup: Setup,
         data_dir: &Path,
         memory_dir: &Path,
         now_ms: u64,
@@ -62,11 +72,11 @@ impl Process {
         let (asks, asked) = mpsc::unbounded_channel();
         let config = RaftNodeConfig {
             id: NodeId(machine.id),
-            voters: voters(nodes),
+            voters: voters(setup.nodes),
             transport: Transport::PlainText,
             data_dir: data_dir.to_owned(),
-            memory_dir: Some(memory_dir.to_owned()),
-            log_limits: LogLimits::DEFAULT,
+            memory_dir: setup.has_memory_dirs.then(|| memory_dir.to_owned()),
+            log_limits: setup.log_limits,
             timing: Timing::default(),
             lease: Arc::new(ServiceLease::new()),
             fingerprint: 7,

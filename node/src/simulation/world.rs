@@ -17,8 +17,8 @@ use super::clients::{Clients, Violation};
 use super::faults::{Fault, Later};
 use super::network::Network;
 use super::os::{Disk, Machine};
-use super::process::Process;
-use crate::raft::StateDigest;
+use super::process::{Process, Setup};
+use crate::raft::{LogLimits, StateDigest};
 
 /// How long a cluster without faults may take until all nodes serve, and all clients have what they want.
 const SETTLED_WITHIN_MS: u64 = 30_000;
@@ -40,6 +40,14 @@ const LONG_FAULTS_EVERY: u64 = 50;
 /// When all nodes have taken part for so long, entries are acknowledged before they are synced.
 const ACKNOWLEDGED_EARLY_AFTER_MS: u64 = 3000;
 
+/// Where that is possible, the next fault waits for it after one of so many faults. Otherwise some node would
+/// nearly always be missing.
+const PAUSE_EVERY: u32 = 4;
+
+/// How long a sync may take on the disks of a cluster, in milliseconds. On slow ones, a crash nearly always
+/// finds entries that are not synced.
+const SYNC_MAX_MS: [u64; 3] = [3, 20, 60];
+
 /// The states are compared at every fourth log index. To compute a digest takes longer than to apply an
 /// entry.
 const COMPARE_EVERY: u64 = 4;
@@ -47,6 +55,19 @@ const COMPARE_EVERY: u64 = 4;
 /// How many milliseconds the clocks of a machine count in a second. Two clocks drift apart by at most 36 ms
 /// in `node_down_after`, and `clock_skew_max` allows 50 ms.
 const CLOCK_RATES: Range<u64> = 970..1030;
+
+/// In one of so many clusters, the nodes have no directory in memory.
+const WITHOUT_MEMORY_DIRS_EVERY: u32 = 5;
+
+/// How many entries stay in the log after a purge. A simulation has a few hundred.
+const KEPT_ENTRIES: Range<u64> = 1..60;
+
+/// Limits of the log in bytes that a simulation exceeds. Its file stays that long, so from then on a node
+/// purges nearly all entries, also those that its peers need.
+const SHORT_LOG: LogLimits = LogLimits { len: 8 * 1024, len_for_peers: 32 * 1024, ..LogLimits::DEFAULT };
+
+/// The stored copy of the state in a data directory.
+const STORED_STATE: &str = "applied";
 
 /// Where the data directories are if the machine has it: a file system in memory.
 const MEMORY: &str = "/dev/shm";
@@ -64,6 +85,9 @@ pub(super) struct World {
     pub(super) random: StdRng,
     pub(super) network: Network,
     pub(super) nodes: BTreeMap<u64, Node>,
+    setup: Setup,
+    /// Whether entries are acknowledged before they are synced, while all nodes take part.
+    acknowledges_early: bool,
     clients: Clients,
     /// The faults that end at a later time.
     pub(super) repairs: BTreeMap<u64, Vec<Later>>,
@@ -144,11 +168,12 @@ impl World {
         let network = Network::new(random.random());
         let clock_rates = random.random::<bool>().then_some(CLOCK_RATES);
         let nodes = if random.random_ratio(1, 4) { 5 } else { 3 };
+        let sync_max_ms = SYNC_MAX_MS[random.random_range(0..SYNC_MAX_MS.len())];
         let node = |id| {
             let machine = Machine {
                 id,
                 network: network.clone(),
-                disk: Disk::new(random.random()),
+                disk: Disk::new(random.random(), sync_max_ms),
                 boot: 1,
                 ms_per_s: clock_rates.clone().map_or(1000, |rates| random.random_range(rates)),
                 wrong_s: Arc::default(),
@@ -167,15 +192,27 @@ impl World {
             };
             (id, node)
         };
-        let nodes = (1..=nodes).map(node).collect();
-        // With persistent handles, no entry is acknowledged before it is synced.
+        let nodes: BTreeMap<_, _> = (1..=nodes).map(node).collect();
+        // These are about entries that are acknowledged before they are synced. So they need directories in
+        // memory, and no persistent handles.
         let has_long_faults = seed.is_multiple_of(LONG_FAULTS_EVERY);
+        let setup = Setup {
+            nodes: nodes.len() as u64,
+            has_memory_dirs: has_long_faults || !random.random_ratio(1, WITHOUT_MEMORY_DIRS_EVERY),
+            log_limits: match random.random_range(0..4) {
+                0 => LogLimits::DEFAULT,
+                1 => SHORT_LOG,
+                _ => LogLimits { kept_entries: random.random_range(KEPT_ENTRIES), ..LogLimits::DEFAULT },
+            },
+        };
         let clients_seed = random.random();
         let others = if random.random() && !has_long_faults { CLIENTS[1] } else { 0 };
         Self {
             now_ms: 0,
             network,
             nodes,
+            setup,
+            acknowledges_early: setup.has_memory_dirs && others == 0,
             clients: Clients::new(clients_seed, CLIENTS[0], others),
             random,
             repairs: BTreeMap::new(),
@@ -190,29 +227,35 @@ impl World {
 
     /// With `has_long_faults`, the first two are [`Fault::LoseMachine`] and [`Fault::CutOff`].
     fn run_all(&mut self, faults_for_ms: u64, has_long_faults: bool) -> Result<Summary, Violation> {
-        for id in 1..=self.nodes.len() as u64 {
+        self.note(format!("{:?}", self.setup));
+        for id in 1..=self.setup.nodes {
             self.start(id);
         }
         self.settle("after the first start")?;
         let mut faults = 0;
         let lost = self.random.random_range(1..=3);
         let mut end_ms = self.now_ms + faults_for_ms;
-        // From then on, a power failure of all machines can lose acknowledged entries.
-        let mut next_ms = self.now_ms + if has_long_faults { ACKNOWLEDGED_EARLY_AFTER_MS } else { 0 };
+        let mut is_after_pause = self.acknowledges_early;
+        let mut next_ms = self.now_ms + if is_after_pause { ACKNOWLEDGED_EARLY_AFTER_MS } else { 0 };
         while self.now_ms < end_ms {
             if self.now_ms >= next_ms {
-                next_ms = self.now_ms + self.random.random_range(10..2500);
                 faults += 1;
                 let fault = match faults {
                     1 if has_long_faults => Fault::LoseMachine { node: lost },
                     // One of the nodes that have gone on without the lost one.
                     2 if has_long_faults => Fault::CutOff { node: lost % 3 + 1 },
-                    _ => Fault::random(self),
+                    _ => Fault::random(self, is_after_pause),
                 };
                 self.note(format!("{fault:?}"));
-                next_ms += fault.lasts_alone_ms();
-                end_ms += fault.lasts_alone_ms();
+                let mut pause_ms = fault.lasts_alone_ms();
                 fault.happen(self);
+                is_after_pause = self.acknowledges_early && self.random.random_ratio(1, PAUSE_EVERY);
+                if is_after_pause {
+                    let repaired_ms = self.repairs.last_key_value().map_or(self.now_ms, |(at_ms, _)| *at_ms);
+                    pause_ms = repaired_ms.saturating_sub(self.now_ms) + ACKNOWLEDGED_EARLY_AFTER_MS;
+                }
+                next_ms = self.now_ms + pause_ms + self.random.random_range(10..2500);
+                end_ms += pause_ms;
             }
             self.step(false)?;
         }
@@ -295,7 +338,7 @@ impl World {
                     return Err(format!("node {id} has ended by itself: {failure}"));
                 };
                 info!(node = id, failure, "a node has ended by itself");
-                node.process = None;
+                node.kill();
                 self.repairs.entry(self.now_ms + RESTART_AFTER_MS).or_default().push(restart);
                 continue;
             }
@@ -350,21 +393,21 @@ impl World {
 
     /// Starts the process of a node.
     pub(super) fn start(&mut self, id: u64) {
-        let (nodes, now_ms) = (self.nodes.len() as u64, self.now_ms);
+        let (setup, now_ms) = (self.setup, self.now_ms);
         let node = self.nodes.get_mut(&id).expect("it is one of them");
         node.seen = None;
         self.network.set_power(id, true);
         if node.process.is_none() {
             node.machine.disk.process_started();
             node.process =
-                Some(Process::start(node.machine.clone(), nodes, &node.data_dir, &node.memory_dir, now_ms));
+                Some(Process::start(node.machine.clone(), setup, &node.data_dir, &node.memory_dir, now_ms));
         }
     }
 
     /// Kills the process of a node.
     pub(super) fn kill(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).expect("it is one of them");
-        node.process = None;
+        node.kill();
         node.stopped_until_ms = 0;
     }
 
@@ -378,7 +421,8 @@ impl World {
         if node.memory_dir.exists() {
             fs::remove_dir_all(&node.memory_dir).expect("the process has ended");
         }
-        node.has_lost_power = true;
+        // Without that directory, the node has acknowledged only what was synced.
+        node.has_lost_power = self.setup.has_memory_dirs;
         self.majority_may_have_forgotten();
     }
 
@@ -452,6 +496,22 @@ impl Node {
     /// How long a node takes at most to notice that its directory is an old copy, while all nodes are
     /// connected.
     const REBUILT_WITHIN_MS: u64 = 10_000;
+
+    /// Ends its process. Stores that are dropped write everything, unlike those of a killed process. So the
+    /// stored state is reset to the moment before, and the log loses a part of what was not synced.
+    fn kill(&mut self) {
+        let Some(process) = self.process.take() else { return };
+        let (stored, written) = (self.data_dir.join(STORED_STATE), self.data_dir.with_extension("written"));
+        if stored.exists() {
+            copy_dir(&stored, &written);
+        }
+        drop(process);
+        if written.exists() {
+            fs::remove_dir_all(&stored).expect("the process has ended");
+            fs::rename(written, stored).expect("both are in one file system");
+        }
+        self.machine.disk.lose_unwritten().expect("the real disk works");
+    }
 }
 
 fn copy_dir(from: &Path, to: &Path) {
