@@ -268,7 +268,7 @@ impl RaftNode {
         self.voting.write(|store| store.acknowledge_early(false)).await
     }
 
-    /// Waits until all entries are on disk.
+    /// Waits until all entries are on disk. A failure ends this node.
     pub(super) async fn sync_log(&self) -> Result<(), StoreError> {
         // A log that is closed is synced, unless it has failed before.
         let Some(log) = self.log.upgrade() else {
@@ -277,8 +277,8 @@ impl RaftNode {
         let (done, synced) = oneshot::channel();
         log.sync(Box::new(move |result| drop(done.send(result))))?;
         drop(log);
-        synced.await.expect("the log calls each callback")?;
-        Ok(())
+        let synced = synced.await.expect("the log calls each callback");
+        synced.map(drop).inspect_err(|error| _ = self.stores.log_failed(error.clone()))
     }
 }
 

@@ -62,8 +62,8 @@ const FORM_AFTER: Duration = Duration::from_millis(200);
 /// How long a node of a new cluster may take to answer.
 const FORM_WITHIN: Duration = Duration::from_secs(1);
 
-/// How often the digests of the states are looked at.
-const COMPARE_EVERY: Duration = Duration::from_secs(1);
+/// How often the stores and the digests of the states are looked at.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// How long a node may take to report on itself. It only reads a few values.
 const REPORT_WITHIN: Duration = Duration::from_secs(1);
@@ -384,7 +384,7 @@ impl RaftNode {
     pub async fn failed(&self) -> RaftFailed {
         tokio::select! {
             failure = self.raft_failed() => failure,
-            failure = self.outvoted() => failure,
+            failure = self.found_faulty() => failure,
         }
     }
 
@@ -397,10 +397,14 @@ impl RaftNode {
         RaftFailed(store_failure.or_else(|| failure.clone()).unwrap_or_default())
     }
 
-    /// Waits until the state of this node differs from that of a majority.
-    async fn outvoted(&self) -> RaftFailed {
+    /// Waits until a store has failed, or the state of this node differs from that of a majority.
+    async fn found_faulty(&self) -> RaftFailed {
         loop {
-            tokio::time::sleep(COMPARE_EVERY).await;
+            tokio::time::sleep(CHECK_EVERY).await;
+            // Raft notices that only when it writes, which it does not while this node waits for others.
+            if let Some(failure) = self.stores.failure() {
+                return RaftFailed(chain(failure).to_string());
+            }
             let Some((digest, Comparison::Outvoted)) = self.compare_states() else { continue };
             let data_dir = self.data_dir.clone();
             let rejected = os::spawn_blocking(move || state_digest::reject(&data_dir, digest.index)).await;
