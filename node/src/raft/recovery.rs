@@ -234,6 +234,7 @@ async fn ask_to_confirm(peers: &Peers, term: u64) -> Answers {
     }
     // The answers come in any order.
     answers.silent.sort_unstable();
+    answers.recovering.sort_unstable();
     answers
 }
 
