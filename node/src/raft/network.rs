@@ -537,9 +537,11 @@ fn snapshot_chunks(
 mod tests {
     use futures::SinkExt;
     use proto::pb::smb::v1 as smb;
+    use statedb::store::election::Start;
     use statedb::store::log::LogState;
     use statedb::{ClusterVersion, Command, Limits, LogId, Timestamp};
 
+    use super::super::RaftNode;
     use super::super::identity::Identity;
     use super::super::tests::{Cluster, TIMING};
     use super::super::types::StoredMembership;
@@ -584,23 +586,56 @@ mod tests {
         assert_eq!(answers.unwrap().count().await, 0);
     }
 
+    /// A connection of the leader to a follower, both of which have the entry `newest`.
+    struct ToFollower<'a> {
+        leader: &'a RaftNode,
+        follower: &'a RaftNode,
+        newest: LogId,
+        connection: PeerConnection,
+    }
+
+    impl<'a> ToFollower<'a> {
+        async fn new(cluster: &'a Cluster) -> Self {
+            let (leader, follower) = (cluster.node(cluster.leader().await), cluster.follower().await);
+            let (newest, _) = leader.propose_until_answered(Command::ExpireOpens).await.unwrap();
+            let (connection, follower) = (leader.peers.connection(follower), cluster.node(follower));
+            follower.applied_through(newest.index).await;
+            // A busy machine must not end the wait for an answer.
+            let connection = PeerConnection { silence_max: Duration::from_secs(30), ..connection };
+            Self { leader, follower, newest, connection }
+        }
+
+        /// Sends a request without entries. Returns the error, if there is one.
+        async fn heartbeat(&mut self) -> Result<(), String> {
+            let (vote, prev_log_id) = (self.leader.vote(), Some(convert::log_id(self.newest)));
+            let request =
+                AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
+            let option = RPCOption::new(self.connection.silence_max);
+            let answer = self.connection.append_entries(request, option).await;
+            answer.map(|answer| assert!(answer.is_success())).map_err(|error| error.to_string())
+        }
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_stream_of_a_follower_ends_if_it_keeps_the_log_from_being_purged() {
         let cluster = Cluster::new().await;
-        let (leader, follower) = (cluster.node(cluster.leader().await), cluster.follower().await);
-        let (newest, _) = leader.propose_until_answered(Command::ExpireOpens).await.unwrap();
-        cluster.node(follower).applied_through(newest.index).await;
-        let prev_log_id = Some(convert::log_id(newest));
-        let mut connection = leader.peers.connection(follower);
-        let mut heartbeat = async || {
-            let (vote, entries) = (leader.vote(), Vec::new());
-            let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: None };
-            connection.append_entries(request, RPCOption::new(Duration::from_secs(30))).await
-        };
-        leader.peers.retention().give_up(newest.index);
-        assert!(heartbeat().await.unwrap().is_success());
-        leader.peers.retention().give_up(newest.index + 1);
-        assert!(heartbeat().await.unwrap_err().to_string().contains("too far behind"));
+        let mut to = ToFollower::new(&cluster).await;
+        to.leader.peers.retention().give_up(to.newest.index);
+        to.heartbeat().await.unwrap();
+        to.leader.peers.retention().give_up(to.newest.index + 1);
+        assert!(to.heartbeat().await.unwrap_err().contains("too far behind"));
+    }
+
+    /// Otherwise the leader would wait for its answer, and never send it another entry.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_follower_that_finds_that_it_has_lost_data_closes_its_lane() {
+        let cluster = Cluster::new().await;
+        let mut to = ToFollower::new(&cluster).await;
+        to.heartbeat().await.unwrap();
+        let _not_rebuilt = cluster.hold_snapshots().await;
+        to.follower.voting.forget(Start::NONE).await.unwrap();
+        let error = to.heartbeat().await.unwrap_err();
+        assert!(error.contains("closed the connection"), "{error}");
     }
 
     #[test]

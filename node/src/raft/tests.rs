@@ -117,7 +117,7 @@ pub(super) struct Cluster {
 /// The snapshots that leaders send to the nodes of a cluster.
 #[derive(Default)]
 struct Snapshots {
-    /// How many have begun to arrive.
+    /// How many have been begun.
     received: AtomicU64,
     /// While this is locked, no node stores one.
     stored: Arc<tokio::sync::Mutex<()>>,
@@ -126,7 +126,7 @@ struct Snapshots {
 impl Snapshots {
     /// Counts and delays a request if it is a snapshot.
     async fn admit(&self, path: &str) {
-        if path.ends_with("/InstallSnapshot") {
+        if path.ends_with("/InstallSnapshot") || path.ends_with("/CopyState") {
             self.received.fetch_add(1, Ordering::Relaxed);
             drop(self.stored.lock().await);
         }
@@ -271,6 +271,11 @@ impl Cluster {
             }
         })
         .await;
+    }
+
+    /// Keeps all nodes from getting snapshots, until the result is dropped.
+    pub(super) async fn hold_snapshots(&self) -> tokio::sync::OwnedMutexGuard<()> {
+        Arc::clone(&self.snapshots.stored).lock_owned().await
     }
 
     pub(super) fn node(&self, id: u64) -> &RaftNode {
@@ -1232,13 +1237,13 @@ async fn commit_until(leader: &RaftNode, is_done: impl Fn(u64) -> bool) -> u64 {
 /// until the snapshot arrives. Returns the follower, the leader and the newest entry.
 async fn snapshot_is_sent(cluster: &mut Cluster) -> (u64, Arc<RaftNode>, u64) {
     let away = cluster.follower().await;
-    cluster.register(away, 61).await;
     cluster.kill(away).await;
     let leader = Arc::clone(&cluster.running[&cluster.leader().await].node);
     let missed = commit_until(&leader, |_| true).await;
     commit_until(&leader, |_| purged(&leader) > missed).await;
+    let before = cluster.snapshots.received.load(Ordering::Relaxed);
     cluster.restart(away).await;
-    let newest = commit_until(&leader, |_| cluster.snapshots.received.load(Ordering::Relaxed) > 0).await;
+    let newest = commit_until(&leader, |_| cluster.snapshots.received.load(Ordering::Relaxed) > before).await;
     (away, leader, newest)
 }
 
@@ -1246,7 +1251,8 @@ async fn snapshot_is_sent(cluster: &mut Cluster) -> (u64, Arc<RaftNode>, u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_entries_after_a_snapshot_are_kept_until_the_peer_has_stored_it() {
     let mut cluster = Cluster::with_log_limits(3, LogLimits { kept_entries: 2, ..LogLimits::DEFAULT }).await;
-    let storing = Arc::clone(&cluster.snapshots.stored).lock_owned().await;
+    cluster.register(cluster.leader().await, 61).await;
+    let storing = cluster.hold_snapshots().await;
     let (away, leader, sent) = snapshot_is_sent(&mut cluster).await;
     let began = Instant::now();
     commit_until(&leader, |index| index > sent + 20 && began.elapsed() > 5 * purge::LOOK_EVERY).await;
@@ -1263,7 +1269,8 @@ async fn the_entries_after_a_snapshot_are_kept_until_the_peer_has_stored_it() {
 async fn the_log_is_purged_at_its_limit_although_a_peer_never_stores_its_snapshot() {
     let limits = LogLimits { kept_entries: 2, len: 4096, len_for_peers: 16 * 1024 };
     let mut cluster = Cluster::with_log_limits(3, limits).await;
-    let _hangs = Arc::clone(&cluster.snapshots.stored).lock_owned().await;
+    cluster.register(cluster.leader().await, 61).await;
+    let _hangs = cluster.hold_snapshots().await;
     let (_, leader, sent) = snapshot_is_sent(&mut cluster).await;
     commit_until(&leader, |_| purged(&leader) > sent).await;
 }
