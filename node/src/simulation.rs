@@ -20,7 +20,8 @@
 //! an empty directory.
 //!
 //! Then there are no new faults, and links and disks work again. Within 30 s, every node has to serve again
-//! with the same state, and every client gets its open back.
+//! with the same state, and every client gets its open back. It may take a minute longer if a disk was lost,
+//! and a machine has lost power.
 //!
 //! # What is simulated
 //!
@@ -39,6 +40,8 @@
 //! - A second lost disk in one run: it could lose a majority.
 //! - Failed writes of the votes and of the stored state. The data directories are real files, and only the
 //!   log notices a full or failing disk.
+//! - A log that has lost synced entries at its end, while the leader is lost, too. Nobody can notice that
+//!   (`docs/limits.md`). A seed that does this fails, such as 10393.
 //! - Samba, its shim and TLS. The chaos tests (`tests/src/chaos`) have them, without a seed that reproduces a
 //!   run.
 
@@ -62,14 +65,14 @@ use crate::telemetry::{self, LogFormat};
 /// The seeds that `cargo test` runs. The first one runs twice, and one has faults of more than a minute.
 const SEEDS: Range<u64> = 48..51;
 
-/// Seeds that have found a fault of the code, which `cargo test` runs, too.
+/// Seeds that `cargo test` runs, too, because each of them shows a planted bug (`tests/planted-bugs`). If a
+/// change of the code lets a seed do something else, `make planted-bugs` fails, and another one has to be
+/// found.
 ///
-/// - 2: the first sync of the log fails after a restart. The node acknowledged nothing, and did not end.
-/// - 3009: a candidate is told of a vote for itself in a later term, in which it never stood. It led with the
-///   older vote.
-/// - 1000119: a node learns that it has lost data while the leader waits for its answer. It never got another
-///   entry.
-const REGRESSIONS: [u64; 3] = [2, 3009, 1_000_119];
+/// - 33: `entries-not-in-tail`, `purged-before-stored`
+/// - 10276: `failed-sync-unnoticed`
+/// - 10606: `vote-for-a-peer`
+const REGRESSIONS: [u64; 3] = [33, 10_276, 10_606];
 
 /// How long a simulated cluster has faults, in seconds of its own time.
 const FAULTS_FOR_S: u64 = 10;

@@ -23,6 +23,10 @@ use crate::raft::{LogLimits, StateDigest};
 /// How long a cluster without faults may take until all nodes serve, and all clients have what they want.
 const SETTLED_WITHIN_MS: u64 = 30_000;
 
+/// How much longer it may take if a disk is lost after a power failure. The others may know of entries that
+/// only this disk had, and wait a minute for them.
+const LOST_ENTRIES_AWAITED_MS: u64 = 65_000;
+
 /// After this time, the service manager starts a process again that has ended by itself.
 const RESTART_AFTER_MS: u64 = 500;
 
@@ -95,6 +99,8 @@ pub(super) struct World {
     digests: BTreeMap<u64, u64>,
     /// Whether a majority may have lost entries that another node still has.
     majority_has_forgotten: bool,
+    /// How long the cluster may take to recover from the faults so far.
+    settled_within_ms: u64,
     /// What has happened, for the report of a violation.
     events: Vec<String>,
     /// A hash of everything that the simulator has seen.
@@ -218,6 +224,7 @@ impl World {
             repairs: BTreeMap::new(),
             digests: BTreeMap::new(),
             majority_has_forgotten: false,
+            settled_within_ms: SETTLED_WITHIN_MS,
             events: Vec::new(),
             trace: 0,
             dir,
@@ -271,7 +278,7 @@ impl World {
 
     /// Waits until all nodes serve with the same state, and all clients have what they want.
     fn settle(&mut self, when: &str) -> Result<(), Violation> {
-        let deadline_ms = self.now_ms + SETTLED_WITHIN_MS;
+        let deadline_ms = self.now_ms + self.settled_within_ms;
         while let Some(obstacle) = self.obstacle() {
             if self.now_ms >= deadline_ms {
                 return Err(format!("{when}, the cluster does not recover: {obstacle}"));
@@ -343,11 +350,14 @@ impl World {
                 continue;
             }
             let Some(raft) = process.raft() else { continue };
-            node.has_lost_power &= raft.recovery().is_some();
+            let is_recovering = raft.recovery().is_some();
+            node.has_lost_power &= is_recovering;
+            // Until it is rebuilt, it may have entries that all others have lost and replaced.
+            let is_comparable = !(is_recovering && self.majority_has_forgotten);
             let (applied, digest) = raft.read(|state| {
                 self.clients.check(state).map_err(|violation| format!("node {id}: {violation}"))?;
                 let applied = state.applied().map(|applied| applied.index);
-                let is_new = applied != node.seen;
+                let is_new = applied != node.seen && is_comparable;
                 let compared = applied.filter(|index| is_new && index % COMPARE_EVERY == 0);
                 let digest = compared.map(|index| {
                     state.check_invariants();
@@ -366,7 +376,7 @@ impl World {
                 return Err(format!("node {id} has another state than others after entry {index}"));
             }
             if node.forgot_at_ms.is_some_and(|at_ms| at_ms + Node::REBUILT_WITHIN_MS < self.now_ms)
-                && raft.recovery().is_none()
+                && !is_recovering
             {
                 node.forgot_at_ms = None;
             }
@@ -421,15 +431,21 @@ impl World {
         if node.memory_dir.exists() {
             fs::remove_dir_all(&node.memory_dir).expect("the process has ended");
         }
-        // Without that directory, the node has acknowledged only what was synced.
-        node.has_lost_power = self.setup.has_memory_dirs;
+        node.has_lost_power = true;
         self.majority_may_have_forgotten();
     }
 
     /// Durable opens need not survive if a majority forgets what it had only in memory.
     fn majority_may_have_forgotten(&mut self) {
+        let nodes = || self.nodes.values();
+        if nodes().any(|node| node.forgot_at_ms.is_some()) && nodes().any(|node| node.machine.boot > 1) {
+            self.settled_within_ms = SETTLED_WITHIN_MS + LOST_ENTRIES_AWAITED_MS;
+        }
+        // Without directories in memory, only synced entries are acknowledged. But only the memory of a
+        // leader shows that a damaged log has lost its end.
+        let memory_counts = self.setup.has_memory_dirs || nodes().any(|node| node.is_damaged);
         let forgetting =
-            self.nodes.values().filter(|node| node.has_lost_power || node.forgot_at_ms.is_some());
+            nodes().filter(|node| (node.has_lost_power && memory_counts) || node.forgot_at_ms.is_some());
         if forgetting.count() > self.nodes.len() / 2 {
             self.note("a majority may have forgotten entries".to_owned());
             self.clients.lose_durable_opens();
