@@ -24,8 +24,9 @@ use crate::os;
 /// busy.
 const WRITE_EVERY: Duration = Duration::from_millis(500);
 
-/// A node is busy if it has more changes of opens than this within [`WRITE_EVERY`]. To write so many opens
-/// takes about 10 ms.
+/// A node is busy if more opens than this are orphaned or reclaimed within [`WRITE_EVERY`]. To write so many
+/// takes about 10 ms. Other changes do not count: sled needs about 5 KiB of memory for each record of a
+/// batch, and the orphans of a node come in one batch anyway.
 const BUSY_ABOVE: usize = 1000;
 
 /// Sends work to the thread. The thread ends when the last clone is dropped.
@@ -44,8 +45,8 @@ pub(super) struct Status {
     synced_next: AtomicU64,
     /// Whether the thread already knows that there is something to write.
     is_told: AtomicBool,
-    /// How many changes of opens there were in the current period of [`WRITE_EVERY`].
-    changed_opens: AtomicUsize,
+    /// How many opens were orphaned or reclaimed in the current period of [`WRITE_EVERY`].
+    moved_opens: AtomicUsize,
     /// Whether the node was busy in the period before.
     was_busy: AtomicBool,
     /// Whether there may be persistent opens. Once true, it stays so until the process ends.
@@ -58,14 +59,14 @@ impl Status {
         self.failure.get()
     }
 
-    /// Whether so many opens change that the copy is only written if the log has to be purged.
+    /// Whether so many opens move that the copy is only written if the log has to be purged.
     pub(super) fn is_busy(&self) -> bool {
-        self.was_busy.load(Ordering::Relaxed) || self.changed_opens.load(Ordering::Relaxed) > BUSY_ABOVE
+        self.was_busy.load(Ordering::Relaxed) || self.moved_opens.load(Ordering::Relaxed) > BUSY_ABOVE
     }
 
     /// Begins the next period in which changes are counted.
     fn begin_period(&self) {
-        self.was_busy.store(self.changed_opens.swap(0, Ordering::Relaxed) > BUSY_ABOVE, Ordering::Relaxed);
+        self.was_busy.store(self.moved_opens.swap(0, Ordering::Relaxed) > BUSY_ABOVE, Ordering::Relaxed);
     }
 
     /// Notes that there may be persistent opens.
@@ -132,10 +133,10 @@ impl AppliedWriter {
         Arc::clone(&self.status)
     }
 
-    /// Notes that the state has changed, and in how many opens. That is written within [`WRITE_EVERY`],
-    /// unless the node is busy.
-    pub(super) fn changed(&self, opens: usize) -> Result<(), StoreError> {
-        self.status.changed_opens.fetch_add(opens, Ordering::Relaxed);
+    /// Notes that the state has changed, and how many opens were orphaned or reclaimed. That is written
+    /// within [`WRITE_EVERY`], unless the node is busy.
+    pub(super) fn changed(&self, moved_opens: usize) -> Result<(), StoreError> {
+        self.status.moved_opens.fetch_add(moved_opens, Ordering::Relaxed);
         if self.status.is_told.swap(true, Ordering::AcqRel) {
             return self.status.failure.get().map_or(Ok(()), |failure| Err(failure.clone()));
         }

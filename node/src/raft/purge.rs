@@ -3,8 +3,8 @@
 //! Entries are purged only after the stored state has their effects. A short log makes a restart fast. But a
 //! purge waits, up to a limit in bytes, in two cases:
 //!
-//! - The node is busy. To store the state would take processor time from clients, for example from those that
-//!   reclaim the opens of a dead node.
+//! - The node is busy, because clients reclaim the opens of a dead node. To store the state would take
+//!   processor time from them.
 //! - A living peer needs the entries: it is behind, or gets a snapshot. Without them it would need another
 //!   snapshot, and in a busy cluster it might never catch up.
 //!

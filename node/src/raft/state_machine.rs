@@ -23,7 +23,7 @@ use statedb::store::log::LogState;
 use statedb::{
     BreakTarget, Changes, Command, Durability, DurableFileId, Event, EventKind, FileKey, Incarnation, Limits,
     NodeId, NodeState, Outcome, Owner, PublicAddress, Record, ShareName, Snapshot, State, Timestamp,
-    Transition,
+    Transition, TransitionKind,
 };
 use tokio::sync::{broadcast, watch};
 use tracing::trace;
@@ -452,7 +452,11 @@ impl StateMachine {
             (machine.state.applied(), changes, machine.unix_origin_ms, machine.up())
         };
         self.shared.set_up(up);
-        self.writer.changed(changes.opens.len()).map_err(io::Error::other)?;
+        let transitions = applied_entries.iter().flat_map(|entry| &entry.transitions);
+        let moved = transitions.filter(|transition| {
+            matches!(transition.kind, TransitionKind::Orphaned { .. } | TransitionKind::Reclaimed { .. })
+        });
+        self.writer.changed(moved.count()).map_err(io::Error::other)?;
         let are_new = applied.map(|applied| applied.index) > self.shared.replays_through;
         if are_new {
             self.shared.events.push(events, unix_origin_ms);
