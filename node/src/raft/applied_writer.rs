@@ -2,9 +2,9 @@
 //!
 //! Applying does not wait for the copy, which may lag behind. Changed records are only read and encoded when
 //! they are written. So a record that changes often is written once in [`WRITE_EVERY`], and a record that is
-//! added and removed meanwhile is never written. A busy node writes only before its log is purged: after the
-//! death of a node, the processor time goes to the clients that reclaim their opens. After a failure the next
-//! change returns the error, and Raft stops the node.
+//! added and removed meanwhile is never written. During a large failover a node is *busy*, and writes only
+//! before its log is purged. This leaves the processor to the clients that reclaim their opens. After a
+//! failure the next change returns the error, and Raft stops the node.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -59,7 +59,7 @@ impl Status {
         self.failure.get()
     }
 
-    /// Whether so many opens move that the copy is only written if the log has to be purged.
+    /// Whether a large failover is in progress. Then the copy is only written before the log is purged.
     pub(super) fn is_busy(&self) -> bool {
         self.was_busy.load(Ordering::Relaxed) || self.moved_opens.load(Ordering::Relaxed) > BUSY_ABOVE
     }

@@ -6,7 +6,7 @@
 //! - The node is busy, because clients reclaim the opens of a dead node. To store the state would take
 //!   processor time from them.
 //! - A living peer needs the entries: it is behind, or gets a snapshot. Without them it would need another
-//!   snapshot, and in a busy cluster it might never catch up.
+//!   snapshot, and under load it might never catch up.
 //!
 //! openraft does not purge entries that it is sending to a follower. So a follower that falls behind by more
 //! than the limit loses its stream, and gets a snapshot.
@@ -33,7 +33,7 @@ const DONE_WITHIN: Duration = Duration::from_secs(2);
 /// one file of 16 MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLimits {
-    /// How many entries stay after a purge, so that a follower that was away for a moment needs no snapshot.
+    /// How many entries stay after a purge, so that a follower needs no snapshot after a short outage.
     /// A node that is not busy purges when it has twice as many.
     pub kept_entries: u64,
     /// From this size in bytes on, a busy node purges, too, unless a peer needs the entries. A quarter of
