@@ -280,6 +280,7 @@ fn add_others(seeds: &mut Seeds) {
         last: log_id,
         start: 5,
         leads: true,
+        needs_leader: false,
     };
     seeds.add("sample", &confirmed);
     seeds.add("sample", &raft::CopyStateRequest { envelope });

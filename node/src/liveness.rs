@@ -71,6 +71,8 @@ pub struct PeerStatus {
     pub node: NodeId,
     /// Whether it was heard within the last few heartbeats.
     pub is_heard: bool,
+    /// Whether it has last said that it may have forgotten votes or entries, and does not take part yet.
+    pub is_recovering: bool,
     /// How long ago it was last heard. `None` if it was never heard since this process started.
     pub silent_for: Option<Duration>,
     /// The longest recent sync of the log on its disk.
@@ -272,6 +274,7 @@ impl Liveness {
         let status = |(id, peer): (&u64, &table::Peer)| PeerStatus {
             node: NodeId(*id),
             is_heard: table.hears(peer, now),
+            is_recovering: peer.state.is_recovering,
             silent_for: peer.heard_at.map(|heard_at| now.since(heard_at)),
             sync: peer.state.sync,
             state_digest: peer.state.state_digest,

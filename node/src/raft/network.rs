@@ -110,6 +110,10 @@ impl Acknowledged {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn forget(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (0, None);
+    }
+
     /// Notes an answer to the leader of `term`. Fails if a follower lacks an entry that it has acknowledged
     /// to the same leader, because it has lost data. openraft only has a debug assertion for this. In a
     /// release build, it would still count this follower.
@@ -201,9 +205,15 @@ impl Peers {
         self.peer(peer, |connections| &connections.bulk)
     }
 
-    /// The newest entry that a peer has acknowledged to this node since this process was started.
+    /// The newest entry that a peer has acknowledged to this node, as far as this process remembers.
     pub(super) fn acknowledged_by(&self, peer: u64) -> Option<u64> {
         self.shared.connections.get(&peer)?.acknowledged.newest().1.map(|newest| newest.index)
+    }
+
+    /// Forgets what all peers have acknowledged, because this node has to be rebuilt. The cluster may have
+    /// replaced these entries.
+    pub(super) fn forget_acknowledged(&self) {
+        self.shared.connections.values().for_each(|connections| connections.acknowledged.forget());
     }
 
     fn peer(&self, peer: u64, choose: impl FnOnce(&Connections) -> &Channel) -> Option<Peer> {

@@ -39,9 +39,10 @@
 //!   In the second round, it must have the same start as in the first one: it would not be the leader
 //!   otherwise.
 //!
-//! If a node is missing for [`GO_ON_AFTER`], the others go on without it. Clients have given up by then what
-//! only that node still knows. When it is back, it learns from its peers that it has to be rebuilt. In the
-//! same way, they vote for candidates with older logs if the node with the newest one is not elected.
+//! If a node is missing for [`GO_ON_AFTER`], the others go on without it, provided that they can elect a
+//! leader. Clients have given up by then what only that node still knows. When it is back, it learns from its
+//! peers that it has to be rebuilt. In the same way, they vote for candidates with older logs if the node
+//! with the newest one is not elected.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -53,7 +54,7 @@ use openraft::raft::VoteRequest;
 use openraft::type_config::alias::SnapshotOf;
 use proto::pb::raft::v1 as pb;
 use statedb::store::StoreError;
-use statedb::store::election::{ElectionStore, Forgotten};
+use statedb::store::election::{ElectionStore, Forgotten, Start};
 use statedb::store::log::Position;
 use statedb::{LogId, NodeId};
 use tokio::time::Instant;
@@ -168,6 +169,8 @@ struct Answers {
     recovering: Vec<NodeId>,
     /// The start of each peer that has answered.
     starts: BTreeMap<u64, u64>,
+    /// How many of these peers vote, or will do so without a leader.
+    voters: usize,
     /// The newest entry of all these peers.
     newest: Option<Position>,
     /// Whether one of them leads.
@@ -190,7 +193,8 @@ impl Reports {
     /// `is_elsewhere` says whether other nodes hear a silent one.
     fn add(&mut self, answers: &Answers, nodes: usize, is_elsewhere: impl Fn(NodeId) -> bool) -> bool {
         let silent = &answers.silent;
-        if answers.starts.len() < nodes / 2 {
+        // Without a majority for an election, the silent nodes are needed as they are.
+        if answers.voters < nodes / 2 {
             self.silent = None;
         } else if self.silent.as_ref().is_none_or(|(known, _)| known != silent) {
             self.silent = Some((silent.clone(), Instant::now()));
@@ -220,11 +224,12 @@ async fn ask_to_confirm(peers: &Peers, term: u64) -> Answers {
             Ok(pb::ConfirmResponse { committed: Some(log_id), .. }) => {
                 return Answers { confirmed: Some((peer, log_id.into())), ..answers };
             }
-            Ok(pb::ConfirmResponse { is_recovering, last, start, leads, .. }) => {
+            Ok(pb::ConfirmResponse { is_recovering, last, start, leads, needs_leader, .. }) => {
                 if is_recovering {
                     answers.recovering.push(NodeId(peer));
                 }
                 answers.starts.insert(peer, start);
+                answers.voters += usize::from(!needs_leader);
                 let last = last.map(Position::from);
                 answers.newest = answers.newest.max(last);
                 answers.has_leader |= leads;
@@ -388,10 +393,12 @@ impl RaftNode {
         let mut since = Instant::now();
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            let missing = self.liveness.peers().into_iter().filter(|peer| !peer.is_heard);
-            let missing: Vec<NodeId> = missing.map(|peer| peer.node).collect();
-            // A node that is cut off must not leave the others behind: they may have a leader.
-            let has_majority = missing.len() <= self.voters.len() / 2;
+            let peers = self.liveness.peers();
+            let missing: Vec<_> = peers.iter().filter(|peer| !peer.is_heard).map(|peer| peer.node).collect();
+            // Without a majority this node must not leave the others behind. They may have a leader, or be
+            // needed to elect one.
+            let voters = peers.iter().filter(|peer| peer.is_heard && !peer.is_recovering).count();
+            let has_majority = self.voting.remembers() && voters >= self.voters.len() / 2;
             let is_stuck = has_majority
                 && !self.liveness.has_quorum()
                 && !self.voting.store().may_elect(self.last_position())
@@ -446,25 +453,29 @@ impl RaftNode {
 
     /// Asks a peer what it remembers of this node, and forgets if it remembers more. Returns false if there
     /// is no answer.
-    async fn recall(&self, peer: u64) -> bool {
+    pub(super) async fn recall(&self, peer: u64) -> bool {
         let Some(mut client) = self.peers.control(peer) else { return true };
         let request = pb::RecallRequest { envelope: Some(client.envelope) };
         let answer = network::within(RECALL_WITHIN, client.client.recall(request)).await;
         let Ok(answer) = answer.map(tonic::Response::into_inner) else { return false };
-        let (start, known) = (answer.start.into(), answer.known_start.into());
-        let is_superseded = self.voting.store().start().is_superseded_by(known);
-        let last_log_index = self.status().last_log_index;
+        let (start, known) = (Start::from(answer.start), Start::from(answer.known_start));
+        let (store, last_log_index) = (self.voting.store(), self.status().last_log_index);
+        let is_superseded = store.start().is_superseded_by(known);
+        // A peer that was left behind remembers entries that the cluster has given up.
+        let acknowledged = answer.acknowledged.filter(|_| !start.is_superseded_by(store.start_of(peer)));
+        let is_lost =
+            |index| Some(index) > last_log_index && !store.knows_of_loss(index, self.last_position());
+        let has_lost_entries = acknowledged.is_some_and(is_lost);
         let mut written = self.voting.write(move |store| store.peer_started(peer, start)).await;
-        // After a crash, a node may have forgotten some entries, and knows that.
-        let forgets_entries = self.voting.store().forgotten() == Forgotten::NewestEntries;
-        if is_superseded || (answer.acknowledged > last_log_index && !forgets_entries) {
+        if is_superseded || has_lost_entries {
             warn!(
                 peer,
-                acknowledged = answer.acknowledged,
+                acknowledged,
                 last_log_index,
                 "a peer remembers later data of this node than its data directory has, which must be an old \
                  copy: this node is rebuilt from the others"
             );
+            self.peers.forget_acknowledged();
             written = written.and(self.voting.forget(known).await);
         }
         if let Err(error) = written {
@@ -483,6 +494,7 @@ mod tests {
         let starts = [(2, 7)].into_iter().chain(start.map(|start| (3, start)));
         Answers {
             silent: if start.is_none() { vec![NodeId(3)] } else { Vec::new() },
+            voters: starts.clone().count(),
             starts: starts.collect(),
             newest: Some(Position { term: 1, index: newest }),
             ..Answers::default()
@@ -511,5 +523,18 @@ mod tests {
         assert!(!reports.add(&answers(None, 9), 3, |_| true));
         assert!(!reports.add(&answers(None, 9), 3, |_| false));
         assert!(reports.add(&answers(None, 9), 3, |_| false));
+    }
+
+    /// Node 3 would have to be rebuilt, too, and no majority would ever vote again.
+    #[tokio::test(start_paused = true)]
+    async fn a_missing_node_is_not_left_behind_if_the_others_cannot_elect_a_leader() {
+        let mut reports = Reports::default();
+        let node_2_is_empty = Answers { voters: 0, ..answers(None, 9) };
+        for _ in 0..4 {
+            assert!(!reports.add(&node_2_is_empty, 3, |_| false));
+            tokio::time::advance(GO_ON_AFTER).await;
+        }
+        let node_3_is_back = Answers { voters: 1, ..answers(Some(5), 9) };
+        assert_eq!([(); 2].map(|()| reports.add(&node_3_is_back, 3, |_| false)), [false, true]);
     }
 }

@@ -16,7 +16,7 @@ use proto::pb::ops::v1::NodeReport;
 use proto::pb::raft::v1 as pb;
 use proto::pb::raft::v1::raft_server::{Raft, RaftServer};
 use proto::pb::storage::v1 as stored;
-use statedb::store::election::Start;
+use statedb::store::election::{Forgotten, Start};
 use statedb::{Command, DurableFileId, NodeId, Record, State};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -420,6 +420,7 @@ impl<A: Answers> Raft for RaftService<A> {
             last: last.map(Into::into),
             start: self.node.voting.store().start().into(),
             leads: self.node.leading().is_some() && self.node.liveness.has_quorum(),
+            needs_leader: self.node.voting.store().forgotten() == Forgotten::Everything,
         }))
     }
 

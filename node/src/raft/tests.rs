@@ -18,7 +18,7 @@ use statedb::fixtures::{FILE, RWH, create, create_with, description, dh2q, lease
 use statedb::store::StoreError;
 use statedb::store::applied::AppliedStore;
 use statedb::store::election::{ElectionStore, Start};
-use statedb::store::log::LogStore;
+use statedb::store::log::{LogStore, Position};
 use statedb::{
     Arbiter, ChangeSettings, ClusterVersion, Command, Create, FileKey, Incarnation, Instance, Limits, LogId,
     Millis, NodeId, OpenDescription, Operation, Oplock, Outcome, Owner, Record, Request, SettingsChange,
@@ -623,6 +623,75 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
         cluster.register(node, instance + 2).await;
         cluster.states_are_equal();
     }
+}
+
+/// Starts a follower again without entries that it has acknowledged, while only the leader runs. Before that,
+/// `recover` gets its election store, the leader and the leader's newest entry. Returns both nodes.
+async fn lose_newest_entries(
+    cluster: &mut Cluster,
+    recover: impl FnOnce(&ElectionStore, u64, Option<Position>),
+) -> (u64, u64) {
+    let (leader, node) = (cluster.leader().await, cluster.follower().await);
+    cluster.register(node, 61).await;
+    cluster.kill(node).await;
+    let copy = tempfile::tempdir().expect("a directory");
+    copy_dir(cluster.dirs[&node].path(), copy.path());
+    cluster.restart(node).await;
+    cluster.rejoins(node).await;
+    let other = (1..=3).find(|id| ![leader, node].contains(id)).expect("there are three");
+    cluster.kill(other).await;
+    cluster.register(node, 62).await;
+    cluster.kill(node).await;
+
+    std::fs::copy(cluster.dirs[&node].path().join("election"), copy.path().join("election")).expect("copied");
+    let log = LogStore::open(&copy.path().join("log")).expect("opens").state().expect("readable");
+    let boot = os::boot_id().expect("Linux");
+    let store = ElectionStore::open(copy.path(), boot, 0, &log, true, [leader, other]).expect("opens");
+    assert!(cluster.node(leader).acknowledged_by(node) > log.last.map(|last| last.index));
+    recover(&store, leader, cluster.node(leader).last_position());
+    cluster.dirs.insert(node, copy);
+    cluster.restart(node).await;
+    (leader, node)
+}
+
+/// Waits until a node has heard what a peer remembers of it. Returns whether it still takes part.
+async fn remembers_after_recall(node: &RaftNode, peer: u64) -> bool {
+    within(async || {
+        while !node.recall(peer).await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+    node.voting.remembers()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_does_not_know_of_its_lost_entries_stops_voting() {
+    let mut cluster = Cluster::new().await;
+    let (leader, node) = lose_newest_entries(&mut cluster, |_, _, _| {}).await;
+    assert!(!remembers_after_recall(cluster.node(node), leader).await);
+}
+
+/// A node that forgets everything needs a leader. If a majority did that, the cluster would never recover.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_recovered_from_a_power_failure_is_not_taken_for_an_old_copy() {
+    let mut cluster = Cluster::new().await;
+    let recover = |store: &ElectionStore, _, newest| store.elect_from(newest).expect("written");
+    let (leader, node) = lose_newest_entries(&mut cluster, recover).await;
+    assert!(remembers_after_recall(cluster.node(node), leader).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_was_left_behind_does_not_make_the_others_forget() {
+    let mut cluster = Cluster::new().await;
+    let recover = |store: &ElectionStore, leader, _| store.leave_behind(leader).expect("written");
+    let (leader, node) = lose_newest_entries(&mut cluster, recover).await;
+    assert!(remembers_after_recall(cluster.node(node), leader).await);
+    assert!(!remembers_after_recall(cluster.node(leader), node).await);
+    assert!(
+        remembers_after_recall(cluster.node(node), leader).await,
+        "also with the next start of the leader"
+    );
 }
 
 /// A request for a vote from a node with a very long log.

@@ -328,6 +328,15 @@ impl ElectionStore {
         last >= self.record().oldest_log
     }
 
+    /// Whether this node knows that it may have lost the entry at `index` in a crash of its machine, and has
+    /// not caught up since. `last` is the newest entry of its log.
+    #[must_use]
+    pub fn knows_of_loss(&self, index: u64, last: Option<Position>) -> bool {
+        let Record { forgotten, oldest_log, .. } = *self.record();
+        forgotten == Forgotten::NewestEntries
+            || (last < oldest_log && oldest_log.is_some_and(|oldest| index <= oldest.index))
+    }
+
     /// Records that this node votes for no candidate with an older log than this one. If it had only
     /// forgotten the newest entries, it has recovered by that.
     pub fn elect_from(&self, newest_log: Option<Position>) -> Result<(), StoreError> {

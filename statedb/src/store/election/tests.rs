@@ -153,6 +153,11 @@ fn entries_may_be_forgotten_if_the_log_lacks_what_was_acknowledged_early() {
     let store = open(false).expect("opens");
     assert_eq!(store.forgotten(), Forgotten::Nothing);
     assert_eq!([None, older, newest, newer].map(|last| store.may_elect(last)), [false, false, true, true]);
+    assert_eq!([9, 10].map(|index| store.knows_of_loss(index, older)), [true, false]);
+    assert!(
+        !store.knows_of_loss(9, Some(Position { term: 4, index: 7 })),
+        "a later leader has other entries"
+    );
 
     store.acknowledge_early(true).expect("written");
     store.stop().expect("written");
