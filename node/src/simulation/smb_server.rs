@@ -87,10 +87,13 @@ async fn serve(
         let until = serving.map(|serving| serving.until);
         tokio::select! {
             biased;
-            // Also if the lease is extended at this moment: its clients have left.
             () = sleep_until(until), if until.is_some() => return,
             event = events.next() => {
                 let Some(Ok(AttachEvent { event: Some(event) })) = event else { return };
+                // The timer may be a millisecond late. The clients have left by then.
+                if serving.is_some_and(|serving| !serving.may_serve()) {
+                    return;
+                }
                 let owner = serving.map(|serving| serving.owner);
                 let (owner, until_ns) = match (event, owner) {
                     (Event::Attached(attached), _) => {
