@@ -159,7 +159,13 @@ impl RaftNode {
         if wait().metrics(|now| index(&now.snapshot) >= Some(upto), "snapshot").await.is_ok() {
             self.raft.trigger().purge_log(upto).await?;
             if kept < needed {
-                warn!(behind = needed, "a node is too far behind for the log, and gets the whole state");
+                let behind = self.matching().filter(|(_, index)| *index < upto);
+                warn!(
+                    node_ids = ?behind.map(|(id, _)| id).collect::<Vec<_>>(),
+                    behind = needed,
+                    "a node is too far behind for the log, and gets the whole state; if this happens again, \
+                     check its disk and its network"
+                );
                 self.peers.retention().give_up(upto);
             }
             let _ = wait().metrics(|now| index(&now.purged) >= Some(upto), "purged").await;
@@ -173,11 +179,16 @@ impl RaftNode {
         if self.peers.retention().snapshots.load(Ordering::Relaxed) > 0 {
             return Some(purged);
         }
+        self.matching().map(|(_, index)| index).filter(|index| *index >= purged).min()
+    }
+
+    /// The living peers of this leader, and the newest entry that each is known to have.
+    fn matching(&self) -> impl Iterator<Item = (u64, u64)> {
         let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_heard);
-        let metrics = self.metrics.borrow_watched();
-        let matching = metrics.replication.as_ref()?;
-        let matching = heard.filter_map(|peer| index(matching.get(&peer.node.0)?));
-        matching.filter(|index| *index >= purged).min()
+        heard.filter_map(|peer| {
+            let metrics = self.metrics.borrow_watched();
+            Some((peer.node.0, index(metrics.replication.as_ref()?.get(&peer.node.0)?)?))
+        })
     }
 }
 
