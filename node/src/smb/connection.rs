@@ -4,15 +4,17 @@
 //! the sidecar may ask for records ([`SmbdConnection::fetch`]). The process answers that before it sends
 //! anything else.
 
-use std::io;
+use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::os::unix::net::UnixStream as StdUnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
 use frame::{Database, FrameBuffer, FrameError, Record, RecordKey, Reply, Request};
 use samba::records::{ServerId, SharedRecord, file_of_key, open_of_key, tree_id_of_key};
 use statedb::{Directory, DurableFileId, FileKey};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::net::unix::UCred;
 
@@ -232,9 +234,7 @@ fn text_of_address(bytes: &[u8]) -> String {
 /// A connection, from the sidecar's side.
 #[derive(Debug)]
 pub struct SmbdConnection {
-    stream: UnixStream,
-    /// The bytes of the last read. Kept, so that no request has to prepare a buffer.
-    read: Vec<u8>,
+    socket: Socket,
     received: FrameBuffer,
     /// The process and user at the other end, as the kernel reports them.
     peer: UCred,
@@ -255,8 +255,7 @@ impl SmbdConnection {
         let peer = stream.peer_cred()?;
         let (received, expected) = (FrameBuffer::new(), Vec::new());
         Ok(Self {
-            stream,
-            read: Vec::with_capacity(READ_LEN),
+            socket: Socket::new(stream)?,
             received,
             peer,
             request_id: 0,
@@ -404,7 +403,7 @@ impl SmbdConnection {
     pub async fn reply(&mut self, reply: &Reply) -> Result<(), ConnectionError> {
         let mut bytes = Vec::new();
         reply.encode(self.request_id, &mut bytes).map_err(|source| self.frame_error(source))?;
-        Ok(self.stream.write_all(&bytes).await?)
+        Ok(self.socket.write_all(&bytes).await?)
     }
 
     async fn receive_within(&mut self, patience: Duration) -> Result<(u32, Request), ConnectionError> {
@@ -420,10 +419,9 @@ impl SmbdConnection {
             if let Some(frame) = frame {
                 return Request::decode(&frame).map(Some).map_err(|source| self.frame_error(source));
             }
-            self.read.clear();
-            match self.stream.read_buf(&mut self.read).await {
-                Ok(0) => return Ok(None),
-                Ok(_) => self.received.push(&self.read).map_err(|source| self.frame_error(source))?,
+            match self.socket.read().await {
+                Ok([]) => return Ok(None),
+                Ok(bytes) => self.received.push(bytes).map_err(|source| self.frame_error(source))?,
                 // A killed process has not read everything, which resets the connection.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
                 Err(error) => return Err(error.into()),
@@ -453,9 +451,79 @@ impl SmbdConnection {
     }
 }
 
+/// A unix socket that wakes this process only if there is something to read.
+///
+/// A socket of tokio is also watched for room to write. Linux reports that each time the other end reads, so
+/// the sidecar would interrupt `smbd` once more for each reply.
+#[derive(Debug)]
+struct Socket {
+    stream: AsyncFd<StdUnixStream>,
+    /// Kept, so that no request has to prepare a buffer.
+    buffer: Vec<u8>,
+}
+
+impl Socket {
+    fn new(stream: UnixStream) -> io::Result<Self> {
+        let stream = stream.into_std()?;
+        // SAFETY: the stream owns its descriptor, and nothing here closes or replaces it.
+        #[expect(unsafe_code, reason = "tokio cannot see that the descriptor of a stream never changes")]
+        let stream = unsafe { AsyncFd::register_with_interest(stream, Interest::READABLE) }?;
+        Ok(Self { stream, buffer: vec![0; READ_LEN] })
+    }
+
+    /// Waits for the next bytes. There are none at the end of the stream.
+    async fn read(&mut self) -> io::Result<&[u8]> {
+        loop {
+            let mut readable = self.stream.readable().await?;
+            let Ok(read) = readable.try_io(|stream| stream.get_ref().read(&mut self.buffer)) else {
+                continue;
+            };
+            let len = read?;
+            // A short read has emptied the socket. This saves the system call that would find that out.
+            if len < self.buffer.len() {
+                readable.clear_ready();
+            }
+            return Ok(&self.buffer[..len]);
+        }
+    }
+
+    async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let written = match self.stream.get_ref().write(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
+            written => written?,
+        };
+        if written < bytes.len() {
+            // The process does not read. A second descriptor is watched for room until it does.
+            let mut watched = UnixStream::from_std(self.stream.get_ref().try_clone()?)?;
+            watched.write_all(&bytes[written..]).await?;
+        }
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn more_than_a_socket_holds_is_sent_and_its_end_is_noticed() {
+        let (near, far) = UnixStream::pair().expect("a pair of sockets");
+        let [mut near, mut far] = [near, far].map(|stream| Socket::new(stream).expect("it is open"));
+        let sent: Vec<u8> = (0..=250).cycle().take(4_000_000).collect();
+        let send = async {
+            near.write_all(&sent).await.expect("the other end reads");
+            drop(near);
+        };
+        let mut received = Vec::new();
+        let receive = async {
+            while let bytes @ [_, ..] = far.read().await.expect("it is open") {
+                received.extend_from_slice(bytes);
+            }
+        };
+        let both = tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(send, receive) });
+        both.await.expect("no wake-up is lost");
+        assert!(received == sent, "{} of {} bytes", received.len(), sent.len());
+    }
 
     #[test]
     fn the_address_of_a_client_is_readable() {
