@@ -28,6 +28,7 @@ use self::open_lookup::OpenLookup;
 pub(super) use self::recoveries::Loss;
 use super::orphans::crashed_processes::CrashedProcesses;
 use crate::lease::ServiceLease;
+use crate::os;
 
 /// How long the ctdbd of this node may take to answer, also for another ctdbd that it asks.
 const ANSWERS_WITHIN: Duration = Duration::from_millis(500);
@@ -61,5 +62,5 @@ async fn ask<R: Send + 'static>(
 ) -> Result<R, CtdbError> {
     let socket = socket.to_owned();
     let ask = move || question(&mut Connection::open(&socket, patience)?);
-    tokio::task::spawn_blocking(ask).await.expect("nothing in it panics")
+    os::run_blocking(ask).await
 }
