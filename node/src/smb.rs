@@ -7,6 +7,7 @@
 //! | [`connection`] | one process: frames in, frames out |
 //! | [`capture`] | stores and deletes of records, turned into requests |
 //! | [`local_opens`] | the opens of this `smbd`, and how the cluster learns of their changes |
+//! | `group_commit` | lets concurrent requests share a commit while the machine is overloaded |
 //! | [`tree_connects`] | when a client may enter a share, and which clients have |
 //! | [`orphans`] | places orphans in this node's databases, and deletes files for a dead `smbd` |
 //! | `drain` | empties this node while an operator keeps clients away from it |
@@ -28,6 +29,7 @@ pub mod capture;
 pub mod connection;
 pub mod ctdb;
 mod drain;
+mod group_commit;
 mod incarnation;
 pub mod local_opens;
 pub mod orphans;

@@ -292,8 +292,7 @@ impl Capture {
     async fn grant(&self, description: &OpenDescription) -> Result<Outcome, Refused> {
         let deadline = Instant::now() + DELETED_FILE_CLOSED_WITHIN;
         loop {
-            let (_, outcome) =
-                self.opens.proposer.propose(Request::Grant(Box::new(description.clone()))).await?;
+            let (_, outcome) = self.opens.propose(Request::Grant(Box::new(description.clone()))).await?;
             match outcome {
                 Outcome::Rejected(Rejection::SharingViolation { with })
                     if Instant::now() < deadline && self.is_of_deleted_file(with) =>

@@ -20,12 +20,13 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tracing::{debug, warn};
 
 use super::connection::SmbdConnection;
+use super::group_commit::GroupCommit;
 use super::processes::{has_lost_client, is_ending_or_killed};
 use super::refused::Refused;
 use super::smbd::SmbdSetup;
 use super::tracker::Tracker;
 use crate::error_chain::chain;
-use crate::proposer::{Proposer, RequestError};
+use crate::proposer::{Decided, Proposer, RequestError};
 use crate::raft::{RaftNode, StateChange};
 
 pub use self::index::{LocalOpen, OpenIndex};
@@ -46,6 +47,7 @@ pub struct LocalOpens {
     pub(super) tracker: Arc<Tracker>,
     index: SyncMutex<OpenIndex>,
     stripes: [Arc<Mutex<()>>; STRIPES],
+    group_commit: GroupCommit,
 }
 
 impl LocalOpens {
@@ -69,7 +71,14 @@ impl LocalOpens {
             index.insert(LocalOpen::committed(description, process));
         }
         let stripes = std::array::from_fn(|_| Arc::default());
-        Self { proposer, raft, smbd, tracker, index: SyncMutex::new(index), stripes }
+        let (index, group_commit) = (SyncMutex::new(index), GroupCommit::default());
+        Self { proposer, raft, smbd, tracker, index, stripes, group_commit }
+    }
+
+    /// Makes one of the frequent requests, for a CREATE, a LOCK or a CLOSE, and waits for its decision. It
+    /// may be delayed to share its commit. Requests that go to the proposer directly can overtake it then.
+    pub(super) async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
+        self.group_commit.run(async || self.proposer.propose(request).await).await
     }
 
     /// The opens as they are now.
@@ -256,7 +265,7 @@ impl LocalOpens {
     }
 
     pub(super) async fn close(&self, id: DurableFileId) -> Result<(), RequestError> {
-        let (_, outcome) = self.proposer.propose(Request::Close(id)).await?;
+        let (_, outcome) = self.propose(Request::Close(id)).await?;
         // If another node has the open by now, smbd deletes only an old copy of the record.
         debug!(durable_file_id = %id, %outcome, "closed an open");
         self.index().remove(id);

@@ -62,7 +62,7 @@ impl LocalOpens {
         if change.is_empty() || self.index().get(open).is_none() {
             return Ok(());
         }
-        let (_, outcome) = self.proposer.propose(Request::Update(change.clone().into())).await?;
+        let (_, outcome) = self.propose(Request::Update(change.clone().into())).await?;
         debug!(durable_file_id = %open, ?change, %outcome, "the byte-range locks of an open change");
         match outcome {
             Outcome::Updated => self.index().change_locks(&change),
