@@ -6,7 +6,8 @@
 //! how many requests may wait.
 //!
 //! Tens of thousands of requests a second take these steps. So each `select!` first tries what is usually
-//! ready, and rare steps are boxed: the future of a request is copied when its task starts.
+//! ready. The future of a request has some KiB. It is boxed, because tokio would copy it several times, and
+//! so are its rare steps.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -99,7 +100,7 @@ impl HandleService {
             };
             match begun {
                 Ok(Some(request)) => {
-                    tasks.spawn(self.clone().attend(request, responses.clone()));
+                    tasks.spawn(Box::pin(self.clone().attend(request, responses.clone())));
                 }
                 Ok(None) => {}
                 Err(status) => {
@@ -210,7 +211,7 @@ impl HandleService {
             *room = None;
             let verdict_within = self.raft.times().now().verdict_within();
             tokio::select! {
-                () = delayed_reclaim::until_verdict(&self.raft, node, &request, verdict_within) => {}
+                () = Box::pin(delayed_reclaim::until_verdict(&self.raft, node, &request, verdict_within)) => {}
                 () = attached.ended.cancelled() => return Err(NoAnswer::Ever(self.point.gone())),
             }
             *room = Some(attached.room(0).await);

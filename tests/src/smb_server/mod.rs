@@ -43,7 +43,7 @@ use statedb::{
     Create, DurableFileId, FileKey, Incarnation, Instance, LeaseId, LeaseState, Lock, NodeId,
     OpenDescription, Opened, Operation, OplockLevel, Outcome, Owner, Request, SessionId, Sid,
 };
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
@@ -122,11 +122,19 @@ pub struct SmbServer {
     _tasks: Arc<JoinSet<()>>,
 }
 
-/// A request on its way to the sidecar, with the channel for the answers.
+/// A request on its way to the sidecar, with the channel for its first answer.
 #[derive(Debug)]
 struct Asked {
     request: pb::HandleRequest,
-    said: mpsc::Sender<Said>,
+    reply: oneshot::Sender<Reply>,
+}
+
+/// An answer of the sidecar.
+#[derive(Debug)]
+enum Reply {
+    /// The request waits for a break. Its next answer comes through this channel.
+    Interim(oneshot::Receiver<Reply>),
+    Final(Said),
 }
 
 impl SmbServer {
@@ -255,32 +263,31 @@ impl SmbServer {
         request: &Request,
         interim: impl FnOnce(),
     ) -> Result<pb::Answer, SmbServerError> {
-        let (asked, mut said) = self.asked(request.into());
+        let (asked, reply) = self.asked(request.into());
         let mut given_up = GivenUp { node: self, request_id: Some(asked.request.request_id) };
         self.requests.send(asked).await.map_err(|_| SmbServerError::Stopped)?;
-        let mut next = said.recv().await;
-        if let Some(Said::Pending(_)) = next {
+        let mut reply = reply.await;
+        if let Ok(Reply::Interim(next)) = reply {
             interim();
-            next = said.recv().await;
+            reply = next.await;
         }
         given_up.request_id = None;
-        match next.ok_or(SmbServerError::AnswerLost)? {
-            Said::Answer(pb::Answer { ntstatus, reason, .. }) if ntstatus != 0 => {
+        match reply.map_err(|_| SmbServerError::AnswerLost)? {
+            Reply::Final(Said::Answer(pb::Answer { ntstatus, reason, .. })) if ntstatus != 0 => {
                 Err(SmbServerError::Rejected { ntstatus, reason })
             }
-            Said::Answer(answer) => Ok(answer),
-            Said::Refused(refused) => Err(SmbServerError::Refused(refused.reason)),
-            Said::Pending(_) => Err(SmbServerError::Unexpected(Outcome::BreakPending)),
+            Reply::Final(Said::Answer(answer)) => Ok(answer),
+            Reply::Final(Said::Refused(refused)) => Err(SmbServerError::Refused(refused.reason)),
+            _ => Err(SmbServerError::Unexpected(Outcome::BreakPending)),
         }
     }
 
-    fn asked(&self, request: Ask) -> (Asked, mpsc::Receiver<Said>) {
+    fn asked(&self, request: Ask) -> (Asked, oneshot::Receiver<Reply>) {
         let request_id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let incarnation = self.owner.incarnation.0;
         let request = pb::HandleRequest { incarnation, request_id, request: Some(request) };
-        // Capacity for an interim and a final answer.
-        let (sender, said) = mpsc::channel(2);
-        (Asked { request, said: sender }, said)
+        let (reply, replied) = oneshot::channel();
+        (Asked { request, reply }, replied)
     }
 }
 
@@ -408,8 +415,8 @@ async fn converse(sidecar: Channel, mut asked: mpsc::Receiver<Asked>) {
         loop {
             tokio::select! {
                 next = asked.recv(), if waiting.len() < REQUESTS_MAX => {
-                    let Some(Asked { request, said }) = next else { return };
-                    waiting.insert(request.request_id, said);
+                    let Some(Asked { request, reply }) = next else { return };
+                    waiting.insert(request.request_id, reply);
                     // There is capacity, because every request in the channel is also in `waiting`.
                     if requests.try_send(request).is_err() {
                         break;
@@ -417,14 +424,16 @@ async fn converse(sidecar: Channel, mut asked: mpsc::Receiver<Asked>) {
                 }
                 response = responses.message() => {
                     let Ok(Some(pb::HandleResponse { request_id, result: Some(result) })) = response else { break };
-                    let is_final = !matches!(result, Said::Pending(_));
-                    if let Some(said) = waiting.get(&request_id) {
-                        // The caller may have stopped waiting.
-                        let _ = said.try_send(result);
-                    }
-                    if is_final {
-                        waiting.remove(&request_id);
-                    }
+                    let Some(caller) = waiting.remove(&request_id) else { continue };
+                    let reply = if let Said::Pending(_) = result {
+                        let (next, replied) = oneshot::channel();
+                        waiting.insert(request_id, next);
+                        Reply::Interim(replied)
+                    } else {
+                        Reply::Final(result)
+                    };
+                    // The caller may have stopped waiting.
+                    let _ = caller.send(reply);
                 }
             }
         }

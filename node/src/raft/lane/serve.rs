@@ -128,7 +128,7 @@ fn requests(
 /// Proposes the commands of a peer, many at the same time.
 async fn propose(node: &RaftNode, lane: Lane<pb::ProposeRequest>) -> Result<(), LaneError> {
     let (outgoing, incoming) = lane.split();
-    let answers = incoming.map_ok(|request| answer(node, request).map(Ok));
+    let answers = incoming.map_ok(|request| Box::pin(answer(node, request)).map(Ok));
     send(answers.try_buffer_unordered(UNDER_WAY_MAX), outgoing).await
 }
 
