@@ -25,7 +25,7 @@ use tonic::{
 use tonic_prost::ProstCodec;
 
 use crate::{
-    cluster::{Cluster, ClusterError, ClusterOptions},
+    cluster::{Cluster, ClusterError, ClusterOptions, Disks},
     net::free_endpoint,
     process::{ProcessError, ProcessGroup, processor_time},
     simulated_client::{RWH, SimulatedClient},
@@ -127,8 +127,8 @@ impl Peers {
     /// The names of the systems, in the order of [`Self::commit`].
     pub const NAMES: [&str; 2] = ["etcd", "Holdfast"];
 
-    /// Starts both, and lets them warm up.
-    pub async fn start(program: PathBuf) -> Result<Self, PeersError> {
+    /// Starts both, and lets them warm up. The sidecars have these disks; etcd has those of the machine.
+    pub async fn start(program: PathBuf, disks: Disks) -> Result<Self, PeersError> {
         let dir = tempfile::Builder::new().prefix("holdfast-etcd-").tempdir()?;
         let addresses: Vec<[SocketAddr; 2]> =
             (0..NODES).map(|_| [free_endpoint(), free_endpoint()]).collect();
@@ -160,7 +160,8 @@ impl Peers {
         };
         let silent = |_| tonic::Status::deadline_exceeded("it has no leader");
         time::timeout(READY_WITHIN, answers).await.map_err(silent)?;
-        let holdfast = Cluster::start(ClusterOptions::without_samba(program)).await?;
+        let holdfast =
+            Cluster::start(ClusterOptions { disks, ..ClusterOptions::without_samba(program) }).await?;
         let servers = holdfast.attach_servers().await?;
         let mut peers = Self { etcd, channels, holdfast, servers, _dir: dir };
         for system in 0..Self::NAMES.len() {

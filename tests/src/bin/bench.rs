@@ -17,6 +17,7 @@
 use std::{
     error::Error,
     fs,
+    num::NonZeroUsize,
     path::PathBuf,
     process::ExitCode,
     time::{Duration, Instant},
@@ -63,10 +64,18 @@ struct Arguments {
     /// Compare all features.
     #[arg(long, conflicts_with = "comparisons")]
     side_by_side: bool,
-    /// Compare the commits with those of etcd (Debian: etcd-server) instead, with 1 to 1024 requests in
-    /// progress.
+    /// Compare the commits with those of etcd (Debian: etcd-server) instead.
     #[arg(long, conflicts_with_all = ["comparisons", "side_by_side", "only"])]
     peers: bool,
+    /// How many requests are in progress at the same time in that comparison.
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_value = "1,4,16,64,256,1024",
+        requires = "peers"
+    )]
+    in_progress: Vec<NonZeroUsize>,
     /// Let every sync of the sidecars' files take this much longer.
     #[arg(long, value_name = "MS", default_value_t = 0)]
     sync_delay: u64,
@@ -120,7 +129,7 @@ fn main() -> ExitCode {
 
 async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     if arguments.peers {
-        let document = peers(Duration::from_secs(arguments.seconds)).await?;
+        let document = peers(&arguments).await?;
         if let Some(path) = &arguments.json {
             fs::write(path, format!("{document:#}\n"))?;
         }
@@ -370,18 +379,16 @@ async fn throughput(pair: &Pair, connections: usize, time: Duration) -> Result<V
     Ok(document)
 }
 
-/// How many requests are in progress at the same time.
-const IN_PROGRESS: [usize; 6] = [1, 4, 16, 64, 256, 1024];
-
-async fn peers(time: Duration) -> Result<Value, Box<dyn Error>> {
-    let mut peers = Peers::start(std::env::current_exe()?).await?;
+async fn peers(arguments: &Arguments) -> Result<Value, Box<dyn Error>> {
+    let time = Duration::from_secs(arguments.seconds);
+    let mut peers = Peers::start(std::env::current_exe()?, arguments.disks()).await?;
     println!("Commits on three nodes, {} s each, in turns of {} s.\n", time.as_secs(), TURN.as_secs());
     println!(
         "    {:>11}  {:<10} {:>10} {:>9} {:>9} {:>14} {:>14}",
         "in progress", "", "per second", "p50 ms", "p99 ms", "processor µs", "written bytes"
     );
     let mut document = json!({ "seconds": time.as_secs() });
-    for in_progress in IN_PROGRESS {
+    for in_progress in arguments.in_progress.iter().map(|number| number.get()) {
         let mut commits = Peers::NAMES.map(|_| Commits::default());
         while commits.iter().any(|commits| commits.elapsed < time) {
             for (system, commits) in commits.iter_mut().enumerate() {
