@@ -16,7 +16,7 @@ use proto::pb::ops::v1::NodeReport;
 use proto::pb::raft::v1 as pb;
 use proto::pb::raft::v1::raft_server::{Raft, RaftServer};
 use proto::pb::storage::v1 as stored;
-use statedb::store::election::{Forgotten, Start};
+use statedb::store::election::{ElectionStore, Forgotten, Start};
 use statedb::{Command, DurableFileId, NodeId, Record, State};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -383,8 +383,14 @@ impl<A: Answers> Raft for RaftService<A> {
         // Only for its effect: if the peer was restarted, this node asks it in return.
         let _ = self.node.check(&caller, Some(envelope));
         let store = self.node.voting.store();
+        let start = store.start();
+        // The peer stores this start, unless it knows a later one.
+        if store.is_start_untold() && !start.is_superseded_by(envelope.known_start.into()) {
+            let told = self.node.voting.write(ElectionStore::tell_start).await;
+            told.map_err(|error| Status::internal(error.to_string()))?;
+        }
         Ok(Response::new(pb::RecallResponse {
-            start: store.start().into(),
+            start: start.into(),
             known_start: store.start_of(from).into(),
             acknowledged: self.node.acknowledged_by(from),
         }))

@@ -12,7 +12,8 @@
 //!
 //! A node also numbers its starts, and remembers the newest start of each peer. If a peer knows a [`Start`]
 //! of this node that the node itself does not know, then the node's disk is an old copy
-//! ([`Forgotten::Everything`]).
+//! ([`Forgotten::Everything`]). A start of which no peer was told leaves its number to the next one.
+//! Otherwise an old copy that is started often enough would pass for a newer one.
 //!
 //! # What must stay true
 //!
@@ -50,8 +51,8 @@ const VOTE_LEN: usize = 8 + 8 + 1;
 /// and the peers.
 const PEERS_END: usize = 8 + 8 + 16 + 1 + 1 + PEERS_MAX * 16;
 
-/// The length of a [`Record`]: the first part, two flags, the oldest log, and 14 unused bytes.
-const RECORD_LEN: usize = PEERS_END + 1 + 1 + 16 + 14;
+/// The length of a [`Record`]: the first part, two flags, the oldest log, a flag, and 13 unused bytes.
+const RECORD_LEN: usize = PEERS_END + 1 + 1 + 16 + 1 + 13;
 
 /// Which of its promises to peers a node may have forgotten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,6 +148,8 @@ struct RecordFile {
 struct Record {
     /// The newest start on this directory.
     start: Start,
+    /// Whether no peer can have stored this start yet.
+    is_start_untold: bool,
     /// Votes are given only in terms below this one.
     terms_end: u64,
     /// The boot of the machine during which the node was last started.
@@ -219,7 +222,8 @@ impl ElectionStore {
         let peers =
             peers.into_iter().map(|peer| (peer, before.peers.get(&peer).copied().unwrap_or_default()));
         let record = Record {
-            start: Start::new(before.start.count() + 1, nonce),
+            start: Start::new(before.start.count() + u64::from(!before.is_start_untold), nonce),
+            is_start_untold: true,
             terms_end: before.terms_end.max(newest.map_or(0, |vote| vote.term).saturating_add(TERMS_AHEAD)),
             boot,
             is_stopped: false,
@@ -248,6 +252,17 @@ impl ElectionStore {
     #[must_use]
     pub fn start(&self) -> Start {
         self.record().start
+    }
+
+    /// Whether [`Self::tell_start`] has not been called since this start.
+    #[must_use]
+    pub fn is_start_untold(&self) -> bool {
+        self.record().is_start_untold
+    }
+
+    /// Records that a peer is about to store this start. The next start gets a greater number.
+    pub fn tell_start(&self) -> Result<(), StoreError> {
+        self.change(|record| record.is_start_untold = false)
     }
 
     /// The newest start of a peer that this node knows. The default stands for none.
@@ -430,6 +445,7 @@ impl Record {
     fn new(boot: u128) -> Self {
         Self {
             start: Start::NONE,
+            is_start_untold: false,
             terms_end: 0,
             boot,
             is_stopped: true,
@@ -460,6 +476,7 @@ impl Record {
         let Position { term, index } = self.oldest_log.unwrap_or(Position { term: 0, index: 0 });
         bytes.extend([u8::from(self.acknowledges_early), u8::from(self.oldest_log.is_some())]);
         bytes.extend([term, index].map(u64::to_le_bytes).concat());
+        bytes.push(u8::from(self.is_start_untold));
         bytes.resize(RECORD_LEN, 0);
         bytes.try_into().expect("it has this length")
     }
@@ -482,7 +499,18 @@ impl Record {
         let (acknowledges_early, has_oldest_log) = (fields.u8() != 0, fields.u8() != 0);
         let oldest_log = Position { term: fields.u64(), index: fields.u64() };
         let oldest_log = has_oldest_log.then_some(oldest_log);
-        Ok(Self { start, terms_end, boot, is_stopped, forgotten, peers, acknowledges_early, oldest_log })
+        let is_start_untold = fields.u8() != 0;
+        Ok(Self {
+            start,
+            is_start_untold,
+            terms_end,
+            boot,
+            is_stopped,
+            forgotten,
+            peers,
+            acknowledges_early,
+            oldest_log,
+        })
     }
 }
 

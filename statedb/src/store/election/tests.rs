@@ -19,8 +19,10 @@ fn log(term: u64) -> LogState {
     LogState { vote: Some(vote(term)), last, ..LogState::default() }
 }
 
+/// A start of which a peer is told.
 fn open(dir: &Path, boot: u128, log: &LogState) -> Result<ElectionStore, StoreError> {
-    ElectionStore::open(dir, boot, NONCE, log, true, [2, 3])
+    let store = ElectionStore::open(dir, boot, NONCE, log, true, [2, 3])?;
+    store.tell_start().map(|()| store)
 }
 
 #[test]
@@ -119,6 +121,19 @@ fn an_older_vote_in_the_place_of_a_newer_one_is_noticed() {
     std::fs::remove_file(dir.path().join("vote")).expect("removed");
     let error = open(dir.path(), BOOT, &log(7)).expect_err("damaged").to_string();
     assert!(error.contains("move the node's data directory away"), "{error}");
+}
+
+#[test]
+fn an_old_copy_is_noticed_however_often_it_is_started_alone() {
+    let dir = tempfile::tempdir().expect("a directory");
+    drop(open(dir.path(), BOOT, &log(4)).expect("opens"));
+    let copy = std::fs::read(dir.path().join(ELECTION_FILE)).expect("readable");
+    let known = open(dir.path(), BOOT, &log(4)).expect("opens").start();
+    std::fs::write(dir.path().join(ELECTION_FILE), copy).expect("writable");
+    for nonce in 0..3 {
+        let alone = ElectionStore::open(dir.path(), BOOT, nonce, &log(4), true, [2, 3]).expect("opens");
+        assert!(alone.start().is_superseded_by(known), "start {}", alone.start());
+    }
 }
 
 #[test]
