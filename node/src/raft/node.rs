@@ -59,6 +59,10 @@ use crate::transport::{Arrival, Transport};
 /// The pause between two attempts to form a new cluster.
 const FORM_AFTER: Duration = Duration::from_millis(200);
 
+/// How long a new cluster may be without a leader before it is formed again. An election takes a fraction of
+/// that.
+const FIRST_LEADER_WITHIN: Duration = Duration::from_secs(3);
+
 /// How long a node of a new cluster may take to answer.
 const FORM_WITHIN: Duration = Duration::from_secs(1);
 
@@ -356,7 +360,7 @@ impl RaftNode {
         };
         tokio::spawn(node.stop.clone().run_until_cancelled_owned(tasks));
         if node.voters.keys().next() == Some(&id) && node.is_new() {
-            tokio::spawn(Arc::clone(&node).form_cluster());
+            tokio::spawn(node.stop.clone().run_until_cancelled_owned(Arc::clone(&node).form_cluster()));
         }
         Ok(node)
     }
@@ -841,7 +845,13 @@ impl RaftNode {
                 self.initialize().await
             };
             match formed.await {
-                Ok(()) => return info!(nodes = self.voters.len(), "a new cluster is formed"),
+                Ok(()) => {
+                    info!(nodes = self.voters.len(), "a new cluster is formed");
+                    // Peers that are restarted before the first election have to be told again.
+                    let mut leader = self.leader.clone();
+                    let _ = tokio::time::timeout(FIRST_LEADER_WITHIN, leader.wait_for(Option::is_some)).await;
+                    continue;
+                }
                 // This may take days, so only changes are logged.
                 Err(why) if why != obstacle => {
                     info!(why, "waiting for all nodes of a new cluster");

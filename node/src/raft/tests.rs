@@ -584,6 +584,19 @@ async fn a_cluster_is_formed_anew_when_all_directories_were_removed() {
     cluster.states_are_equal();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_is_formed_although_a_majority_is_restarted_before_the_first_election() {
+    let mut cluster = Cluster::new().await;
+    within(async || cluster.node(1).voting.until_remembers(true).await).await;
+    for id in [2, 3] {
+        cluster.kill(id).await;
+    }
+    for id in [2, 3] {
+        cluster.restart(id).await;
+    }
+    cluster.register(2, 60).await;
+}
+
 fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a directory");
     for entry in std::fs::read_dir(from).expect("a directory") {
