@@ -55,12 +55,14 @@ impl GroupCommit {
         Self { is_overloaded, requests, group: RwLock::default() }
     }
 
-    /// Runs a proposal, at once or together with others. Those of one group begin in the order of the calls.
+    /// Runs a proposal, at once or together with others. Proposals begin in the order of the calls.
     pub(super) async fn run<T>(&self, propose: impl AsyncFnOnce() -> T) -> T {
         let (_in_progress, is_concurrent) = self.begin();
         match self.group.try_write() {
             Ok(_first) if is_concurrent && (self.is_overloaded)() => sleep(DELAY).await,
             Ok(_) => {}
+            // A group is released, and goes first.
+            Err(_) if self.group.try_read().is_ok() => drop(self.group.write().await),
             Err(_) => drop(self.group.read().await),
         }
         propose().await
