@@ -70,10 +70,10 @@ const SEEDS: Range<u64> = 48..51;
 /// change of the code lets a seed do something else, `make planted-bugs` fails, and another one has to be
 /// found.
 ///
-/// - 33: `entries-not-in-tail`, `purged-before-stored`
+/// - 8: `entries-not-in-tail`, `purged-before-stored`
 /// - 10276: `failed-sync-unnoticed`
 /// - 10606: `vote-for-a-peer`
-const REGRESSIONS: [u64; 3] = [33, 10_276, 10_606];
+const REGRESSIONS: [u64; 3] = [8, 10_276, 10_606];
 
 /// How long a simulated cluster has faults, in seconds of its own time.
 const FAULTS_FOR_S: u64 = 10;
