@@ -131,6 +131,7 @@ struct Asked {
 
 /// An answer of the sidecar.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly all are the large one")]
 enum Reply {
     /// The request waits for a break. Its next answer comes through this channel.
     Interim(oneshot::Receiver<Reply>),
