@@ -1,7 +1,7 @@
 //! The disks of all nodes are full at the same time. Nothing that was acknowledged is lost, and the cluster
 //! serves again when there is space. A service manager restarts the sidecars, and nobody else does anything.
 
-use std::time::Duration;
+use std::{fs, sync::mpsc, time::Duration};
 
 use futures::{StreamExt, future::join_all, stream};
 use harness::{
@@ -10,7 +10,10 @@ use harness::{
     smb_server::{SmbServer, SmbServerError},
     storage::Storage,
 };
-use statedb::{Create, DurableFileId, Instance, OpenedHow};
+use statedb::{
+    Create, DurableFileId, Instance, OpenedHow,
+    store::log::{Entry, LogStore, Position},
+};
 use tokio::time;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
@@ -138,4 +141,31 @@ async fn a_cluster_with_full_disks_loses_nothing_and_recovers_when_there_is_spac
     for disks in [Disks::awaited(Duration::ZERO), Disks::USUAL] {
         fill_all_disks(ClusterOptions { disks, ..ClusterOptions::without_samba(PROGRAM) }).await;
     }
+}
+
+/// Such a disk accepts a write, and fails at the sync. The page cache keeps the entry, so a restarted node
+/// finds it, and acknowledges it.
+#[test]
+fn an_entry_whose_sync_has_failed_on_a_thin_provisioned_disk_is_on_disk_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(pool) = Storage::mount_small_or_skip(dir.path(), DISK_MEBIBYTES).unwrap() else { return };
+    let log_dir = dir.path().join("disk");
+    fs::create_dir(&log_dir).unwrap();
+    let Some(mut disk) = Storage::mount_or_skip(&log_dir).unwrap() else { return };
+    let log_dir = log_dir.join("log");
+    let entry = Entry { position: Position { term: 1, index: 0 }, payload: vec![7; 100_000].into() };
+
+    let log = LogStore::open(&log_dir).unwrap();
+    pool.fill().unwrap();
+    let (done, synced) = mpsc::channel();
+    log.append([entry.clone()], Box::new(move |result| drop(done.send(result)))).unwrap();
+    synced.recv().unwrap().expect_err("the pool is full");
+    drop(log);
+    pool.make_space().unwrap();
+
+    let found = || LogStore::open(&log_dir).unwrap().read(0..1, usize::MAX).unwrap();
+    assert!(found() == [entry.clone()], "after the restart");
+    // This empties the page cache, like a restart of the machine.
+    disk.change_device().unwrap();
+    assert!(found() == [entry], "on disk");
 }

@@ -20,12 +20,16 @@
 //! a fixed size and a crc32 of their own, payloads a checked header. A damaged byte then always fails a
 //! checksum, wherever it is, and the log does not open.
 //!
+//! After a failed sync, Linux keeps the pages that it could not write, and reports the next sync as
+//! successful. So each start compares the newest chunks with the disk, and writes them again if they differ.
+//!
 //! One kind of damage cannot be detected here: a file system that has lost the end of a file after a sync.
 
 mod codec;
 
 use std::fmt;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -35,6 +39,7 @@ use raft_log::api::raft_log_writer::RaftLogWriter;
 use raft_log::chunked_wal::{ChunkedWal, Config as WalConfig};
 use raft_log::codeq::OffsetSize;
 use raft_log::{Callback, Config, RaftLog, RaftWalTypes};
+use rustix::fs::{Advice, fadvise};
 
 use self::codec::{Payload, StoreHeader, WalTypes};
 use super::error::StoreError;
@@ -46,6 +51,9 @@ const LOG_FORMAT_VERSION: u32 = 1;
 /// The size at which a chunk file is closed and the next one begun. Purging removes whole chunks, so the log
 /// takes up to one chunk more than it needs. The entries of the open chunk are always held in memory.
 const CHUNK_SIZE_MAX: usize = 16 * 1024 * 1024;
+
+/// How many chunks a process may leave that are not synced: the open one, and the one that it was closing.
+const UNSYNCED_CHUNKS_MAX: usize = 2;
 
 /// How many bytes of payloads are held in memory: the open chunk, and the one before it. So followers that
 /// keep up cause no reads from disk.
@@ -165,12 +173,11 @@ impl LogStore {
     }
 
     fn try_open(dir: &Path, chunk_size_max: usize) -> Result<Self, StoreError> {
-        std::fs::create_dir_all(dir)
-            .map_err(|error| StoreError::io("create the log directory", dir, error))?;
+        fs::create_dir_all(dir).map_err(|error| StoreError::io("create the log directory", dir, error))?;
         let config = config(dir, chunk_size_max)?;
         // A killed process may not have synced its newest chunk. raft-log begins a new one, which must not be
         // on disk without the end of the last.
-        sync_files(dir).map_err(|error| StoreError::io("sync the log in", dir, error))?;
+        sync_files(dir, &config.wal)?;
         let mut raft_log = RaftLog::open(Arc::new(config.clone()))
             .map_err(|error| explain_open_error(dir, &config, error))?;
         check_version(dir, &mut raft_log)?;
@@ -589,9 +596,36 @@ fn locate_damage(config: &WalConfig) -> Option<(PathBuf, String, String)> {
     damage
 }
 
-/// Waits until all files in a directory are on disk.
-fn sync_files(dir: &Path) -> io::Result<()> {
-    std::fs::read_dir(dir)?.try_for_each(|file| std::fs::File::open(file?.path())?.sync_all())
+/// Waits until all files of the log are on disk.
+fn sync_files(dir: &Path, config: &WalConfig) -> Result<(), StoreError> {
+    let failed = |error: io::Error| match error.kind() {
+        io::ErrorKind::WouldBlock => StoreError::Locked { path: dir.to_owned() },
+        _ => StoreError::io("sync the log in", dir, error),
+    };
+    let _lock = ChunkedWal::<RaftWalTypes<WalTypes>>::acquire_lock(config).map_err(failed)?;
+    let paths = fs::read_dir(dir).map_err(failed)?.map(|file| file.map(|file| file.path()));
+    let mut paths = paths.collect::<io::Result<Vec<_>>>().map_err(failed)?;
+    // The name of a chunk has its offset, with leading zeros. That of the lock file comes before them.
+    paths.sort_unstable();
+    for (age, path) in paths.iter().rev().enumerate() {
+        File::open(path).and_then(|file| file.sync_all()).map_err(failed)?;
+        if age < UNSYNCED_CHUNKS_MAX {
+            repeat_failed_writes(path).map_err(failed)?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes a synced file again if the disk has not got what is in the page cache.
+fn repeat_failed_writes(path: &Path) -> io::Result<()> {
+    let cached = fs::read(path)?;
+    fadvise(File::open(path)?, 0, None, Advice::DontNeed)?;
+    if fs::read(path).is_ok_and(|on_disk| on_disk == cached) {
+        return Ok(());
+    }
+    let mut file = File::options().write(true).open(path)?;
+    file.write_all(&cached)?;
+    file.sync_all()
 }
 
 fn explain_read_error(dir: &Path, index: u64, error: &io::Error) -> StoreError {
