@@ -24,7 +24,7 @@ use tokio::time;
 
 use crate::{
     cluster::{Cluster, ClusterError, ClusterOptions, node_id},
-    process::ProcessError,
+    process::{ProcessError, peak_memory},
     quantiles::{quantiles, quantiles_json},
     simulated_client::{RWH, SimulatedClient},
     smb_server::{Granted, SmbServer, SmbServerError},
@@ -116,6 +116,8 @@ pub struct Step {
     pub leases_lost: Vec<usize>,
     /// Opens that were not reclaimed.
     pub opens_lost: usize,
+    /// The most memory that one of the running sidecars has had in use since its start, in bytes.
+    pub peak_memory: u64,
 }
 
 impl Step {
@@ -132,6 +134,7 @@ impl Step {
             "ms": quantiles_json(&self.times),
             "leases_lost": self.leases_lost,
             "opens_lost": self.opens_lost,
+            "peak_memory_bytes": self.peak_memory,
         })
     }
 }
@@ -139,6 +142,7 @@ impl Step {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:<44} {:>8.2} s", self.what, self.elapsed.as_secs_f64())?;
+        write!(f, " {:>6} MiB", self.peak_memory >> 20)?;
         if let Some([p50, p99, max]) = quantiles(&self.times) {
             write!(f, "   p50 {p50:.0} ms, p99 {p99:.0} ms, max {max:.0} ms")?;
         }
@@ -307,7 +311,9 @@ impl ManyOpens {
         };
         let lives = |&node: &usize| !self.cluster.sidecar_processes(node).is_empty();
         let leases_lost = (0..self.servers.len()).filter(lives).filter(|&node| !serves(node)).collect();
-        Step { what, elapsed, times, leases_lost, opens_lost }
+        let sidecars = (0..self.cluster.len()).flat_map(|node| self.cluster.sidecar_processes(node));
+        let peak_memory = sidecars.map(peak_memory).max().unwrap_or_default();
+        Step { what, elapsed, times, leases_lost, opens_lost, peak_memory }
     }
 }
 

@@ -268,6 +268,13 @@ pub fn processor_time(pid: i32) -> Duration {
     clock.and_then(clock_gettime).map_or(Duration::ZERO, Duration::from)
 }
 
+/// The most memory that a process has had in use so far, in bytes. Zero if it does not exist.
+pub fn peak_memory(pid: i32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let kibibytes = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
+    kibibytes.and_then(|kibibytes| kibibytes.parse::<u64>().ok()).unwrap_or_default() * 1024
+}
+
 /// The number of open file descriptors of a process. Zero if it does not exist.
 pub fn open_files(pid: i32) -> usize {
     file_descriptors(pid).count()

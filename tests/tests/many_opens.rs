@@ -16,6 +16,9 @@ const MANY: usize = 20_000;
 /// How many operators list all opens at the same time.
 const OPERATORS: usize = 10;
 
+/// The most memory of a sidecar with [`MANY`] opens, in bytes: about twice what it needs.
+const MEMORY_MAX: u64 = 512 << 20;
+
 /// The times are the defaults, because longer leases would hide a problem.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listings_a_restarted_sidecar_and_a_dead_node_cost_no_other_server_its_lease() {
@@ -23,6 +26,7 @@ async fn listings_a_restarted_sidecar_and_a_dead_node_cost_no_other_server_its_l
         let assert_kept = |step: Step| {
             eprintln!("{opens} opens: {step}");
             assert!(step.all_kept(), "{opens} opens: {step}");
+            assert!((1..MEMORY_MAX).contains(&step.peak_memory), "{opens} opens: {step}");
         };
         let options = ClusterOptions::without_samba(env!("CARGO_BIN_EXE_chaos"));
         let (mut many, made) = ManyOpens::make(options, opens).await.unwrap();
