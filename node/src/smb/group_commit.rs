@@ -125,9 +125,11 @@ impl RunQueue {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
     use std::sync::Arc;
 
     use futures::future::join_all;
+    use futures::poll;
 
     use super::*;
 
@@ -179,6 +181,17 @@ mod tests {
         });
         join_all(requests).await;
         assert_eq!(*order.lock().expect("nothing panics"), Vec::from_iter(0..12));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_request_does_not_overtake_a_group_that_is_released() {
+        let group = GroupCommit::new(|| false);
+        let first = group.group.try_write().expect("it is free");
+        let (mut member, mut new) = (pin!(group.run(async || ())), pin!(group.run(async || ())));
+        assert!(poll!(&mut member).is_pending());
+        drop(first);
+        assert!(poll!(&mut new).is_pending(), "the member has not been proposed yet");
+        assert!(poll!(member).is_ready() && poll!(new).is_ready());
     }
 
     #[test]
