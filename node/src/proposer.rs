@@ -138,6 +138,18 @@ impl Proposer {
         }
     }
 
+    /// Like [`Self::propose`], but also waits until a majority has synced the decision. For a request that
+    /// revokes caching, although the replicated state cannot see that.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::propose`].
+    pub async fn propose_synced(&self, request: Request) -> Result<Decided, RequestError> {
+        let decided = self.propose(request).await?;
+        self.wait_for_disks(self.raft.synced_through(decided.0.index)).await?;
+        Ok(decided)
+    }
+
     /// Makes several requests, some of them at the same time. Returns the decisions in the same order.
     ///
     /// # Errors
@@ -176,10 +188,20 @@ impl Proposer {
         Ok(match self.first_answer(outstanding.sequence, &request).await? {
             FirstAnswer::Decided(decided) => {
                 outstanding.end();
+                self.wait_for_disks(self.raft.revocations_synced(decided.0)).await?;
                 Answer::Decided(decided)
             }
             FirstAnswer::Waits(end) => Answer::Waiting(Waiting { outstanding, request, end }),
         })
+    }
+
+    /// Waits for the disks of a majority. `synced` returns false if this process is shutting down.
+    async fn wait_for_disks(&self, synced: impl Future<Output = bool>) -> Result<(), RequestError> {
+        tokio::select! {
+            biased;
+            is_synced = synced => is_synced.then_some(()).ok_or(RequestError::ShuttingDown),
+            () = self.ended.cancelled() => Err(RequestError::Ended),
+        }
     }
 
     async fn first_answer(&self, sequence: u64, request: &Request) -> Result<FirstAnswer, RequestError> {
@@ -326,6 +348,7 @@ impl Waiting<'_> {
             }
         };
         self.outstanding.end();
+        proposer.wait_for_disks(proposer.raft.revocations_synced(decided.0)).await?;
         Ok(decided)
     }
 }

@@ -13,6 +13,7 @@
 //! - A restarted node votes only when every leader lease that it may have promised is over (`voting.rs`).
 //! - A node that may have forgotten votes or entries neither votes nor acknowledges entries until it is
 //!   rebuilt from the others (`recovery.rs`).
+//! - No SMB server gets an answer while a power failure could undo an earlier break (`revocations.rs`).
 //! - Cluster time never runs faster than a leader's monotonic clock (`clock.rs`).
 //!
 //! # What is left out
@@ -35,6 +36,7 @@ mod propose;
 mod purge;
 mod recent;
 mod recovery;
+mod revocations;
 mod server;
 mod state_digest;
 mod state_machine;

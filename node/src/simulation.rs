@@ -12,7 +12,9 @@
 //! directories that were wiped, damaged or replaced by an old copy. A killed process loses what it has not
 //! written. Most clusters have short logs, so that nodes need snapshots. Meanwhile, in every millisecond:
 //!
-//! - no open is lost that a client was told to have;
+//! - no open is lost that a client was told to have. If most machines have lost power, that holds for the
+//!   opens that a majority had synced;
+//! - no client reclaims a lease for what it has cached before another one has written, whatever was lost;
 //! - an open belongs to the SMB server that has granted it as long as the lease of that server lasts;
 //! - nodes that have applied the same entries have the same state, and its invariants hold.
 //!
@@ -38,6 +40,7 @@
 //! # What is left out
 //!
 //! - A second lost disk in one run: it could lose a majority.
+//! - An old copy of a data directory whose later start no running peer knows (`docs/limits.md`).
 //! - Failed writes of the votes and of the stored state. The data directories are real files, and only the
 //!   log notices a full or failing disk.
 //! - A log that has lost synced entries at its end, while the leader is lost or cut off. Nobody can
@@ -70,10 +73,10 @@ const SEEDS: Range<u64> = 48..51;
 /// change of the code lets a seed do something else, `make planted-bugs` fails, and another one has to be
 /// found.
 ///
+/// - 2: `break-not-synced`
 /// - 8: `entries-not-in-tail`, `purged-before-stored`
-/// - 10276: `failed-sync-unnoticed`
-/// - 10606: `vote-for-a-peer`
-const REGRESSIONS: [u64; 3] = [8, 10_276, 10_606];
+/// - 152: `vote-for-a-peer`
+const REGRESSIONS: [u64; 3] = [2, 8, 152];
 
 /// How long a simulated cluster has faults, in seconds of its own time.
 const FAULTS_FOR_S: u64 = 10;

@@ -34,6 +34,7 @@ mod outcome;
 mod public_address;
 mod rejection;
 mod reported;
+mod revocation;
 mod settings;
 mod share;
 pub mod share_mode;
@@ -145,6 +146,7 @@ pub struct State {
     changes: Changes,
     events: Vec<Event>,
     transitions: Vec<Transition>,
+    has_revoked: bool,
 
     /// Empty between commands. The waiting requests of these files are decided again at the end of the
     /// command.
@@ -194,6 +196,7 @@ impl State {
             changes: Changes::default(),
             events: Vec::new(),
             transitions: Vec::new(),
+            has_revoked: false,
             files_to_recheck: BTreeSet::new(),
         }
     }
@@ -511,7 +514,13 @@ impl State {
 
     fn put_open(&mut self, open: Open) {
         self.changes.opens.insert(open.description.durable_file_id);
-        self.opens.insert(open);
+        let (caching, has_lease) =
+            (open.description.caching_after_reclaim(), open.description.oplock.lease().is_some());
+        let Some(Open { description: before, .. }) = self.opens.insert(open) else { return };
+        // A break leaves the open its lease. Without it, Samba has begun a CLOSE.
+        if has_lease || before.oplock.lease().is_none() {
+            self.note_caching(before.caching_after_reclaim(), caching);
+        }
     }
 
     fn set_open_state(&mut self, id: DurableFileId, state: OpenState) {

@@ -12,6 +12,8 @@
 //! - if it does not come from an SMB server. These are rare, and some must never be forgotten: the number of
 //!   an incarnation, for example, must not be used again.
 //!
+//! After an entry that revokes caching, answers wait for the disks ([`super::revocations`]).
+//!
 //! Before this node begins to acknowledge early, it records that on disk. If its machine crashes meanwhile,
 //! it may have forgotten entries, and recovers from the others before it takes part again
 //! ([`super::recovery`]).
@@ -29,7 +31,7 @@ use tokio::sync::{oneshot, watch};
 use tracing::{debug, warn};
 
 use super::RaftNode;
-use super::types::TypeConfig;
+use super::types::{Payload, TypeConfig};
 
 /// How long all nodes have to take part without a pause until entries are acknowledged early. Each change
 /// costs a sync.
@@ -42,6 +44,11 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// for a while, clients wait for them.
 const UNSYNCED_LEN_MAX: usize = 32 * 1024 * 1024;
 const UNSYNCED_FOR_MAX: Duration = Duration::from_secs(1);
+
+/// Whether an entry is acknowledged only when it is synced, whatever the state of the cluster is.
+pub(super) fn always_waits_for_disk(payload: &Payload) -> bool {
+    !matches!(payload, Payload::Normal(proposed) if matches!(proposed.command, Command::FromSmbServer { .. }))
+}
 
 /// Whether a command makes a persistent open, or may do so.
 pub(super) fn makes_persistent(command: &Command) -> bool {

@@ -18,7 +18,6 @@ use std::time::Instant;
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
-use statedb::Command;
 use statedb::store::StoreError;
 use statedb::store::election::ElectionStore;
 use statedb::store::log::{self, OnSynced, Position};
@@ -180,15 +179,15 @@ impl LogStorage {
     /// Whether all entries may be acknowledged before they are synced.
     fn may_be_early(&self, entries: &[Entry]) -> bool {
         let status = self.applied.status();
-        let mut commands = entries.iter().map(|entry| match &entry.payload {
-            Payload::Normal(proposed) => Some(&proposed.command),
-            Payload::Blank | Payload::Membership(_) => None,
-        });
-        if commands.clone().flatten().any(acknowledge::makes_persistent) {
+        let makes_persistent = |entry: &Entry| match &entry.payload {
+            Payload::Normal(proposed) => acknowledge::makes_persistent(&proposed.command),
+            Payload::Blank | Payload::Membership(_) => false,
+        };
+        if entries.iter().any(makes_persistent) {
             status.note_persistent();
         }
         !status.has_persistent()
-            && commands.all(|command| matches!(command, Some(Command::FromSmbServer { .. })))
+            && !entries.iter().any(|entry| acknowledge::always_waits_for_disk(&entry.payload))
     }
 
     /// Notes the failure, which ends this node, so that it can be reported.

@@ -37,6 +37,7 @@ use super::log_storage::{LastPosition, LogStorage};
 use super::network::Peers;
 use super::purge::LogLimits;
 use super::recovery::RecoveryStatus;
+use super::revocations::NewestBarrier;
 use super::server::{Answers, RaftService};
 use super::state_digest::{Comparison, StateDigest};
 use super::state_machine::{AppliedState, LoadError, Raft, StateChange, StateMachine};
@@ -214,6 +215,7 @@ pub struct RaftNode {
     pub(super) stores: Arc<applied_writer::Status>,
     sync_times: Arc<SyncTimes>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
+    pub(super) newest_barrier: NewestBarrier,
     pub(super) log: Weak<LogStore>,
     last_position: Arc<LastPosition>,
     pub(super) peers: Peers,
@@ -329,6 +331,7 @@ impl RaftNode {
             stores,
             sync_times,
             acknowledgements,
+            newest_barrier: NewestBarrier::default(),
             log: weak_log,
             last_position,
             peers,

@@ -40,9 +40,9 @@
 //!   otherwise.
 //!
 //! If a node is missing for [`GO_ON_AFTER`], the others go on without it, provided that they can elect a
-//! leader. Clients have given up by then what only that node still knows. When it is back, it learns from its
-//! peers that it has to be rebuilt. In the same way, they vote for candidates with older logs if the node
-//! with the newest one is not elected.
+//! leader. What only that node still knows was never synced on a majority, and is given up. When it is back,
+//! it learns from its peers that it has to be rebuilt. In the same way, they vote for candidates with older
+//! logs if the node with the newest one is not elected.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -93,7 +93,7 @@ const RECALL_WITHIN: Duration = Duration::from_secs(1);
 const RECALL_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// How long nodes that may have forgotten entries wait for others, if a majority is there. The default
-/// timeout of a durable open.
+/// timeout of a durable open: most clients have stopped reconnecting by then.
 const GO_ON_AFTER: Duration = Duration::from_secs(60);
 
 /// How often that is checked after a node has recovered.

@@ -145,6 +145,9 @@ struct Machine {
     /// The time of day at cluster time 0, in ms since 1970, by the newest entry. 0 if unknown. It changes
     /// when cluster time stands still, or a clock is set.
     unix_origin_ms: u64,
+    /// The index of the newest entry that has revoked caching, unless a majority is known to have synced it
+    /// ([`super::revocations`]).
+    unsynced_revocation: Option<u64>,
 }
 
 /// Why the stored copy cannot be used.
@@ -196,6 +199,16 @@ impl AppliedState {
     pub(super) fn newest_time(&self) -> (Timestamp, Instant) {
         let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
         (machine.state.now(), machine.time_since)
+    }
+
+    /// Up to which index a majority has to sync the log, so that no revocation up to the entry at `index` can
+    /// be lost. `None` if it has done so. Entries that are not applied here yet count as revocations.
+    pub(super) fn unsynced_revocation(&self, index: u64) -> Option<u64> {
+        let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
+        match machine.state.applied().is_some_and(|applied| applied.index >= index) {
+            true => machine.unsynced_revocation.map(|revocation| revocation.min(index)),
+            false => Some(index),
+        }
     }
 
     /// Waits until no other thread reads the state. Waiting for the lock itself would block all tasks of this
@@ -395,6 +408,7 @@ impl StateMachine {
             let (began, time_before) = (Instant::now(), machine.state.now());
             while let Some((entry, responder)) = batch.pop_front() {
                 let log_id = state_log_id(&entry.log_id);
+                let is_synced = acknowledge::always_waits_for_disk(&entry.payload);
                 let outcome = match entry.payload {
                     Payload::Blank => {
                         machine.state.skip(log_id);
@@ -434,6 +448,9 @@ impl StateMachine {
                         Some(outcome)
                     }
                 };
+                let revocation = machine.state.take_revocation().then_some(log_id.index);
+                machine.unsynced_revocation =
+                    revocation.or(machine.unsynced_revocation).filter(|_| !is_synced);
                 answers.extend(responder.map(|responder| (responder, outcome)));
                 if began.elapsed() >= APPLY_FOR_MAX {
                     break;
@@ -532,7 +549,9 @@ impl SnapshotState {
 
 impl Machine {
     fn new(state: State, membership: StoredMembership) -> Self {
-        Self { state, membership, time_since: Instant::now(), unix_origin_ms: 0 }
+        // A state does not say what its newest entries have done.
+        let unsynced_revocation = state.applied().map(|applied| applied.index);
+        Self { state, membership, time_since: Instant::now(), unix_origin_ms: 0, unsynced_revocation }
     }
 
     fn decode(applied: Applied, limits: Limits) -> Result<Self, DecodeError> {

@@ -20,9 +20,9 @@ use statedb::store::applied::AppliedStore;
 use statedb::store::election::{ElectionStore, Start};
 use statedb::store::log::{LogStore, Position};
 use statedb::{
-    Arbiter, ChangeSettings, ClusterVersion, Command, Create, FileKey, Incarnation, Instance, Limits, LogId,
-    Millis, NodeId, OpenDescription, Operation, Oplock, Outcome, Owner, Record, Request, SettingsChange,
-    State,
+    Arbiter, ChangeSettings, ClusterVersion, Command, Create, DurableFileId, FileKey, Incarnation, Instance,
+    LeaseState, Limits, LogId, Millis, NodeId, OpenDescription, Operation, Oplock, Outcome, Owner, Record,
+    Request, SettingsChange, State,
 };
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -44,6 +44,7 @@ use crate::config::Timing;
 use crate::hooks::Hooks;
 use crate::lease::ServiceLease;
 use crate::os;
+use crate::proposer::Proposer;
 use crate::rpc::listen::{self, Sorted};
 use crate::settings::CurrentTimes;
 use crate::transport::Transport;
@@ -851,6 +852,33 @@ async fn ask(
     outcomes
 }
 
+/// The write of the third client breaks nothing any more. But a power failure must not undo the break.
+#[tokio::test]
+async fn after_a_break_no_request_is_answered_until_a_majority_has_synced_it() {
+    let cluster = Cluster::new().await;
+    let node = &cluster.running[&cluster.follower().await].node;
+    cluster.register(node.id, 1).await;
+    let open =
+        |id, create| Request::Create(Box::new(Create { durable_file_id: Some(DurableFileId(id)), ..create }));
+    let write = |id| Request::Operate { open: DurableFileId(id), operation: Operation::Write };
+    let reader = create_with(lease(1, LeaseState::READ | LeaseState::HANDLE), dh2q(60_000, false));
+    let opens = [open(1, reader), open(2, create(2, Oplock::None)), open(3, create(3, Oplock::None))];
+    ask(node, 1, 0, opens).await;
+    let leader = cluster.node(cluster.leader().await);
+    let has_unsynced_break = || {
+        let applied = leader.read(State::applied).expect("it has entries");
+        leader.applied.unsynced_revocation(applied.index).is_some()
+    };
+    assert!(!has_unsynced_break());
+    assert_eq!(ask(leader, 1, 3, [write(2)]).await, [Outcome::Proceed]);
+    assert!(has_unsynced_break());
+
+    let proposer = Proposer::start(Arc::clone(node), owner(1), 4, CancellationToken::new());
+    let (_, outcome) = within(async || proposer.propose(write(3)).await).await.expect("it is answered");
+    assert_eq!(outcome, Outcome::Proceed);
+    assert!(!has_unsynced_break());
+}
+
 /// All records of the state except its metadata, which changes with every leader.
 fn tables(node: &RaftNode) -> Vec<Record> {
     node.read(|state| state.records().filter(|record| !matches!(record, Record::Meta { .. })).collect())
@@ -1206,6 +1234,21 @@ fn a_full_disk_ends_the_node_with_a_message() {
     assert!(text.lines().any(|line| line.starts_with("failed ")), "{text}");
     assert!(text.contains("cannot write and sync the log in"), "{text}");
     assert!(text.contains("no more proposals"), "{text}");
+}
+
+/// Without its peers the node writes nothing, so Raft does not notice the failure.
+#[tokio::test]
+async fn a_failed_sync_ends_a_node_that_waits_for_others() {
+    let mut cluster = Cluster::new().await;
+    let waiting = cluster.follower().await;
+    for id in (1..=3).filter(|id| *id != waiting) {
+        cluster.kill(id).await;
+    }
+    let node = cluster.node(waiting);
+    let source = Arc::new(std::io::Error::from_raw_os_error(libc::EIO));
+    let _ = node.stores.log_failed(StoreError::Io { operation: "sync", path: "log".into(), source });
+    let failure = within(async || node.failed().await).await.to_string();
+    assert!(failure.contains("Input/output error"), "{failure}");
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 //!
 //! Each client has one file open. It loses its connection or gives it up, and reclaims its open through any
 //! node. Most clients have a durable handle and a file of their own. The others work with one file, with
-//! persistent handles and leases to cache what they read.
+//! leases to cache what they read.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use statedb::fixtures::{create, dh2c, dh2q, lease};
 use statedb::{
-    BreakTarget, ClientGuid, Create, CreateGuid, DurableFileId, FileKey, LeaseEpoch, LeaseState, Open,
+    BreakTarget, ClientGuid, Create, CreateGuid, DurableFileId, FileKey, LeaseEpoch, LeaseState, LogId, Open,
     OpenedHow, Operation, Oplock, Outcome, Owner, Rejection, Request, SessionId, State,
 };
 
@@ -27,8 +27,23 @@ const IDLE_MS: u32 = 150;
 /// How many milliseconds pass on average until a client without a connection tries to connect.
 const CONNECT_AGAIN_MS: u32 = 20;
 
+/// A client that may lose its open gives it up after one of so many refused reclaims.
+const GIVE_UP_EVERY: u64 = 64;
+
 /// What was promised and is not true.
 pub(super) type Violation = String;
+
+/// What a client opens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Opens {
+    /// A file of its own, with a durable handle.
+    OwnFile,
+    /// The common file, with a persistent handle.
+    CommonPersistent,
+    /// The common file, with a durable handle. Any write of another client may end it. So the only promise is
+    /// that a stale cache is not returned, which also holds when the cluster has forgotten entries.
+    CommonDurable,
+}
 
 /// All clients.
 #[derive(Debug)]
@@ -42,13 +57,14 @@ pub(super) struct Clients {
     writes: Vec<Write>,
     /// How many reclaims have succeeded.
     pub(super) reclaimed: u64,
+    /// Whether a write has made a cache stale in the last millisecond.
+    pub(super) has_made_cache_stale: bool,
 }
 
 #[derive(Debug)]
 struct Client {
     number: u8,
-    /// Whether it works with the common file.
-    shares_file: bool,
+    opens: Opens,
     /// How many opens it has asked for.
     created: u64,
     connection: Option<Connection>,
@@ -72,6 +88,12 @@ struct Promised {
     cached_since: u64,
     /// The log entry that has connected it last.
     connected: u64,
+    /// The newest entry that has answered a request for it, until a majority has synced that entry.
+    unsynced: Option<LogId>,
+    /// [`Clients::next`] when it was granted.
+    granted_after: u64,
+    /// Whether another client has written since then.
+    is_stale: bool,
 }
 
 /// A request without an answer.
@@ -81,6 +103,8 @@ struct Asked {
     what: What,
     /// [`Clients::newest`] when it was made. Its log entry is a later one.
     after: u64,
+    /// [`Promised::is_stale`] when it was made.
+    is_stale: bool,
 }
 
 /// The common file was changed by a log entry after `after`, up to `upto`.
@@ -104,12 +128,17 @@ enum What {
 impl Client {
     fn create(&self, session: SessionId) -> Create {
         let reads = lease(self.number, LeaseState::READ | LeaseState::HANDLE);
-        let mut create = create(self.number, if self.shares_file { reads } else { Oplock::Batch });
-        create.client.client_guid = ClientGuid([self.number; 16]);
+        let mut create = create(self.number, reads);
         create.client.session = session;
-        if !self.shares_file {
-            let inode = u64::from(self.number) << 32 | self.created;
-            create.file = FileKey { device: 1, inode, extid: 0 };
+        let unique = u64::from(self.number) << 32 | self.created;
+        match self.opens {
+            Opens::OwnFile => {
+                create.requested = Oplock::Batch;
+                create.file = FileKey { device: 1, inode: unique, extid: 0 };
+            }
+            Opens::CommonPersistent => {}
+            // Opens that it has given up may still exist, and must not share their lease with this one.
+            Opens::CommonDurable => create.client.client_guid = ClientGuid(u128::from(unique).to_be_bytes()),
         }
         create
     }
@@ -118,16 +147,17 @@ impl Client {
         let create_guid =
             CreateGuid((u128::from(self.number) << 64 | u128::from(self.created)).to_be_bytes());
         let mut create = self.create(session);
+        let is_persistent = self.opens == Opens::CommonPersistent;
         Some(match (what, self.open) {
             (What::Create, None) => {
-                create.contexts = dh2q(TIMEOUT_MS, self.shares_file);
+                create.contexts = dh2q(TIMEOUT_MS, is_persistent);
                 if let Some(context) = &mut create.contexts.durable_request_v2 {
                     context.create_guid = create_guid;
                 }
                 Request::Create(Box::new(create))
             }
             (What::Reclaim, Some(open)) => {
-                create.contexts = dh2c(open.id, self.shares_file);
+                create.contexts = dh2c(open.id, is_persistent);
                 if let Some(context) = &mut create.contexts.durable_reconnect_v2 {
                     context.create_guid = create_guid;
                 }
@@ -149,20 +179,29 @@ impl Client {
         }
     }
 
-    /// Reads the answer to its request.
-    fn answered(&mut self, asked: Asked, answer: &Answer) -> Result<(), Violation> {
+    /// Reads the answer to its request. `next` is [`Clients::next`].
+    fn answered(&mut self, asked: Asked, answer: &Answer, next: u64) -> Result<(), Violation> {
         let index = answer.log_id.index;
+        let may_lose_open = self.opens == Opens::CommonDurable;
         let epoch = |oplock: Oplock| oplock.lease().map(|lease| lease.epoch);
         match (asked.what, &answer.outcome, self.open) {
             (What::Create, Outcome::Opened(opened), _)
-                if opened.how == OpenedHow::Created && opened.durable.is_some() =>
+                if opened.how == OpenedHow::Created && (opened.durable.is_some() || may_lose_open) =>
             {
                 self.open = Some(Promised {
                     id: opened.durable_file_id,
                     epoch: epoch(opened.oplock),
                     cached_since: index,
                     connected: index,
+                    unsynced: None,
+                    granted_after: next,
+                    is_stale: false,
                 });
+            }
+            (What::Reclaim, Outcome::Opened(opened), _)
+                if may_lose_open && asked.is_stale && opened.oplock.caching().has_read_caching() =>
+            {
+                return Err(format!("{self:?} has reclaimed a stale cache: {opened:?}"));
             }
             (What::Reclaim, Outcome::Opened(opened), Some(open))
                 if opened.how == OpenedHow::Reconnected && opened.durable_file_id == open.id =>
@@ -171,11 +210,17 @@ impl Client {
                 let cached_since = if epoch == open.epoch { open.cached_since } else { index };
                 self.open = Some(Promised { epoch, cached_since, connected: index, ..open });
             }
+            // If the cluster has forgotten the end of its session, the open stays connected.
+            (What::Reclaim, Outcome::Rejected(Rejection::OpenConnected { .. }), _)
+                if may_lose_open && asked.number.is_multiple_of(GIVE_UP_EVERY) =>
+            {
+                (self.connection, self.open) = (None, None);
+            }
             // Its earlier server was not declared down yet, or an earlier attempt has succeeded.
             (What::Reclaim, Outcome::Rejected(Rejection::OpenConnected { .. }), _) => self.connection = None,
             // An earlier attempt to reclaim the open, through another node, has come after the last one.
             (_, Outcome::Rejected(Rejection::NotOwner { .. } | Rejection::FileClosed(_)), _)
-                if self.shares_file =>
+                if self.opens == Opens::CommonPersistent =>
             {
                 self.connection = None
             }
@@ -184,10 +229,12 @@ impl Client {
             (What::Write, Outcome::Proceed, _) => {}
             (What::Close, Outcome::Closed, _) => self.open = None,
             (What::EndSession, Outcome::SessionEnded { .. }, _) => self.connection = None,
+            (_, Outcome::Rejected(_), _) if may_lose_open => (self.connection, self.open) = (None, None),
             (_, outcome, _) => {
                 return Err(format!("{self:?} has asked {asked:?}, and was answered: {outcome:?}"));
             }
         }
+        self.open.iter_mut().for_each(|open| open.unsynced = Some(answer.log_id));
         Ok(())
     }
 
@@ -218,23 +265,18 @@ impl Client {
 }
 
 impl Clients {
-    /// Clients with files of their own, and others with a common file.
-    pub(super) fn new(seed: u64, alone: u8, sharing: u8) -> Self {
-        let client = |number| Client {
-            number,
-            shares_file: number > alone,
-            created: 0,
-            connection: None,
-            open: None,
-            asked: None,
-        };
+    /// Clients that open these files.
+    pub(super) fn new(seed: u64, opens: impl Iterator<Item = Opens>) -> Self {
+        let client =
+            |(number, opens)| Client { number, opens, created: 0, connection: None, open: None, asked: None };
         Self {
-            clients: (1..=alone + sharing).map(client).collect(),
+            clients: (1..).zip(opens).map(client).collect(),
             random: StdRng::seed_from_u64(seed),
             next: 0,
             newest: 0,
             writes: Vec::new(),
             reclaimed: 0,
+            has_made_cache_stale: false,
         }
     }
 
@@ -255,17 +297,24 @@ impl Clients {
                 client.disconnect();
             }
         }
+        self.has_made_cache_stale = false;
         for answer in processes.values().flat_map(|process| process.answers()) {
             let is_asked =
                 |client: &&mut Client| client.asked.is_some_and(|asked| asked.number == answer.number);
             // Otherwise its connection was lost.
             let Some(client) = self.clients.iter_mut().find(is_asked) else { continue };
             let Some(asked) = client.asked.take() else { continue };
-            client.answered(asked, &answer)?;
+            client.answered(asked, &answer, self.next)?;
             self.newest = self.newest.max(answer.log_id.index);
             self.reclaimed += u64::from(asked.what == What::Reclaim && client.connection.is_some());
             if answer.outcome == Outcome::Proceed {
-                self.writes.push(Write { by: client.number, after: asked.after, upto: answer.log_id.index });
+                let by = client.number;
+                self.writes.push(Write { by, after: asked.after, upto: answer.log_id.index });
+                let others = self.clients.iter_mut().filter(|other| other.number != by);
+                let opens = others.filter_map(|other| other.open.as_mut());
+                for open in opens.filter(|open| !open.is_stale && open.granted_after < asked.number) {
+                    (open.is_stale, self.has_made_cache_stale) = (true, true);
+                }
             }
         }
         self.ask(processes, &serving, is_over);
@@ -283,7 +332,7 @@ impl Clients {
                 (Some(_), Some(_)) if !self.random.random_ratio(1, IDLE_MS) => continue,
                 (Some(_), Some(_)) => match self.random.random_range(0..4) {
                     0 => What::Close,
-                    1 | 2 if client.shares_file => What::Write,
+                    1 | 2 if client.opens != Opens::OwnFile => What::Write,
                     _ => What::EndSession,
                 },
             };
@@ -296,23 +345,31 @@ impl Clients {
             let Some(connection) = client.connection else { continue };
             client.created += u64::from(what == What::Create);
             let Some(request) = client.request(what, connection.session) else { continue };
-            client.asked = Some(Asked { number, what, after: self.newest });
+            let is_stale = client.open.is_some_and(|open| open.is_stale);
+            client.asked = Some(Asked { number, what, after: self.newest, is_stale });
             if let Some(process) = processes.get(&connection.server.node.0) {
                 process.ask(Ask { number, request });
             }
         }
     }
 
-    /// Gives up all durable opens, because the cluster may have forgotten them. Persistent ones stay
+    /// Notes the opens whose entries a majority has synced by now.
+    pub(super) fn note_synced(&mut self, is_synced: impl Fn(LogId) -> bool) {
+        for open in self.clients.iter_mut().filter_map(|client| client.open.as_mut()) {
+            open.unsynced.take_if(|entry| is_synced(*entry));
+        }
+    }
+
+    /// Gives up the durable opens that the cluster may have forgotten. Synced and persistent ones stay
     /// promised.
-    pub(super) fn lose_durable_opens(&mut self) {
+    pub(super) fn lose_unsynced_opens(&mut self) {
         self.newest = 0;
         for client in &mut self.clients {
-            if client.shares_file {
-                client.asked.iter_mut().for_each(|asked| asked.after = 0);
-            } else {
+            let is_synced = client.asked.is_none() && client.open.is_some_and(|open| open.unsynced.is_none());
+            if client.opens == Opens::OwnFile && !is_synced {
                 (client.connection, client.open, client.asked) = (None, None, None);
             }
+            client.asked.iter_mut().for_each(|asked| asked.after = 0);
         }
     }
 
@@ -320,7 +377,7 @@ impl Clients {
     /// is over.
     pub(super) fn check(&self, state: &State) -> Result<(), Violation> {
         let applied = state.applied().map(|applied| applied.index);
-        for client in &self.clients {
+        for client in self.clients.iter().filter(|client| client.opens != Opens::CommonDurable) {
             let asked = client.asked.map(|asked| asked.what);
             let promised =
                 client.open.filter(|open| applied >= Some(open.connected) && asked != Some(What::Close));
@@ -329,7 +386,7 @@ impl Clients {
                 return Err(format!("{client:?} has lost its open"));
             };
             // A persistent open can be reclaimed while it is connected, also by a request that comes late.
-            let owner = client.connection.filter(|_| asked.is_none() && !client.shares_file);
+            let owner = client.connection.filter(|_| asked.is_none() && client.opens == Opens::OwnFile);
             if owner.is_some_and(|owner| open.connected_through() != Some(owner.server)) {
                 return Err(format!(
                     "the lease of its server lasts, but {client:?} has lost {:?}",

@@ -67,12 +67,21 @@ impl Fault {
     /// How long a lost machine, or one without a network, stays away: longer than others wait for it.
     const AWAY_FOR_MS: u64 = 80_000;
 
+    /// How long any other fault lasts at most.
+    const FOR_MAX_MS: u64 = 4000;
+
     /// How long there are no other faults.
     pub(super) fn lasts_alone_ms(&self) -> u64 {
         match self {
             Self::LoseMachine { .. } | Self::CutOff { .. } => Self::AWAY_FOR_MS,
             _ => 0,
         }
+    }
+
+    /// All machines lose power.
+    pub(super) fn power_cut(world: &mut World) -> Self {
+        let for_ms = world.random.random_range(1..Self::FOR_MAX_MS);
+        Self::LosePower { nodes: world.nodes.keys().copied().collect(), for_ms }
     }
 
     /// Draws the next fault. With `is_crash`, processes are killed or machines lose power.
@@ -89,7 +98,7 @@ impl Fault {
             3 => others().map(|other| (other, node)).collect(),
             _ => others().flat_map(|other| [(node, other), (other, node)]).collect(),
         };
-        let for_ms = random.random_range(1..4000);
+        let for_ms = random.random_range(1..Self::FOR_MAX_MS);
         // Raft allows a minority to forget. The promise to clients needs the others.
         let has_forgotten = world.nodes.values().any(|node| node.forgot_at_ms.is_some());
         match random.random_range(if is_crash { 50..70 } else { 0..100 }) {

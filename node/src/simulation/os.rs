@@ -16,6 +16,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use statedb::LogId;
 use statedb::store::StoreError;
 use statedb::store::log::{Entry, OnSynced, Position, Vote};
 use tokio::runtime::Handle;
@@ -206,6 +207,8 @@ struct DiskState {
     has_failed: Option<DiskFailure>,
     /// How many bytes of each file of the log are synced.
     synced: BTreeMap<PathBuf, u64>,
+    /// The newest entry of the log at its last sync.
+    synced_entry: Option<Position>,
 }
 
 impl Disk {
@@ -219,6 +222,7 @@ impl Disk {
             failure: None,
             has_failed: None,
             synced,
+            synced_entry: None,
         })))
     }
 
@@ -236,6 +240,11 @@ impl Disk {
     /// Whether a sync has failed since the process was started.
     pub(super) fn has_failed(&self) -> bool {
         self.lock().has_failed.is_some()
+    }
+
+    /// Whether the log has synced an entry. Also false if its newest synced entry is of a later term.
+    pub(super) fn has_synced(&self, entry: LogId) -> bool {
+        self.lock().synced_entry.is_some_and(|last| last.term == entry.term && last.index >= entry.index)
     }
 
     /// Notes that a new process uses the disk.
@@ -257,9 +266,11 @@ impl Disk {
         }
     }
 
-    /// Notes that the data directory was replaced.
+    /// Notes that the data directory was replaced or damaged.
     pub(super) fn replaced(&self) {
-        self.lock().synced.clear();
+        let mut disk = self.lock();
+        disk.synced.clear();
+        disk.synced_entry = None;
     }
 
     /// Loses what a killed process has not written: any part of the log that was not synced.
@@ -295,8 +306,8 @@ impl Disk {
     /// Damages one of the files below `data_dir`: a bit changes, or the end or all of it is lost. Returns
     /// what was done.
     pub(super) fn damage(&self, data_dir: &Path) -> io::Result<String> {
+        self.replaced();
         let mut disk = self.lock();
-        disk.synced.clear();
         let files = written_files(data_dir)?;
         let path = files.choose(&mut disk.random).expect("the node has written something");
         let mut bytes = fs::read(path)?;
@@ -323,8 +334,9 @@ impl Disk {
         Ok(format!("{name} is {what}"))
     }
 
-    /// Notes that the log is synced up to these lengths of its files, unless the disk has failed.
-    fn sync_ended(&self, written: BTreeMap<PathBuf, u64>) -> Result<(), DiskFailure> {
+    /// Notes that the log is synced up to these lengths of its files, and the entry `last`, unless the disk
+    /// has failed.
+    fn sync_ended(&self, written: BTreeMap<PathBuf, u64>, last: Option<Position>) -> Result<(), DiskFailure> {
         let mut disk = self.lock();
         disk.has_failed = disk.has_failed.or(disk.failure);
         if let Some(failure) = disk.has_failed {
@@ -334,6 +346,7 @@ impl Disk {
             let synced = disk.synced.entry(path).or_default();
             *synced = len.max(*synced);
         }
+        disk.synced_entry = last;
         Ok(())
     }
 
@@ -358,8 +371,13 @@ pub(crate) struct LogStore {
     unsynced: Option<mpsc::UnboundedSender<Unsynced>>,
 }
 
-/// A write that is on the real disk, and its callback.
-type Unsynced = (OnSynced, Result<Duration, StoreError>);
+/// A write that is on the real disk.
+struct Unsynced {
+    on_synced: OnSynced,
+    result: Result<Duration, StoreError>,
+    /// The newest entry of the log after it.
+    last: Option<Position>,
+}
 
 impl Deref for LogStore {
     type Target = real::LogStore;
@@ -436,8 +454,9 @@ impl LogStore {
         let (done, result) = blocking::channel();
         write(&self.log, Box::new(move |result| drop(done.send(result))))?;
         let result = result.recv().expect("the log calls each callback");
+        let last = self.log.state()?.last;
         // The queue is gone while the process is being killed.
-        let _ = unsynced.send((on_synced, result));
+        let _ = unsynced.send(Unsynced { on_synced, result, last });
         Ok(())
     }
 }
@@ -451,11 +470,11 @@ async fn sync(disk: Disk, dir: PathBuf, mut queue: mpsc::UnboundedReceiver<Unsyn
         let written = lengths(&dir).expect("the directory of the log can be read");
         let took = disk.next_sync();
         tokio::time::sleep(took).await;
-        if let Err(failure) = disk.sync_ended(written) {
+        if let Err(failure) = disk.sync_ended(written, batch.last().and_then(|write| write.last)) {
             let error = failure.error("sync", &dir);
-            batch.iter_mut().for_each(|(_, result)| *result = Err(error.clone()));
+            batch.iter_mut().for_each(|write| write.result = Err(error.clone()));
         }
-        batch.drain(..).for_each(|(on_synced, result)| on_synced(result.map(|_| took)));
+        batch.drain(..).for_each(|Unsynced { on_synced, result, .. }| on_synced(result.map(|_| took)));
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, fs};
+use std::{fmt, fs, iter};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -13,7 +13,7 @@ use statedb::store::election;
 use tempfile::TempDir;
 use tracing::info;
 
-use super::clients::{Clients, Violation};
+use super::clients::{Clients, Opens, Violation};
 use super::faults::{Fault, Later};
 use super::network::Network;
 use super::os::{Disk, Machine};
@@ -33,9 +33,12 @@ const RESTART_AFTER_MS: u64 = 500;
 /// What an operator has to do when the data directory of a node is damaged, as its last message says.
 const START_EMPTY: &str = "move the node's data directory away";
 
-/// How many clients there are with files of their own, and with a common file. Half of the simulations have
-/// only the first, so no persistent handles.
-const CLIENTS: [u8; 2] = [6, 3];
+/// How many clients there are with files of their own.
+const CLIENTS_ALONE: usize = 6;
+
+/// How many clients there are with a common file. They are missing in a third of the simulations: with their
+/// persistent handles and breaks, most answers wait for the disks.
+const CLIENTS_SHARING: usize = 3;
 
 /// In one of so many seeds, a machine and then a network are lost for more than a minute each. That takes
 /// longer than everything else.
@@ -92,6 +95,8 @@ pub(super) struct World {
     setup: Setup,
     /// Whether entries are acknowledged before they are synced, while all nodes take part.
     acknowledges_early: bool,
+    /// What the clients with a common file open, if there are any.
+    sharing: Option<Opens>,
     clients: Clients,
     /// The faults that end at a later time.
     pub(super) repairs: BTreeMap<u64, Vec<Later>>,
@@ -212,14 +217,18 @@ impl World {
             },
         };
         let clients_seed = random.random();
-        let others = if random.random() && !has_long_faults { CLIENTS[1] } else { 0 };
+        let sharing = [None, Some(Opens::CommonDurable), Some(Opens::CommonPersistent)];
+        let sharing = sharing[random.random_range(0..sharing.len())].filter(|_| !has_long_faults);
+        let opens = iter::repeat_n(Opens::OwnFile, CLIENTS_ALONE)
+            .chain(iter::repeat_n(sharing, CLIENTS_SHARING).flatten());
         Self {
             now_ms: 0,
             network,
             nodes,
             setup,
-            acknowledges_early: setup.has_memory_dirs && others == 0,
-            clients: Clients::new(clients_seed, CLIENTS[0], others),
+            acknowledges_early: setup.has_memory_dirs && sharing != Some(Opens::CommonPersistent),
+            sharing,
+            clients: Clients::new(clients_seed, opens),
             random,
             repairs: BTreeMap::new(),
             digests: BTreeMap::new(),
@@ -245,12 +254,15 @@ impl World {
         let mut is_after_pause = self.acknowledges_early;
         let mut next_ms = self.now_ms + if is_after_pause { ACKNOWLEDGED_EARLY_AFTER_MS } else { 0 };
         while self.now_ms < end_ms {
-            if self.now_ms >= next_ms {
+            // At a random moment, a crash would hardly ever find a break that is not synced.
+            let follows_write = is_after_pause && self.sharing == Some(Opens::CommonDurable);
+            if self.now_ms >= next_ms && (!follows_write || self.clients.has_made_cache_stale) {
                 faults += 1;
                 let fault = match faults {
                     1 if has_long_faults => Fault::LoseMachine { node: lost },
                     // One of the nodes that have gone on without the lost one.
                     2 if has_long_faults => Fault::CutOff { node: lost % 3 + 1 },
+                    _ if follows_write && self.random.random() => Fault::power_cut(self),
                     _ => Fault::random(self, is_after_pause),
                 };
                 self.note(format!("{fault:?}"));
@@ -333,6 +345,10 @@ impl World {
         }
         let processes = self.nodes.iter().filter_map(|(id, node)| Some((*id, node.process.as_ref()?)));
         self.clients.run(&processes.collect(), self.now_ms, is_settling)?;
+        self.clients.note_synced(|entry| {
+            let synced = self.nodes.values().filter(|node| node.machine.disk.has_synced(entry));
+            synced.count() > self.nodes.len() / 2
+        });
         for (id, node) in &mut self.nodes {
             let Some(process) = &node.process else { continue };
             if let Some(failure) = process.failure() {
@@ -435,7 +451,7 @@ impl World {
         self.majority_may_have_forgotten();
     }
 
-    /// Durable opens need not survive if a majority forgets what it had only in memory.
+    /// Durable opens need not survive if a majority had them only in memory, and forgets them.
     fn majority_may_have_forgotten(&mut self) {
         let nodes = || self.nodes.values();
         if nodes().any(|node| node.forgot_at_ms.is_some()) && nodes().any(|node| node.machine.boot > 1) {
@@ -448,7 +464,7 @@ impl World {
             nodes().filter(|node| (node.has_lost_power && memory_counts) || node.forgot_at_ms.is_some());
         if forgetting.count() > self.nodes.len() / 2 {
             self.note("a majority may have forgotten entries".to_owned());
-            self.clients.lose_durable_opens();
+            self.clients.lose_unsynced_opens();
             // Other entries may get the same indexes.
             self.digests.clear();
             self.majority_has_forgotten = true;

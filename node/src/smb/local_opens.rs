@@ -272,6 +272,16 @@ impl LocalOpens {
         Ok(())
     }
 
+    /// Closes an open that its client may try to reclaim. The cluster may still take it for connected, and
+    /// this for the CLOSE of its client. But a power failure must not bring it back.
+    pub(super) async fn purge(&self, id: DurableFileId) -> Result<(), RequestError> {
+        let close = async || self.proposer.propose_synced(Request::Close(id)).await;
+        let (_, outcome) = self.group_commit.run(close).await?;
+        debug!(durable_file_id = %id, %outcome, "purged an open");
+        self.index().remove(id);
+        Ok(())
+    }
+
     /// Updates an image with new share modes of its file.
     pub(super) fn update_share_modes(
         &self,

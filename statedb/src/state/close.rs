@@ -1,9 +1,9 @@
 //! How opens are closed or disconnected, for whatever reason.
 
 use crate::state::{
-    Arbiter, CloseReason, Durability, DurableFileId, EventKind, Open, OpenDescription, OpenState,
-    OplockState, Owner, Rejection, SessionId, State, Subject, Timestamp, Transition, TransitionKind,
-    WaitingAction, WaitingRequest,
+    Arbiter, CloseReason, Durability, DurableFileId, EventKind, LeaseState, Loss, Open, OpenDescription,
+    OpenState, OplockState, Owner, Rejection, SessionId, State, Subject, Timestamp, Transition,
+    TransitionKind, WaitingAction, WaitingRequest,
 };
 
 impl State {
@@ -22,8 +22,12 @@ impl State {
         requested_by: Option<Owner>,
     ) {
         let Some(open) = self.remove_open(id) else { return };
-        let closed = TransitionKind::Closed { reason, loss: self.loss_of(&open) };
-        self.transitions.push(Transition::of(&open, closed));
+        let loss = self.loss_of(&open);
+        self.transitions.push(Transition::of(&open, TransitionKind::Closed { reason, loss }));
+        // A client that has closed its open does not reclaim it.
+        if reason.is_some() || loss != Loss::Nothing {
+            self.note_caching(open.description.caching_after_reclaim(), LeaseState::NONE);
+        }
         if let Some(reason) = reason {
             // An incarnation that this command declares down gets no more events.
             let holder = open.holder().filter(|holder| self.is_up(*holder));
@@ -50,13 +54,13 @@ impl State {
     /// open that is disconnected already keeps its first deadline.
     pub(super) fn disconnect_open(&mut self, id: DurableFileId, keeper: Option<Owner>) -> Option<Timestamp> {
         let open = self.opens.get(id)?;
-        if deletes_its_file(open) {
-            let (description, arbiter) = (open.description.clone(), open.arbiter);
-            self.set_delete_pending(&description, arbiter);
-            self.close_open(id, None);
-            return None;
-        }
-        if !open.description.outlives_its_connection() || loses_its_locks(open) {
+        if deletes_its_file(open) || !open.description.outlives_its_connection() || loses_its_locks(open) {
+            let caching = open.description.caching_after_reclaim();
+            if deletes_its_file(open) {
+                let (description, arbiter) = (open.description.clone(), open.arbiter);
+                self.set_delete_pending(&description, arbiter);
+            }
+            self.note_caching(caching, LeaseState::NONE);
             self.close_open(id, None);
             return None;
         }
@@ -125,7 +129,10 @@ impl State {
     /// ClientGuid, CreateGuid, file and lease key.
     pub(super) fn edit_open(&mut self, id: DurableFileId, edit: impl FnOnce(&mut OpenDescription)) {
         if let Some(description) = self.opens.description_mut(id) {
+            let before = description.caching_after_reclaim();
             edit(description);
+            let after = description.caching_after_reclaim();
+            self.note_caching(before, after);
             self.changes.opens.insert(id);
         }
     }

@@ -86,7 +86,7 @@ impl LocalOpens {
         let mut image = OpenImage::of(description, self.smbd.layout)?;
         if break_lease(&mut image, asked)? == ImageChange::Changed {
             info!(durable_file_id = %id, "closing a disconnected open: another client is changing the file");
-            self.close(id).await?;
+            self.purge(id).await?;
         }
         Ok(())
     }

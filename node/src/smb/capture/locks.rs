@@ -71,7 +71,7 @@ impl LocalOpens {
             }
             outcome => {
                 warn!(durable_file_id = %open, %outcome, "cannot replicate the byte-range locks of an open; the open will not survive the death of this node");
-                self.close(open).await?;
+                self.purge(open).await?;
             }
         }
         Ok(())

@@ -73,7 +73,7 @@ impl LocalOpens {
             );
             for id in purged {
                 info!(durable_file_id = %id, "purging a disconnected open: another client wants the file");
-                self.close(id).await?;
+                self.purge(id).await?;
             }
             moved.into_iter().for_each(|open| self.index().insert(open));
             match self.report_changed(&changed).await {

@@ -156,7 +156,7 @@ async fn close_if_contradicted(
     };
     if is_contradicted {
         info!(durable_file_id = %id, "closing an open that is missing from Samba's records: another client has opened the file since");
-        local.close(id).await?;
+        local.purge(id).await?;
     } else {
         debug!(durable_file_id = %id, ?record, "an open is missing from a record, but nothing there contradicts it");
     }

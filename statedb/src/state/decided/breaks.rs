@@ -391,6 +391,9 @@ impl State {
     }
 
     pub(crate) fn put_break(&mut self, target: BreakTarget, under_way: Break) {
+        // This also covers a break that is made stricter, which changes no open.
+        let can_be_reclaimed = self.opens_of(target).any(|open| open.description.outlives_its_connection());
+        self.has_revoked |= can_be_reclaimed;
         self.breaks.insert(target, under_way);
         self.changes.breaks.insert(target);
     }
