@@ -15,6 +15,7 @@ mod reclaim;
 mod samba_versions;
 mod settings;
 mod share_access;
+mod slow_disks;
 mod smb_conf;
 mod smbd_failures;
 mod upgrade;

@@ -1,0 +1,52 @@
+//! Which requests wait for the disks of the sidecars while all nodes work.
+
+use std::time::{Duration, Instant};
+
+use harness::{
+    cluster::{Cluster, ClusterOptions, Disks},
+    samba::samba_or_skip,
+    smb_client::{Client, CreateRequest, Lease, LeaseState},
+};
+
+use crate::PROGRAM;
+
+/// How long each sync takes at least. So no request that waits for one is faster.
+const SYNC: Duration = Duration::from_millis(200);
+
+/// Far longer than it takes on a busy machine until entries are acknowledged before they are synced.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// If a power failure could undo the break, the reader would reclaim a stale cache.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close_does_not() {
+    let Some(tools) = samba_or_skip() else { return };
+    let disks = Disks { sync_delay: SYNC, ..Disks::USUAL };
+    let options = ClusterOptions { disks, ..ClusterOptions::with_samba(PROGRAM, tools).patient() };
+    let cluster = Cluster::start(options).await.unwrap();
+    let (_reader, readers) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+    let (_writer, writers) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+    // Beside an open without a lease, Samba would grant no handle caching.
+    let with_lease = || CreateRequest::new("file").with_lease(Lease::request(LeaseState::READ_HANDLE));
+    let written = writers.create(with_lease()).await.unwrap();
+    let cache = async || {
+        let open = readers.create(with_lease().durable_v2()).await.unwrap();
+        assert!(open.is_durable());
+        open
+    };
+
+    // The file has another open, so the CLOSE begins with a change that smbd has to report.
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let began = Instant::now();
+        cache().await.close().await.unwrap();
+        if began.elapsed() < SYNC {
+            break;
+        }
+        assert!(Instant::now() < deadline, "each CREATE or CLOSE waits for the disks");
+    }
+
+    let _cached = cache().await;
+    let began = Instant::now();
+    written.write(0, b"news").await.unwrap();
+    assert!(began.elapsed() >= SYNC, "the write has not waited for the disks");
+}
