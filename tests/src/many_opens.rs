@@ -42,6 +42,9 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// How long a server stays attached after a step before its lease counts as kept: longer than any lease here.
 const STAY: Duration = Duration::from_secs(1);
 
+/// The memory of an idle sidecar grows by fewer bytes than this during [`STAY`].
+const GROWTH_IGNORED: u64 = 1 << 20;
+
 /// Why a step cannot be run.
 #[derive(Debug, thiserror::Error)]
 pub enum ManyOpensError {
@@ -311,9 +314,22 @@ impl ManyOpens {
         };
         let lives = |&node: &usize| !self.cluster.sidecar_processes(node).is_empty();
         let leases_lost = (0..self.servers.len()).filter(lives).filter(|&node| !serves(node)).collect();
-        let sidecars = (0..self.cluster.len()).flat_map(|node| self.cluster.sidecar_processes(node));
-        let peak_memory = sidecars.map(peak_memory).max().unwrap_or_default();
-        Step { what, elapsed, times, leases_lost, opens_lost, peak_memory }
+        Step { what, elapsed, times, leases_lost, opens_lost, peak_memory: self.peak_memory().await }
+    }
+
+    /// The peak memory of the largest sidecar, once no peak grows any more. After a failover, the sidecars
+    /// still have to store their state.
+    async fn peak_memory(&self) -> u64 {
+        let sidecars = || (0..self.cluster.len()).flat_map(|node| self.cluster.sidecar_processes(node));
+        let peaks = || sidecars().map(peak_memory).collect::<Vec<_>>();
+        loop {
+            let before = peaks();
+            time::sleep(STAY).await;
+            let after = peaks();
+            if before.iter().zip(&after).all(|(before, after)| *after < before + GROWTH_IGNORED) {
+                return after.into_iter().max().unwrap_or_default();
+            }
+        }
     }
 }
 

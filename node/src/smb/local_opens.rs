@@ -272,8 +272,8 @@ impl LocalOpens {
         Ok(())
     }
 
-    /// Closes an open that its client may try to reclaim. The cluster may still take it for connected, and
-    /// this for the CLOSE of its client. But a power failure must not bring it back.
+    /// Closes an open that its client may try to reclaim, so that no power failure brings it back. The
+    /// cluster could mistake this for the client's own CLOSE, which need not wait for the disks.
     pub(super) async fn purge(&self, id: DurableFileId) -> Result<(), RequestError> {
         let close = async || self.proposer.propose_synced(Request::Close(id)).await;
         let (_, outcome) = self.group_commit.run(close).await?;

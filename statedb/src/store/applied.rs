@@ -19,8 +19,11 @@
 //! A snapshot is written to a tree of its own, synced, and made current by one small write. A crash before
 //! that write leaves the old state, a crash after it the new one.
 
+mod redo;
+
 use std::collections::BTreeMap;
 use std::fmt;
+use std::fs::{self, File};
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
 use std::path::{Path, PathBuf};
@@ -46,8 +49,14 @@ const META_KEY: &[u8] = &[0];
 /// How many bytes sled may hold in memory. The state is in memory already, so this only serves writes.
 const CACHE_CAPACITY: u64 = 16 * 1024 * 1024;
 
-/// How many records go into one batch when everything is replaced.
-const REPLACE_BATCH_RECORDS: usize = 1024;
+/// A batch of more records is written in parts ([`redo`]). sled needs about 80 MiB for so many.
+const WHOLE_RECORDS_MAX: usize = 16 * 1024;
+
+/// How many records a part of a large batch or of a snapshot has.
+const PART_RECORDS: usize = 1024;
+
+/// About how many bytes the frames of a change take on disk, beside its key and its value.
+const RECORD_OVERHEAD: usize = 64;
 
 /// The free space on the disk without which nothing is written, in bytes. sled buffers some MiB.
 const FREE_MIN: u64 = 8 * 1024 * 1024;
@@ -123,6 +132,13 @@ struct Generation {
     summary: Summary,
 }
 
+/// A change of a key of sled.
+struct Put {
+    key: Vec<u8>,
+    /// `None` removes the key.
+    framed: Option<Vec<u8>>,
+}
+
 /// A summary of all records. It is updated with each change, without reading the other records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Summary {
@@ -154,6 +170,7 @@ impl AppliedStore {
         let tree = db
             .open_tree(format!("{GENERATION_TREE_PREFIX}{number}"))
             .map_err(|error| explain(dir, "open a tree of", error))?;
+        redo::resume(dir, &tree)?;
         let store = Self {
             path: dir.to_owned(),
             current: Mutex::new(Generation { number, tree, summary: Summary::default() }),
@@ -205,42 +222,50 @@ impl AppliedStore {
     /// Writes the changes of some entries and how far they got, all or nothing. If a record is changed twice,
     /// the later change counts. Not synced.
     pub fn write(&self, meta: &[u8], changes: Vec<RecordChange>) -> Result<(), StoreError> {
-        let values = changes.iter().filter_map(|change| change.value.as_ref());
-        let bytes = values.map(Vec::len).sum();
+        let len = |change: &RecordChange| {
+            RECORD_OVERHEAD + change.key.len() + change.value.as_ref().map_or(0, Vec::len)
+        };
+        let is_large = changes.len() > WHOLE_RECORDS_MAX;
+        // A large batch is on disk twice for a while.
+        let bytes = changes.iter().map(len).sum::<usize>() * if is_large { 2 } else { 1 };
         self.guarded_write("write the applied state in", bytes, |current| {
-            let changes: BTreeMap<_, _> =
-                changes.into_iter().map(|change| (change.table.key(&change.key), change.value)).collect();
-            let mut summary = current.summary;
-            let mut batch = Batch::default();
-            for (key, value) in changes {
-                let before = current.tree.get(&key).map_err(|error| explain(&self.path, "read", error))?;
-                if let Some(before) = &before {
-                    summary.remove(before);
-                }
-                match value {
-                    Some(value) => {
-                        let framed = format::seal(Kind::AppliedRecord, &key, &value);
-                        summary.add(&framed);
-                        batch.insert(key, framed);
-                    }
-                    None if before.is_some() => batch.remove(key),
-                    // Most opens are closed before they are stored.
-                    None => {}
-                }
+            let (batch, summary) = self.batch_of(current, meta, changes)?;
+            match is_large {
+                true => redo::write(&self.path, &current.tree, batch)?,
+                false => apply(&self.path, &current.tree, batch)?,
             }
-            batch.insert(META_KEY, summary.seal_with(meta));
-            current.tree.apply_batch(batch).map_err(|error| explain(&self.path, "write", error))?;
             current.summary = summary;
             Ok(())
         })
     }
 
+    /// What has to be written for these changes, and the summary of all records afterwards.
+    fn batch_of(
+        &self,
+        current: &Generation,
+        meta: &[u8],
+        changes: Vec<RecordChange>,
+    ) -> Result<(Vec<Put>, Summary), StoreError> {
+        let changes: BTreeMap<_, _> =
+            changes.into_iter().map(|change| (change.table.key(&change.key), change.value)).collect();
+        let (mut batch, mut summary) = (Vec::new(), current.summary);
+        for (key, value) in changes {
+            let before = current.tree.get(&key).map_err(|error| explain(&self.path, "read", error))?;
+            let framed = value.map(|value| format::seal(Kind::AppliedRecord, &key, &value));
+            before.iter().for_each(|before| summary.remove(before));
+            framed.iter().for_each(|framed| summary.add(framed));
+            // Most opens are closed before they are stored.
+            if before.is_some() || framed.is_some() {
+                batch.push(Put { key, framed });
+            }
+        }
+        batch.push(Put { key: META_KEY.to_vec(), framed: Some(summary.seal_with(meta)) });
+        Ok((batch, summary))
+    }
+
     /// Waits until everything written so far is on disk.
     pub fn sync(&self) -> Result<(), StoreError> {
-        self.guarded_write("sync the applied state in", 0, |current| {
-            current.tree.flush().map_err(|error| explain(&self.path, "sync", error))?;
-            Ok(())
-        })
+        self.guarded_write("sync the applied state in", 0, |current| sync(&self.path, &current.tree))
     }
 
     /// Replaces the whole state, and syncs the new one.
@@ -266,16 +291,16 @@ impl AppliedStore {
                 summary.add(&framed);
                 batch.insert(key, framed);
                 batch_records += 1;
-                if batch_records == REPLACE_BATCH_RECORDS {
+                if batch_records == PART_RECORDS {
                     tree.apply_batch(std::mem::take(&mut batch)).map_err(sled_error)?;
                     batch_records = 0;
                 }
             }
             batch.insert(META_KEY, summary.seal_with(meta));
             tree.apply_batch(batch).map_err(sled_error)?;
-            tree.flush().map_err(sled_error)?;
+            sync(&self.path, &tree)?;
 
-            set_current_generation(&self.db, number).map_err(sled_error)?;
+            set_current_generation(&self.path, &self.db, number)?;
             *current = Generation { number, tree, summary };
             self.drop_other_generations(number)
         })
@@ -325,6 +350,47 @@ impl Drop for AppliedStore {
             leak(&self.db);
         }
     }
+}
+
+/// Writes changes to a tree of the store in `dir`, all or nothing.
+fn apply(dir: &Path, tree: &Tree, changes: impl IntoIterator<Item = Put>) -> Result<(), StoreError> {
+    let mut batch = Batch::default();
+    for Put { key, framed } in changes {
+        match framed {
+            Some(framed) => batch.insert(key, framed),
+            None => batch.remove(key),
+        }
+    }
+    tree.apply_batch(batch).map_err(|error| explain(dir, "write", error))
+}
+
+/// Waits until everything is on disk that was written to the store in `dir`, to any of its trees.
+///
+/// sled 0.34 only calls `sync_file_range` on Linux, which leaves out the size of the file and the cache of
+/// the disk. It does not sync its *blobs* at all, the files with its largest pages.
+fn sync(dir: &Path, tree: &Tree) -> Result<(), StoreError> {
+    tree.flush().map_err(|error| explain(dir, "sync", error))?;
+    let blobs = dir.join("blobs");
+    let paths = fs::read_dir(&blobs).and_then(|files| files.map(|file| Ok(file?.path())).collect());
+    let mut paths: Vec<_> = paths.map_err(|error| StoreError::io("list", &blobs, error))?;
+    if !paths.is_empty() {
+        paths.push(blobs);
+    }
+    for blob in paths {
+        match File::open(&blob).and_then(|file| file.sync_all()) {
+            // sled removes old blobs at any time.
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(StoreError::io("sync", &blob, error));
+            }
+            _ => {}
+        }
+    }
+    sync_file(&dir.join("db"))
+}
+
+/// Syncs a file or a directory.
+fn sync_file(path: &Path) -> Result<(), StoreError> {
+    File::open(path).and_then(|file| file.sync_all()).map_err(|error| StoreError::io("sync", path, error))
 }
 
 /// Checks that the disk has space for so many bytes, and for what sled has not written yet. If a write fails
@@ -422,15 +488,14 @@ fn current_generation(db: &Db, dir: &Path) -> Result<u64, StoreError> {
         return Err(StoreError::damaged(dir, PLACE, "no number, although there is a tree of a generation"));
     }
     let first = 0;
-    set_current_generation(db, first).map_err(|error| explain(dir, "begin", error))?;
+    set_current_generation(dir, db, first)?;
     Ok(first)
 }
 
-fn set_current_generation(db: &Db, number: u64) -> sled::Result<()> {
+fn set_current_generation(dir: &Path, db: &Db, number: u64) -> Result<(), StoreError> {
     let framed = format::seal(Kind::Generation, GENERATION_KEY, &number.to_le_bytes());
-    db.insert(GENERATION_KEY, framed)?;
-    db.flush()?;
-    Ok(())
+    db.insert(GENERATION_KEY, framed).map_err(|error| explain(dir, "write", error))?;
+    sync(dir, db)
 }
 
 fn get(tree: &Tree, path: &Path, key: &[u8], kind: Kind) -> Result<Option<Vec<u8>>, StoreError> {
