@@ -1,8 +1,8 @@
 //! Writes a large batch in parts, all or nothing.
 //!
 //! sled needs about 5 KiB of memory for each record of a batch, and the death of a node changes all its opens
-//! at once. So a large batch is first written to a *redo file*, and then to sled in small ones. If the process
-//! ends in between, the next one finds the file, and writes all parts again.
+//! at once. So a large batch is first written to a *redo file*, and then to sled in small ones. If the
+//! process ends in between, the next one finds the file, and writes all parts again.
 //!
 //! The file has a frame for each change: the length of the key in 4 bytes, the key, and the framed value,
 //! which is empty if the record is removed.
