@@ -45,8 +45,8 @@
 //! disk may have been replaced, the node first asks a majority of the cluster, not counting itself, for the
 //! newest number. At least one of them knows it.
 //!
-//! `holdfast` does less. A restarted node does not wait for such a majority, because its SMB service would
-//! lose its lease whenever another node is down. It notices an old copy at its first contact with a peer that
+//! `holdfast` does less. A restarted node does not wait for such a majority, because one of three could then
+//! not take part while another one is down. It notices an old copy at its first contact with a peer that
 //! knows a later start (`docs/limits.md`).
 //!
 //! # What the model simplifies

@@ -25,8 +25,7 @@ use crate::os;
 const WRITE_EVERY: Duration = Duration::from_millis(500);
 
 /// A node is busy if more opens than this are orphaned or reclaimed within [`WRITE_EVERY`]. To write so many
-/// takes about 10 ms. Other changes do not count: to collect them would take memory, and most of them
-/// need to be written only once anyway.
+/// takes about 10 ms. Other changes do not count: they would pile up in memory under a lasting load.
 const BUSY_ABOVE: usize = 1000;
 
 /// Sends work to the thread. The thread ends when the last clone is dropped.
