@@ -2,7 +2,7 @@
 //!
 //! A durable open has to survive the loss of one node, not of all nodes at once. So while all nodes take
 //! part, a request of an SMB server is acknowledged when the memory of this machine has it
-//! ([`statedb::store::tail`]). The disk syncs it shortly after. Then no client waits for a disk.
+//! ([`statedb::store::tail`]). The disk syncs it shortly after. Then clients rarely wait for a disk.
 //!
 //! Every entry waits for the disk
 //!
