@@ -5,13 +5,15 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use futures::{StreamExt, TryStreamExt, stream};
+
 use super::{
     connection::{Breaks, Connection, malformed},
     error::{NtStatus, SmbError},
     ntlm,
     types::{
-        ClientGuid, Command, CreateAction, CreateRequest, CreateResponse, Durability, FileId, LeaseKey,
-        LeaseState, LockElement, LockSequence, OplockLevel,
+        ClientGuid, Command, CreateAction, CreateRequest, CreateResponse, Durability, FileAttributes, FileId,
+        LeaseKey, LeaseState, LockElement, LockSequence, OplockLevel,
     },
     wire,
 };
@@ -275,6 +277,54 @@ impl Opened {
         wire::write_count(&response).map_err(malformed(Command::Write))
     }
 
+    /// Writes data in WRITEs of `write_len` bytes, of which up to `in_flight` are unanswered at a time.
+    pub async fn write_pipelined(
+        &self,
+        offset: u64,
+        data: &[u8],
+        write_len: usize,
+        in_flight: usize,
+    ) -> Result<(), SmbError> {
+        let writes = stream::iter((0..data.len()).step_by(write_len))
+            .map(|start| self.write(offset + start as u64, &data[start..data.len().min(start + write_len)]));
+        writes.buffer_unordered(in_flight).map_ok(drop).try_collect().await
+    }
+
+    /// Asks the server to put the file's changes on stable storage.
+    pub async fn flush(&self) -> Result<(), SmbError> {
+        let (session_id, tree_id) = self.ids();
+        self.call(wire::flush(session_id, tree_id, self.file_id())).await.map(drop)
+    }
+
+    /// Lets the server copy up to 1 MiB from another open of the same session into this file.
+    pub async fn copy_chunk(
+        &self,
+        source: &Self,
+        source_offset: u64,
+        offset: u64,
+        len: u32,
+    ) -> Result<(), SmbError> {
+        let (session_id, tree_id) = source.ids();
+        let response = source.call(wire::request_resume_key(session_id, tree_id, source.file_id())).await?;
+        let key = wire::resume_key(&response).map_err(malformed(Command::Ioctl))?;
+        let (session_id, tree_id) = self.ids();
+        let request =
+            wire::copy_chunk(session_id, tree_id, self.file_id(), key, [source_offset, offset], len);
+        self.call(request).await.map(drop)
+    }
+
+    /// Marks the file as sparse.
+    pub async fn set_sparse(&self) -> Result<(), SmbError> {
+        let (session_id, tree_id) = self.ids();
+        self.call(wire::set_sparse(session_id, tree_id, self.file_id())).await.map(drop)
+    }
+
+    /// Fills a range with zeros. The size of the file stays the same.
+    pub async fn set_zero_data(&self, offset: u64, len: u64) -> Result<(), SmbError> {
+        let (session_id, tree_id) = self.ids();
+        self.call(wire::set_zero_data(session_id, tree_id, self.file_id(), offset, len)).await.map(drop)
+    }
+
     /// Locks or unlocks byte ranges, all or none.
     pub async fn lock(&self, elements: &[LockElement]) -> Result<(), SmbError> {
         self.lock_with_sequence(elements, LockSequence::NONE).await
@@ -306,6 +356,18 @@ impl Opened {
     pub async fn set_end_of_file(&self, len: u64) -> Result<(), SmbError> {
         let (session_id, tree_id) = self.ids();
         self.call(wire::set_end_of_file(session_id, tree_id, self.file_id(), len)).await.map(drop)
+    }
+
+    /// Reserves space for the file, or truncates it if it is longer.
+    pub async fn set_allocation_size(&self, len: u64) -> Result<(), SmbError> {
+        let (session_id, tree_id) = self.ids();
+        self.call(wire::set_allocation_size(session_id, tree_id, self.file_id(), len)).await.map(drop)
+    }
+
+    /// Replaces the file's attributes.
+    pub async fn set_attributes(&self, attributes: FileAttributes) -> Result<(), SmbError> {
+        let (session_id, tree_id) = self.ids();
+        self.call(wire::set_basic_info(session_id, tree_id, self.file_id(), 0, attributes)).await.map(drop)
     }
 
     /// Sets the time of the last write, in seconds since 1970.

@@ -45,6 +45,6 @@ pub use connection::Breaks;
 pub use error::{NtStatus, SmbError, WireError};
 pub use types::{
     AccessMask, Break, ClientGuid, ClientSystem, Command, CreateAction, CreateDisposition, CreateGuid,
-    CreateOptions, CreateRequest, CreateResponse, Durability, DurableV2Response, FileId, Lease, LeaseKey,
-    LeaseState, LeaseVersion, LockElement, LockSequence, OplockLevel, ShareAccess,
+    CreateOptions, CreateRequest, CreateResponse, Durability, DurableV2Response, FileAttributes, FileId,
+    Lease, LeaseKey, LeaseState, LeaseVersion, LockElement, LockSequence, OplockLevel, ShareAccess,
 };

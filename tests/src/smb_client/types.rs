@@ -20,12 +20,16 @@ pub enum Command {
     Create = 0x0005,
     /// Close an open.
     Close = 0x0006,
+    /// Put the changes of a file on stable storage.
+    Flush = 0x0007,
     /// Read from an open.
     Read = 0x0008,
     /// Write to an open.
     Write = 0x0009,
     /// Lock or unlock byte ranges.
     Lock = 0x000A,
+    /// A control code of the file system.
+    Ioctl = 0x000B,
     /// Check whether the server answers.
     Echo = 0x000D,
     /// Change a property of an open file.
@@ -44,9 +48,11 @@ impl fmt::Display for Command {
             Self::TreeDisconnect => "TREE_DISCONNECT",
             Self::Create => "CREATE",
             Self::Close => "CLOSE",
+            Self::Flush => "FLUSH",
             Self::Read => "READ",
             Self::Write => "WRITE",
             Self::Lock => "LOCK",
+            Self::Ioctl => "IOCTL",
             Self::Echo => "ECHO",
             Self::SetInfo => "SET_INFO",
             Self::OplockBreak => "OPLOCK_BREAK",
@@ -162,10 +168,22 @@ flags! {
     CreateOptions {
         /// No option.
         NONE = 0x0000_0000;
+        /// FILE_DIRECTORY_FILE: open or create a directory.
+        DIRECTORY_FILE = 0x0000_0001;
         /// FILE_NON_DIRECTORY_FILE: fail if it is a directory.
         NON_DIRECTORY_FILE = 0x0000_0040;
         /// FILE_DELETE_ON_CLOSE.
         DELETE_ON_CLOSE = 0x0000_1000;
+    }
+
+    /// The attributes of a file (MS-FSCC 2.6).
+    FileAttributes {
+        /// FILE_ATTRIBUTE_HIDDEN.
+        HIDDEN = 0x0000_0002;
+        /// FILE_ATTRIBUTE_ARCHIVE.
+        ARCHIVE = 0x0000_0020;
+        /// FILE_ATTRIBUTE_SPARSE_FILE.
+        SPARSE_FILE = 0x0000_0200;
     }
 
     /// What a client may cache under a lease (MS-SMB2 2.2.13.2.8).
@@ -322,7 +340,8 @@ pub enum ClientSystem {
 /// CREATE, request (MS-SMB2 2.2.13).
 #[derive(Clone, Debug)]
 pub struct CreateRequest {
-    /// The path of the file relative to the share, with backslashes but not at the start.
+    /// The path of the file relative to the share, with backslashes but not at the start. `file:name` is a
+    /// named stream, if the share has a module for streams.
     pub path: String,
     /// DesiredAccess.
     pub desired_access: AccessMask,
@@ -386,6 +405,13 @@ impl CreateRequest {
         self.request_v2(false)
     }
 
+    /// Asks for a durable v2 open with a new CreateGuid and this timeout.
+    #[must_use]
+    pub fn durable_v2_for(self, timeout: Duration) -> Self {
+        let create_guid = CreateGuid::random();
+        Self { durability: Durability::RequestV2 { create_guid, timeout, persistent: false }, ..self }
+    }
+
     /// Asks for a persistent open, which only a continuously available share grants.
     #[must_use]
     pub fn persistent(self) -> Self {
@@ -431,6 +457,8 @@ pub struct CreateResponse {
     pub allocation_size: u64,
     /// EndofFile in bytes.
     pub end_of_file: u64,
+    /// FileAttributes.
+    pub attributes: FileAttributes,
     /// The lease if `oplock_level` is [`OplockLevel::Lease`].
     pub lease: Option<Lease>,
     /// Whether there is a DHnQ response: the open is durable v1.

@@ -12,8 +12,8 @@ use super::{
     error::{NtStatus, WireError},
     types::{
         Break, ClientGuid, ClientSystem, Command, CreateAction, CreateRequest, CreateResponse, Durability,
-        DurableV2Response, FileId, Lease, LeaseKey, LeaseState, LeaseVersion, LockElement, LockSequence,
-        OplockLevel,
+        DurableV2Response, FileAttributes, FileId, Lease, LeaseKey, LeaseState, LeaseVersion, LockElement,
+        LockSequence, OplockLevel,
     },
 };
 
@@ -312,6 +312,7 @@ impl CreateResponse {
             action,
             allocation_size: body.u64(40)?,
             end_of_file: body.u64(48)?,
+            attributes: FileAttributes(body.u32(56)?),
             lease: None,
             durable_v1: false,
             durable_v2: None,
@@ -373,6 +374,11 @@ impl OplockLevel {
 /// CLOSE (MS-SMB2 2.2.15).
 pub(super) fn close(session_id: u64, tree_id: u32, file_id: FileId) -> Request {
     Request::new(Command::Close, session_id, tree_id, Body::default().u16(24).u16(0).u32(0).file_id(file_id))
+}
+
+/// FLUSH (MS-SMB2 2.2.17).
+pub(super) fn flush(session_id: u64, tree_id: u32, file_id: FileId) -> Request {
+    Request::new(Command::Flush, session_id, tree_id, Body::default().u16(24).u16(0).u32(0).file_id(file_id))
 }
 
 /// READ (MS-SMB2 2.2.19).
@@ -468,19 +474,36 @@ pub(super) fn set_end_of_file(session_id: u64, tree_id: u32, file_id: FileId, le
     set_info(session_id, tree_id, file_id, FILE_END_OF_FILE_INFORMATION, &len.to_le_bytes())
 }
 
+/// SET_INFO with FileAllocationInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.4).
+pub(super) fn set_allocation_size(session_id: u64, tree_id: u32, file_id: FileId, len: u64) -> Request {
+    const FILE_ALLOCATION_INFORMATION: u8 = 19;
+    set_info(session_id, tree_id, file_id, FILE_ALLOCATION_INFORMATION, &len.to_le_bytes())
+}
+
 /// SET_INFO with FileBasicInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.7) that only changes LastWriteTime.
 pub(super) fn set_last_write_time(session_id: u64, tree_id: u32, file_id: FileId, seconds: u32) -> Request {
-    const FILE_BASIC_INFORMATION: u8 = 4;
     // FILETIME (MS-DTYP 2.3.3) counts units of 100 ns since 1601.
     const SECONDS_FROM_1601_TO_1970: u64 = 11_644_473_600;
     const TICKS_PER_SECOND: u64 = 10_000_000;
     let time = (u64::from(seconds) + SECONDS_FROM_1601_TO_1970) * TICKS_PER_SECOND;
+    set_basic_info(session_id, tree_id, file_id, time, FileAttributes(0))
+}
+
+/// SET_INFO with FileBasicInformation (MS-SMB2 2.2.39; MS-FSCC 2.4.7). Zero leaves a field unchanged.
+pub(super) fn set_basic_info(
+    session_id: u64,
+    tree_id: u32,
+    file_id: FileId,
+    last_write_time: u64,
+    attributes: FileAttributes,
+) -> Request {
+    const FILE_BASIC_INFORMATION: u8 = 4;
     let information = Body::default()
-        .u64(0) // CreationTime: unchanged, as the others
+        .u64(0) // CreationTime
         .u64(0) // LastAccessTime
-        .u64(time)
+        .u64(last_write_time)
         .u64(0) // ChangeTime
-        .u32(0) // FileAttributes
+        .u32(attributes.0)
         .u32(0); // Reserved
     set_info(session_id, tree_id, file_id, FILE_BASIC_INFORMATION, &information.0)
 }
@@ -499,6 +522,81 @@ fn set_info(session_id: u64, tree_id: u32, file_id: FileId, class: u8, informati
         .file_id(file_id)
         .bytes(information);
     Request::new(Command::SetInfo, session_id, tree_id, body).charged_for(information.len())
+}
+
+/// FSCTL_SET_SPARSE (MS-FSCC 2.3.83).
+pub(super) fn set_sparse(session_id: u64, tree_id: u32, file_id: FileId) -> Request {
+    const FSCTL_SET_SPARSE: u32 = 0x0009_00C4;
+    fsctl(session_id, tree_id, file_id, FSCTL_SET_SPARSE, &[true.into()])
+}
+
+/// FSCTL_SET_ZERO_DATA (MS-FSCC 2.3.85).
+pub(super) fn set_zero_data(
+    session_id: u64,
+    tree_id: u32,
+    file_id: FileId,
+    offset: u64,
+    len: u64,
+) -> Request {
+    const FSCTL_SET_ZERO_DATA: u32 = 0x0009_80C8;
+    fsctl(session_id, tree_id, file_id, FSCTL_SET_ZERO_DATA, &Body::default().u64(offset).u64(offset + len).0)
+}
+
+/// FSCTL_SRV_REQUEST_RESUME_KEY (MS-SMB2 2.2.31).
+pub(super) fn request_resume_key(session_id: u64, tree_id: u32, file_id: FileId) -> Request {
+    const FSCTL_SRV_REQUEST_RESUME_KEY: u32 = 0x0014_0078;
+    fsctl(session_id, tree_id, file_id, FSCTL_SRV_REQUEST_RESUME_KEY, &[])
+}
+
+/// The key of a SRV_REQUEST_RESUME_KEY response (MS-SMB2 2.2.32.3).
+pub(super) fn resume_key(response: &Response) -> Result<[u8; 24], WireError> {
+    let name = "IOCTL response";
+    let body = response.body(name, 49)?;
+    Structure { name, bytes: response.buffer(name, body.u32(32)?, body.u32(36)?)? }.array(0)
+}
+
+/// FSCTL_SRV_COPYCHUNK_WRITE with one chunk (MS-SMB2 2.2.31.1).
+pub(super) fn copy_chunk(
+    session_id: u64,
+    tree_id: u32,
+    target: FileId,
+    source_key: [u8; 24],
+    [source_offset, target_offset]: [u64; 2],
+    len: u32,
+) -> Request {
+    const FSCTL_SRV_COPYCHUNK_WRITE: u32 = 0x0014_80F2;
+    let input = Body::default()
+        .bytes(&source_key)
+        .u32(1) // ChunkCount
+        .u32(0)
+        .u64(source_offset)
+        .u64(target_offset)
+        .u32(len)
+        .u32(0);
+    fsctl(session_id, tree_id, target, FSCTL_SRV_COPYCHUNK_WRITE, &input.0)
+}
+
+/// IOCTL (MS-SMB2 2.2.31).
+fn fsctl(session_id: u64, tree_id: u32, file_id: FileId, code: u32, input: &[u8]) -> Request {
+    const INPUT_OFFSET: u32 = 64 + 56;
+    const OUTPUT_LEN_MAX: u32 = 32;
+    const IS_FSCTL: u32 = 1;
+    let body = Body::default()
+        .u16(57)
+        .u16(0)
+        .u32(code)
+        .file_id(file_id)
+        .u32(INPUT_OFFSET)
+        .u32_len(input.len())
+        .u32(0) // MaxInputResponse
+        .u32(0) // OutputOffset
+        .u32(0) // OutputCount
+        .u32(OUTPUT_LEN_MAX)
+        .u32(IS_FSCTL)
+        .u32(0)
+        // StructureSize includes one byte of the buffer.
+        .bytes(if input.is_empty() { &[0] } else { input });
+    Request::new(Command::Ioctl, session_id, tree_id, body)
 }
 
 /// OPLOCK_BREAK acknowledgment (MS-SMB2 2.2.24.1).
@@ -728,7 +826,7 @@ mod tests {
         /// StructureSize is often valid, so that the code after its check is tested too.
         #[test]
         fn absurd_bodies_are_refused_and_never_panic(
-            size in prop::sample::select(vec![9_u16, 17, 24, 44, 65, 89]),
+            size in prop::sample::select(vec![9_u16, 17, 24, 44, 49, 65, 89]),
             rest in vec(prop_oneof![Just(0_u8), Just(64), Just(152), Just(255), any::<u8>()], 0..250),
         ) {
             let body = [&size.to_le_bytes()[..], &rest].concat();
@@ -738,6 +836,7 @@ mod tests {
             let _ = CreateResponse::decode(&response);
             let _ = read_data(&response);
             let _ = write_count(&response);
+            let _ = resume_key(&response);
             let _ = Break::decode(&response);
         }
 
