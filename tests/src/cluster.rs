@@ -13,6 +13,7 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
     sync::Arc,
+    thread,
     time::{Duration, Instant, SystemTime},
 };
 
@@ -35,10 +36,12 @@ use crate::{
     net,
     process::{ProcessError, ProcessGroup, last_lines},
     relay::{Callers, RelayNetwork},
-    samba::{SambaError, SambaSite, SambaTools, Smbd, SmbdOptions},
+    samba::{SHARE, SambaError, SambaSite, SambaTools, Smbd, SmbdOptions},
     slow_disk,
     smb_client::{Client, Credentials, Session, SmbError, Tree},
     smb_server::{SmbServer, SmbServerError},
+    storage::Mounted,
+    volume::{FileSystem, Volume},
 };
 
 /// Where the newest entries of the logs are if the machine has it: a file system in memory.
@@ -161,6 +164,8 @@ pub struct ClusterOptions {
     pub public_addresses: String,
     /// The disks of the nodes.
     pub disks: Disks,
+    /// The shares that have a file system of their own, which [`Cluster::cut_power`] needs.
+    pub volumes: Vec<(String, FileSystem)>,
     /// Number of user accounts.
     pub users: usize,
     /// Names of further shares, each with its own directory, that Holdfast does not protect.
@@ -196,6 +201,7 @@ impl ClusterOptions {
             machines: Vec::new(),
             public_addresses: String::new(),
             disks: Disks::USUAL,
+            volumes: Vec::new(),
             users: 1,
             unprotected_shares: Vec::new(),
             smbd: SmbdOptions::default(),
@@ -214,6 +220,23 @@ impl ClusterOptions {
     #[must_use]
     pub fn unprotected(self) -> Self {
         Self { protected: false, ..self }
+    }
+
+    /// The same with a share on a file system of its own. Any name but [`SHARE`] adds a share.
+    #[must_use]
+    pub fn with_volume(mut self, share: &str, file_system: FileSystem) -> Self {
+        if share != SHARE {
+            self.smbd.shares_apart.push(share.to_owned());
+        }
+        self.volumes.push((share.to_owned(), file_system));
+        self
+    }
+
+    /// The same with an option for all shares.
+    #[must_use]
+    pub fn with_share_option(mut self, name: &str, value: &str) -> Self {
+        self.smbd.share_options.push((name.to_owned(), value.to_owned()));
+        self
     }
 
     /// The same nodes with certificates.
@@ -280,6 +303,14 @@ pub enum ClusterError {
     /// See [`ProcessError`].
     #[error(transparent)]
     Process(#[from] ProcessError),
+    /// A file system could not be shut down or mounted again.
+    #[error("cannot cut the power of the share {share}")]
+    PowerCut {
+        /// The share on it.
+        share: String,
+        /// The error of the operating system.
+        source: io::Error,
+    },
     /// A relay to a sidecar could not be created.
     #[error("cannot listen at {address} for a sidecar")]
     Relay {
@@ -327,6 +358,9 @@ pub struct Cluster {
     program: PathBuf,
     protected: bool,
     sync_delay: Duration,
+    /// By the names of their shares. Unmounted before the directory of the site is removed.
+    volumes: Vec<(String, Volume)>,
+    _above_volumes: Option<Mounted>,
     site: Option<Arc<SambaSite>>,
     /// Makes the certificates. `None` without TLS.
     authority: Option<Authority>,
@@ -403,6 +437,14 @@ impl Cluster {
         make_accessible(dir.path())?;
         let site = options.samba.clone().map(|tools| SambaSite::with_users(tools, options.users));
         let site = site.transpose()?.map(Arc::new);
+        let with_volumes = site.as_deref().filter(|_| !options.volumes.is_empty());
+        let above = with_volumes.map(|site| Mounted::propagating(site.dir()).map_err(prepare(site.dir())));
+        let _above_volumes = above.transpose()?;
+        let volumes = options.volumes.iter().map(|(share, file_system)| {
+            let at = with_volumes.expect(WITHOUT_SAMBA).dir_of(share);
+            Volume::mount(*file_system, &at).map(|volume| (share.clone(), volume)).map_err(prepare(&at))
+        });
+        let volumes = volumes.collect::<Result<_, _>>()?;
         let mut wires = options.wires.then(RelayNetwork::default);
         let addresses = Addresses::new(&options, wires.as_mut())?;
         let authority = options.tls.then(|| Authority::at(&dir.path().join("pki")));
@@ -418,8 +460,19 @@ impl Cluster {
             .collect::<Result<_, _>>()?;
         let ClusterOptions { program, protected, disks: Disks { sync_delay, .. }, .. } = options;
         let (_dir, _memory) = (dir, memory);
-        let mut cluster =
-            Self { nodes, wires, program, protected, sync_delay, site, authority, _dir, _memory };
+        let mut cluster = Self {
+            nodes,
+            wires,
+            program,
+            protected,
+            sync_delay,
+            volumes,
+            _above_volumes,
+            site,
+            authority,
+            _dir,
+            _memory,
+        };
         cluster.start_ctdbds().await?;
         if let (Some(site), Some(Node { smbd: Some(smbd), ctdbd: Some(_), .. })) =
             (&cluster.site, cluster.nodes.first())
@@ -468,6 +521,15 @@ impl Cluster {
         let session = client.connect(self.smb_address(node)).await?;
         let share = session.tree_connect(&self.share(node)).await?;
         Ok((session, share))
+    }
+
+    /// The file system of a share.
+    ///
+    /// # Panics
+    /// If the share has [none of its own](ClusterOptions::with_volume).
+    pub fn volume(&self, share: &str) -> &Volume {
+        let found = self.volumes.iter().find(|(name, _)| name == share);
+        &found.unwrap_or_else(|| panic!("the share {share} has no volume")).1
     }
 
     /// A node's `smbd`.
@@ -753,7 +815,32 @@ impl Cluster {
         self.kill_together(node..=node)
     }
 
-    /// The same for all nodes at the same moment.
+    /// Kills a node, and with it the page cache of all [volumes](ClusterOptions::volumes). Returns when they
+    /// are mounted again. No client may enter their shares meanwhile.
+    ///
+    /// The nodes have one page cache, so the processes of other `smbd`s that use a volume are killed too.
+    pub fn cut_power(&mut self, node: usize) -> Result<(), ClusterError> {
+        self.kill(node)?;
+        self.lose_page_cache()
+    }
+
+    /// The second half of [`Cluster::cut_power`], for nodes that were ended in another way.
+    pub fn lose_page_cache(&self) -> Result<(), ClusterError> {
+        assert!(!self.volumes.is_empty(), "this cluster was started without volumes");
+        for smbd in self.nodes.iter().filter_map(|node| node.smbd.as_ref()) {
+            smbd.kill_children(|pid| self.volumes.iter().any(|(_, volume)| volume.is_used_by(pid)));
+        }
+        // All at once, so that many volumes are back before the node is declared down.
+        thread::scope(|scope| {
+            let cuts = self.volumes.iter().map(|(share, volume)| (share, scope.spawn(|| volume.cut_power())));
+            cuts.collect::<Vec<_>>().into_iter().try_for_each(|(share, cut)| {
+                let cut = cut.join().expect("a power cut does not panic");
+                cut.map_err(|source| ClusterError::PowerCut { share: share.clone(), source })
+            })
+        })
+    }
+
+    /// Kills all nodes at the same moment.
     pub fn kill_all(&mut self) -> Result<(), ProcessError> {
         self.kill_together(0..=self.len() - 1)
     }

@@ -24,6 +24,7 @@ pub mod smb_server;
 pub mod smbtorture;
 pub mod storage;
 pub mod uncommitted_closes;
+pub mod volume;
 pub mod workload;
 
 use std::process::ExitCode;

@@ -136,6 +136,13 @@ impl Mounted {
         Self(at)
     }
 
+    /// Makes later mounts below a directory appear in the mount namespaces that are created from now on, such
+    /// as that of a Samba in a root directory.
+    pub(crate) fn propagating(dir: &Path) -> io::Result<Self> {
+        run("mount", [OsStr::new("--bind"), OsStr::new("--make-shared"), dir.as_os_str(), dir.as_os_str()])?;
+        Ok(Self(dir.to_owned()))
+    }
+
     /// Mounts a directory in a second place. If this process may not mount, prints a message and returns
     /// `None`.
     pub fn twice_or_skip(from: &Path, at: &Path) -> Option<Self> {
@@ -171,7 +178,7 @@ impl Drop for Storage {
 }
 
 /// Runs a program and returns its standard output.
-fn run<'a>(program: &str, arguments: impl IntoIterator<Item = &'a OsStr>) -> io::Result<String> {
+pub(crate) fn run<'a>(program: &str, arguments: impl IntoIterator<Item = &'a OsStr>) -> io::Result<String> {
     let output = Command::new(program).args(arguments).output()?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());

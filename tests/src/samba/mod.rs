@@ -20,6 +20,7 @@ use std::{
 };
 
 pub use databases::images_of_opens;
+pub(crate) use tools::or_skip;
 pub use tools::{
     REQUIRE_SAMBA, REQUIRE_SAMBA_ROOTS, ROOT_VERSIONS, SAMBA_ROOTS, SambaTools, samba_in_root_or_skip,
     samba_or_skip, samba_with_ctdb_or_skip,
@@ -173,6 +174,11 @@ impl SambaSite {
     /// The directory of one of the [shares apart](SmbdOptions::shares_apart).
     pub fn dir_of_share_apart(&self, name: &str) -> PathBuf {
         self.dir.path().join("apart").join(name)
+    }
+
+    /// The directory of [`SHARE`] or of a share apart.
+    pub fn dir_of(&self, share: &str) -> PathBuf {
+        if share == SHARE { self.share_dir() } else { self.dir_of_share_apart(share) }
     }
 
     /// The directory for all files of the site, such as configurations and logs. It is removed with the site.
@@ -494,6 +500,14 @@ impl Smbd {
             process.kill_member(child).await?;
         }
         Ok(child)
+    }
+
+    /// Kills the children for which `is_victim` holds with SIGKILL, and does not wait.
+    pub(crate) fn kill_children(&self, is_victim: impl Fn(i32) -> bool) {
+        for child in self.processes().into_iter().filter(|&pid| Some(pid) != self.pid() && is_victim(pid)) {
+            // It may have ended by itself.
+            let _ = kill(Pid::from_raw(child), Signal::SIGKILL);
+        }
     }
 
     /// Drops a client's connection, and returns when its process has ended. Then its opens are disconnected.

@@ -205,9 +205,10 @@ pub fn samba_in_root_or_skip(version: &str) -> Option<SambaTools> {
     or_skip(SambaTools::in_root(version), REQUIRE_SAMBA_ROOTS)
 }
 
-fn or_skip(found: Result<SambaTools, SambaError>, required: &str) -> Option<SambaTools> {
+/// What a test needs, or `None` with a message. Panics instead if the variable `required` is 1.
+pub(crate) fn or_skip<T>(found: Result<T, impl std::fmt::Display>, required: &str) -> Option<T> {
     match found {
-        Ok(tools) => Some(tools),
+        Ok(found) => Some(found),
         Err(err) if env::var(required).is_ok_and(|value| value == "1") => {
             panic!("{required}=1 is set, but {err}")
         }

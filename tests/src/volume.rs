@@ -1,0 +1,210 @@
+//! File systems that can lose their page cache.
+//!
+//! All nodes of a test run on one kernel, so a killed node leaves its unsynced changes in a page cache that
+//! the survivors read. A machine that dies takes them with it. [`Volume::cut_power`] does the same.
+
+#![expect(unsafe_code, reason = "no crate wraps the ioctl that shuts a file system down")]
+
+use std::{
+    ffi::OsStr,
+    fs::{self, File},
+    io,
+    os::{
+        fd::AsRawFd,
+        unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
+    },
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+use nix::errno::Errno;
+
+use crate::{
+    samba::{REQUIRE_SAMBA, or_skip},
+    storage::{Mounted, run},
+};
+
+/// The size of the sparse image in bytes. XFS needs 300 MiB.
+const LEN: u64 = 1 << 30;
+
+/// Time limit for all processes to stop using a file system.
+const RELEASED_WITHIN: Duration = Duration::from_secs(10);
+
+/// A type of file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileSystem {
+    /// ext4.
+    Ext4,
+    /// XFS.
+    Xfs,
+    /// btrfs. It gets another device number at every mount, so it is not suited for a power cut.
+    Btrfs,
+}
+
+impl FileSystem {
+    /// This type, or `None` with a message if this process cannot make and mount it.
+    ///
+    /// # Panics
+    /// If it cannot although [`REQUIRE_SAMBA`] is set.
+    pub fn or_skip(self) -> Option<Self> {
+        let tried =
+            tempfile::tempdir().and_then(|dir| Volume::mount(self, &dir.path().join("volume")).map(drop));
+        let tried = tried.map_err(|error| format!("{self:?} cannot be mounted here: {error}"));
+        or_skip(tried.map(|()| self), REQUIRE_SAMBA)
+    }
+
+    fn mkfs(self) -> (&'static str, &'static [&'static str]) {
+        match self {
+            Self::Ext4 => ("mkfs.ext4", &["-q", "-E", "lazy_itable_init=1,lazy_journal_init=1"]),
+            Self::Xfs => ("mkfs.xfs", &["-q"]),
+            Self::Btrfs => ("mkfs.btrfs", &["-q"]),
+        }
+    }
+
+    /// Without its own commits every five seconds and its syncs for careless programs, ext4 loses the same
+    /// changes in every run.
+    fn mount_options(self) -> &'static str {
+        match self {
+            Self::Ext4 => "commit=600,noauto_da_alloc,noinit_itable",
+            Self::Xfs | Self::Btrfs => "defaults",
+        }
+    }
+}
+
+/// A mounted file system on a loop device. Dropping it unmounts it and releases the device.
+#[derive(Debug)]
+pub struct Volume {
+    file_system: FileSystem,
+    mounted_at: PathBuf,
+    device: PathBuf,
+    /// The backing file, which has no name.
+    image: File,
+    /// The kernel releases the device when its last user is gone. This one lasts from one mount to the next.
+    _device_in_use: File,
+    _mounted: Mounted,
+}
+
+impl Volume {
+    /// Mounts a new file system on a directory, which is created if necessary. Every user may write to it.
+    ///
+    /// # Errors
+    /// If this process may not mount, or a program is missing.
+    pub fn mount(file_system: FileSystem, at: &Path) -> io::Result<Self> {
+        fs::create_dir_all(at)?;
+        let image = tempfile::NamedTempFile::new()?;
+        image.as_file().set_len(LEN)?;
+        let (mkfs, options) = file_system.mkfs();
+        run(mkfs, options.iter().map(OsStr::new).chain([image.path().as_os_str()]))?;
+        mount(&format!("loop,{}", file_system.mount_options()), image.path(), at)?;
+        let _mounted = Mounted::over(at.to_owned());
+        let options = ["--noheadings", "--output", "SOURCE"].map(OsStr::new);
+        let device = PathBuf::from(run("findmnt", options.into_iter().chain([at.as_os_str()]))?);
+        let _device_in_use = File::open(&device)?;
+        fs::set_permissions(at, fs::Permissions::from_mode(0o777))?;
+        let (mounted_at, image) = (at.to_owned(), image.into_file());
+        let volume = Self { file_system, mounted_at, device, image, _device_in_use, _mounted };
+        volume.sync()?;
+        Ok(volume)
+    }
+
+    /// Its root directory.
+    pub fn dir(&self) -> &Path {
+        &self.mounted_at
+    }
+
+    /// Puts all changes so far on stable storage.
+    ///
+    /// # Errors
+    /// If the device fails.
+    pub fn sync(&self) -> io::Result<()> {
+        run("sync", [OsStr::new("--file-system"), self.mounted_at.as_os_str()]).map(drop)
+    }
+
+    /// How often the device was told to flush its cache. On ext4 every sync does that, also of a clean file.
+    ///
+    /// # Errors
+    /// If the kernel does not count that.
+    pub fn flushes(&self) -> io::Result<u64> {
+        // The position in `Documentation/block/stat.rst` of Linux.
+        const FLUSH_IOS: usize = 15;
+        let name = self.device.file_name().unwrap_or_default();
+        let stat = fs::read_to_string(Path::new("/sys/block").join(name).join("stat"))?;
+        let flushes = stat.split_whitespace().nth(FLUSH_IOS).and_then(|count| count.parse().ok());
+        flushes.ok_or_else(|| io::Error::other(format!("no count of flushes in {stat:?}")))
+    }
+
+    /// Lets all further requests to the device fail. Writes to the page cache still succeed, syncs do not.
+    ///
+    /// # Errors
+    /// If `losetup` fails.
+    pub fn fail_device(&self) -> io::Result<()> {
+        self.image.set_len(0)?;
+        run("losetup", [OsStr::new("--set-capacity"), self.device.as_os_str()]).map(drop)
+    }
+
+    /// Whether a process has its working directory or an open file here.
+    pub fn is_used_by(&self, pid: i32) -> bool {
+        let Ok(device) = self._device_in_use.metadata().map(|device| device.rdev()) else { return false };
+        let process = PathBuf::from(format!("/proc/{pid}"));
+        let files = fs::read_dir(process.join("fd")).into_iter().flatten().flatten().map(|file| file.path());
+        files.chain([process.join("cwd")]).any(|file| file.metadata().is_ok_and(|file| file.dev() == device))
+    }
+
+    /// Discards all changes that were not synced, and mounts the file system again with the same device
+    /// number.
+    ///
+    /// # Errors
+    /// If a process goes on using the file system.
+    pub fn cut_power(&self) -> io::Result<()> {
+        const FS_IOC_SHUTDOWN: u32 = 0x8004_587D;
+        const NOLOGFLUSH: u32 = 2;
+        let at = &self.mounted_at;
+        let root = File::open(at)?;
+        // SAFETY: the descriptor is open, and this request reads one `u32` from its argument.
+        Errno::result(unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN as _, &NOLOGFLUSH) })?;
+        drop(root);
+        run("umount", [OsStr::new("--lazy"), at.as_os_str()])?;
+        // Mount namespaces that other tests have made meanwhile have copies of the mount. This removes them.
+        fs::remove_dir(at)?;
+        fs::create_dir(at)?;
+        // While the old file system exists, it has the device for itself, and a mount would return it again.
+        let deadline = Instant::now() + RELEASED_WITHIN;
+        while let Err(error) = File::options().read(true).custom_flags(libc::O_EXCL).open(&self.device) {
+            if Instant::now() >= deadline {
+                return Err(io::Error::other(format!("{} is still in use: {error}", at.display())));
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        mount(self.file_system.mount_options(), &self.device, at)
+    }
+}
+
+fn mount(options: &str, source: &Path, at: &Path) -> io::Result<()> {
+    run("mount", [OsStr::new("-o"), OsStr::new(options), source.as_os_str(), at.as_os_str()]).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_power_cut_discards_what_was_not_synced_and_keeps_the_device_number() {
+        for file_system in [FileSystem::Ext4, FileSystem::Xfs].into_iter().filter_map(FileSystem::or_skip) {
+            let dir = tempfile::tempdir().unwrap();
+            let volume = Volume::mount(file_system, &dir.path().join("volume")).unwrap();
+            let file = volume.dir().join("file");
+            fs::write(&file, "synced").unwrap();
+            let flushes = volume.flushes().unwrap();
+            volume.sync().unwrap();
+            assert!(volume.flushes().unwrap() > flushes, "{file_system:?}");
+            let device = file.metadata().unwrap().dev();
+            io::Write::write_all(&mut File::options().write(true).open(&file).unwrap(), b"cached").unwrap();
+
+            volume.cut_power().unwrap();
+
+            assert_eq!(fs::read_to_string(&file).unwrap(), "synced", "{file_system:?}");
+            assert_eq!(file.metadata().unwrap().dev(), device, "{file_system:?}");
+        }
+    }
+}
