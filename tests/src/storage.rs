@@ -11,6 +11,10 @@ use std::{
     process::Command,
 };
 
+use nix::sched::{CloneFlags, unshare};
+
+use crate::samba::{REQUIRE_SAMBA, or_skip};
+
 /// The size of the file system in bytes, enough for a few small files.
 const LEN: u64 = 32 << 20;
 
@@ -153,6 +157,46 @@ impl Mounted {
                 None
             }
         }
+    }
+}
+
+/// Gives this thread and the processes that it starts a mount namespace of their own, for mounts that would
+/// disturb other tests. Returns `None` with a message if this process may not do that.
+///
+/// # Panics
+/// If it may not although [`REQUIRE_SAMBA`] is set.
+pub fn private_mounts_or_skip() -> Option<()> {
+    let unshared = unshare(CloneFlags::CLONE_NEWNS).map_err(io::Error::from);
+    let made = unshared.and_then(|()| run("mount", ["--make-rprivate", "/"].map(OsStr::new)).map(drop));
+    or_skip(made.map_err(|error| format!("no mount namespace can be made here: {error}")), REQUIRE_SAMBA)
+}
+
+/// A file for which every system call hangs, as on a cluster file system that waits for a dead client. It is
+/// covered by a FUSE mount whose server never answers. Dropping this lets the calls fail.
+#[derive(Debug)]
+pub struct HangingFile {
+    // Closed first, because `umount` examines the file too.
+    _server: fs::File,
+    _mounted: Mounted,
+}
+
+impl HangingFile {
+    /// Covers a file. Returns `None` with a message if this process cannot use FUSE.
+    ///
+    /// # Panics
+    /// If it cannot although [`REQUIRE_SAMBA`] is set.
+    pub fn cover_or_skip(file: &Path) -> Option<Self> {
+        let cover = || {
+            let _server = fs::File::options().read(true).write(true).open("/dev/fuse")?;
+            let mut mount = Command::new("mount");
+            mount.args(["--internal-only", "--no-canonicalize", "--no-mtab", "-t", "fuse", "-o"]);
+            mount.args(["fd=0,rootmode=100000,user_id=0,group_id=0,allow_other", "hanging"]).arg(file);
+            match mount.stdin(_server.try_clone()?).status()? {
+                status if status.success() => Ok(Self { _server, _mounted: Mounted(file.to_owned()) }),
+                status => Err(io::Error::other(format!("mount: {status}"))),
+            }
+        };
+        or_skip(cover().map_err(|error| format!("FUSE cannot be used here: {error}")), REQUIRE_SAMBA)
     }
 }
 

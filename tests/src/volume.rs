@@ -14,7 +14,7 @@ use std::{
         unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
     },
     path::{Path, PathBuf},
-    thread,
+    process, thread,
     time::{Duration, Instant},
 };
 
@@ -81,7 +81,7 @@ pub struct Volume {
     /// The backing file, which has no name.
     image: File,
     /// The kernel releases the device when its last user is gone. This one lasts from one mount to the next.
-    _device_in_use: File,
+    device_in_use: File,
     _mounted: Mounted,
 }
 
@@ -100,10 +100,10 @@ impl Volume {
         let _mounted = Mounted::over(at.to_owned());
         let options = ["--noheadings", "--output", "SOURCE"].map(OsStr::new);
         let device = PathBuf::from(run("findmnt", options.into_iter().chain([at.as_os_str()]))?);
-        let _device_in_use = File::open(&device)?;
+        let device_in_use = File::open(&device)?;
         fs::set_permissions(at, fs::Permissions::from_mode(0o777))?;
         let (mounted_at, image) = (at.to_owned(), image.into_file());
-        let volume = Self { file_system, mounted_at, device, image, _device_in_use, _mounted };
+        let volume = Self { file_system, mounted_at, device, image, device_in_use, _mounted };
         volume.sync()?;
         Ok(volume)
     }
@@ -145,7 +145,7 @@ impl Volume {
 
     /// Whether a process has its working directory or an open file here.
     pub fn is_used_by(&self, pid: i32) -> bool {
-        let Ok(device) = self._device_in_use.metadata().map(|device| device.rdev()) else { return false };
+        let Ok(device) = self.device_in_use.metadata().map(|device| device.rdev()) else { return false };
         let process = PathBuf::from(format!("/proc/{pid}"));
         let files = fs::read_dir(process.join("fd")).into_iter().flatten().flatten().map(|file| file.path());
         files.chain([process.join("cwd")]).any(|file| file.metadata().is_ok_and(|file| file.dev() == device))
@@ -157,6 +157,33 @@ impl Volume {
     /// # Errors
     /// If a process goes on using the file system.
     pub fn cut_power(&self) -> io::Result<()> {
+        self.shut_down()?;
+        mount(self.file_system.mount_options(), &self.device, &self.mounted_at)
+    }
+
+    /// Copies the device, after a sync. Nothing may write meanwhile.
+    ///
+    /// # Errors
+    /// If there is no space for the copy.
+    pub fn snapshot(&self) -> io::Result<File> {
+        self.sync()?;
+        let snapshot = tempfile::tempfile()?;
+        copy_sparse(&self.image, &snapshot)?;
+        Ok(snapshot)
+    }
+
+    /// Goes back to a [snapshot](Self::snapshot), including all times of the files.
+    ///
+    /// # Errors
+    /// If a process goes on using the file system.
+    pub fn roll_back(&self, snapshot: &File) -> io::Result<()> {
+        self.shut_down()?;
+        copy_sparse(snapshot, &self.image)?;
+        mount(self.file_system.mount_options(), &self.device, &self.mounted_at)
+    }
+
+    /// Unmounts the file system without writing anything to the device.
+    fn shut_down(&self) -> io::Result<()> {
         const FS_IOC_SHUTDOWN: u32 = 0x8004_587D;
         const NOLOGFLUSH: u32 = 2;
         let at = &self.mounted_at;
@@ -176,8 +203,13 @@ impl Volume {
             }
             thread::sleep(Duration::from_millis(1));
         }
-        mount(self.file_system.mount_options(), &self.device, at)
+        Ok(())
     }
+}
+
+fn copy_sparse(from: &File, to: &File) -> io::Result<()> {
+    let [from, to] = [from, to].map(|file| format!("/proc/{}/fd/{}", process::id(), file.as_raw_fd()));
+    run("cp", ["--sparse=always", &from, &to].map(OsStr::new)).map(drop)
 }
 
 fn mount(options: &str, source: &Path, at: &Path) -> io::Result<()> {
