@@ -1,0 +1,211 @@
+//! Files that were to be deleted when their node died. They fare as if `smbd` had lost the client.
+
+use std::{fs, path::Path, time::Duration};
+
+use futures::future::join_all;
+use harness::{
+    cluster::ClusterOptions,
+    samba::{SHARE, SambaTools, samba_or_skip},
+    smb_client::{CreateDisposition, CreateOptions, CreateRequest, NtStatus, SmbError},
+    storage::{HangingFile, private_mounts_or_skip},
+};
+use tokio::time::{sleep, timeout};
+
+use crate::scene::{
+    Mode, NEW, OLD, PATIENCE, Scene, Visitor, assert_none, eventually, reading, set_mode, sharing,
+};
+
+/// How long a test waits for a deletion that must not happen.
+const NO_DELETION_WITHIN: Duration = Duration::from_millis(1500);
+
+/// Creates a file, and marks it for deletion through a durable open.
+async fn mark(client: &Visitor, path: &str) {
+    client.write(path, OLD).await;
+    client.open(path).await.set_delete_pending(true).await.unwrap();
+}
+
+/// Saves a file as an editor does.
+async fn save(client: &Visitor, path: &str) -> Result<(), SmbError> {
+    let request = CreateRequest { disposition: CreateDisposition::OverwriteIf, ..CreateRequest::new(path) };
+    let open = client.tree.create(request).await?;
+    open.write(0, NEW).await?;
+    open.flush().await?;
+    open.close().await
+}
+
+/// Alice's open deletes the file at its close, and Bob's open delays that. Carol either cannot save under
+/// that name until Bob's open has ended, or her file stays.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
+    const BOBS_TIMEOUT: Duration = Duration::from_secs(3);
+    const FILES: [&str; 2] = ["Bob returns", "Bob stays away"];
+    for tools in SambaTools::all_there() {
+        for mode in [Mode::Plain, Mode::Strict] {
+            let mut scene = Scene::start(mode, &tools).await;
+            let (alice, bob) = (scene.client().await, scene.client().await);
+            let mut of_bob = Vec::new();
+            for path in FILES {
+                alice.write(path, OLD).await;
+                of_bob.push(bob.durable(reading(path).durable_v2_for(BOBS_TIMEOUT)).await);
+                let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
+                alice.durable(CreateRequest { options, ..sharing(path) }).await;
+            }
+
+            // In the other order, Bob would be asked to close his handle.
+            scene.fail([&bob, &alice]).await;
+            let bob = scene.again(&bob).await;
+            let reclaimed = bob.reclaim(&of_bob[0]).await;
+            let carol = scene.client().await;
+            let mut postponed = Vec::new();
+            for path in FILES {
+                if let Err(error) = save(&carol, path).await {
+                    assert_eq!(error.status(), Some(NtStatus::DELETE_PENDING), "{mode:?}, {path}: {error}");
+                    postponed.push(path);
+                }
+            }
+            if let Ok(open) = reclaimed {
+                open.close().await.unwrap();
+            }
+            for path in postponed {
+                eventually("the end of the deletion", async || save(&carol, path).await.is_ok()).await;
+            }
+            sleep(BOBS_TIMEOUT + NO_DELETION_WITHIN).await;
+
+            for path in FILES {
+                let found = fs::read(scene.path(path)).ok();
+                assert_eq!(found.as_deref(), Some(NEW), "{mode:?}, {:?}: {path}", tools.release());
+            }
+        }
+    }
+}
+
+/// The file keeps its inode, because the program writes before any client is back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() {
+    let Some(tools) = samba_or_skip() else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &tools).await;
+        let client = scene.client().await;
+        mark(&client, "saved").await;
+        mark(&client, "untouched").await;
+
+        scene.fail([&client]).await;
+        // Before the node is declared down, and clearly after its death.
+        sleep(Duration::from_secs(2)).await;
+        fs::write(scene.path("saved"), NEW).unwrap();
+
+        let _client = scene.again(&client).await;
+        eventually("the other deletion", async || !scene.path("untouched").exists()).await;
+        sleep(NO_DELETION_WITHIN).await;
+        assert_eq!(fs::read(scene.path("saved")).ok().as_deref(), Some(NEW), "{mode:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pending_deletion_goes_through_the_recycle_bin_and_the_audit_log() {
+    let Some(tools) = samba_or_skip() else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start_with(mode, &tools, |mut options| {
+            options.smbd.log_level = 1;
+            options
+                .with_share_option("vfs objects", "full_audit recycle")
+                .with_share_option("recycle:repository", "bin")
+                .with_share_option("full_audit:success", "unlinkat")
+                .with_share_option("full_audit:failure", "none")
+                .with_share_option("full_audit:syslog", "no")
+        })
+        .await;
+        for victim in ["process", "node"] {
+            let client = scene.client().await;
+            mark(&client, victim).await;
+            if victim == "process" && mode != Mode::Plain {
+                scene.cluster.smbd(0).kill_child(client.tree.session().client_address()).await.unwrap();
+            } else {
+                scene.fail([&client]).await;
+            }
+
+            let _client = scene.again(&client).await;
+            eventually("the deletion", async || !scene.path(victim).exists()).await;
+            let recycled = fs::read(scene.path("bin").join(victim)).ok();
+            assert_eq!(recycled.as_deref(), Some(OLD), "{mode:?}, {victim}: not in the bin");
+            let log = scene.cluster.smbd(scene.node).config_file().with_file_name("log");
+            let is_audit = |line: &str| line.contains("|unlinkat|ok|") && line.ends_with(victim);
+            eventually("the audit", async || fs::read_to_string(&log).unwrap().lines().any(is_audit)).await;
+        }
+    }
+}
+
+/// `streams_depot` keeps streams in files of their own.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pending_deletion_takes_the_streams_of_the_file_with_it() {
+    fn count_files(dir: &Path) -> usize {
+        let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        paths.map(|path| if path.is_dir() { count_files(&path) } else { 1 }).sum()
+    }
+    let Some(tools) = samba_or_skip() else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let with_depot = |options: ClusterOptions| options.with_share_option("vfs objects", "streams_depot");
+        let mut scene = Scene::start_with(mode, &tools, with_depot).await;
+        let client = scene.client().await;
+        client.write("file:secret", OLD).await;
+        mark(&client, "file").await;
+        assert_eq!(count_files(&scene.path("")), 2);
+
+        scene.fail([&client]).await;
+
+        let _client = scene.again(&client).await;
+        eventually(&format!("{mode:?}: an empty share"), async || count_files(&scene.path("")) == 0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pending_deletion_has_only_the_rights_of_its_user() {
+    let Some(tools) = samba_or_skip() else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &tools).await;
+        let client = scene.client().await;
+        fs::create_dir(scene.path("archive")).unwrap();
+        set_mode(&scene.path("archive"), 0o777);
+        mark(&client, r"archive\file").await;
+        mark(&client, "allowed").await;
+        set_mode(&scene.path("archive"), 0o555);
+
+        scene.fail([&client]).await;
+
+        let _client = scene.again(&client).await;
+        eventually("the other deletion", async || !scene.path("allowed").exists()).await;
+        sleep(NO_DELETION_WITHIN).await;
+        set_mode(&scene.path("archive"), 0o777);
+        assert!(scene.path("archive/file").exists(), "{mode:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deletion_that_hangs_delays_no_other_handle() {
+    let (Some(tools), Some(())) = (samba_or_skip(), private_mounts_or_skip()) else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start_with(mode, &tools, |mut options| {
+            options.smbd.shares_apart.push("other".to_owned());
+            options
+        })
+        .await;
+        let deleting = scene.client().await;
+        mark(&deleting, "hanging").await;
+        let clients = [scene.client_of(SHARE).await, scene.client_of("other").await];
+        let opens = [clients[0].open("in the same share").await, clients[1].open("in another share").await];
+        let Some(_hanging) = HangingFile::cover_or_skip(&scene.path("hanging")) else { return };
+
+        scene.fail(&clients).await;
+        deleting.tree.session().drop_connection().await;
+
+        // The second client comes when the deletion hangs already.
+        let delays = [Duration::ZERO, Duration::from_secs(if mode == Mode::Plain { 0 } else { 4 })];
+        let reclaims = clients.iter().zip(&opens).zip(delays).map(async |((client, open), delay)| {
+            sleep(delay).await;
+            let reclaimed = timeout(PATIENCE, async { scene.again(client).await.reclaim(open).await }).await;
+            (!matches!(reclaimed, Ok(Ok(_)))).then(|| format!("{}: {reclaimed:?}", open.path()))
+        });
+        let delayed: Vec<_> = join_all(reclaims).await.into_iter().flatten().collect();
+        assert_none(&format!("{mode:?}: not back in time"), &delayed);
+    }
+}

@@ -1,0 +1,322 @@
+//! Every kind of change, acknowledged just before the node loses its power.
+//!
+//! A sync of one file also commits the metadata of all others in its file system. So each change has a share
+//! and a volume of its own, and is the last thing that happens there.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::Read,
+    os::unix::fs::{MetadataExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+};
+
+use futures::future::join_all;
+use harness::{
+    samba::{ROOT_VERSIONS, SambaTools, samba_in_root_or_skip, samba_or_skip},
+    smb_client::{CreateDisposition, CreateOptions, CreateRequest, FileAttributes, Opened},
+    volume::FileSystem,
+};
+use rustix::fs::{fgetxattr, flistxattr};
+
+use crate::scene::{LONG_AGO, Mode, NEW, Scene, Visitor, assert_none, reading};
+
+/// The file that each share has at first, and its size.
+const FILE: &str = "file";
+const LEN: usize = 16 * WRITE_LEN;
+
+const WRITE_LEN: usize = 64 << 10;
+
+/// More than any file here needs for its contents.
+const ALLOCATION: u64 = 8 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Change {
+    Append,
+    WriteInPlace,
+    /// `smbd` writes in its main thread, not in its thread pool.
+    WriteWithoutAio,
+    /// The new write time reaches the disk, and the data does not.
+    WriteAndCommitTimes,
+    FlushWithoutStrictSync,
+    TruncateWithSyncAlways,
+    RenameWithSyncAlways,
+    Extend,
+    Allocate,
+    Zero,
+    CopyChunk,
+    SetWriteTime,
+    SetAttributes,
+    Create,
+    CreateInNewDirectory,
+    Overwrite,
+    MoveToOtherDirectory,
+    Delete,
+    /// `smbd` never makes the open of a stream durable. The client has a durable open of its file.
+    WriteStream,
+    /// A durable open reads what an ordinary open has written.
+    ReadOthersWrite,
+    ReadOthersWriteAndCommitTimes,
+}
+
+impl Change {
+    const ALL: [Self; 21] = [
+        Self::Append,
+        Self::WriteInPlace,
+        Self::WriteWithoutAio,
+        Self::WriteAndCommitTimes,
+        Self::FlushWithoutStrictSync,
+        Self::TruncateWithSyncAlways,
+        Self::RenameWithSyncAlways,
+        Self::Extend,
+        Self::Allocate,
+        Self::Zero,
+        Self::CopyChunk,
+        Self::SetWriteTime,
+        Self::SetAttributes,
+        Self::Create,
+        Self::CreateInNewDirectory,
+        Self::Overwrite,
+        Self::MoveToOtherDirectory,
+        Self::Delete,
+        Self::WriteStream,
+        Self::ReadOthersWrite,
+        Self::ReadOthersWriteAndCommitTimes,
+    ];
+
+    fn share_option(self) -> &'static str {
+        match self {
+            Self::WriteWithoutAio => "aio write size = 0",
+            Self::FlushWithoutStrictSync => "strict sync = no",
+            Self::TruncateWithSyncAlways | Self::RenameWithSyncAlways => "sync always = yes",
+            Self::Allocate => "strict allocate = yes",
+            Self::WriteStream => "vfs objects = streams_xattr",
+            _ => "",
+        }
+    }
+
+    fn is_through_durable_open(self) -> bool {
+        !matches!(self, Self::WriteStream | Self::ReadOthersWrite | Self::ReadOthersWriteAndCommitTimes)
+    }
+
+    /// Makes the change. Returns the client's durable open with its present path, unless it is closed.
+    async fn make(self, client: &Visitor, dir: &Path) -> Option<(Opened, &'static str)> {
+        let mut path = FILE;
+        let open = match self {
+            Self::Create => {
+                path = "new";
+                client.open(path).await
+            }
+            Self::CreateInNewDirectory => {
+                make_directory(client, "new").await;
+                make_directory(client, r"new\below").await;
+                path = r"new\below\file";
+                client.open(path).await
+            }
+            Self::Overwrite => {
+                let request = CreateRequest::durable_v2_with_lease(FILE);
+                client.durable(CreateRequest { disposition: CreateDisposition::OverwriteIf, ..request }).await
+            }
+            Self::ReadOthersWrite | Self::ReadOthersWriteAndCommitTimes => {
+                client.write(FILE, NEW).await;
+                client.durable(reading(FILE)).await
+            }
+            _ => client.open(FILE).await,
+        };
+        let write = async |offset| open.write_pipelined(offset, &vec![2; LEN], WRITE_LEN, 8).await.unwrap();
+        match self {
+            Self::Append => write(LEN as u64).await,
+            Self::WriteInPlace | Self::WriteWithoutAio | Self::WriteAndCommitTimes => write(0).await,
+            Self::FlushWithoutStrictSync => {
+                write(0).await;
+                open.flush().await.unwrap();
+            }
+            Self::TruncateWithSyncAlways => open.set_end_of_file(WRITE_LEN as u64).await.unwrap(),
+            Self::Extend => open.set_end_of_file(2 * LEN as u64).await.unwrap(),
+            Self::Allocate => open.set_allocation_size(ALLOCATION).await.unwrap(),
+            Self::Zero => {
+                open.set_sparse().await.unwrap();
+                open.set_zero_data(0, WRITE_LEN as u64).await.unwrap();
+            }
+            Self::CopyChunk => open.copy_chunk(&open, 0, LEN as u64, 4096).await.unwrap(),
+            Self::SetWriteTime => open.set_last_write_time(LONG_AGO).await.unwrap(),
+            Self::SetAttributes => open.set_attributes(FileAttributes::HIDDEN).await.unwrap(),
+            Self::RenameWithSyncAlways | Self::MoveToOtherDirectory => {
+                path = if self == Self::MoveToOtherDirectory { r"directory\file" } else { "renamed" };
+                open.rename(path, false).await.unwrap();
+            }
+            Self::Delete => {
+                open.set_delete_pending(true).await.unwrap();
+                open.close().await.unwrap();
+                return None;
+            }
+            Self::WriteStream => client.write("file:stream", NEW).await,
+            Self::ReadOthersWrite | Self::ReadOthersWriteAndCommitTimes => {
+                assert!(open.read(0, 100).await.unwrap().starts_with(NEW));
+            }
+            Self::Create | Self::CreateInNewDirectory | Self::Overwrite => {}
+        }
+        if matches!(self, Self::WriteAndCommitTimes | Self::ReadOthersWriteAndCommitTimes) {
+            File::create(dir.join("of another program")).unwrap().sync_all().unwrap();
+        }
+        Some((open, path))
+    }
+}
+
+async fn make_directory(client: &Visitor, path: &str) {
+    let request = CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new(path) };
+    client.tree.create(request).await.unwrap().close().await.unwrap();
+}
+
+/// What clients can change about a file.
+#[derive(PartialEq)]
+struct FileState {
+    contents: Vec<u8>,
+    /// With the DOS attributes and the streams.
+    extended_attributes: BTreeMap<Vec<u8>, Vec<u8>>,
+    has_old_write_time: bool,
+    has_allocation: bool,
+}
+
+/// All files below a directory. Reading them leaves their access times, which plain Samba compares.
+fn files_below(dir: &Path) -> BTreeMap<PathBuf, FileState> {
+    let mut files = BTreeMap::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            files.extend(files_below(&path));
+            continue;
+        }
+        let mut file = File::options().read(true).custom_flags(libc::O_NOATIME).open(&path).unwrap();
+        let (metadata, mut contents, mut names) = (file.metadata().unwrap(), Vec::new(), [0; 1024]);
+        file.read_to_end(&mut contents).unwrap();
+        let len = flistxattr(&file, &mut names).unwrap();
+        let names = names[..len].split(|&byte| byte == 0).filter(|name| name.starts_with(b"user."));
+        let attributes = names.map(|name| {
+            let mut value = [0; 1024];
+            let len = fgetxattr(&file, name, &mut value).unwrap();
+            (name.to_vec(), value[..len].to_vec())
+        });
+        let state = FileState {
+            contents,
+            extended_attributes: attributes.collect(),
+            has_old_write_time: metadata.mtime() == i64::from(LONG_AGO),
+            has_allocation: metadata.blocks() * 512 >= ALLOCATION,
+        };
+        files.insert(path, state);
+    }
+    files
+}
+
+/// What has become of a change.
+#[derive(Debug)]
+struct Outcome {
+    change: Change,
+    #[expect(dead_code, reason = "it is printed")]
+    file_system: FileSystem,
+    /// Whether the files are as they were when the change was acknowledged.
+    is_kept: bool,
+    /// Whether the client has its handle back. `None` if it had closed it.
+    is_reclaimed: Option<bool>,
+}
+
+impl Outcome {
+    fn is_silent_loss(&self) -> bool {
+        !self.is_kept && self.is_reclaimed == Some(true)
+    }
+
+    fn breaks_strict_durability(&self) -> bool {
+        let has_lost_something = !self.is_kept || self.is_reclaimed == Some(false);
+        self.is_silent_loss() || (self.change.is_through_durable_open() && has_lost_something)
+    }
+}
+
+/// Makes all changes, cuts the power, and reclaims the opens. Returns the outcomes that are wrong.
+async fn wrong_outcomes(
+    mode: Mode,
+    tools: &SambaTools,
+    file_systems: &[FileSystem],
+    is_wrong: fn(&Outcome) -> bool,
+) -> Vec<String> {
+    let file_systems = file_systems.iter().filter_map(|file_system| file_system.or_skip());
+    let cases =
+        file_systems.flat_map(|on| Change::ALL.map(|change| (change, on, format!("{change:?}-{on:?}"))));
+    let cases: Vec<_> = cases.collect();
+    if cases.is_empty() {
+        return Vec::new();
+    }
+    let mut scene = Scene::start_with(mode, tools, |mut options| {
+        for (change, file_system, share) in &cases {
+            options = options.with_volume(share, *file_system);
+            options.smbd.more_lines += &format!("[{share}]\n{}\n", change.share_option());
+        }
+        options
+    })
+    .await;
+    let site = scene.cluster.site();
+    let mut clients = Vec::new();
+    for (_, _, share) in &cases {
+        let client = scene.client_of(share).await;
+        client.write(FILE, &vec![1; LEN]).await;
+        make_directory(&client, "directory").await;
+        scene.cluster.volume(share).sync().unwrap();
+        clients.push(client);
+    }
+    let changes = cases.iter().zip(&clients).map(async |((change, _, share), client)| {
+        let dir = site.dir_of(share);
+        (change.make(client, &dir).await, files_below(&dir))
+    });
+    let acknowledged = join_all(changes).await;
+
+    scene.cut_power(&clients).await;
+
+    let mut outcomes = Vec::new();
+    for (((change, file_system, share), client), (open, files)) in
+        cases.iter().zip(&clients).zip(acknowledged)
+    {
+        let is_kept = files_below(&site.dir_of(share)) == files;
+        let is_reclaimed = match open {
+            Some((open, path)) => Some(scene.again(client).await.reclaim_as(&open, path).await.is_ok()),
+            None => None,
+        };
+        outcomes.push(Outcome { change: *change, file_system: *file_system, is_kept, is_reclaimed });
+    }
+    outcomes.into_iter().filter(is_wrong).map(|outcome| format!("{outcome:?}")).collect()
+}
+
+const BOTH: [FileSystem; 2] = [FileSystem::Ext4, FileSystem::Xfs];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_acknowledged_change_and_its_handle_survive_a_power_cut() {
+    let Some(tools) = samba_or_skip() else { return };
+    assert_none(
+        "lost",
+        &wrong_outcomes(Mode::Strict, &tools, &BOTH, Outcome::breaks_strict_durability).await,
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn they_survive_with_other_versions_of_samba_too() {
+    for tools in ROOT_VERSIONS.into_iter().filter_map(samba_in_root_or_skip) {
+        let wrong =
+            wrong_outcomes(Mode::Strict, &tools, &[FileSystem::Ext4], Outcome::breaks_strict_durability);
+        assert_none(&format!("lost with {:?}", tools.version()), &wrong.await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_relaxed_durability_no_handle_comes_back_without_its_changes() {
+    let Some(tools) = samba_or_skip() else { return };
+    assert_none("silent", &wrong_outcomes(Mode::Relaxed, &tools, &BOTH, Outcome::is_silent_loss).await);
+}
+
+/// The control. It also shows that the power cut takes each of these changes unless it is synced.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_holdfast_a_power_cut_takes_each_change_and_the_reclaim_is_refused() {
+    let Some(tools) = samba_or_skip() else { return };
+    // Samba compares only metadata, and that has reached the disk in one case.
+    let is_wrong = |outcome: &Outcome| {
+        outcome.is_kept
+            || (outcome.is_silent_loss() && outcome.change != Change::ReadOthersWriteAndCommitTimes)
+    };
+    assert_none("kept or reclaimed", &wrong_outcomes(Mode::Plain, &tools, &BOTH, is_wrong).await);
+}

@@ -1,0 +1,218 @@
+//! A reclaim counts when Samba has granted it. One that Samba refuses is a lost handle, and leaves nothing
+//! behind.
+
+use std::fs;
+
+use harness::{
+    samba::{SambaTools, samba_or_skip},
+    smb_client::{CreateRequest, LeaseState, NtStatus, Opened},
+};
+
+use crate::scene::{Mode, OLD, Scene, Visitor, close_reason, eventually, id_of, reading, set_mode};
+
+/// Two clients that read one file. Samba before 4.20.6 refuses a reclaim while the file has two opens.
+async fn two_readers(scene: &Scene) -> Vec<(Visitor, Opened)> {
+    scene.client().await.write("shared", OLD).await;
+    let mut readers = Vec::new();
+    for _ in 0..2 {
+        let client = scene.client().await;
+        let open = client.durable(reading("shared")).await;
+        readers.push((client, open));
+    }
+    readers
+}
+
+/// An open of a file that its user may not open again. `smbd` finds that out late in the reclaim.
+async fn forbidden(scene: &Scene, client: &Visitor) -> Opened {
+    let open = client.open("forbidden").await;
+    set_mode(&scene.path("forbidden"), 0);
+    // So the last change of the file is the open's own.
+    open.write(0, OLD).await.unwrap();
+    open
+}
+
+async fn assert_no_contradiction(scene: &Scene) {
+    for node in scene.node..scene.cluster.len() {
+        assert_eq!(scene.cluster.metric(node, "holdfast_contradictions_total").await, 0.0, "node {node}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_reclaims_that_samba_has_granted_are_reported_as_reclaimed() {
+    for tools in SambaTools::all_there() {
+        for mode in [Mode::Plain, Mode::Strict] {
+            let mut scene = Scene::start(mode, &tools).await;
+            let mut opens = two_readers(&scene).await;
+            for path in ["sound", "removed", "changed", "forbidden"] {
+                let client = scene.client().await;
+                let open = if path == "forbidden" {
+                    forbidden(&scene, &client).await
+                } else {
+                    client.open(path).await
+                };
+                opens.push((client, open));
+            }
+
+            scene.fail(opens.iter().map(|(client, _)| client)).await;
+            for (client, _) in &mut opens {
+                *client = scene.again(client).await;
+            }
+            fs::remove_file(scene.path("removed")).unwrap();
+            fs::write(scene.path("changed"), OLD).unwrap();
+            let (mut granted, mut refused) = (Vec::new(), Vec::new());
+            for (client, open) in &opens {
+                match client.reclaim(open).await {
+                    Ok(_) => granted.push(open.path()),
+                    Err(_) => refused.push(open),
+                }
+            }
+
+            let case = format!("{mode:?}, {:?}", tools.release());
+            let others: Vec<_> = granted.iter().filter(|path| **path != "shared").collect();
+            assert_eq!(others, [&"sound"], "{case}");
+            let has_both_readers = granted.len() == 3;
+            assert_eq!(has_both_readers, tools.release() >= (20, 6) && tools.release() != (21, 0), "{case}");
+            if mode != Mode::Plain {
+                assert_reported(&mut scene, &granted, &refused).await;
+            }
+        }
+    }
+}
+
+/// Why the open of a file with this name is lost.
+fn reason(path: &str) -> &'static str {
+    match path {
+        "shared" => "several-opens",
+        "removed" => "file-missing",
+        "changed" => "file-changed",
+        _ => "samba-refused",
+    }
+}
+
+/// `failovers`, the metrics, `handles`, `handles explain` and the log all say what the clients have seen.
+async fn assert_reported(scene: &mut Scene, granted: &[&str], refused: &[&Opened]) {
+    let failover = scene.finished_failover().await;
+    for (result, count) in [("reclaimed", granted.len()), ("refused", refused.len())] {
+        assert_eq!(failover[result], count, "{failover:#}");
+        let series = format!(r#"holdfast_failover_opens_total{{result="{result}"}}"#);
+        assert_eq!(scene.cluster.metric(scene.node, &series).await, count as f64, "{series}");
+    }
+    let reclaims = scene.cluster.metric(scene.node, r#"holdfast_reclaims_total{result="reclaimed"}"#).await;
+    assert_eq!(reclaims, granted.len() as f64);
+    assert_eq!(scene.handles(), granted);
+    let log = scene.cluster.sidecar_log(scene.node);
+    for open in refused {
+        let (id, reason) = (id_of(open), reason(open.path()));
+        assert_eq!(close_reason(&failover, open), reason, "{failover:#}");
+        let explained = scene.ask(&["handles", "explain", &id]).remove(0);
+        assert!(explained["exists"] == false && explained["close_reason"] == reason, "{explained:#}");
+        let lines = log.lines().filter(|line| line.contains("reclaim refused") && line.contains(&id));
+        assert_eq!(lines.count(), 1, "{id} in:\n{log}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_open_costs_no_later_handle_of_its_file() {
+    let Some(tools) = samba_or_skip() else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &tools).await;
+        let mut readers = two_readers(&scene).await;
+        scene.fail(readers.iter().map(|(client, _)| client)).await;
+        for (client, open) in &mut readers {
+            *client = scene.again(client).await;
+            if let Ok(open) = client.reclaim(open).await {
+                open.close().await.unwrap();
+            }
+        }
+        let client = scene.client().await;
+        let sound = client.durable(reading("shared")).await;
+        scene.repair().await;
+
+        scene.fail([&client]).await;
+
+        scene
+            .again(&client)
+            .await
+            .reclaim(&sound)
+            .await
+            .unwrap_or_else(|status| panic!("{mode:?}: {status}"));
+    }
+}
+
+/// No node dies here.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_with_two_opens_of_a_file_causes_no_contradiction_by_a_lost_connection() {
+    let Some(tools) = samba_or_skip() else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let scene = Scene::start(mode, &tools).await;
+        let client = scene.client().await;
+        let request = CreateRequest::durable_v2_with_lease("file");
+        let opens = [client.durable(request.clone()).await, client.durable(request.durable_v2()).await];
+        scene.cluster.smbd(0).lose_client(client.tree.session()).await.unwrap();
+
+        let client = scene.again(&client).await;
+        for open in &opens {
+            if let Ok(open) = client.reclaim(open).await {
+                open.close().await.unwrap();
+            }
+        }
+        let anew = client.open("file").await;
+
+        assert_eq!(anew.lease_state(), LeaseState::READ_WRITE_HANDLE, "{mode:?}");
+        if mode != Mode::Plain {
+            assert_no_contradiction(&scene).await;
+            eventually("one open", async || scene.handles() == ["file"]).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_open_keeps_neither_its_file_nor_its_share() {
+    let Some(tools) = samba_or_skip() else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &tools).await;
+        let client = scene.client().await;
+        let open = forbidden(&scene, &client).await;
+        scene.fail([&client]).await;
+        let client = scene.again(&client).await;
+        client.reclaim(&open).await.unwrap_err();
+        if mode == Mode::Plain {
+            // Before 4.19.9, Samba itself leaves the file locked.
+            continue;
+        }
+
+        set_mode(&scene.path(open.path()), 0o666);
+        client.open(open.path()).await.close().await.unwrap();
+        // The session stays, and with it the process that has refused.
+        client.tree.disconnect().await.unwrap();
+        scene.node += 1;
+        scene.client().await.open(open.path()).await;
+    }
+}
+
+/// With a lease, `smbd` refuses a reclaim by a wrong name and keeps the open.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_attempt_after_which_samba_keeps_the_open_is_neither_a_reclaim_nor_a_loss() {
+    let Some(tools) = samba_or_skip() else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &tools).await;
+        let client = scene.client().await;
+        let open = client.open("file").await;
+        scene.fail([&client]).await;
+        let client = scene.again(&client).await;
+
+        assert_eq!(client.reclaim_as(&open, "another").await.err(), Some(NtStatus::INVALID_PARAMETER));
+        if mode != Mode::Plain {
+            let failover = scene.ask(&["failovers", "show"]).remove(0);
+            assert_eq!(
+                (&failover["waiting"], &failover["reclaimed"]),
+                (&1.into(), &0.into()),
+                "{failover:#}"
+            );
+        }
+        client.reclaim(&open).await.unwrap();
+        if mode != Mode::Plain {
+            assert_reported(&mut scene, &["file"], &[]).await;
+        }
+    }
+}

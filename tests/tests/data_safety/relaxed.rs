@@ -1,0 +1,117 @@
+//! `holdfast:durability = relaxed`: an open with unsynced changes is dirty, and is refused after a death.
+
+use std::{fs, time::Duration};
+
+use harness::{
+    samba::{SHARE, samba_or_skip},
+    smb_client::{NtStatus, Opened},
+    volume::FileSystem,
+};
+use tokio::time::sleep;
+
+use crate::scene::{Mode, NEW, OLD, Scene, close_reason, eventually, id_of};
+
+/// Longer than the background sync waits after the last change.
+const BACKGROUND_SYNC_WITHIN: Duration = Duration::from_secs(3);
+
+async fn scene(mode: Mode) -> Option<Scene> {
+    let (tools, ext4) = (samba_or_skip()?, FileSystem::Ext4.or_skip()?);
+    Some(Scene::start_with(mode, &tools, |options| options.with_volume(SHARE, ext4)).await)
+}
+
+/// What `holdfast handles` says.
+fn is_dirty(scene: &Scene, open: &Opened) -> bool {
+    let handle = scene.ask(&["handles", "show", &id_of(open)]).remove(0);
+    handle["dirty"].as_bool().unwrap_or_else(|| panic!("neither dirty nor clean: {handle}"))
+}
+
+/// Writes until the open is seen as dirty. On a busy machine the background sync may be faster than the
+/// question.
+async fn make_dirty(scene: &Scene, open: &Opened) {
+    eventually("a dirty open", async || open.write(0, OLD).await.is_ok() && is_dirty(scene, open)).await;
+}
+
+/// The page cache survives here, so nothing about the file can be the reason for the refusal.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
+    let Some(mut scene) = scene(Mode::Relaxed).await else { return };
+    let client = scene.client().await;
+    client.write("clean", OLD).await;
+    let (clean, dirty) = (client.open("clean").await, client.open("dirty").await);
+    make_dirty(&scene, &dirty).await;
+    assert!(!is_dirty(&scene, &clean));
+    // The first change after a sync makes the open dirty again.
+    dirty.flush().await.unwrap();
+    dirty.write(0, NEW).await.unwrap();
+
+    scene.fail([&client]).await;
+
+    let client = scene.again(&client).await;
+    assert_eq!(client.reclaim(&dirty).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
+    client.reclaim(&clean).await.unwrap();
+    let failover = scene.finished_failover().await;
+    assert_eq!(close_reason(&failover, &dirty), "dirty", "{failover:#}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_open_is_clean_after_a_flush_after_the_background_sync_and_after_a_disconnect() {
+    let Some(mut scene) = scene(Mode::Relaxed).await else { return };
+    let (client, leaving) = (scene.client().await, scene.client().await);
+    let idle = client.open("idle").await;
+    let disconnected = leaving.open("disconnected").await;
+    for open in [&idle, &disconnected] {
+        make_dirty(&scene, open).await;
+        open.write(0, NEW).await.unwrap();
+    }
+    leaving.tree.session().drop_connection().await;
+    eventually("clean opens", async || !is_dirty(&scene, &idle) && !is_dirty(&scene, &disconnected)).await;
+    let flushed = client.open("flushed").await;
+    flushed.write(0, NEW).await.unwrap();
+    flushed.flush().await.unwrap();
+
+    scene.cut_power([&client]).await;
+
+    for (client, open) in [(&client, idle), (&client, flushed), (&leaving, disconnected)] {
+        let reclaimed = scene.again(client).await.reclaim(&open).await.expect(open.path());
+        assert_eq!(reclaimed.read(0, 100).await.unwrap(), NEW, "{}", open.path());
+    }
+}
+
+/// Linux reports a failed write-back once, so a second sync succeeds although the data is lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disconnected_open_stays_dirty_while_its_file_cannot_be_synced() {
+    let Some(mut scene) = scene(Mode::Relaxed).await else { return };
+    let client = scene.client().await;
+    client.write("file", OLD).await;
+    let open = client.open("file").await;
+    scene.cluster.volume(SHARE).sync().unwrap();
+    scene.cluster.volume(SHARE).fail_device().unwrap();
+    open.write(0, NEW).await.unwrap();
+    scene.cluster.smbd(0).lose_client(client.tree.session()).await.unwrap();
+    sleep(BACKGROUND_SYNC_WITHIN).await;
+    assert!(is_dirty(&scene, &open));
+
+    scene.fail([&client]).await;
+
+    assert_eq!(scene.again(&client).await.reclaim(&open).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
+}
+
+/// The node is switched off as soon as it has no client.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drain_loses_no_handle_and_no_change_in_either_mode() {
+    for mode in [Mode::Strict, Mode::Relaxed] {
+        let Some(mut scene) = scene(mode).await else { return };
+        let client = scene.client().await;
+        let open = client.open("file").await;
+        open.write(0, NEW).await.unwrap();
+        scene.cluster.drain(0).await.unwrap();
+        client.tree.session().ended().await;
+        let is_disconnected = async || scene.ask(&["handles"])[0]["state"] == "disconnected";
+        eventually("a disconnected open", is_disconnected).await;
+
+        scene.cut_power([&client]).await;
+
+        assert_eq!(fs::read(scene.path("file")).ok().as_deref(), Some(NEW), "{mode:?}");
+        scene.again(&client).await.reclaim(&open).await.unwrap_or_else(|status| panic!("{mode:?}: {status}"));
+    }
+}

@@ -1,0 +1,232 @@
+//! A cluster with Holdfast or a single `smbd` without it, behind one interface.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    samba::{SHARE, SambaTools},
+    smb_client::{AccessMask, Client, CreateRequest, Lease, LeaseState, NtStatus, Opened, Tree},
+};
+use serde_json::Value;
+use statedb::{ClusterVersion, DurableFileId};
+use tokio::time::sleep;
+
+/// A program that can run as `holdfast`.
+const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+
+/// Much longer than a failover takes on a busy machine, and shorter than the timeouts of SMB.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(12);
+
+/// The contents of a file before and after a change. The size is the same.
+pub(crate) const OLD: &[u8] = b"old contents";
+pub(crate) const NEW: &[u8] = b"new contents";
+
+/// A day in 2001, in seconds since 1970.
+pub(crate) const LONG_AGO: u32 = 1_000_000_000;
+
+/// What serves the clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// Samba without Holdfast.
+    Plain,
+    /// Holdfast with its default durability.
+    Strict,
+    /// Holdfast with `holdfast:durability = relaxed`.
+    Relaxed,
+}
+
+pub(crate) struct Scene {
+    pub(crate) cluster: Cluster,
+    pub(crate) mode: Mode,
+    /// The node to which clients connect.
+    pub(crate) node: usize,
+}
+
+impl Scene {
+    pub(crate) async fn start(mode: Mode, tools: &SambaTools) -> Self {
+        Self::start_with(mode, tools, |options| options).await
+    }
+
+    pub(crate) async fn start_with(
+        mode: Mode,
+        tools: &SambaTools,
+        adjust: impl FnOnce(ClusterOptions) -> ClusterOptions,
+    ) -> Self {
+        let options = ClusterOptions::with_samba(PROGRAM, tools.clone()).patient();
+        let options = match mode {
+            Mode::Plain => ClusterOptions { nodes: 1, ..options.unprotected() },
+            Mode::Strict => options,
+            Mode::Relaxed => options.with_share_option("holdfast:durability", "relaxed"),
+        };
+        let mut cluster = Cluster::start(adjust(options)).await.unwrap();
+        if mode != Mode::Plain {
+            cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
+        }
+        Self { cluster, mode, node: 0 }
+    }
+
+    /// A file or directory of the usual share, as the server sees it.
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.cluster.site().share_dir().join(name)
+    }
+
+    /// Connects a new client machine to the usual share.
+    pub(crate) async fn client(&self) -> Visitor {
+        self.client_of(SHARE).await
+    }
+
+    pub(crate) async fn client_of(&self, share: &str) -> Visitor {
+        // Less than the 35 s for which a CREATE waits for an open that is left over.
+        let request_timeout = 2 * PATIENCE;
+        self.enter(Client { request_timeout, ..Client::new(self.cluster.credentials()) }, share).await
+    }
+
+    /// Connects a client machine to its share again.
+    pub(crate) async fn again(&self, visitor: &Visitor) -> Visitor {
+        self.enter(visitor.client.clone(), &visitor.share).await
+    }
+
+    async fn enter(&self, client: Client, share: &str) -> Visitor {
+        let smbd = self.cluster.smbd(self.node);
+        let session = client.connect(smbd.address()).await.unwrap();
+        let tree = session.tree_connect(&smbd.share_called(share)).await;
+        let tree = tree.unwrap_or_else(|error| panic!("{:?}, share {share}: {error}", self.mode));
+        Visitor { client, share: share.to_owned(), tree }
+    }
+
+    /// Kills the node, so that clients go to the next one. Without Holdfast, drops these connections.
+    pub(crate) async fn fail(&mut self, visitors: impl IntoIterator<Item = &Visitor>) {
+        if self.mode == Mode::Plain {
+            for visitor in visitors {
+                self.cluster.smbd(self.node).lose_client(visitor.tree.session()).await.unwrap();
+            }
+        } else {
+            self.cluster.kill(self.node).unwrap();
+            self.node += 1;
+        }
+    }
+
+    /// The same, and the volumes lose what was not synced.
+    pub(crate) async fn cut_power(&mut self, visitors: impl IntoIterator<Item = &Visitor>) {
+        self.fail(visitors).await;
+        self.cluster.lose_page_cache().unwrap();
+    }
+
+    /// Starts the node that was killed last, so that the cluster survives another failure.
+    pub(crate) async fn repair(&mut self) {
+        if self.mode != Mode::Plain {
+            self.cluster.start_node(self.node - 1).await.unwrap();
+        }
+    }
+
+    /// The documents that a command of `holdfast` prints.
+    pub(crate) fn ask(&self, verb: &[&str]) -> Vec<Value> {
+        let output = self.cluster.holdfast(self.node, verb).args(["--output", "json"]).output().unwrap();
+        assert!(output.status.success(), "{verb:?}: {}", String::from_utf8_lossy(&output.stderr));
+        serde_json::Deserializer::from_slice(&output.stdout).into_iter().map(Result::unwrap).collect()
+    }
+
+    /// The newest failover with its handles, once none of them waits for its client.
+    pub(crate) async fn finished_failover(&mut self) -> Value {
+        self.cluster.wait_for_failover(self.node, |failover| failover.waiting == 0).await.unwrap();
+        self.ask(&["failovers", "show"]).remove(0)
+    }
+
+    /// The paths of all opens that the cluster knows, sorted.
+    pub(crate) fn handles(&self) -> Vec<String> {
+        let handles = self.ask(&["handles"]);
+        let mut paths: Vec<_> =
+            handles.iter().map(|open| open["path"].as_str().unwrap().to_owned()).collect();
+        paths.sort();
+        paths
+    }
+}
+
+/// A client machine that is connected to a share.
+pub(crate) struct Visitor {
+    client: Client,
+    share: String,
+    pub(crate) tree: Tree,
+}
+
+impl Visitor {
+    /// A durable open with an RWH lease.
+    pub(crate) async fn open(&self, path: &str) -> Opened {
+        self.durable(CreateRequest::durable_v2_with_lease(path)).await
+    }
+
+    pub(crate) async fn durable(&self, request: CreateRequest) -> Opened {
+        let open = self.tree.create(request).await.unwrap();
+        assert!(open.is_durable(), "{}: {:?}", open.path(), open.response());
+        open
+    }
+
+    /// Writes to the start of a file through an open that is not durable, and closes it.
+    pub(crate) async fn write(&self, path: &str, data: &[u8]) {
+        let open = self.tree.create(CreateRequest::new(path)).await.unwrap();
+        open.write(0, data).await.unwrap();
+        open.close().await.unwrap();
+    }
+
+    /// The open as it was, or the status of the refusal.
+    pub(crate) async fn reclaim(&self, open: &Opened) -> Result<Opened, NtStatus> {
+        self.reclaim_as(open, open.path()).await
+    }
+
+    /// The same for a file that has this name now.
+    pub(crate) async fn reclaim_as(&self, open: &Opened, path: &str) -> Result<Opened, NtStatus> {
+        let request = CreateRequest { path: path.to_owned(), ..open.reconnect_request() };
+        let reclaimed = self.tree.create(request).await;
+        let reclaimed =
+            reclaimed.map_err(|error| error.status().unwrap_or_else(|| panic!("{path}: {error}")))?;
+        assert_eq!(reclaimed.difference_from(open), None, "{path}");
+        Ok(reclaimed)
+    }
+}
+
+/// A durable open with an RH lease, which several clients can have at a time.
+pub(crate) fn sharing(path: &str) -> CreateRequest {
+    CreateRequest::new(path).with_lease(Lease::request(LeaseState::READ_HANDLE)).durable_v2()
+}
+
+/// The same without the right to write.
+pub(crate) fn reading(path: &str) -> CreateRequest {
+    CreateRequest { desired_access: AccessMask::READ_DATA | AccessMask::READ_ATTRIBUTES, ..sharing(path) }
+}
+
+/// The id of an open as `holdfast` prints it.
+pub(crate) fn id_of(open: &Opened) -> String {
+    DurableFileId(open.file_id().persistent).to_string()
+}
+
+/// Why an open was lost in a failover. Null if it was not.
+pub(crate) fn close_reason(failover: &Value, open: &Opened) -> Value {
+    let mut handles = failover["handles"].as_array().into_iter().flatten();
+    handles
+        .find(|handle| handle["id"] == id_of(open))
+        .map_or(Value::Null, |handle| handle["close_reason"].clone())
+}
+
+pub(crate) fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+/// Waits until a condition holds.
+pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !holds().await {
+        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Fails with all wrong cases of a table at once.
+#[track_caller]
+pub(crate) fn assert_none(what: &str, wrong: &[String]) {
+    assert!(wrong.is_empty(), "{what}:\n{}", wrong.join("\n"));
+}

@@ -1,0 +1,266 @@
+//! A client must not get its lease back if somebody else has changed the file, whichever way they took.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::{FileExt, symlink},
+    path::Path,
+    time::Duration,
+};
+
+use harness::{
+    cluster::ClusterOptions,
+    samba::{SHARE, SambaTools, samba_or_skip},
+    smb_client::{CreateRequest, NtStatus, Opened},
+    volume::FileSystem,
+};
+use tokio::time::sleep;
+
+use crate::scene::{Mode, NEW, OLD, Scene, Visitor, assert_none, close_reason, sharing};
+
+/// Opens two files: one that the client only reads, and one that it writes.
+async fn read_and_written(client: &Visitor, prefix: &str) -> [Opened; 2] {
+    let [read, written] = ["read", "written"].map(|suffix| format!("{prefix}, {suffix}"));
+    client.write(&read, OLD).await;
+    let (read, written) = (client.open(&read).await, client.open(&written).await);
+    assert_eq!(read.read(0, 100).await.unwrap(), OLD);
+    written.write(0, OLD).await.unwrap();
+    [read, written]
+}
+
+async fn assert_all_refused(scene: &Scene, client: &Visitor, opens: &[Opened]) {
+    let mut wrong = Vec::new();
+    for open in opens {
+        match client.reclaim(open).await {
+            Err(NtStatus::OBJECT_NAME_NOT_FOUND) => {}
+            other => wrong.push(format!("{}: {:?}", open.path(), other.map(|open| open.lease_state()))),
+        }
+    }
+    assert_none(
+        &format!("{:?}, {:?}: not refused", scene.mode, scene.cluster.site().tools().release()),
+        &wrong,
+    );
+}
+
+/// The other client writes at a third node, which does not serve the first share.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_through_a_hard_link_in_another_share_costs_the_handle() {
+    let Some(tools) = samba_or_skip() else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start_with(mode, &tools, |mut options| {
+            options.smbd.shares_apart.push("other".to_owned());
+            options
+        })
+        .await;
+        let client = scene.client().await;
+        for path in ["read", "written"] {
+            client.write(path, OLD).await;
+            fs::hard_link(scene.path(path), scene.cluster.site().dir_of("other").join(path)).unwrap();
+        }
+        let opens = [client.open("read").await, client.open("written").await];
+        opens[1].write(0, OLD).await.unwrap();
+        let untouched = client.open("untouched").await;
+
+        scene.fail([&client]).await;
+        let survivor = std::mem::replace(&mut scene.node, scene.cluster.len() - 1);
+        let other = scene.client_of("other").await;
+        for open in &opens {
+            other.write(open.path(), NEW).await;
+        }
+
+        scene.node = survivor;
+        let client = scene.again(&client).await;
+        assert_all_refused(&scene, &client, &opens).await;
+        client.reclaim(&untouched).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_through_an_unprotected_share_costs_the_handle() {
+    let Some(tools) = samba_or_skip() else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start_with(mode, &tools, |mut options| {
+            options.smbd.global_options.push(("smb1 unix extensions".to_owned(), "no".to_owned()));
+            ClusterOptions { unprotected_shares: vec!["above".to_owned(), "wide".to_owned()], ..options }
+        })
+        .await;
+        let site = scene.cluster.site();
+        symlink(site.share_dir(), site.dir_of("wide").join(SHARE)).unwrap();
+        let lines = format!("[above]\npath = {}\n[wide]\nwide links = yes\n", site.dir().display());
+        (0..scene.cluster.len()).for_each(|node| scene.cluster.smbd(node).configure(&lines).unwrap());
+        let client = scene.client().await;
+        let opens = [read_and_written(&client, "above").await, read_and_written(&client, "wide").await];
+        let untouched = client.open("untouched").await;
+
+        scene.fail([&client]).await;
+        for (share, opens) in ["above", "wide"].into_iter().zip(&opens) {
+            let other = scene.client_of(share).await;
+            for open in opens {
+                other.write(&format!(r"{SHARE}\{}", open.path()), NEW).await;
+                assert_eq!(fs::read(scene.path(open.path())).unwrap(), NEW);
+            }
+        }
+
+        let client = scene.again(&client).await;
+        assert_all_refused(&scene, &client, opens.as_flattened()).await;
+        client.reclaim(&untouched).await.unwrap();
+    }
+}
+
+/// Older versions of Samba refuse a reclaim while the file has two opens.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_by_a_client_that_was_back_first_costs_the_other_one_its_handle() {
+    for tools in SambaTools::all_there().into_iter().filter(|tools| tools.release() > (21, 0)) {
+        for mode in [Mode::Plain, Mode::Strict] {
+            let mut scene = Scene::start(mode, &tools).await;
+            let (early, late) = (scene.client().await, scene.client().await);
+            let (mut of_early, mut of_late) = (Vec::new(), Vec::new());
+            for path in ["copied", "zeroed", "written", "truncated", "untouched"] {
+                early.write(path, OLD).await;
+                of_early.push(early.durable(sharing(path)).await);
+                of_late.push(late.durable(sharing(path)).await);
+            }
+
+            scene.fail([&early, &late]).await;
+            let early = scene.again(&early).await;
+            for open in of_early {
+                let open = early.reclaim(&open).await.unwrap();
+                match open.path() {
+                    "copied" => open.copy_chunk(&open, 4, 0, 3).await.unwrap(),
+                    "zeroed" => open.set_zero_data(0, 3).await.unwrap(),
+                    "written" => open.write(0, NEW).await.map(drop).unwrap(),
+                    "truncated" => open.set_end_of_file(3).await.unwrap(),
+                    _ => {}
+                }
+            }
+
+            let late = scene.again(&late).await;
+            late.reclaim(&of_late.pop().unwrap()).await.unwrap();
+            assert_all_refused(&scene, &late, &of_late).await;
+        }
+    }
+}
+
+fn overwrite(file: &Path) {
+    File::options().write(true).open(file).unwrap().write_all_at(NEW, 0).unwrap();
+}
+
+/// As `rsync --inplace --times` does.
+fn overwrite_and_set_time_back(file: &Path) {
+    let before = file.metadata().unwrap().modified().unwrap();
+    overwrite(file);
+    File::open(file).unwrap().set_modified(before).unwrap();
+}
+
+fn append(file: &Path) {
+    fs::write(file, [OLD, NEW].concat()).unwrap();
+}
+
+fn truncate(file: &Path) {
+    fs::write(file, "").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_by_a_program_on_the_server_costs_the_handle() {
+    let changes = [
+        ("overwritten", overwrite as fn(&Path)),
+        ("time set back", overwrite_and_set_time_back),
+        ("appended", append),
+        ("truncated", truncate),
+    ];
+    for tools in SambaTools::all_there() {
+        for mode in [Mode::Plain, Mode::Strict] {
+            let mut scene = Scene::start(mode, &tools).await;
+            let client = scene.client().await;
+            let mut opens = Vec::new();
+            for (name, _) in changes {
+                opens.push(read_and_written(&client, name).await);
+            }
+            let untouched = read_and_written(&client, "untouched").await;
+
+            scene.fail([&client]).await;
+            let client = scene.again(&client).await;
+            for ((_, change), opens) in changes.iter().zip(&opens) {
+                opens.iter().for_each(|open| change(&scene.path(open.path())));
+            }
+
+            assert_all_refused(&scene, &client, opens.as_flattened()).await;
+            for open in untouched {
+                client.reclaim(&open).await.unwrap();
+            }
+        }
+    }
+}
+
+/// The survivor gets an older snapshot of the storage, in which each file has the same inode and size.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_that_has_gone_back_to_an_older_state_costs_the_handle() {
+    let (Some(tools), Some(ext4)) = (samba_or_skip(), FileSystem::Ext4.or_skip()) else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start_with(mode, &tools, |options| options.with_volume(SHARE, ext4)).await;
+        let client = scene.client().await;
+        for path in ["changed before its open", "untouched"] {
+            client.write(path, OLD).await;
+        }
+        let snapshot = scene.cluster.volume(SHARE).snapshot().unwrap();
+        client.write("changed before its open", NEW).await;
+        let (changed, untouched) =
+            (client.open("changed before its open").await, client.open("untouched").await);
+
+        scene.fail([&client]).await;
+        scene.cluster.volume(SHARE).roll_back(&snapshot).unwrap();
+
+        let client = scene.again(&client).await;
+        assert_eq!(fs::read(scene.path(changed.path())).unwrap(), OLD);
+        assert_all_refused(&scene, &client, std::slice::from_ref(&changed)).await;
+        client.reclaim(&untouched).await.unwrap();
+        if mode != Mode::Plain {
+            assert_eq!(close_reason(&scene.finished_failover().await, &changed), "file-rolled-back");
+        }
+    }
+}
+
+/// Two failovers in a row, with writes before each. Samba 4.17 sets the write time two seconds after the
+/// first write of an open, and the first power cut comes later than that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn access_times_block_counts_and_the_clients_own_writes_cost_no_handle() {
+    let (Some(tools), Some(xfs)) = (samba_or_skip(), FileSystem::Xfs.or_skip()) else { return };
+    let mut scene = Scene::start_with(Mode::Strict, &tools, |options| options.with_volume(SHARE, xfs)).await;
+    let mut client = scene.client().await;
+    let request = CreateRequest::durable_v2_with_lease("same lease");
+    let same_lease = CreateRequest::new("same lease").with_lease(request.lease.unwrap());
+    let mut opens =
+        vec![client.open("growing").await, client.open("idle").await, client.durable(request).await];
+    for (round, pause) in [(0, Duration::from_millis(2500)), (1, Duration::ZERO)] {
+        // XFS reserves blocks beyond the end of a growing file, and frees them later.
+        opens[0].write_pipelined(round << 20, &vec![1; 1 << 20], 64 << 10, 1).await.unwrap();
+        let beside = client.tree.create(same_lease.clone()).await.unwrap();
+        beside.write(0, NEW).await.unwrap();
+        beside.flush().await.unwrap();
+        beside.close().await.unwrap();
+        sleep(pause).await;
+
+        scene.cut_power([&client]).await;
+
+        client = scene.again(&client).await;
+        for open in &mut opens {
+            // A backup reads the file.
+            fs::read(scene.path(open.path())).unwrap();
+            let reclaimed = client.reclaim(open).await;
+            *open = reclaimed.unwrap_or_else(|status| panic!("{}, round {round}: {status}", open.path()));
+        }
+        scene.repair().await;
+    }
+}
+
+/// The control.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_holdfast_a_new_access_time_costs_the_handle() {
+    let (Some(tools), Some(xfs)) = (samba_or_skip(), FileSystem::Xfs.or_skip()) else { return };
+    let mut scene = Scene::start_with(Mode::Plain, &tools, |options| options.with_volume(SHARE, xfs)).await;
+    let client = scene.client().await;
+    client.write("file", OLD).await;
+    let open = client.open("file").await;
+    scene.fail([&client]).await;
+    fs::read(scene.path("file")).unwrap();
+    assert_all_refused(&scene, &scene.again(&client).await, &[open]).await;
+}
