@@ -124,7 +124,8 @@ async fn a_refused_open_costs_no_later_handle_of_its_file() {
                 open.close().await.unwrap();
             }
         }
-        let client = scene.client().await;
+        // The application opens its file again.
+        let (client, _) = readers.remove(0);
         let sound = client.durable(reading("shared")).await;
         scene.repair().await;
 
