@@ -99,6 +99,10 @@ impl Change {
         !matches!(self, Self::WriteStream | Self::ReadOthersWrite | Self::ReadOthersWriteAndCommitTimes)
     }
 
+    fn commits_times(self) -> bool {
+        matches!(self, Self::WriteAndCommitTimes | Self::ReadOthersWriteAndCommitTimes)
+    }
+
     /// Makes the change. Returns the client's durable open with its present path, unless it is closed.
     async fn make(self, client: &Visitor, dir: &Path) -> Option<(Opened, &'static str)> {
         let mut path = FILE;
@@ -156,7 +160,7 @@ impl Change {
             }
             Self::Create | Self::CreateInNewDirectory | Self::Overwrite => {}
         }
-        if matches!(self, Self::WriteAndCommitTimes | Self::ReadOthersWriteAndCommitTimes) {
+        if self.commits_times() {
             File::create(dir.join("of another program")).unwrap().sync_all().unwrap();
         }
         Some((open, path))
@@ -313,10 +317,8 @@ async fn with_relaxed_durability_no_handle_comes_back_without_its_changes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_holdfast_a_power_cut_takes_each_change_and_the_reclaim_is_refused() {
     let Some(tools) = samba_or_skip() else { return };
-    // Samba compares only metadata, and that has reached the disk in one case.
-    let is_wrong = |outcome: &Outcome| {
-        outcome.is_kept
-            || (outcome.is_silent_loss() && outcome.change != Change::ReadOthersWriteAndCommitTimes)
-    };
+    // Samba compares only metadata, so it can miss a loss of data alone.
+    let is_wrong =
+        |outcome: &Outcome| outcome.is_kept || (outcome.is_silent_loss() && !outcome.change.commits_times());
     assert_none("kept or reclaimed", &wrong_outcomes(Mode::Plain, &tools, &BOTH, is_wrong).await);
 }

@@ -72,7 +72,8 @@ async fn an_open_is_clean_after_a_flush_after_the_background_sync_and_after_a_di
     scene.cut_power([&client]).await;
 
     for (client, open) in [(&client, idle), (&client, flushed), (&leaving, disconnected)] {
-        let reclaimed = scene.again(client).await.reclaim(&open).await.expect(open.path());
+        let reclaimed = scene.again(client).await.reclaim(&open).await;
+        let reclaimed = reclaimed.unwrap_or_else(|status| panic!("{}: {status}", open.path()));
         assert_eq!(reclaimed.read(0, 100).await.unwrap(), NEW, "{}", open.path());
     }
 }
