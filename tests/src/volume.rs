@@ -184,12 +184,12 @@ impl Volume {
 
     /// Unmounts the file system without writing anything to the device.
     fn shut_down(&self) -> io::Result<()> {
-        const FS_IOC_SHUTDOWN: u32 = 0x8004_587D;
+        const FS_IOC_SHUTDOWN: libc::Ioctl = 0x8004_587D;
         const NOLOGFLUSH: u32 = 2;
         let at = &self.mounted_at;
         let root = File::open(at)?;
         // SAFETY: the descriptor is open, and this request reads one `u32` from its argument.
-        Errno::result(unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN as _, &NOLOGFLUSH) })?;
+        Errno::result(unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN, &NOLOGFLUSH) })?;
         drop(root);
         run("umount", [OsStr::new("--lazy"), at.as_os_str()])?;
         // Mount namespaces that other tests have made meanwhile have copies of the mount. This removes them.

@@ -116,7 +116,7 @@ impl Comparison {
 #[derive(Debug)]
 enum Server {
     One(Box<(SambaSite, Smbd)>),
-    Cluster { cluster: Cluster, node: usize },
+    Cluster { cluster: Box<Cluster>, node: usize },
 }
 
 /// The processes whose processor time [`Pair::processor_times`] returns.
@@ -200,7 +200,7 @@ impl Server {
         let mut cluster = Cluster::start(options).await?;
         let leader = if protected { cluster.leader().await? } else { 0 };
         let node = (leader + 1) % cluster.len();
-        Ok(Self::Cluster { cluster, node })
+        Ok(Self::Cluster { cluster: Box::new(cluster), node })
     }
 
     fn processor_times(&self) -> [Duration; WORKERS.len()] {
