@@ -298,6 +298,16 @@ pub(crate) fn last_lines(logs: &[&Path]) -> String {
     lines[lines.len().saturating_sub(LINES)..].join("\n")
 }
 
+/// Runs a program to its end, and returns its standard output. If it fails, the error has its messages.
+pub(crate) fn stdout_of(command: &mut Command) -> io::Result<String> {
+    let output = command.output()?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
+    }
+    let (program, messages) = (command.get_program().display(), String::from_utf8_lossy(&output.stderr));
+    Err(io::Error::other(format!("{program}: {}", messages.trim())))
+}
+
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         // Callers that need the error call `kill` themselves.

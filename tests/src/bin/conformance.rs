@@ -24,6 +24,9 @@ struct Arguments {
     /// The version of Samba, such as 4.22, from `tests/roots/make`; by default the installed one.
     #[arg(long, value_name = "VERSION")]
     samba: Option<String>,
+    /// Run smbd as if it were linked with -Bsymbolic-functions, like Ubuntu's, on copies of its libraries.
+    #[arg(long)]
+    symbolic: bool,
     /// Run one Samba cluster, with a ctdbd beside each smbd. By default, the smbds are separate.
     #[arg(long)]
     ctdb: bool,
@@ -59,6 +62,7 @@ fn main() -> ExitCode {
 
 async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     let tools = arguments.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)?;
+    let tools = if arguments.symbolic { tools.symbolic()? } else { tools };
     let mut tests = smbtorture::list(&tools, SUITES)?;
     let wanted = WildMatch::new(&arguments.tests);
     tests.retain(|test| wanted.matches(test));
@@ -91,7 +95,8 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     })
     .await;
 
-    println!("Samba {}\n\n{}\n", matrix.smbd, conformance::table(&matrix));
+    let linked = if arguments.symbolic { ", as if linked with -Bsymbolic-functions" } else { "" };
+    println!("Samba {}{linked}\n\n{}\n", matrix.smbd, conformance::table(&matrix));
     for promise in &matrix.promises {
         let verdict = if promise.held() { "held  " } else { "BROKEN" };
         println!("{verdict}  {} ({})", promise.text, promise.seen);

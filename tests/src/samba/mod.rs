@@ -7,6 +7,7 @@
 //! production. As an ordinary user, `smbd` serves only that user.
 
 mod databases;
+mod symbolic;
 mod tools;
 
 use std::{
@@ -36,6 +37,7 @@ use tokio::{net::TcpStream, time};
 use crate::{
     machines::Machine,
     net,
+    preload::LD_PRELOAD,
     process::{ProcessError, ProcessGroup, last_lines},
     smb_client::{Credentials, Session},
 };
@@ -213,7 +215,7 @@ impl SambaSite {
             copy_files(&self.user_database(), &dir.join("private"))?;
         }
         let SmbdOptions { env, machine, .. } = options;
-        Ok(Smbd { program: self.tools.smbd().to_owned(), dir, address, env, machine, process: None })
+        Ok(Smbd { tools: self.tools.clone(), dir, address, env, machine, process: None })
     }
 
     /// The directory with `passdb.tdb` and `secrets.tdb`: the users and the machine's SID.
@@ -361,7 +363,7 @@ impl SmbdOptions {
 /// One `smbd`. Dropping it kills it.
 #[derive(Debug)]
 pub struct Smbd {
-    program: PathBuf,
+    tools: SambaTools,
     dir: PathBuf,
     address: SocketAddr,
     env: Vec<(String, String)>,
@@ -430,13 +432,19 @@ impl Smbd {
         self.kill()?;
         let output = fs::File::create(self.dir.join("output")).map_err(prepare(&self.dir))?;
         let errors = output.try_clone().map_err(prepare(&self.dir))?;
-        let mut command = Machine::command(self.machine.as_ref(), &self.program);
+        let mut command = Machine::command(self.machine.as_ref(), self.tools.smbd());
         command
             .args(["-F", "--no-process-group", "-s"])
             .arg(self.config_file())
             .envs(self.env.iter().map(|(name, value)| (name, value)))
+            .envs(self.tools.smbd_environment())
             .stdout(output)
             .stderr(errors);
+        let preloads = self.env.iter().filter(|(name, _)| name == LD_PRELOAD);
+        let preloads: Vec<_> = preloads.map(|(_, library)| library.as_str()).collect();
+        if preloads.len() > 1 {
+            command.env(LD_PRELOAD, preloads.join(":"));
+        }
         self.process = Some(ProcessGroup::spawn(command)?);
 
         let deadline = Instant::now() + START_TIMEOUT;

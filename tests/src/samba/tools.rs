@@ -1,7 +1,9 @@
 //! The programs of Samba, installed on this machine or in a root directory.
 
 use std::{
-    env, fs,
+    env,
+    ffi::OsStr,
+    fs,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     process::Command,
@@ -12,7 +14,7 @@ use ::samba::SambaVersion;
 use nix::unistd::Uid;
 use tempfile::TempDir;
 
-use super::{SambaError, prepare};
+use super::{SambaError, prepare, symbolic};
 
 /// If this is 1, a missing Samba fails the tests, as in continuous integration. Otherwise they are skipped.
 pub const REQUIRE_SAMBA: &str = "HOLDFAST_REQUIRE_SAMBA";
@@ -42,6 +44,8 @@ pub struct SambaTools {
     pdbedit: PathBuf,
     smbtorture: Option<PathBuf>,
     home: Home,
+    /// Copies of its libraries that `smbd` loads instead.
+    libraries: Option<Arc<TempDir>>,
 }
 
 /// Where the programs of a Samba are.
@@ -51,7 +55,7 @@ enum Home {
     Machine,
     /// In a root directory. The temporary directory contains a command for each program, which enters the
     /// root. It is removed when the last user is dropped.
-    Root(Arc<TempDir>),
+    Root { root: PathBuf, commands: Arc<TempDir> },
 }
 
 impl SambaTools {
@@ -70,7 +74,7 @@ impl SambaTools {
         if !Uid::effective().is_root() {
             return Err(SambaError::RootEntry { version: version.to_owned() });
         }
-        Self::at(Home::Root(Arc::new(commands_of(&root, version)?)))
+        Self::at(Home::Root { commands: Arc::new(commands_of(&root, version)?), root })
     }
 
     /// All versions that can be used here, the installed one first. Prints a line for each missing one.
@@ -89,6 +93,32 @@ impl SambaTools {
             pdbedit: home.program("pdbedit")?,
             smbtorture: home.program("smbtorture").ok(),
             home,
+            libraries: None,
+        })
+    }
+
+    /// The same Samba as if it were linked with `-Bsymbolic-functions`, like Ubuntu's. Its `smbd`s load
+    /// patched copies of the libraries from a temporary directory.
+    pub fn symbolic(self) -> Result<Self, SambaError> {
+        let copies = tempfile::Builder::new().prefix("holdfast-symbolic-").tempdir();
+        let copies = copies.map_err(prepare(&env::temp_dir()))?;
+        match &self.home {
+            Home::Machine => {
+                symbolic::copy_libraries(Command::new("ldd").arg(&self.smbd), Path::new("/"), copies.path())?;
+            }
+            Home::Root { root, .. } => {
+                let mut ldd = Command::new("chroot");
+                ldd.arg(root).args(["/usr/bin/ldd", "/usr/sbin/smbd"]);
+                symbolic::copy_libraries(&mut ldd, root, copies.path())?;
+            }
+        }
+        Ok(Self { libraries: Some(Arc::new(copies)), ..self })
+    }
+
+    /// The environment with which `smbd` loads the [copies](Self::symbolic) of its libraries, if it has any.
+    pub fn smbd_environment(&self) -> impl Iterator<Item = (&str, &OsStr)> {
+        self.libraries.iter().flat_map(|copies| {
+            [("LD_LIBRARY_PATH", copies.path().as_os_str()), ("LD_BIND_NOW", OsStr::new("1"))]
         })
     }
 
@@ -139,7 +169,7 @@ impl Home {
         let path = env::var_os("PATH").unwrap_or_default();
         let dirs: Vec<PathBuf> = match self {
             Self::Machine => env::split_paths(&path).chain(SERVER_DIRS.map(PathBuf::from)).collect(),
-            Self::Root(commands) => vec![commands.path().to_owned()],
+            Self::Root { commands, .. } => vec![commands.path().to_owned()],
         };
         dirs.into_iter()
             .map(|dir| dir.join(program))

@@ -18,6 +18,7 @@ mod share_access;
 mod slow_disks;
 mod smb_conf;
 mod smbd_failures;
+mod symbolic;
 mod upgrade;
 
 use harness::{

@@ -1,0 +1,30 @@
+//! Small C libraries that a test preloads into `smbd`, beside the shim or without it.
+
+use std::{fs, io, process::Command};
+
+use tempfile::TempDir;
+
+use crate::process::stdout_of;
+
+/// The loader's variable. [`Smbd`](crate::samba::Smbd) joins all values that it is given for it.
+pub(crate) const LD_PRELOAD: &str = "LD_PRELOAD";
+
+/// A compiled library. Dropping it removes the file.
+#[derive(Debug)]
+pub struct Preload(TempDir);
+
+impl Preload {
+    /// Compiles a library with `cc`, which Rust needs as its linker anyway.
+    pub fn compile(source: &str) -> io::Result<Self> {
+        let dir = tempfile::Builder::new().prefix("holdfast-preload-").tempdir()?;
+        fs::write(dir.path().join("preload.c"), source)?;
+        let arguments = ["-shared", "-fPIC", "preload.c", "-o", "preload.so"];
+        stdout_of(Command::new("cc").current_dir(&dir).args(arguments))?;
+        Ok(Self(dir))
+    }
+
+    /// The environment variable that preloads it.
+    pub fn variable(&self) -> (String, String) {
+        (LD_PRELOAD.to_owned(), self.0.path().join("preload.so").display().to_string())
+    }
+}

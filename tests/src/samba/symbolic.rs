@@ -1,0 +1,77 @@
+//! Copies of Samba's libraries that behave as if they were linked with `-Bsymbolic-functions`, as Ubuntu
+//! links them. Such a library calls its own functions, even if a preloaded library defines the same names.
+//!
+//! The linker makes these calls direct. In the copies they still pass through the global offset table, but
+//! the loader no longer looks the names up. Inlining by link-time optimization is not imitated.
+
+use std::{fs, io, path::Path, process::Command};
+
+use object::{
+    Endianness, Object, ObjectSection, ObjectSymbol, ObjectSymbolTable, SymbolIndex, SymbolKind,
+    elf::{self, Rela64},
+    pod,
+    read::elf::ElfFile64,
+};
+
+use super::{SambaError, prepare};
+
+/// How the names of Samba's public libraries begin. The private ones are in a directory `samba`.
+const PUBLIC_LIBRARIES: [&str; 10] = [
+    "libdcerpc",
+    "libldb",
+    "libndr",
+    "libsamba",
+    "libsamdb",
+    "libsmb",
+    "libtalloc",
+    "libtdb",
+    "libtevent",
+    "libwbclient",
+];
+
+/// Writes such copies of Samba's libraries into a directory. `ldd` lists the libraries of an `smbd` by their
+/// paths below `root`.
+pub(super) fn copy_libraries(ldd: &mut Command, root: &Path, to: &Path) -> Result<(), SambaError> {
+    let listed = crate::process::stdout_of(ldd).map_err(prepare(to))?;
+    // "libsmbconf.so.0 => /lib/x86_64-linux-gnu/libsmbconf.so.0 (0x00007f5e3c000000)"
+    for line in listed.lines() {
+        let [name, "=>", path, _] = line.split_whitespace().collect::<Vec<_>>()[..] else { continue };
+        if path.contains("/samba/") || PUBLIC_LIBRARIES.iter().any(|prefix| name.starts_with(prefix)) {
+            let path = root.join(path.trim_start_matches('/'));
+            let bound = fs::read(&path).and_then(|library| bind(&library).map_err(io::Error::other));
+            fs::write(to.join(name), bound.map_err(prepare(&path))?).map_err(prepare(to))?;
+        }
+    }
+    Ok(())
+}
+
+/// Replaces each relocation against a function of the library itself by a relative one. The loader accepts
+/// these in the procedure linkage table only if it does not bind lazily.
+fn bind(library: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
+    let file = ElfFile64::<Endianness>::parse(library)?;
+    let (endian, symbols) = (file.endian(), file.dynamic_symbol_table().ok_or("no dynamic symbols")?);
+    let relative = match file.architecture() {
+        object::Architecture::X86_64 => elf::R_X86_64_RELATIVE,
+        object::Architecture::Aarch64 => elf::R_AARCH64_RELATIVE,
+        other => return Err(format!("unknown relocations of {other:?}").into()),
+    };
+    let mut bound = library.to_vec();
+    for section in [".rela.dyn", ".rela.plt"].into_iter().filter_map(|name| file.section_by_name(name)) {
+        let (start, len) = section.file_range().ok_or("relocations outside the file")?;
+        let bytes = &mut bound[usize::try_from(start)?..][..usize::try_from(len)?];
+        let relocations = pod::slice_from_all_bytes_mut::<Rela64<Endianness>>(bytes);
+        for relocation in relocations.map_err(|()| "incomplete relocations")? {
+            let index = relocation.r_sym(endian, false);
+            if index == 0 {
+                continue;
+            }
+            let symbol = symbols.symbol_by_index(SymbolIndex(index as usize))?;
+            if symbol.is_definition() && symbol.kind() == SymbolKind::Text {
+                let address = i64::try_from(symbol.address())? + relocation.r_addend.get(endian);
+                relocation.r_addend.set(endian, address);
+                relocation.set_r_info(endian, false, 0, relative);
+            }
+        }
+    }
+    Ok(bound)
+}

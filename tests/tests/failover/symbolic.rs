@@ -1,0 +1,51 @@
+//! A Samba that is linked with `-Bsymbolic-functions`, like Ubuntu's.
+
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    preload::Preload,
+    samba::{SambaSite, SambaTools, SmbdOptions, samba_or_skip},
+    smb_client::{Client, CreateRequest, SmbError},
+    workload::PlannedOpen,
+};
+
+use crate::PROGRAM;
+
+/// Ends `smbd` at a tree connect. Samba defines and calls this function within one library.
+const EXIT_AT_TREE_CONNECT: &str = "#include <unistd.h>\nvoid make_connection_smb2(void) { _exit(1); }\n";
+
+/// Connects to the share of a single `smbd`.
+async fn tree_connect(tools: SambaTools, options: SmbdOptions) -> Result<(), SmbError> {
+    let site = SambaSite::new(tools).unwrap();
+    let mut smbd = site.smbd("alone", options).unwrap();
+    smbd.start().await.unwrap();
+    let session = Client::new(site.credentials()).connect(smbd.address()).await.unwrap();
+    session.tree_connect(&smbd.share()).await.map(drop)
+}
+
+/// All `smbd`s preload a function that would end them, so the failover also shows that it is not reached.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_survives_its_node_although_calls_within_a_library_cannot_be_interposed() {
+    let Some(usual) = samba_or_skip() else { return };
+    let symbolic = usual.clone().symbolic().unwrap();
+    let exit = Preload::compile(EXIT_AT_TREE_CONNECT).unwrap();
+    let smbd = SmbdOptions { env: vec![exit.variable()], ..SmbdOptions::default() };
+    match tree_connect(usual, smbd.clone()).await {
+        Err(SmbError::Disconnected { .. }) => {}
+        Ok(()) => eprintln!("skipped in part: the installed Samba is linked in this way already"),
+        Err(err) => panic!("{err}"),
+    }
+    tree_connect(symbolic.clone(), smbd.clone()).await.expect("the preloaded function is not reached");
+
+    let options = ClusterOptions { smbd, ..ClusterOptions::with_samba(PROGRAM, symbolic).patient() };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let client = Client::new(cluster.credentials());
+    let (_, share) = cluster.connect(&client, 0).await.unwrap();
+    let request = CreateRequest::durable_v2_with_lease("file");
+    let planned = PlannedOpen { request, lock: true, write: Some(b"data".to_vec()) };
+    let granted = planned.open(&share).await.unwrap();
+    assert!(granted.locked && granted.written.is_some(), "{granted:?}");
+
+    cluster.kill(0).unwrap();
+    let (_, share) = cluster.connect(&client, 1).await.unwrap();
+    granted.reclaim(&share).await.unwrap();
+}
