@@ -3,18 +3,22 @@
 //! The harness's programs also run as sidecars ([`crate::sidecar_main_if_asked`]), and a function defined in
 //! a program takes precedence over the function of the same name in the C library. So the standard library,
 //! and with it all parts of a sidecar, sync their files through the functions below. They make the same
-//! system calls as the C library, after a pause that an environment variable sets.
+//! system calls as the C library, after a pause that an environment variable sets. An `smbd` preloads the
+//! same functions.
 
 #![expect(unsafe_code, reason = "these are C functions")]
 
 use std::{
     env,
     ffi::{c_int, c_long},
+    io,
     process::Command,
     sync::LazyLock,
     thread,
     time::Duration,
 };
+
+use crate::preload::Preload;
 
 /// The environment variable with the pause before each sync, in milliseconds.
 const SYNC_DELAY_MS: &str = "HOLDFAST_TEST_SYNC_DELAY_MS";
@@ -27,6 +31,16 @@ static SYNC_DELAY: LazyLock<Duration> = LazyLock::new(|| {
 /// Makes a program of the harness sync its files more slowly. Call it before the program is started.
 pub(crate) fn delay_syncs(command: &mut Command, delay: Duration) {
     command.env(SYNC_DELAY_MS, delay.as_millis().to_string());
+}
+
+/// A library that makes an `smbd` sync its files and directories more slowly, in all its threads.
+pub(crate) fn for_smbd(delay: Duration) -> io::Result<Preload> {
+    let mut source = "#include <sys/syscall.h>\n#include <unistd.h>\n".to_owned();
+    let micros = delay.as_micros();
+    for sync in ["fsync", "fdatasync", "syncfs"] {
+        source += &format!("int {sync}(int fd) {{ usleep({micros}); return syscall(SYS_{sync}, fd); }}\n");
+    }
+    Preload::compile(&source)
 }
 
 #[unsafe(no_mangle)]
@@ -51,6 +65,10 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
+    use crate::{
+        samba::{SambaSite, SmbdOptions, samba_or_skip},
+        smb_client::{Client, CreateRequest},
+    };
 
     /// Set for the process in which this test syncs a file.
     const SYNCING: &str = "HOLDFAST_TEST_SYNCING";
@@ -72,5 +90,22 @@ mod tests {
         let output = command.env(SYNCING, "yes").args(["--exact", name]).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && printed.contains("1 passed"), "{printed}");
+    }
+
+    #[tokio::test]
+    async fn a_sync_by_smbd_takes_as_long_as_asked_for() {
+        let Some(tools) = samba_or_skip() else { return };
+        let (site, delay) = (SambaSite::new(tools).unwrap(), Duration::from_millis(200));
+        let slow = for_smbd(delay).unwrap();
+        let share_options = vec![("sync always".to_owned(), "yes".to_owned())];
+        let options = SmbdOptions { env: vec![slow.variable()], share_options, ..SmbdOptions::default() };
+        let mut smbd = site.smbd("alone", options).unwrap();
+        smbd.start().await.unwrap();
+        let session = Client::new(site.credentials()).connect(smbd.address()).await.unwrap();
+        let share = session.tree_connect(&smbd.share()).await.unwrap();
+        let open = share.create(CreateRequest::new("file")).await.unwrap();
+        let started = Instant::now();
+        open.write(0, b"data").await.unwrap();
+        assert!(started.elapsed() >= delay, "the write took {:?}", started.elapsed());
     }
 }

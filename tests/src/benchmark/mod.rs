@@ -5,6 +5,7 @@
 
 mod failover;
 mod peers;
+mod writes;
 
 use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -19,6 +20,7 @@ use crate::{
 
 pub use failover::{FailoverBenchmark, Fault, TrialResult};
 pub use peers::{Commits, Peers, PeersError};
+pub use writes::{Workload, WriteBenchmark};
 
 /// The version of Samba that has its own persistent handles.
 const PERSISTENT_SINCE: &str = "4.25";
@@ -213,6 +215,13 @@ impl Server {
                 let smbd = cluster.smbd(*node).processes();
                 [of_all(smbd), of_all(cluster.sidecar_processes(*node)), of_all(others)]
             }
+        }
+    }
+
+    fn dir_of_share_apart(&self, name: &str) -> PathBuf {
+        match self {
+            Self::One(one) => one.0.dir_of_share_apart(name),
+            Self::Cluster { cluster, .. } => cluster.site().dir_of_share_apart(name),
         }
     }
 

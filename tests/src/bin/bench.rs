@@ -5,6 +5,8 @@
 //!   so that other load on the machine affects both.
 //! - *Throughput*: how many files are opened and closed each second on many connections with one request in
 //!   flight each, on the same two servers in turn.
+//! - *Writes*: small writes, a large copy and many small files, with each `holdfast:durability` and on plain
+//!   `smbd` with and without `sync always`; on this disk, and with slow syncs.
 //! - *Failover*: the node that serves the client and leads the cluster gets SIGKILL, again and again. The
 //!   time is from the signal until the client has reclaimed and checked all its files on another node.
 //! - *Deaths*: the same for other nodes and signals, and the time of CTDB's own recovery.
@@ -26,7 +28,9 @@ use std::{
 use clap::{Parser, ValueEnum};
 use futures::future::try_join_all;
 use harness::{
-    benchmark::{Commits, Comparison, FailoverBenchmark, Fault, Pair, Peers, WORKERS},
+    benchmark::{
+        Commits, Comparison, FailoverBenchmark, Fault, Pair, Peers, WORKERS, Workload, WriteBenchmark,
+    },
     cluster::Disks,
     failover_demo::FailoverDemo,
     samba::SambaTools,
@@ -55,6 +59,15 @@ struct Arguments {
     /// How often to inject each fault into each cluster; 0 skips this part.
     #[arg(long, value_name = "N", default_value_t = 10)]
     deaths: usize,
+    /// How often to repeat each kind of writing on each server; 0 skips this part.
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    repeats: usize,
+    /// The size of the large file in that part.
+    #[arg(long, value_name = "MIB", default_value_t = 1024)]
+    copy_size: u32,
+    /// Number of small files in that part.
+    #[arg(long, value_name = "N", default_value_t = 1000)]
+    files: u32,
     /// Run only these parts.
     #[arg(long, value_name = "PART", value_enum, value_delimiter = ',')]
     only: Vec<Part>,
@@ -97,6 +110,8 @@ enum Part {
     Latency,
     /// Many connections.
     Throughput,
+    /// Writes with each holdfast:durability.
+    Writes,
     /// The phases of a failover after the death of the leader.
     Failover,
     /// The time from several faults to the reclaim. Runs only if it is selected, or with --side-by-side.
@@ -187,6 +202,11 @@ async fn measure_comparison(
         let pair = Pair::start(comparison, program.clone(), tools, arguments.disks()).await?;
         let time = Duration::from_secs(arguments.seconds);
         figures["per_second"] = throughput(&pair, arguments.connections, time).await?;
+    }
+    if arguments.wants(Part::Writes) && arguments.repeats > 0 && comparison == Comparison::Holdfast {
+        for (name, sync_delay) in [("this_disk", Duration::ZERO), ("slow_syncs", SLOW_SYNC)] {
+            figures["writes"][name] = writes(arguments, tools, sync_delay).await?;
+        }
     }
     let mut lost = 0;
     if arguments.wants(Part::Failover) && arguments.kills > 0 && comparison == Comparison::Holdfast {
@@ -374,6 +394,59 @@ async fn throughput(pair: &Pair, connections: usize, time: Duration) -> Result<V
         let [without, with] = [0, 1].map(|server: usize| work[server][number]);
         println!("    {worker:<22} {without:>18} {with:>18}");
         document["processor_us"][worker] = json!({ "without": without, "with": with });
+    }
+    println!();
+    Ok(document)
+}
+
+/// How much longer a sync takes on the slow disk of [`writes`].
+const SLOW_SYNC: Duration = Duration::from_millis(5);
+
+/// The target of `relaxed` for writes into one file: this part of the rate of plain `smbd`.
+const RELAXED_TARGET: f64 = 0.9;
+
+async fn writes(
+    arguments: &Arguments,
+    tools: &SambaTools,
+    sync_delay: Duration,
+) -> Result<Value, Box<dyn Error>> {
+    let disks = Disks { sync_delay, ..arguments.disks() };
+    let benchmark = WriteBenchmark::start(std::env::current_exe()?, tools, disks).await?;
+    let (repeats, delay_ms) = (arguments.repeats, sync_delay.as_millis());
+    println!("Writes through durable opens, median of {repeats}. Each sync is delayed by {delay_ms} ms.\n");
+    let names = WriteBenchmark::SHARES.map(|name| format!("{name:>12}")).concat();
+    println!("    {:<26}{names}   {:<25}relaxed / plain", "", "strict / sync_always");
+    let mut document = json!({
+        "repeats": repeats, "sync_delay_ms": delay_ms, "copy_mib": arguments.copy_size, "files": arguments.files,
+    });
+    for workload in [
+        Workload::SmallWrites(TURN),
+        Workload::Copy(arguments.copy_size),
+        Workload::SmallFiles(arguments.files),
+    ] {
+        let rates = benchmark.rates(workload, repeats).await?;
+        let [plain, sync_always, strict, relaxed] = rates;
+        let (strict, relaxed) = (strict / sync_always, relaxed / plain);
+        let at_least = |ratio: f64, target: f64| Some((format!("≥ {target}"), ratio >= target));
+        let (strict_target, relaxed_target) = match workload {
+            Workload::SmallWrites(_) => (at_least(strict, 1.0), at_least(relaxed, RELAXED_TARGET)),
+            Workload::Copy(_) => (Some(("> 1".to_owned(), strict > 1.0)), at_least(relaxed, RELAXED_TARGET)),
+            Workload::SmallFiles(_) => (at_least(strict, 1.0), None),
+        };
+        let figures = &mut document[workload.key()];
+        for (name, rate) in WriteBenchmark::SHARES.into_iter().zip(rates) {
+            figures[name] = json!(rate);
+        }
+        let ratios =
+            [("strict_to_sync_always", strict, strict_target), ("relaxed_to_plain", relaxed, relaxed_target)];
+        let [strict, relaxed] = ratios.map(|(name, ratio, target)| {
+            figures[name] = json!({ "ratio": ratio });
+            let Some((target, is_met)) = target else { return format!("{ratio:.2}") };
+            figures[name] = json!({ "ratio": ratio, "target": target, "met": is_met });
+            format!("{ratio:.2} ({target}: {})", if is_met { "met" } else { "MISSED" })
+        });
+        let rates = rates.map(|rate| format!("{rate:>12.0}")).concat();
+        println!("    {workload:<26}{rates}   {strict:<25}{relaxed}");
     }
     println!();
     Ok(document)

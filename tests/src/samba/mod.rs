@@ -360,6 +360,26 @@ impl SmbdOptions {
     }
 }
 
+/// The values of the share option `holdfast:durability`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum DurabilityMode {
+    /// A change through a durable open is on stable storage before it is acknowledged.
+    Strict,
+    /// It is acknowledged at once. An open with unsynced changes is not given back after a death.
+    Relaxed,
+}
+
+impl DurabilityMode {
+    /// The [lines](SmbdOptions::more_lines) that give a share this mode.
+    pub fn section(self, share: &str) -> String {
+        let value = match self {
+            Self::Strict => "strict",
+            Self::Relaxed => "relaxed",
+        };
+        format!("[{share}]\n\tholdfast:durability = {value}\n")
+    }
+}
+
 /// One `smbd`. Dropping it kills it.
 #[derive(Debug)]
 pub struct Smbd {
