@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use tokio_util::bytes::Bytes;
+use tokio_util::bytes::{BufMut, Bytes};
 
 use super::{
     error::{NtStatus, WireError},
@@ -56,7 +56,7 @@ impl Request {
     }
 
     /// Appends the message in its format for TCP: length (MS-SMB2 2.1), header (2.2.1.2) and body.
-    pub(super) fn encode(&self, message_id: u64, out: &mut impl Extend<u8>) {
+    pub(super) fn encode(&self, message_id: u64, out: &mut impl BufMut) {
         let len = u32::try_from(HEADER_LEN + self.body.len()).expect("no request has 4 GiB");
         let header = Body::default()
             .bytes(b"\xFESMB")
@@ -74,9 +74,9 @@ impl Request {
             .bytes(&[0; 16]); // Signature: unsigned
         debug_assert_eq!(header.0.len(), HEADER_LEN);
         // The highest byte of the length is the message type of the transport, which is zero.
-        out.extend(len.to_be_bytes());
-        out.extend(header.0);
-        out.extend(self.body.iter().copied());
+        out.put_u32(len);
+        out.put_slice(&header.0);
+        out.put_slice(&self.body);
     }
 }
 
