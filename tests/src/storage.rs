@@ -11,6 +11,8 @@ use std::{
     process::Command,
 };
 
+use crate::process::stdout_of;
+
 use nix::sched::{CloneFlags, unshare};
 
 use crate::samba::{REQUIRE_SAMBA, or_skip};
@@ -223,9 +225,5 @@ impl Drop for Storage {
 
 /// Runs a program and returns its standard output.
 pub(crate) fn run<'a>(program: &str, arguments: impl IntoIterator<Item = &'a OsStr>) -> io::Result<String> {
-    let output = Command::new(program).args(arguments).output()?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
-    }
-    Err(io::Error::other(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim())))
+    stdout_of(Command::new(program).args(arguments))
 }
