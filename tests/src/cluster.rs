@@ -826,13 +826,19 @@ impl Cluster {
 
     /// The second half of [`Cluster::cut_power`], for nodes that were ended in another way.
     pub fn lose_page_cache(&self) -> Result<(), ClusterError> {
+        self.lose_page_cache_of(|_| true)
+    }
+
+    /// The same for the volumes of some shares.
+    pub fn lose_page_cache_of(&self, is_lost: impl Fn(&str) -> bool) -> Result<(), ClusterError> {
         assert!(!self.volumes.is_empty(), "this cluster was started without volumes");
+        let volumes: Vec<_> = self.volumes.iter().filter(|(share, _)| is_lost(share)).collect();
         for smbd in self.nodes.iter().filter_map(|node| node.smbd.as_ref()) {
-            smbd.kill_children(|pid| self.volumes.iter().any(|(_, volume)| volume.is_used_by(pid)));
+            smbd.kill_children(|pid| volumes.iter().any(|(_, volume)| volume.is_used_by(pid)));
         }
         // All at once, so that many volumes are back before the node is declared down.
         thread::scope(|scope| {
-            let cuts = self.volumes.iter().map(|(share, volume)| (share, scope.spawn(|| volume.cut_power())));
+            let cuts = volumes.iter().map(|(share, volume)| (share, scope.spawn(|| volume.cut_power())));
             cuts.collect::<Vec<_>>().into_iter().try_for_each(|(share, cut)| {
                 let cut = cut.join().expect("a power cut does not panic");
                 cut.map_err(|source| ClusterError::PowerCut { share: share.clone(), source })

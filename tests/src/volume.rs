@@ -56,7 +56,10 @@ impl FileSystem {
 
     fn mkfs(self) -> (&'static str, &'static [&'static str]) {
         match self {
-            Self::Ext4 => ("mkfs.ext4", &["-q", "-E", "lazy_itable_init=1,lazy_journal_init=1"]),
+            // An inode for each block: long runs of `chaos` leave many small files.
+            Self::Ext4 => {
+                ("mkfs.ext4", &["-q", "-i", "4096", "-E", "lazy_itable_init=1,lazy_journal_init=1"])
+            }
             Self::Xfs => ("mkfs.xfs", &["-q"]),
             Self::Btrfs => ("mkfs.btrfs", &["-q"]),
         }

@@ -3,7 +3,7 @@
 use harness::{
     chaos::{self, Options},
     cluster::ClusterOptions,
-    samba::{SambaTools, samba_or_skip},
+    samba::{DurabilityMode, SambaTools, samba_or_skip},
 };
 
 /// A program that can run as `holdfast`.
@@ -12,7 +12,7 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_chaos");
 /// Fixed, so that a failure can be reproduced.
 const SEED: u64 = 4;
 
-/// Kills one or two nodes under working clients, three times, and checks every promise.
+/// Injects three faults under working clients, of which the second is a power cut, and checks every promise.
 async fn assert_no_promise_is_broken(
     options: impl FnOnce(SambaTools) -> ClusterOptions,
     shares: usize,
@@ -29,6 +29,7 @@ async fn assert_no_promise_is_broken(
         clients,
         opens,
         shares,
+        durability: vec![DurabilityMode::Strict, DurabilityMode::Relaxed],
         cluster: options(tools).patient(),
         evidence: std::env::temp_dir().join(evidence),
         verbose: false,
@@ -38,6 +39,7 @@ async fn assert_no_promise_is_broken(
     eprintln!("{report}");
     assert!(report.all_kept(), "{report}");
     assert!(report.acknowledged() >= opens as u64 && report.reclaimed() > 0, "{report}");
+    assert!(report.power_cuts(DurabilityMode::Strict) > 0 || report.power_cuts_left_out, "{report}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

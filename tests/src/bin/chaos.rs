@@ -11,7 +11,7 @@ use harness::{
     cluster::{ClusterOptions, Release},
     many_clients,
     many_opens::{ManyOpens, Step},
-    samba::SambaTools,
+    samba::{DurabilityMode, SambaTools},
 };
 use serde_json::{Value, json};
 
@@ -53,9 +53,12 @@ struct Arguments {
     /// Opens that the clients hold together when a node dies [default: 5000; with --clients 4 for each].
     #[arg(long, value_name = "N")]
     opens: Option<usize>,
-    /// Shares of the same directory, each with its own clients.
+    /// Shares, each with its own directory and clients.
     #[arg(long, value_name = "N", default_value_t = 2)]
     shares: usize,
+    /// The values of holdfast:durability that the shares have in turn.
+    #[arg(long, value_name = "MODE", value_delimiter = ',', default_value = "strict,relaxed")]
+    durability: Vec<DurabilityMode>,
     /// The version of Samba, such as 4.22, from `tests/roots/make`; by default the installed one.
     #[arg(long, value_name = "VERSION")]
     samba: Option<String>,
@@ -86,7 +89,8 @@ struct Arguments {
 }
 
 /// Arguments that apply only to random faults.
-const RANDOM_ONLY: [&str; 7] = ["only", "drain", "upgrade_from", "upgrade", "users", "shares", "seed"];
+const RANDOM_ONLY: [&str; 8] =
+    ["only", "drain", "upgrade_from", "upgrade", "users", "shares", "durability", "seed"];
 
 /// Arguments that need Samba.
 const SAMBA_ONLY: [&str; 8] =
@@ -199,6 +203,7 @@ async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
         clients: arguments.users,
         opens: arguments.opens.unwrap_or(5000),
         shares: arguments.shares,
+        durability: arguments.durability.clone(),
         cluster: arguments.cluster()?,
         evidence: arguments.evidence(&format!("seed-{seed}")),
         verbose: true,

@@ -4,11 +4,14 @@ use std::{
     collections::BTreeMap,
     fs::{self, OpenOptions},
     io::{self, Read},
-    os::unix::fs::OpenOptionsExt,
+    os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
-use super::oracle::{History, Oracle, ViolationKind};
+use super::{
+    oracle::{History, Oracle, ViolationKind},
+    storage::Unsynced,
+};
 
 /// A file that a client has used, and its expected state.
 #[derive(Clone, Debug)]
@@ -22,6 +25,38 @@ pub(super) struct KnownFile {
     pub(super) presence: Presence,
     /// The history of its last open.
     pub(super) history: History,
+    /// The write time that a client has set, in seconds since 1970, if the file has to have it.
+    pub(super) write_time: Option<u32>,
+    /// Its names before acknowledged renames.
+    pub(super) former_paths: Vec<String>,
+    /// Its changes that a power cut may undo.
+    pub(super) unsynced: Unsynced,
+}
+
+impl KnownFile {
+    /// A file with one name, whose contents do not matter.
+    pub(super) fn new(path: String, presence: Presence, history: History) -> Self {
+        let (contents, write_time, former_paths, unsynced) = Default::default();
+        Self { paths: vec![path], contents, presence, history, write_time, former_paths, unsynced }
+    }
+
+    /// An empty file with one name.
+    pub(super) fn empty(path: String, presence: Presence, history: History) -> Self {
+        Self { contents: vec![Vec::new()], ..Self::new(path, presence, history) }
+    }
+
+    /// Gives up all expectations: the file may be in any state that it ever had.
+    pub(super) fn doubt_all(&mut self) {
+        self.paths.append(&mut self.former_paths);
+        (self.contents, self.presence, self.write_time) = (Vec::new(), Presence::May, None);
+    }
+
+    /// Does that if a power cut may have undone a change of the file.
+    pub(super) fn allow_for_power_cuts(&mut self) {
+        if self.unsynced.may_be_undone() {
+            self.doubt_all();
+        }
+    }
 }
 
 /// Whether a file exists.
@@ -54,6 +89,9 @@ pub(super) fn check(
     let folders = folders.iter().map(fs::read_dir).collect::<io::Result<Vec<_>>>()?;
     for entry in folders.into_iter().flatten() {
         let entry = entry?;
+        if entry.file_name() == "lost+found" {
+            continue;
+        }
         match contents_of(&entry.path()) {
             Ok(contents) => {
                 let name = entry.file_name().to_string_lossy().into_owned();
@@ -83,7 +121,18 @@ pub(super) fn check(
                 fs::remove_file(&found[&file.paths[0]].0)?;
             }
             (Presence::Must, []) => broken(ViolationKind::WronglyDeleted, "is gone"),
-            (_, [path]) if file.contents.is_empty() || file.contents.contains(&found[*path].1) => {}
+            (Presence::May, _) if file.contents.is_empty() => {}
+            (_, [path]) if file.contents.is_empty() || file.contents.contains(&found[*path].1) => {
+                if let Some(expected) = file.write_time
+                    && let time = found[*path].0.metadata()?.mtime()
+                    && time != i64::from(expected)
+                {
+                    broken(
+                        ViolationKind::SilentLoss,
+                        &format!("has write time {time} instead of {expected}"),
+                    );
+                }
+            }
             (_, [path]) => {
                 let contents = String::from_utf8_lossy(&found[*path].1).into_owned();
                 let expected: Vec<_> =
@@ -108,7 +157,7 @@ mod tests {
 
     fn known(path: &str, contents: &[u8], presence: Presence, oracle: &Oracle) -> KnownFile {
         let (_, history) = oracle.register();
-        KnownFile { paths: vec![path.to_owned()], contents: vec![contents.to_vec()], presence, history }
+        KnownFile { contents: vec![contents.to_vec()], ..KnownFile::new(path.to_owned(), presence, history) }
     }
 
     #[test]
@@ -117,9 +166,12 @@ mod tests {
         for (name, contents) in [("kept", "1"), ("changed", "2"), ("undeleted", "3"), ("unknown", "4")] {
             fs::write(dir.path().join(name), contents).unwrap();
         }
+        fs::write(dir.path().join("touched"), "5").unwrap();
+        fs::File::open(dir.path().join("touched")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         let (oracle, folders) = (Oracle::new(), [dir.path().to_owned()]);
         let files = [
             known("kept", b"1", Presence::Must, &oracle),
+            KnownFile { write_time: Some(7), ..known("touched", b"5", Presence::Must, &oracle) },
             known("changed", b"1", Presence::Must, &oracle),
             known("gone", b"1", Presence::Must, &oracle),
             known("perhaps", b"1", Presence::May, &oracle),
@@ -133,6 +185,7 @@ mod tests {
         assert_eq!(
             violations,
             [
+                "touched has write time 0 instead of 7",
                 r#"changed holds "2" instead of ["1"]"#,
                 "gone is gone",
                 "undeleted should have been deleted",

@@ -1,16 +1,18 @@
 //! One open: what its client was promised, and how the client reclaims and verifies it.
 
-use std::{fmt, time::Instant};
+use std::{fmt, mem, time::Instant};
 
 use rand::{RngExt, rngs::StdRng};
 
 use super::{
     files::{KnownFile, Presence},
-    oracle::{Excuse, History},
+    oracle::{Excuse, History, ViolationKind},
     shared_state::{Connected, Interrupted, SharedState, answer},
+    storage::{Changes, Unsynced},
 };
 use crate::smb_client::{
-    AccessMask, CreateOptions, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, OplockLevel,
+    AccessMask, CreateAction, CreateOptions, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened,
+    OplockLevel,
 };
 
 /// The range that clients lock: offset and length.
@@ -18,6 +20,9 @@ const LOCKED_RANGE: (u64, u64) = (10, 5);
 
 /// More than the size of any file of these clients.
 const READ_LEN: u32 = 256;
+
+/// Only a file that is shorter than this is appended to.
+const APPEND_BELOW: usize = 200;
 
 /// What kind of open a client asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,6 +119,9 @@ pub(super) enum Doubt {
     Close,
     Lock,
     Delete,
+    Flush,
+    /// The file has this write time or another one.
+    WriteTime(u32),
     /// The file has these contents or the previous ones.
     Contents(Vec<u8>),
     /// The file has one of these names or the previous one.
@@ -131,6 +139,10 @@ pub(super) struct Handle {
     durable: bool,
     open: Opened,
     contents: Vec<u8>,
+    /// The write time that the client has set. Later changes through this open leave it as it is.
+    write_time: Option<u32>,
+    former_paths: Vec<String>,
+    changes: Changes,
     locked: bool,
     /// The file is deleted at the close.
     deletes: bool,
@@ -152,15 +164,22 @@ pub(super) enum Claim {
 }
 
 impl Handle {
-    /// Records an open that was just granted.
+    /// Records an open of `file` that was just granted. `creation` is the change that its CREATE may have
+    /// been.
     pub(super) fn granted(
         shared: &SharedState,
         connected: &Connected,
         kind: Kind,
-        path: String,
+        mut file: KnownFile,
         open: Opened,
-        contents: Vec<u8>,
+        creation: &Unsynced,
     ) -> Self {
+        let (path, contents) = (file.paths.swap_remove(0), file.contents.swap_remove(0));
+        let mut changes = Changes::new(&connected.storage, open.is_durable(), file.unsynced);
+        if open.response().action == CreateAction::Created {
+            changes.add_acknowledged(creation);
+            shared.oracle.count(|account| account.changes += 1);
+        }
         let (id, mut history) = shared.oracle.register();
         history.note(format!("{path}: {kind} granted by node {}: {:?}", connected.node, open.response()));
         Self {
@@ -171,6 +190,9 @@ impl Handle {
             durable: open.is_durable(),
             open,
             contents,
+            write_time: None,
+            former_paths: file.former_paths,
+            changes,
             locked: false,
             deletes: kind.delete_on_close,
             doubt: None,
@@ -200,11 +222,12 @@ impl Handle {
         CreateRequest { path: self.path.clone(), ..self.open.reconnect_request() }
     }
 
-    /// Claims it on a new connection.
+    /// Claims it on a new connection. The previous one was lost at `lost_at`.
     pub(super) async fn claim(
         &mut self,
         shared: &SharedState,
         connected: &Connected,
+        lost_at: Instant,
     ) -> Result<Claim, Interrupted> {
         let mut names = vec![self.path.clone()];
         if let Some(Doubt::Names(others)) = &self.doubt {
@@ -226,7 +249,7 @@ impl Handle {
         }
         let refusal = refusal.expect("an open has a name");
         self.history.note(format!("node {}: {refusal}", connected.node));
-        Ok(match (refusal.status(), self.excuse(shared)) {
+        Ok(match (refusal.status(), self.excuse(shared, lost_at)) {
             (Some(NtStatus::OBJECT_NAME_NOT_FOUND), Some(excuse)) => Claim::Excused(excuse),
             _ => Claim::Lost(format!("{} ({}): {refusal}", self.path, self.kind)),
         })
@@ -239,6 +262,7 @@ impl Handle {
             false => Some("was not durable, but was reclaimed".to_owned()),
         };
         self.open = open;
+        self.changes.reclaimed();
         self.node = connected.node;
         self.confirmed = Instant::now();
         match problem {
@@ -248,7 +272,7 @@ impl Handle {
     }
 
     /// Why the open may be gone.
-    fn excuse(&self, shared: &SharedState) -> Option<Excuse> {
+    fn excuse(&self, shared: &SharedState, lost_at: Instant) -> Option<Excuse> {
         if !self.durable {
             Some(Excuse::NeverDurable)
         } else if matches!(self.doubt, Some(Doubt::Close)) {
@@ -258,18 +282,18 @@ impl Handle {
         } else if self.kind.shared && !shared.shared_opens_come_back {
             Some(Excuse::OthersHadItOpen)
         } else {
-            None
+            shared.oracle.excuse_for(&self.changes, (self.node, self.confirmed), lost_at)
         }
     }
 
-    /// Checks that a reclaimed open is as promised, and resolves what is in doubt. Returns an error text if
-    /// it is not.
+    /// Checks that a reclaimed open is as promised, and resolves what is in doubt. Returns the broken promise
+    /// if it is not.
     pub(super) async fn verify(
         &mut self,
         spare_name: String,
         thorough: bool,
-    ) -> Result<Result<(), String>, Interrupted> {
-        let in_words = |what: &'static str| move |err: crate::smb_client::SmbError| format!("{what}: {err}");
+    ) -> Result<Result<(), (ViolationKind, String)>, Interrupted> {
+        let in_words = |what: &'static str| move |err| (ViolationKind::Lost, format!("{what}: {err}"));
         macro_rules! ask {
             ($what:literal, $request:expr) => {
                 match answer($request.await)? {
@@ -279,14 +303,8 @@ impl Handle {
             };
         }
         let found = ask!("read", self.read());
-        match self.doubt.take() {
-            Some(Doubt::Contents(contents)) if found == contents => self.contents = contents,
-            doubt => self.doubt = doubt,
-        }
-        if found != self.contents {
-            let (expected, found) =
-                (String::from_utf8_lossy(&self.contents), String::from_utf8_lossy(&found));
-            return Ok(Err(format!("{}: {found:?} instead of {expected:?}", self.path)));
+        if let Err(what) = self.compare(found) {
+            return Ok(Err((ViolationKind::SilentLoss, format!("{} ({}): {what}", self.path, self.kind))));
         }
         match &mut self.doubt {
             // A CLOSE releases the locks before it closes the open.
@@ -300,14 +318,20 @@ impl Handle {
             }
             Some(Doubt::Names(names)) => {
                 names.push(spare_name.clone());
+                self.changes.begin();
                 ask!("rename", self.open.rename(&spare_name, false));
-                self.path = spare_name;
+                self.changes.acknowledged();
+                self.former_paths.append(names);
+                self.former_paths.retain(|name| *name != spare_name);
+                self.former_paths.push(mem::replace(&mut self.path, spare_name));
             }
             Some(Doubt::Delete) => {
+                self.changes.begin();
                 ask!("do not delete", self.open.set_delete_pending(false));
+                self.changes.acknowledged();
                 self.deletes = false;
             }
-            Some(Doubt::Contents(_)) | None => {}
+            Some(Doubt::Contents(_) | Doubt::WriteTime(_) | Doubt::Flush) | None => {}
         }
         self.doubt = None;
         if self.locked && thorough {
@@ -318,6 +342,30 @@ impl Handle {
             self.doubt = None;
         }
         Ok(Ok(()))
+    }
+
+    /// Compares the contents of the file, and its write time at the reclaim, with all acknowledged changes.
+    /// Takes over what has become of a change in flight.
+    fn compare(&mut self, found: Vec<u8>) -> Result<(), String> {
+        let in_flight = match &self.doubt {
+            Some(Doubt::Contents(contents)) => contents,
+            _ => &self.contents,
+        };
+        if !is_between(&found, &self.contents, in_flight) {
+            let [found, expected] = [&found, &self.contents].map(|bytes| String::from_utf8_lossy(bytes));
+            return Err(format!("{found:?} instead of {expected:?}"));
+        }
+        self.contents = found;
+        let time = unix_seconds(self.open.response().last_write_time);
+        let is_in_flight = matches!(self.doubt, Some(Doubt::WriteTime(new)) if i64::from(new) == time);
+        if let Some(expected) = self.write_time.filter(|&set| i64::from(set) != time && !is_in_flight) {
+            return Err(format!("write time {time} instead of {expected}"));
+        }
+        if matches!(self.doubt, Some(Doubt::WriteTime(_))) {
+            // The file may have the new time although the open does not keep it.
+            self.write_time = None;
+        }
+        Ok(())
     }
 
     async fn read(&self) -> Result<Vec<u8>, crate::smb_client::SmbError> {
@@ -339,33 +387,47 @@ impl Handle {
     /// operations may be.
     pub(super) async fn act(
         &mut self,
+        shared: &SharedState,
         rng: &mut StdRng,
         spare_name: String,
     ) -> Result<Result<(), String>, Interrupted> {
         if self.kind.shared {
-            return self.verify(spare_name, false).await;
+            return Ok(self.verify(spare_name, false).await?.map_err(|(_, what)| what));
         }
         let may_lock = self.kind.cache != Cache::Lease(LeaseState::READ_HANDLE);
         let (what, doubt) = match rng.random_range(0..100) {
+            0..15 if self.contents.len() < APPEND_BELOW => {
+                let tail = format!("+{:08x}", rng.random::<u32>());
+                ("append", Doubt::Contents([&self.contents, tail.as_bytes()].concat()))
+            }
             0..35 => {
                 let mut contents = format!("{:08x} by {}", rng.random::<u32>(), self.path).into_bytes();
                 let rest = self.contents.get(contents.len()..).unwrap_or_default();
                 contents.extend_from_slice(rest);
                 ("write", Doubt::Contents(contents))
             }
-            35..55 => {
+            35..50 => {
                 let mut contents = self.contents.clone();
                 contents.resize(rng.random_range(0..READ_LEN as usize / 2), 0);
                 ("set the end", Doubt::Contents(contents))
             }
-            55..85 if may_lock => (if self.locked { "unlock" } else { "lock" }, Doubt::Lock),
-            85..99 if !self.deletes => ("rename", Doubt::Names(vec![spare_name.clone()])),
+            50..60 => ("flush", Doubt::Flush),
+            60..80 if may_lock => (if self.locked { "unlock" } else { "lock" }, Doubt::Lock),
+            88..99 if !self.deletes => ("rename", Doubt::Names(vec![spare_name.clone()])),
             99.. if !self.deletes => ("delete", Doubt::Delete),
-            _ => ("touch", Doubt::Contents(self.contents.clone())),
+            _ => ("touch", Doubt::WriteTime(rng.random_range(1..1 << 30))),
         };
         // Until the answer arrives, the operation may or may not have been carried out.
         self.doubt = Some(doubt.clone());
+        let is_change = !matches!(doubt, Doubt::Lock | Doubt::Flush);
+        if is_change {
+            self.changes.begin();
+        }
+        let end = self.contents.len();
         let result = match (&doubt, what) {
+            (Doubt::Contents(contents), "append") => {
+                self.open.write(end as u64, &contents[end..]).await.map(drop)
+            }
             (Doubt::Contents(contents), "write") => self.open.write(0, contents).await.map(drop),
             (Doubt::Contents(contents), "set the end") => {
                 self.open.set_end_of_file(contents.len() as u64).await
@@ -374,7 +436,8 @@ impl Handle {
             (Doubt::Lock, _) => self.open.lock(&[Self::lock()]).await,
             (Doubt::Names(_), _) => self.open.rename(&spare_name, false).await,
             (Doubt::Delete, _) => self.open.set_delete_pending(true).await,
-            _ => self.open.set_last_write_time(rng.random_range(0..1 << 30)).await,
+            (Doubt::WriteTime(time), _) => self.open.set_last_write_time(*time).await,
+            _ => self.open.flush().await,
         };
         match answer(result) {
             Err(interrupted) => {
@@ -385,10 +448,16 @@ impl Handle {
             Ok(Ok(())) => {}
         }
         self.doubt = None;
+        if is_change {
+            self.changes.acknowledged();
+            shared.oracle.count(|account| account.changes += 1);
+        }
         match doubt {
             Doubt::Contents(contents) => self.contents = contents,
             Doubt::Lock => self.locked = !self.locked,
-            Doubt::Names(_) => self.path = spare_name,
+            Doubt::Names(_) => self.former_paths.push(mem::replace(&mut self.path, spare_name)),
+            Doubt::WriteTime(time) => self.write_time = Some(time),
+            Doubt::Flush => self.changes.flushed(),
             Doubt::Delete => self.deletes = true,
             Doubt::Close => {}
         }
@@ -398,25 +467,32 @@ impl Handle {
 
     pub(super) async fn close(&mut self) -> Result<Result<(), String>, Interrupted> {
         self.doubt = Some(Doubt::Close);
+        // The CLOSE deletes the file, or gives it its write time again.
+        let is_change = self.deletes || self.write_time.is_some();
+        if is_change {
+            self.changes.begin();
+        }
         match answer(self.open.close().await) {
             Err(interrupted) => {
                 self.history.note("close: no answer");
                 Err(interrupted)
             }
             Ok(result) => {
+                if is_change {
+                    self.changes.acknowledged();
+                }
                 self.history.note("closed");
                 Ok(result.map_err(|err| format!("{} ({}): close: {err}", self.path, self.kind)))
             }
         }
     }
 
-    /// The expected file while the open exists.
+    /// The expected file while the open exists. No power cut excuses a difference.
     pub(super) fn file(&self) -> KnownFile {
         let mut file = KnownFile {
-            paths: vec![self.path.clone()],
             contents: vec![self.contents.clone()],
-            presence: Presence::Must,
-            history: self.history.clone(),
+            former_paths: self.former_paths.clone(),
+            ..KnownFile::new(self.path.clone(), Presence::Must, self.history.clone())
         };
         match &self.doubt {
             Some(Doubt::Contents(contents)) => file.contents.push(contents.clone()),
@@ -435,11 +511,42 @@ impl Handle {
             // The death of a node need not delete the file.
             true => Presence::May,
         };
-        KnownFile { presence, ..self.file() }
+        let write_time = self.write_time.filter(|_| closed);
+        KnownFile { presence, write_time, unsynced: self.changes.left(), ..self.file() }
     }
 
     /// The expected file if the state of the open is unknown.
     pub(super) fn file_in_doubt(&self) -> KnownFile {
-        KnownFile { presence: Presence::May, ..self.file() }
+        let mut file = self.file();
+        file.doubt_all();
+        file
+    }
+}
+
+/// Whether a file has its old contents or its new ones. A power cut in the middle of a change may leave the
+/// size of one with bytes of the other.
+fn is_between(found: &[u8], old: &[u8], new: &[u8]) -> bool {
+    let is_in = |contents: &[u8], at: usize| contents.get(at).copied().unwrap_or_default() == found[at];
+    [old.len(), new.len()].contains(&found.len())
+        && (0..found.len()).all(|at| is_in(old, at) || is_in(new, at))
+}
+
+/// A FILETIME (MS-DTYP 2.3.3) in seconds since 1970.
+fn unix_seconds(time: u64) -> i64 {
+    (time / 10_000_000).cast_signed() - 11_644_473_600
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_in_flight_excuses_only_its_own_bytes() {
+        for found in ["old", "old+new", "old\0\0\0\0"] {
+            assert!(is_between(found.as_bytes(), b"old", b"old+new"), "{found:?}");
+        }
+        for found in ["", "ol", "\0\0\0", "\0\0\0+new", "old+"] {
+            assert!(!is_between(found.as_bytes(), b"old", b"old+new"), "{found:?}");
+        }
     }
 }

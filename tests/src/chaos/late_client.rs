@@ -16,8 +16,12 @@ use super::{
     files::{KnownFile, Presence},
     oracle::{Excuse, History, ViolationKind, is_gone},
     shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
+    storage::{Changes, Unsynced},
 };
-use crate::smb_client::{CreateGuid, CreateRequest, Durability, Opened};
+use crate::{
+    samba::DurabilityMode,
+    smb_client::{CreateGuid, CreateRequest, Durability, Opened},
+};
 
 /// The durable timeout of its opens.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,6 +65,7 @@ struct Abandoned {
     history: History,
     /// The file is deleted when the open ends, however it ends.
     deletes: bool,
+    changes: Changes,
     node: usize,
     confirmed: Instant,
 }
@@ -181,8 +186,10 @@ impl LateClient {
                     history.note(format!("node {} after {away:?}: {err}", connected.node));
                     let excuse = if too_late || away >= TIMEOUT {
                         Some(Excuse::Expired)
+                    } else if deletes {
+                        Some(Excuse::DeletedOnClose)
                     } else {
-                        deletes.then_some(Excuse::DeletedOnClose)
+                        shared.oracle.excuse_for(&abandoned.changes, (node, confirmed), confirmed)
                     };
                     match excuse.filter(|_| is_gone(&err)) {
                         Some(excuse) => shared.oracle.excused(node, confirmed, excuse),
@@ -198,15 +205,16 @@ impl LateClient {
                 shared.oracle.count(|account| account.expiries += 1);
             }
             let abandoned = self.opens.pop().expect("it was there");
+            let storage = &connected.storage;
             let presence = match there {
                 true => Presence::Must,
+                // It is unknown when the file was deleted, so any power cut may undo that.
+                false if storage.mode == DurabilityMode::Relaxed && storage.loses_power => Presence::May,
                 false => Presence::MustNot,
             };
             self.files.push(KnownFile {
-                paths: vec![abandoned.path],
-                contents: vec![Vec::new()],
-                presence,
-                history: abandoned.history,
+                unsynced: abandoned.changes.left(),
+                ..KnownFile::empty(abandoned.path, presence, abandoned.history)
             });
         }
         Ok(())
@@ -237,12 +245,9 @@ impl LateClient {
         let (id, mut history) = shared.oracle.register();
         // Recorded before the request is sent, because this future may be dropped while it waits for the
         // answer.
-        self.files.push(KnownFile {
-            paths: vec![path.clone()],
-            contents: Vec::new(),
-            presence: Presence::May,
-            history: history.clone(),
-        });
+        self.files.push(KnownFile::new(path.clone(), Presence::May, history.clone()));
+        let mut changes = Changes::new(&connected.storage, true, Unsynced::default());
+        changes.begin();
         let opened = answer(connected.tree.create(CreateRequest { durability, ..request }).await);
         let node = connected.node;
         let open = match opened {
@@ -264,19 +269,18 @@ impl LateClient {
                 Ok(Err(_)) | Err(Interrupted) => return Err(Interrupted),
             }
         }
+        changes.acknowledged();
         self.files.pop();
         let confirmed = Instant::now();
-        self.opens.push(Abandoned { open, id, path, history, deletes, node, confirmed });
+        self.opens.push(Abandoned { open, id, path, history, deletes, changes, node, confirmed });
         Ok(())
     }
 
     fn known(&self) -> Known {
-        let files = self.opens.iter().map(|open| KnownFile {
-            paths: vec![open.path.clone()],
-            contents: vec![Vec::new()],
+        let files = self.opens.iter().map(|open| {
             // If its node dies while the clients are stopped, the file is deleted.
-            presence: if open.deletes { Presence::May } else { Presence::Must },
-            history: open.history.clone(),
+            let presence = if open.deletes { Presence::May } else { Presence::Must };
+            KnownFile::empty(open.path.clone(), presence, open.history.clone())
         });
         Known {
             files: files.chain(self.files.iter().cloned()).collect(),

@@ -8,6 +8,9 @@
 //! its own node and at another one, and the share is compared file by file. Then the failed nodes are started
 //! again, and the next round begins.
 //!
+//! All nodes have one page cache. So each share has a file system of its own, and a power cut takes the cache
+//! of those that only the dying node uses. No client enters a share until they are mounted again.
+//!
 //! The test does not judge speed: a late answer is right, a wrong one is not. The report contains the times.
 
 mod conflicting_requests;
@@ -20,10 +23,12 @@ mod rivals;
 mod schedule;
 mod shared_state;
 mod stale_cache;
+mod storage;
 mod worker;
 
 use std::{
-    fs, io, iter,
+    fs, io,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
@@ -43,13 +48,15 @@ use self::{
     rivals::{Register, Rival},
     shared_state::{ClientState, Connected, Known, Phase, ReconnectingClient, SharedState, share_at},
     stale_cache::{Page, Reader, Writer},
+    storage::Storage,
     worker::Worker,
 };
 use crate::{
     cluster::{Cluster, ClusterError, ClusterOptions, Clustering, Release},
     process::ProcessError,
-    samba::{SHARE, SambaError},
+    samba::{DurabilityMode, SHARE, SambaError},
     smb_client::{Client, CreateRequest},
+    volume::FileSystem,
 };
 
 /// Time limit for all clients to hold their opens, to be back, or to stop.
@@ -112,6 +119,8 @@ pub struct Options {
     pub opens: usize,
     /// Number of shares. Each has its own clients and, between separate `smbd`s, its own serving node.
     pub shares: usize,
+    /// The modes that the shares have in turn. Never empty.
+    pub durability: Vec<DurabilityMode>,
     /// The cluster and its Samba.
     pub cluster: ClusterOptions,
     /// Directory for logs and histories, created if a promise is broken.
@@ -132,6 +141,9 @@ pub enum ChaosError {
     /// A child of `smbd` cannot be found or killed.
     #[error(transparent)]
     Samba(#[from] SambaError),
+    /// Only power cuts are wanted, and they are impossible.
+    #[error("a power cut needs a file system of its own, and this machine cannot mount one")]
+    NoPowerCut,
     /// The files of the share, or the evidence.
     #[error("cannot use {}", path.display())]
     Files {
@@ -144,11 +156,19 @@ pub enum ChaosError {
 
 /// Runs the whole schedule.
 pub async fn run(options: Options) -> Result<Report, ChaosError> {
-    let mut chaos = Chaos::begin(options).await?;
-    let rounds = schedule::schedule(chaos.options.seed, chaos.options.rounds, &chaos.options.only);
+    let rounds = schedule::schedule(options.seed, options.rounds, &options.only);
+    let has_power_cuts = rounds.iter().any(|round| round.fault == Fault::PowerCut);
+    let file_system = has_power_cuts.then(|| FileSystem::Ext4.or_skip()).flatten();
+    let power_cuts_left_out = has_power_cuts && file_system.is_none();
+    if power_cuts_left_out && options.only == [Fault::PowerCut] {
+        return Err(ChaosError::NoPowerCut);
+    }
+    let mut chaos = Chaos::begin(options, file_system).await?;
     for (number, mut round) in rounds.into_iter().enumerate() {
         let needs_holdfast = round.fault.is_of_a_sidecar() || round.fault.is_a_drain();
-        if !chaos.options.cluster.protected && needs_holdfast {
+        if (!chaos.options.cluster.protected && needs_holdfast)
+            || (power_cuts_left_out && round.fault == Fault::PowerCut)
+        {
             round.fault = Fault::Node;
         }
         if number % 2 == 0 && chaos.node_to_upgrade().is_some() {
@@ -161,7 +181,7 @@ pub async fn run(options: Options) -> Result<Report, ChaosError> {
     if let Some(version) = version.filter(|_| chaos.node_to_upgrade().is_none()) {
         chaos.cluster.wait_for_version(version).await?;
     }
-    chaos.end().await
+    chaos.end(power_cuts_left_out).await
 }
 
 /// A run.
@@ -183,11 +203,18 @@ impl Drop for Chaos {
 }
 
 impl Chaos {
-    async fn begin(mut options: Options) -> Result<Self, ChaosError> {
+    /// With a `file_system`, each share gets one of its own.
+    async fn begin(mut options: Options, file_system: Option<FileSystem>) -> Result<Self, ChaosError> {
         let shares: Vec<String> = (0..options.shares)
             .map(|number| if number == 0 { SHARE.to_owned() } else { format!("{SHARE}{number}") })
             .collect();
         options.cluster.smbd.shares_apart.extend(shares.iter().skip(1).cloned());
+        let mut storage = Vec::new();
+        for (share, &mode) in shares.iter().zip(options.durability.iter().cycle()) {
+            options.cluster.smbd.more_lines += &mode.section(share);
+            options.cluster.volumes.extend(file_system.map(|file_system| (share.clone(), file_system)));
+            storage.push(Arc::new(Storage::new(mode, file_system.is_some())));
+        }
         let cluster = Cluster::start(options.cluster.clone()).await?;
         let site = cluster.site();
         let nodes = (0..cluster.len()).map(|node| cluster.smb_address(node)).collect();
@@ -206,10 +233,23 @@ impl Chaos {
             nodes,
             shared_opens_come_back,
             clustered,
+            storage,
             states.collect(),
         ));
         let registers: Vec<_> = shares.iter().map(|share| Arc::new(Register::of_share(share))).collect();
         let pages: Vec<_> = shares.iter().map(|share| Arc::new(Page::new(format!("{share}-page")))).collect();
+        // Files that several clients use exist from the start, so that no power cut undoes their creation.
+        for (number, share) in shares.iter().enumerate() {
+            let contested = registers[number].iter().map(Register::path).chain([pages[number].path()]);
+            for name in worker::shared_files(share).chain(contested.map(str::to_owned)) {
+                let path = site.dir_of(share).join(name);
+                let created = fs::write(&path, "");
+                created
+                    .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o666)))
+                    .map_err(failed(&path))?;
+            }
+        }
+        sync(&cluster, &shares, &shared)?;
         let opens_each = options.opens.div_ceil(options.clients);
         let clients = roles.into_iter().enumerate().map(|(number, (share, role))| {
             let home = match options.cluster.clustering {
@@ -238,6 +278,9 @@ impl Chaos {
     }
 
     async fn round(&mut self, number: usize, round: Round) -> Result<(), ChaosError> {
+        if round.fault == Fault::PowerCut && self.shared.clustered {
+            self.move_to_one_node(round).await?;
+        }
         let opens = self.options.opens;
         self.all(&format!("{opens} opens held"), |states| {
             let held: usize = states.iter().flat_map(|state| state.held).sum();
@@ -250,6 +293,21 @@ impl Chaos {
         self.inject_and_wait(round, &victims).await?;
         self.check().await?;
         self.repair(round, &victims).await?;
+        self.shared.set_phase(Phase::Work);
+        Ok(())
+    }
+
+    /// Moves all clients of a Samba cluster to one node, and keeps them there. Afterwards the page cache
+    /// contains only what this node changes.
+    async fn move_to_one_node(&mut self, round: Round) -> Result<(), ChaosError> {
+        self.all("all clients connected", |states| states.iter().all(|state| state.settled)).await;
+        let node = self.serving(round.aim);
+        self.say(format!("             all clients move to node {node}"));
+        let others: Vec<usize> = (0..self.cluster.len()).filter(|&other| other != node).collect();
+        self.inject_and_wait(Round { fault: Fault::Move, ..round }, &others).await?;
+        let is_there = |state: &ClientState| state.connected.as_ref().is_some_and(|at| at.node == node);
+        self.all("all clients at one node", |states| states.iter().all(is_there)).await;
+        self.check().await?;
         self.shared.set_phase(Phase::Work);
         Ok(())
     }
@@ -323,7 +381,7 @@ impl Chaos {
         match round.fault {
             Fault::Pause => {
                 time::sleep(PATIENCE).await;
-                self.shared.set_suspect(Some(victims[0]));
+                self.shared.set_suspects(victims);
             }
             Fault::SidecarForAMoment => self.cluster.start_sidecar(victims[0])?,
             Fault::TwoNodes => {
@@ -355,6 +413,8 @@ impl Chaos {
                 self.cluster.kill(victims[0])?;
             }
             Fault::Node
+            | Fault::PowerCut
+            | Fault::Move
             | Fault::Leader
             | Fault::Drain
             | Fault::Smbd
@@ -392,6 +452,11 @@ impl Chaos {
 
     /// Injects one fault. Returns its time and the clients that have to reconnect.
     async fn inject(&mut self, round: Round, victims: &[usize]) -> Result<(Instant, Vec<usize>), ChaosError> {
+        let shared = Arc::clone(&self.shared);
+        let _unmounted = match round.fault {
+            Fault::PowerCut => Some(shared.mounted.write().await),
+            _ => None,
+        };
         let there = self.shared.client_states(|states| {
             let at_victims = |state: &ClientState| {
                 let connected =
@@ -435,6 +500,12 @@ impl Chaos {
                 evicted.clear();
             }
             Fault::Pause => self.cluster.pause(victims[0]),
+            Fault::PowerCut => self.cut_power(victims[0])?,
+            Fault::Move => {
+                let node = (0..self.cluster.len()).find(|node| !victims.contains(node));
+                self.shared.set_homes(vec![node; self.shares.len()]);
+                self.shared.set_suspects(victims);
+            }
             Fault::Drain | Fault::DrainTwice | Fault::DrainThenLeader | Fault::DrainThenNode => {
                 self.cluster.drain(victims[0]).await?;
             }
@@ -447,7 +518,26 @@ impl Chaos {
         Ok((at, evicted))
     }
 
-    /// Stops all clients, and compares the account with the cluster.
+    /// Kills a node, and with it the page cache of the shares that it serves.
+    fn cut_power(&mut self, node: usize) -> Result<(), ChaosError> {
+        let served: Vec<usize> =
+            (0..self.shares.len()).filter(|&share| self.serving(share) == node).collect();
+        self.cluster.kill(node)?;
+        self.cluster.lose_page_cache_of(|name| served.iter().any(|&share| self.shares[share] == name))?;
+        for share in served {
+            let storage = &self.shared.storage[share];
+            storage.lost_power();
+            self.shared.oracle.count(|account| account.power_cuts.push(storage.mode));
+            self.say(format!(
+                "             {} ({:?}) has lost its page cache",
+                self.shares[share], storage.mode
+            ));
+        }
+        self.shared.set_suspects(&[]);
+        Ok(())
+    }
+
+    /// Stops all clients, compares the account with the cluster, and syncs the shares.
     async fn check(&mut self) -> Result<(), ChaosError> {
         if !self.stop_all_clients().await {
             return Ok(());
@@ -461,22 +551,20 @@ impl Chaos {
         join_all(again).await;
 
         let site = self.cluster.site();
-        let apart = self.shares.iter().skip(1).map(|share| site.dir_of_share_apart(share));
-        let folders: Vec<_> = iter::once(site.share_dir()).chain(apart).collect();
+        let folders: Vec<_> = self.shares.iter().map(|share| site.dir_of(share)).collect();
         let mut files: Vec<KnownFile> = clients.into_iter().flat_map(|(_, known)| known.files).collect();
         files.extend(self.shares.iter().flat_map(|share| worker::shared_files(share)).map(|path| {
             let (_, history) = self.shared.oracle.register();
-            KnownFile { paths: vec![path], contents: vec![Vec::new()], presence: Presence::May, history }
+            KnownFile::empty(path, Presence::Must, history)
         }));
+        files.iter_mut().for_each(KnownFile::allow_for_power_cuts);
         let deadline = Instant::now() + DELETED_WITHIN;
-        let look = |last| {
-            files::check(&folders, &files, &self.shared.oracle, last)
-                .map_err(|source| ChaosError::Files { path: site.dir().to_owned(), source })
-        };
+        let look =
+            |last| files::check(&folders, &files, &self.shared.oracle, last).map_err(failed(site.dir()));
         while look(Instant::now() >= deadline)? {
             time::sleep(LOOK_INTERVAL * 20).await;
         }
-        Ok(())
+        sync(&self.cluster, &self.shares, &self.shared)
     }
 
     /// Stops all clients. No client can connect in that phase, so those without a connection have to come
@@ -503,7 +591,7 @@ impl Chaos {
     async fn repair(&mut self, round: Round, victims: &[usize]) -> Result<(), ChaosError> {
         if round.fault == Fault::Pause {
             self.cluster.resume(victims[0]);
-            self.shared.set_suspect(None);
+            self.shared.set_suspects(&[]);
             let deadline = Instant::now() + FENCED_WITHIN;
             while TcpStream::connect(self.shared.nodes[victims[0]]).await.is_ok() {
                 if Instant::now() >= deadline {
@@ -524,7 +612,7 @@ impl Chaos {
     }
 
     /// Ends all clients, keeps the evidence if a promise was broken, and reports.
-    async fn end(mut self) -> Result<Report, ChaosError> {
+    async fn end(mut self, power_cuts_left_out: bool) -> Result<Report, ChaosError> {
         self.shared.set_phase(Phase::End);
         for client in self.clients.drain(..) {
             // A client that panicked has not completed its work.
@@ -541,15 +629,11 @@ impl Chaos {
             self.keep_evidence(&account.violations)?;
         }
         let (options, elapsed) = (&self.options, self.started.elapsed());
-        Ok(Report::new(options, self.cluster.site().tools().version(), account, elapsed))
+        Ok(Report::new(options, self.cluster.site().tools().version(), power_cuts_left_out, account, elapsed))
     }
 
     fn keep_evidence(&self, violations: &[Violation]) -> Result<(), ChaosError> {
         let dir = &self.options.evidence;
-        let failed = |path: &Path| {
-            let path = path.to_owned();
-            move |source| ChaosError::Files { path, source }
-        };
         fs::create_dir_all(dir).map_err(failed(dir))?;
         let mut text = format!("seed {}\n", self.options.seed);
         for Violation { round, breach, what, history } in violations {
@@ -564,6 +648,21 @@ impl Chaos {
         self.cluster.keep_logs(dir)?;
         Ok(())
     }
+}
+
+/// Puts all changes so far on stable storage, if a power cut may come. No client may be at work.
+fn sync(cluster: &Cluster, shares: &[String], shared: &SharedState) -> Result<(), ChaosError> {
+    for (share, storage) in shares.iter().zip(&shared.storage).filter(|(_, storage)| storage.loses_power) {
+        let volume = cluster.volume(share);
+        volume.sync().map_err(failed(volume.dir()))?;
+        storage.synced();
+    }
+    Ok(())
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> ChaosError {
+    let path = path.to_owned();
+    move |source| ChaosError::Files { path, source }
 }
 
 /// Claims all opens of a client that still holds them, on another connection to the same node and to the next

@@ -15,8 +15,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::schedule::Fault;
-use crate::smb_client::{NtStatus, SmbError};
+use super::{schedule::Fault, storage::Changes};
+use crate::{
+    samba::DurabilityMode,
+    smb_client::{NtStatus, SmbError},
+};
 
 /// Events kept for each open: enough for its last rounds.
 const HISTORY_MAX: usize = 40;
@@ -68,6 +71,10 @@ pub enum Excuse {
     OthersHadItOpen,
     /// A conflicting open was or may have been granted while its client was disconnected.
     Intruder,
+    /// Its share is relaxed, and it had changed its file without a FLUSH shortly before its `smbd` died.
+    Dirty,
+    /// A power cut may have undone an unsynced change that an earlier open of its file had made.
+    EarlierChangeUndone,
 }
 
 impl fmt::Display for Excuse {
@@ -79,6 +86,8 @@ impl fmt::Display for Excuse {
             Self::DeletedOnClose => "deleted on close",
             Self::OthersHadItOpen => "others had it open",
             Self::Intruder => "conflicting open",
+            Self::Dirty => "dirty",
+            Self::EarlierChangeUndone => "earlier change undone",
         })
     }
 }
@@ -88,6 +97,8 @@ impl fmt::Display for Excuse {
 pub enum ViolationKind {
     /// An acknowledged open is gone or has changed.
     Lost,
+    /// An acknowledged change is not in its file, and the client got no error.
+    SilentLoss,
     /// An open has two owners at a time, or was reclaimed after another client had been granted the file.
     OwnedTwice,
     /// A file or its contents are gone.
@@ -106,6 +117,7 @@ impl fmt::Display for ViolationKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Lost => "lost",
+            Self::SilentLoss => "silent loss",
             Self::OwnedTwice => "owned twice",
             Self::WronglyDeleted => "wrongly deleted",
             Self::LeftBehind => "left behind",
@@ -169,6 +181,10 @@ pub(super) struct Account {
     pub(super) injected: Option<InjectedFault>,
     pub(super) acknowledged: u64,
     pub(super) closed: u64,
+    /// Acknowledged changes of the workers.
+    pub(super) changes: u64,
+    /// The mode of each share that has lost its page cache, for each time.
+    pub(super) power_cuts: Vec<DurabilityMode>,
     pub(super) claimed_again: u64,
     pub(super) files_checked: u64,
     pub(super) lease_checks: u64,
@@ -259,21 +275,34 @@ impl Oracle {
         });
     }
 
+    /// Why an open with these changes may be refused. `held` is the node that confirmed the open last, and
+    /// when. Its client has lost the connection at `lost_at`.
+    pub(super) fn excuse_for(
+        &self,
+        changes: &Changes,
+        held: (usize, Instant),
+        lost_at: Instant,
+    ) -> Option<Excuse> {
+        changes.excuse(lost_at, self.count(|account| account.fault_at(held.0, held.1).cloned()))
+    }
+
     /// Counts a refused open of a contested file. The refusal is right if another client may have been
-    /// granted the file meanwhile (`visited`). `held` is the node that confirmed the open last, and when.
+    /// granted the file meanwhile (`visited`), or if its changes excuse it. `held` is the node that confirmed
+    /// the open last, and when.
     pub(super) fn refused_after_visits(
         &self,
         visited: bool,
+        changes: &Changes,
         refusal: &SmbError,
         held: (usize, Instant),
         path: &str,
         history: &History,
     ) {
         let (node, held_until) = held;
-        if visited && is_gone(refusal) {
-            self.excused(node, held_until, Excuse::Intruder);
-        } else {
-            self.lost(node, held_until, format!("{path}: {refusal}"), history);
+        let excuse = visited.then_some(Excuse::Intruder).or(self.excuse_for(changes, held, held_until));
+        match excuse.filter(|_| is_gone(refusal)) {
+            Some(excuse) => self.excused(node, held_until, excuse),
+            None => self.lost(node, held_until, format!("{path}: {refusal}"), history),
         }
     }
 
@@ -295,9 +324,10 @@ pub(super) fn is_gone(refusal: &SmbError) -> bool {
 impl Account {
     /// The fault that hit an open which `node` had last confirmed at `held_until`.
     pub(super) fn fault_at(&self, node: usize, held_until: Instant) -> Option<&InjectedFault> {
-        // The clients of a drained node work until it disconnects them.
         self.injected.as_ref().filter(|injected| {
-            injected.victims.contains(&node) && (injected.fault.is_a_drain() || held_until <= injected.at)
+            // The clients of a living node work until they are disconnected.
+            let lives = injected.fault.is_a_drain() || injected.fault == Fault::Move;
+            injected.victims.contains(&node) && (lives || held_until <= injected.at)
         })
     }
 

@@ -6,9 +6,12 @@ use serde_json::{Value, json};
 
 use super::{
     Options,
-    oracle::{Account, Violation, ViolationKind},
+    oracle::{Account, Excuse, Violation, ViolationKind},
 };
-use crate::quantiles::{quantiles, quantiles_json};
+use crate::{
+    quantiles::{quantiles, quantiles_json},
+    samba::DurabilityMode,
+};
 
 /// See the module.
 #[derive(Clone, Debug)]
@@ -19,14 +22,17 @@ pub struct Report {
     pub samba: Option<String>,
     /// Broken promises. Empty if all were kept.
     pub violations: Vec<Violation>,
+    /// The schedule had power cuts, but this machine cannot mount a file system.
+    pub power_cuts_left_out: bool,
     options: Options,
     account: Account,
     elapsed: Duration,
 }
 
 /// All promises, in the order of the table.
-const BREACHES: [ViolationKind; 7] = [
+const BREACHES: [ViolationKind; 8] = [
     ViolationKind::Lost,
+    ViolationKind::SilentLoss,
     ViolationKind::OwnedTwice,
     ViolationKind::WronglyDeleted,
     ViolationKind::LeftBehind,
@@ -36,9 +42,23 @@ const BREACHES: [ViolationKind; 7] = [
 ];
 
 impl Report {
-    pub(super) fn new(options: &Options, samba: Option<String>, account: Account, elapsed: Duration) -> Self {
+    pub(super) fn new(
+        options: &Options,
+        samba: Option<String>,
+        power_cuts_left_out: bool,
+        account: Account,
+        elapsed: Duration,
+    ) -> Self {
         let violations = account.violations.clone();
-        Self { seed: options.seed, samba, violations, options: options.clone(), account, elapsed }
+        Self {
+            seed: options.seed,
+            samba,
+            violations,
+            power_cuts_left_out,
+            options: options.clone(),
+            account,
+            elapsed,
+        }
     }
 
     /// Whether every promise was kept.
@@ -54,6 +74,16 @@ impl Report {
     /// Opens that were reclaimed after a lost connection.
     pub fn reclaimed(&self) -> u64 {
         self.account.tallies.values().map(|tally| tally.reclaimed).sum()
+    }
+
+    /// Opens in relaxed shares that were rightly refused because of their unsynced changes.
+    fn refused_as_dirty(&self) -> u64 {
+        self.account.tallies.values().filter_map(|tally| tally.excused.get(&Excuse::Dirty)).sum()
+    }
+
+    /// How often a share with this mode has lost its page cache.
+    pub fn power_cuts(&self, mode: DurabilityMode) -> u64 {
+        self.account.power_cuts.iter().filter(|&&cut| cut == mode).count() as u64
     }
 
     /// The report as JSON.
@@ -89,6 +119,13 @@ impl Report {
             "seconds": self.elapsed.as_secs(),
             "acknowledged": account.acknowledged,
             "closed": account.closed,
+            "changes_acknowledged": account.changes,
+            "refused_as_dirty": self.refused_as_dirty(),
+            "power_cuts": {
+                "strict": self.power_cuts(DurabilityMode::Strict),
+                "relaxed": self.power_cuts(DurabilityMode::Relaxed),
+                "left_out": self.power_cuts_left_out,
+            },
             "claimed_again_while_held": account.claimed_again,
             "files_compared": account.files_checked,
             "exclusive_grants": account.exclusive_grants,
@@ -151,6 +188,10 @@ impl fmt::Display for Report {
         for (what, count) in [
             ("durable opens acknowledged", account.acknowledged),
             ("closed by their clients", account.closed),
+            ("changes acknowledged", account.changes),
+            ("power cuts, strict share", self.power_cuts(DurabilityMode::Strict)),
+            ("power cuts, relaxed share", self.power_cuts(DurabilityMode::Relaxed)),
+            ("dirty opens refused", self.refused_as_dirty()),
             ("claimed again while held", account.claimed_again),
             ("files compared", account.files_checked),
             ("exclusive opens granted", account.exclusive_grants),
@@ -162,6 +203,13 @@ impl fmt::Display for Report {
         writeln!(f)?;
         for breach in BREACHES {
             writeln!(f, "    {breach:<26} {:>10}", account.breached(breach))?;
+        }
+        if self.power_cuts_left_out {
+            writeln!(f, "\nThe power cut was left out, because this machine cannot mount a file system.")?;
+            writeln!(
+                f,
+                "Its rounds only killed the node, so the run does not show that changes are synced."
+            )?;
         }
         if !self.violations.is_empty() {
             writeln!(f, "\nBroken promises, with logs in {}:", self.options.evidence.display())?;

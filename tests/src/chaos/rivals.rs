@@ -6,7 +6,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -20,6 +20,7 @@ use super::{
     files::{KnownFile, Presence},
     oracle::{History, ViolationKind},
     shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
+    storage::{Changes, Unsynced},
 };
 use crate::smb_client::{
     Break, Breaks, CreateRequest, Lease, LeaseState, NtStatus, Opened, OplockLevel, ShareAccess,
@@ -38,6 +39,8 @@ pub(super) struct Register {
     /// Number of grants so far, which is also the number of the newest one.
     grants: AtomicU64,
     visits: Visits,
+    /// What its former owners have left unsynced.
+    unsynced: Mutex<Unsynced>,
 }
 
 impl Register {
@@ -48,8 +51,17 @@ impl Register {
                 path: format!("{share}-contested-{number}"),
                 grants: AtomicU64::new(0),
                 visits: Visits::default(),
+                unsynced: Mutex::default(),
             })
             .collect()
+    }
+
+    pub(super) fn path(&self) -> &str {
+        &self.path
+    }
+
+    fn unsynced(&self) -> MutexGuard<'_, Unsynced> {
+        self.unsynced.lock().expect("no thread panics while holding it")
     }
 
     fn grants(&self) -> u64 {
@@ -76,6 +88,7 @@ struct Own {
     grant: u64,
     /// The requests for the file until the grant.
     then: Visited,
+    changes: Changes,
     node: usize,
     confirmed: Instant,
 }
@@ -118,13 +131,21 @@ impl Rival {
                 }
                 shared.oracle.reclaimed(own.node, own.confirmed);
                 own.open = open;
+                own.changes.reclaimed();
                 (own.node, own.confirmed) = (connected.node, Instant::now());
             }
             Err(err) => {
                 own.history.note(format!("node {}: {err}", connected.node));
                 let visited = !register.visits.none_since(own.then);
                 let held = (own.node, own.confirmed);
-                shared.oracle.refused_after_visits(visited, &err, held, &register.path, &own.history);
+                shared.oracle.refused_after_visits(
+                    visited,
+                    &own.changes,
+                    &err,
+                    held,
+                    &register.path,
+                    &own.history,
+                );
                 self.own = None;
             }
         }
@@ -180,7 +201,10 @@ impl Rival {
                 history.note(format!("{path}: grant {grant} by node {}, {id_on_server:x}", connected.node));
                 shared.oracle.count(|account| account.exclusive_grants += 1);
                 let (node, confirmed) = (connected.node, Instant::now());
-                self.own = Some(Own { open, id, history, register: index, grant, then, node, confirmed });
+                let changes =
+                    Changes::new(&connected.storage, open.is_durable(), register.unsynced().clone());
+                self.own =
+                    Some(Own { open, id, history, register: index, grant, then, changes, node, confirmed });
             }
             Err(err) if err.status() == Some(NtStatus::SHARING_VIOLATION) => {
                 // Another client has it open.
@@ -201,8 +225,13 @@ impl Rival {
         // Compared before the request is sent: the answer to a later grant may overtake the answer to this
         // write.
         let was_owner = register.grants() == own.grant;
+        own.changes.begin();
         match answer(own.open.write(0, &own.grant.to_le_bytes()).await)? {
-            Ok(_) if was_owner => own.confirmed = Instant::now(),
+            Ok(_) if was_owner => {
+                own.changes.acknowledged();
+                *register.unsynced() = own.changes.left();
+                own.confirmed = Instant::now();
+            }
             Ok(_) => {
                 let what = format!("{} is written by a former owner", register.path);
                 shared.oracle.violation(ViolationKind::OwnedTwice, what, Some(&own.history));
@@ -247,12 +276,8 @@ impl Rival {
 
     fn known(&self, shared: &SharedState) -> Known {
         let (_, history) = shared.oracle.register();
-        let file = |register: &Register| KnownFile {
-            paths: vec![register.path.clone()],
-            contents: Vec::new(),
-            presence: Presence::May,
-            history: history.clone(),
-        };
+        let file =
+            |register: &Register| KnownFile::new(register.path.clone(), Presence::Must, history.clone());
         Known {
             files: self.registers.iter().map(file).collect(),
             held: self.own.iter().map(|own| (own.id, own.open.reconnect_request())).collect(),

@@ -13,6 +13,9 @@ use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 pub enum Fault {
     /// SIGKILL of all processes of a node that serves clients.
     Node,
+    /// The same, and the shares that the node serves lose all that was not synced. Under CTDB all clients
+    /// move to this node first, because the nodes of a test have one page cache.
+    PowerCut,
     /// SIGKILL of all processes of the node that leads the cluster.
     Leader,
     /// SIGKILL of a serving node. Then, as soon as it is back, SIGKILL of the node to which its clients went,
@@ -46,12 +49,16 @@ pub enum Fault {
     /// ([`Options::upgrade_to`](super::Options::upgrade_to)).
     #[value(skip)]
     Upgrade,
+    /// The clients of all nodes but one drop their connections and go to that one. Only part of a power cut.
+    #[value(skip)]
+    Move,
 }
 
 impl Fault {
     /// How often each fault occurs in one shuffled deck.
-    const DECK: [(Self, usize); 14] = [
-        (Self::Node, 3),
+    const DECK: [(Self, usize); 15] = [
+        (Self::Node, 2),
+        (Self::PowerCut, 4),
         (Self::Leader, 2),
         (Self::Aftershock, 1),
         (Self::TwoNodes, 1),
@@ -75,6 +82,11 @@ impl Fault {
         Self::DRAINS.contains(&self)
     }
 
+    /// Whether a process of `smbd` may be killed, by the fault or by the fence.
+    pub(super) fn may_kill_smbd(self) -> bool {
+        !matches!(self, Self::Drain | Self::DrainTwice | Self::Move)
+    }
+
     /// Whether only the sidecar fails.
     pub(super) fn is_of_a_sidecar(self) -> bool {
         matches!(self, Self::Sidecar | Self::SidecarForAMoment | Self::Upgrade)
@@ -85,6 +97,7 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Node => "node",
+            Self::PowerCut => "node, with its page cache",
             Self::Leader => "leader",
             Self::Aftershock => "node, then its successor",
             Self::TwoNodes => "two nodes",
@@ -99,6 +112,7 @@ impl fmt::Display for Fault {
             Self::DrainThenLeader => "node drained, leader dies",
             Self::DrainThenNode => "node drained, and dies",
             Self::Upgrade => "sidecar upgraded",
+            Self::Move => "clients move to one node",
         })
     }
 }
@@ -130,12 +144,12 @@ const MEANWHILE: Range<u64> = 0..4000;
 const AIMS: usize = 27_720;
 
 /// The rounds of a seed, with the faults in `only`, or all if it is empty. The first is the death of a node
-/// if that is among them.
+/// and the second a power cut, if these are among them.
 pub(super) fn schedule(seed: u64, rounds: usize, only: &[Fault]) -> Vec<Round> {
     let is_wanted = |fault| only.is_empty() || only.contains(&fault);
     let mut rng = StdRng::seed_from_u64(seed);
     let mut deck = Vec::new();
-    let mut schedule = Vec::new();
+    let mut schedule: Vec<Round> = Vec::new();
     for number in 0..rounds {
         if deck.is_empty() {
             let wanted = Fault::DECK.iter().filter(|(fault, _)| is_wanted(*fault));
@@ -143,13 +157,21 @@ pub(super) fn schedule(seed: u64, rounds: usize, only: &[Fault]) -> Vec<Round> {
             deck.shuffle(&mut rng);
         }
         let drawn = deck.pop().expect("it was just filled");
-        schedule.push(Round {
-            fault: if number == 0 && is_wanted(Fault::Node) { Fault::Node } else { drawn },
+        let fixed = [Fault::Node, Fault::PowerCut].get(number).copied();
+        let mut round = Round {
+            fault: fixed.filter(|&fault| is_wanted(fault)).unwrap_or(drawn),
             aim: rng.random_range(0..AIMS),
             scattered: rng.random_ratio(1, 4),
             after: Duration::from_millis(rng.random_range(AFTER)),
             meanwhile: Duration::from_millis(rng.random_range(MEANWHILE)),
-        });
+        };
+        if round.fault == Fault::PowerCut {
+            // The shares take turns, so that each mode has its power cuts.
+            round.aim = schedule.iter().filter(|round| round.fault == Fault::PowerCut).count();
+            // Long enough for changes that only a background sync can have saved.
+            round.after += round.meanwhile;
+        }
+        schedule.push(round);
     }
     schedule
 }
@@ -163,7 +185,7 @@ mod tests {
         let (first, again) = (schedule(7, 60, &[]), schedule(7, 60, &[]));
         assert_eq!(format!("{first:?}"), format!("{again:?}"));
         assert_ne!(format!("{first:?}"), format!("{:?}", schedule(8, 60, &[])));
-        assert_eq!(first[0].fault, Fault::Node);
+        assert_eq!([first[0].fault, first[1].fault], [Fault::Node, Fault::PowerCut]);
         for (fault, _) in Fault::DECK {
             assert!(first.iter().any(|round| round.fault == fault), "{fault}");
         }

@@ -3,16 +3,20 @@
 
 use std::{
     net::SocketAddr,
-    sync::Mutex,
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
-use tokio::{sync::watch, time};
+use tokio::{
+    sync::{RwLock, watch},
+    time,
+};
 
 use super::{
     files::KnownFile,
     oracle::{Oracle, ViolationKind},
+    storage::Storage,
     worker::APPLICATIONS,
 };
 use crate::smb_client::{Client, CreateRequest, Credentials, Session, SmbError, Tree};
@@ -54,11 +58,15 @@ pub(super) struct SharedState {
     pub(super) shared_opens_come_back: bool,
     /// Whether the nodes form one Samba cluster (CTDB).
     pub(super) clustered: bool,
+    /// The storage of each share.
+    pub(super) storage: Vec<Arc<Storage>>,
+    /// Clients hold it for reading while they enter a share. A power cut holds it for writing.
+    pub(super) mounted: RwLock<()>,
     phase: watch::Sender<Phase>,
     /// For each share, the node that its clients try first, as if an address had moved there.
     homes: Mutex<Vec<Option<usize>>>,
-    /// A node that its clients are told to leave.
-    suspect: watch::Sender<Option<usize>>,
+    /// The nodes that their clients are told to leave.
+    suspects: watch::Sender<Vec<usize>>,
     states: Mutex<Vec<ClientState>>,
 }
 
@@ -93,6 +101,7 @@ pub(super) struct Known {
 pub(super) struct Connected {
     pub(super) client: Client,
     pub(super) share: String,
+    pub(super) storage: Arc<Storage>,
     pub(super) node: usize,
     pub(super) session: Session,
     pub(super) tree: Tree,
@@ -106,6 +115,7 @@ impl SharedState {
         nodes: Vec<SocketAddr>,
         shared_opens_come_back: bool,
         clustered: bool,
+        storage: Vec<Arc<Storage>>,
         states: Vec<ClientState>,
     ) -> Self {
         Self {
@@ -115,9 +125,11 @@ impl SharedState {
             nodes,
             shared_opens_come_back,
             clustered,
+            storage,
+            mounted: RwLock::default(),
             phase: watch::Sender::new(Phase::Work),
             homes: Mutex::default(),
-            suspect: watch::Sender::new(None),
+            suspects: watch::Sender::default(),
             states: Mutex::new(states),
         }
     }
@@ -166,14 +178,14 @@ impl SharedState {
         self.homes.lock().expect("no thread panics while holding it").get(share).copied().flatten()
     }
 
-    pub(super) fn set_suspect(&self, node: Option<usize>) {
-        self.suspect.send_replace(node);
+    pub(super) fn set_suspects(&self, nodes: &[usize]) {
+        self.suspects.send_replace(nodes.to_vec());
     }
 
     /// Waits until clients are told to leave this node.
     pub(super) async fn suspected(&self, node: usize) {
-        let mut suspects = self.suspect.subscribe();
-        suspects.wait_for(|suspect| *suspect == Some(node)).await.expect("the shared keeps the sender");
+        let mut suspects = self.suspects.subscribe();
+        suspects.wait_for(|suspects| suspects.contains(&node)).await.expect("the shared keeps the sender");
     }
 
     /// Runs a client's work in a share until it ends, its connection is lost, or it is told to leave the
@@ -303,6 +315,7 @@ impl ReconnectingClient {
     }
 
     async fn enter(&self, shared: &SharedState, node: usize) -> Result<Connected, String> {
+        let _mounted = shared.mounted.read().await;
         let address = shared.nodes[node];
         let session = time::timeout(LOG_IN_TIMEOUT, self.client.reconnect(address, self.previous_session))
             .await
@@ -313,7 +326,8 @@ impl ReconnectingClient {
             .map_err(|_| format!("no tree connect within {TREE_CONNECT_TIMEOUT:?}"))?
             .map_err(|err| err.to_string())?;
         let (client, share) = (self.client.clone(), self.share.clone());
-        Ok(Connected { client, share, node, session, tree, at: Instant::now() })
+        let storage = Arc::clone(&shared.storage[shared.client_state(self.number, |state| state.share)]);
+        Ok(Connected { client, share, storage, node, session, tree, at: Instant::now() })
     }
 }
 

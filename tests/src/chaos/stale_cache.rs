@@ -7,7 +7,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -21,6 +21,7 @@ use super::{
     files::{KnownFile, Presence},
     oracle::{History, ViolationKind},
     shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
+    storage::{Changes, Unsynced},
 };
 use crate::smb_client::{Break, Breaks, CreateRequest, LeaseState, Opened};
 
@@ -43,11 +44,22 @@ pub(super) struct Page {
     begun: AtomicU64,
     /// Number of the last acknowledged write. The file contains this number.
     written: AtomicU64,
+    /// The last write. The writer's opens are not durable, so nothing syncs it.
+    unsynced: Mutex<Unsynced>,
 }
 
 impl Page {
     pub(super) fn new(path: String) -> Self {
-        Self { path, visits: Visits::default(), begun: AtomicU64::new(0), written: AtomicU64::new(0) }
+        let (visits, begun, written, unsynced) = Default::default();
+        Self { path, visits, begun, written, unsynced }
+    }
+
+    pub(super) fn path(&self) -> &str {
+        &self.path
+    }
+
+    fn unsynced(&self) -> MutexGuard<'_, Unsynced> {
+        self.unsynced.lock().expect("no thread panics while holding it")
     }
 
     fn written(&self) -> u64 {
@@ -74,6 +86,7 @@ struct Cached {
     /// [`Page::written`] when the contents were read.
     written: u64,
     then: Visited,
+    changes: Changes,
     node: usize,
     confirmed: Instant,
 }
@@ -124,6 +137,7 @@ impl Reader {
                 }
                 shared.oracle.reclaimed(own.node, own.confirmed);
                 own.open = open;
+                own.changes.reclaimed();
                 (own.node, own.confirmed) = (connected.node, Instant::now());
                 let contents = answer(own.open.read(0, VERSION_LEN).await)?.unwrap_or_default();
                 if self.page.visits.none_since(own.then) && contents != own.contents {
@@ -134,8 +148,8 @@ impl Reader {
             Err(err) => {
                 own.history.note(format!("node {}: {err}", connected.node));
                 let visited = !self.page.visits.none_since(own.then);
-                let held = (own.node, own.confirmed);
-                shared.oracle.refused_after_visits(visited, &err, held, &self.page.path, &own.history);
+                let (held, path) = ((own.node, own.confirmed), &self.page.path);
+                shared.oracle.refused_after_visits(visited, &own.changes, &err, held, path, &own.history);
                 self.own = None;
             }
         }
@@ -197,22 +211,19 @@ impl Reader {
         // With a WRITE lease, no other client can change the file before this client has acknowledged a
         // break.
         let written = self.page.written();
+        let changes = Changes::new(&connected.storage, open.is_durable(), self.page.unsynced().clone());
         let contents = answer(open.read(0, VERSION_LEN).await)?.unwrap_or_default();
         let (id, mut history) = shared.oracle.register();
         history.note(format!("{} granted by node {}, {written} cached", self.page.path, connected.node));
         let (state, node, confirmed) = (open.lease_state(), connected.node, Instant::now());
-        self.own = Some(Cached { open, id, history, state, contents, written, then, node, confirmed });
+        self.own =
+            Some(Cached { open, id, history, state, contents, written, then, changes, node, confirmed });
         Ok(())
     }
 
     fn known(&self, shared: &SharedState) -> Known {
         let (_, history) = shared.oracle.register();
-        let file = KnownFile {
-            paths: vec![self.page.path.clone()],
-            contents: Vec::new(),
-            presence: Presence::May,
-            history,
-        };
+        let file = KnownFile::new(self.page.path.clone(), Presence::Must, history);
         Known {
             files: vec![file],
             held: self.own.iter().map(|own| (own.id, own.open.reconnect_request())).collect(),
@@ -270,6 +281,7 @@ impl Writer {
         let _visit = self.page.visits.begin();
         let intrude = async {
             let open = connected.tree.create(CreateRequest::new(&self.page.path)).await?;
+            *self.page.unsynced() = connected.storage.change();
             open.write(0, &number.to_le_bytes()).await?;
             self.page.written.store(number, Ordering::SeqCst);
             open.close().await

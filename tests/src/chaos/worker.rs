@@ -1,10 +1,14 @@
-//! A client machine with an ordinary workload: it opens files with all kinds of durability, writes, locks,
-//! renames, closes and deletes them. After a lost connection it reconnects and reclaims everything.
+//! A client machine with an ordinary workload: it opens files with all kinds of durability, changes, flushes,
+//! locks, renames, closes and deletes them. After a lost connection it reconnects and reclaims everything.
 //!
 //! Several applications share its session. Each has one request in flight while it works, and a few while it
 //! reclaims. So little is in doubt after a fault, and it is known what.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use futures::{FutureExt, StreamExt, future::join_all, stream};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
@@ -159,9 +163,10 @@ impl Application {
 
     /// Reclaims everything from the previous connection.
     async fn claim_all(&mut self, shared: &SharedState, connected: &Connected) -> Result<(), Interrupted> {
+        let lost_at = shared.client_state(self.client, |state| state.lost_at).unwrap_or(connected.at);
         let claims = stream::iter(self.handles.drain(..))
             .map(async |mut handle| {
-                let claim = handle.claim_in(shared, connected).await;
+                let claim = handle.claim_in(shared, connected, lost_at).await;
                 (handle, claim)
             })
             .buffer_unordered(PIPELINED)
@@ -191,9 +196,9 @@ impl Application {
             let thorough = self.rng.random_ratio(1, 4);
             match handle.verify(spare_name, thorough).await? {
                 Ok(()) => index += 1,
-                Err(what) => {
+                Err((breach, what)) => {
                     let handle = self.handles.swap_remove(index);
-                    shared.oracle.violation(ViolationKind::Lost, what, Some(&handle.history));
+                    shared.oracle.violation(breach, what, Some(&handle.history));
                     self.remember(&handle, handle.file_in_doubt());
                 }
             }
@@ -203,6 +208,7 @@ impl Application {
             self.unanswered.pop();
             self.closed.extend(file);
         }
+        self.closed.iter_mut().for_each(KnownFile::allow_for_power_cuts);
         Ok(())
     }
 
@@ -244,12 +250,13 @@ impl Application {
         } else if may_reopen && self.rng.random_ratio(1, 4) {
             let mut file = self.closed.pop_front().expect("there is one");
             file.history.note("to be opened again");
+            file.write_time = None;
             (Kind::random(&mut self.rng), file)
         } else {
             let path = self.new_name();
             (Kind::random(&mut self.rng), self.new_file(shared, path))
         };
-        let path = file.paths[0].clone();
+        let (path, creation) = (file.paths[0].clone(), connected.storage.change());
         match answer(connected.tree.create(kind.request(&path)).await) {
             Err(interrupted) => {
                 file.presence = if kind.delete_on_close { Presence::May } else { file.presence };
@@ -267,8 +274,7 @@ impl Application {
                     let what = format!("{path} ({kind}): durable is not {}", kind.is_durable());
                     shared.oracle.violation(ViolationKind::Unavailable, what, Some(&file.history));
                 }
-                let contents = file.contents.swap_remove(0);
-                let handle = Handle::granted(shared, connected, kind, path, open, contents);
+                let handle = Handle::granted(shared, connected, kind, file, open, &creation);
                 shared.oracle.count(|account| account.acknowledged += u64::from(handle.is_durable()));
                 self.handles.push(handle);
                 Ok(())
@@ -278,7 +284,7 @@ impl Application {
 
     fn new_file(&self, shared: &SharedState, path: String) -> KnownFile {
         let (_, history) = shared.oracle.register();
-        KnownFile { paths: vec![path], contents: vec![Vec::new()], presence: Presence::May, history }
+        KnownFile::empty(path, Presence::May, history)
     }
 
     fn random_handle(&mut self) -> usize {
@@ -288,7 +294,7 @@ impl Application {
     async fn act(&mut self, shared: &SharedState) -> Result<(), Interrupted> {
         let index = self.random_handle();
         let spare_name = self.new_name();
-        let done = self.handles[index].act(&mut self.rng, spare_name).await?;
+        let done = self.handles[index].act(shared, &mut self.rng, spare_name).await?;
         self.take_note(shared, index, done);
         Ok(())
     }
@@ -337,8 +343,9 @@ impl Application {
             open.set_delete_pending(true).await?;
             open.close().await
         };
-        let result = answer(deleted.await);
         let file = self.closed.front_mut().expect("there was one");
+        file.unsynced.add(&connected.storage.change());
+        let result = answer(deleted.await);
         match result {
             Err(interrupted) => {
                 file.presence = Presence::May;
@@ -386,6 +393,7 @@ async fn settle(
     }
     // Conflicts with any open that the CREATE may have made, and so purges it.
     let request = CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new(&file.paths[0]) };
+    file.unsynced.add(&connected.storage.change());
     let opened = async { connected.tree.create(request).await?.close().await };
     match answer(opened.await)? {
         Ok(()) => {
@@ -406,9 +414,14 @@ async fn settle(
 
 impl Handle {
     /// Claims it, and counts the result.
-    async fn claim_in(&mut self, shared: &SharedState, connected: &Connected) -> Result<Claim, Interrupted> {
+    async fn claim_in(
+        &mut self,
+        shared: &SharedState,
+        connected: &Connected,
+        lost_at: Instant,
+    ) -> Result<Claim, Interrupted> {
         let (node, confirmed) = (self.node(), self.confirmed());
-        let claim = self.claim(shared, connected).await?;
+        let claim = self.claim(shared, connected, lost_at).await?;
         match &claim {
             Claim::Held => shared.oracle.reclaimed(node, confirmed),
             Claim::Excused(excuse) => shared.oracle.excused(node, confirmed, *excuse),

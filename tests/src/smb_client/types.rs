@@ -453,6 +453,8 @@ pub struct CreateResponse {
     pub oplock_level: OplockLevel,
     /// CreateAction.
     pub action: CreateAction,
+    /// LastWriteTime, in units of 100 ns since 1601.
+    pub last_write_time: u64,
     /// AllocationSize in bytes.
     pub allocation_size: u64,
     /// EndofFile in bytes.

@@ -310,6 +310,7 @@ impl CreateResponse {
             file_id: body.file_id(64)?,
             oplock_level: OplockLevel::decode(&body, 2)?,
             action,
+            last_write_time: body.u64(24)?,
             allocation_size: body.u64(40)?,
             end_of_file: body.u64(48)?,
             attributes: FileAttributes(body.u32(56)?),

@@ -1,0 +1,210 @@
+//! Which changes a power cut may undo, and which opens may be refused because of unsynced changes.
+//!
+//! The harness syncs all shares after each round, while the clients are stopped. So a power cut can only undo
+//! changes of its own round, and only those that nobody has promised to be on stable storage: changes in
+//! flight, changes through opens that are not durable, and unflushed changes in a relaxed share.
+
+use std::{
+    mem,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use super::oracle::{Excuse, InjectedFault};
+use crate::samba::DurabilityMode;
+
+/// How long an open in a relaxed share may stay dirty after its last change. The background sync starts after
+/// about a second. The rest is for the sync and its commit on a busy machine.
+const DIRTY_FOR: Duration = Duration::from_secs(3);
+
+/// The storage of one share.
+#[derive(Debug)]
+pub(super) struct Storage {
+    pub(super) mode: DurabilityMode,
+    /// Whether the run has power cuts.
+    pub(super) loses_power: bool,
+    /// Shared by all changes since the last sync or power cut, and set if a power cut comes next.
+    cached: Mutex<Arc<AtomicBool>>,
+}
+
+impl Storage {
+    pub(super) fn new(mode: DurabilityMode, loses_power: bool) -> Self {
+        Self { mode, loses_power, cached: Mutex::default() }
+    }
+
+    /// A change whose request is about to be sent.
+    pub(super) fn change(&self) -> Unsynced {
+        Unsynced(vec![Arc::clone(&self.cached.lock().expect("no thread panics while holding it"))])
+    }
+
+    /// Notes that all changes so far are on stable storage.
+    pub(super) fn synced(&self) {
+        self.take_cached();
+    }
+
+    /// Notes that the page cache is gone.
+    pub(super) fn lost_power(&self) {
+        self.take_cached().store(true, Ordering::SeqCst);
+    }
+
+    fn take_cached(&self) -> Arc<AtomicBool> {
+        mem::take(&mut self.cached.lock().expect("no thread panics while holding it"))
+    }
+}
+
+/// Changes that need not be on stable storage. By default there are none.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Unsynced(Vec<Arc<AtomicBool>>);
+
+impl Unsynced {
+    /// Whether a power cut came before the next sync.
+    pub(super) fn may_be_undone(&self) -> bool {
+        self.0.iter().any(|undone| undone.load(Ordering::SeqCst))
+    }
+
+    /// Adds other changes.
+    pub(super) fn add(&mut self, others: &Self) {
+        for other in &others.0 {
+            if !self.0.iter().any(|known| Arc::ptr_eq(known, other)) {
+                self.0.push(Arc::clone(other));
+            }
+        }
+    }
+
+    /// Drops the changes before past power cuts, whose result is known by now.
+    pub(super) fn forget_past_cuts(&mut self) {
+        self.0.retain(|undone| !undone.load(Ordering::SeqCst));
+    }
+}
+
+/// The unsynced changes of an open file.
+#[derive(Debug)]
+pub(super) struct Changes {
+    storage: Arc<Storage>,
+    durable: bool,
+    /// By earlier opens of the file.
+    inherited: Unsynced,
+    /// By this open.
+    own: Unsynced,
+    /// By the request in flight.
+    in_flight: Unsynced,
+    /// When this open has last changed the file, unless it has flushed it since.
+    last: Option<Instant>,
+}
+
+impl Changes {
+    /// For an open that was just granted, of a file with these changes.
+    pub(super) fn new(storage: &Arc<Storage>, durable: bool, mut inherited: Unsynced) -> Self {
+        inherited.forget_past_cuts();
+        let (own, in_flight) = Default::default();
+        Self { storage: Arc::clone(storage), durable, inherited, own, in_flight, last: None }
+    }
+
+    /// Notes a change before its request is sent.
+    pub(super) fn begin(&mut self) {
+        self.in_flight.add(&self.storage.change());
+        self.last = Some(Instant::now());
+    }
+
+    /// Notes that this change was acknowledged.
+    pub(super) fn acknowledged(&mut self) {
+        let change = mem::take(&mut self.in_flight);
+        self.add_acknowledged(&change);
+    }
+
+    /// Notes an acknowledged change that has begun earlier: the creation of the file.
+    pub(super) fn add_acknowledged(&mut self, change: &Unsynced) {
+        if !self.durable || self.storage.mode == DurabilityMode::Relaxed {
+            self.own.add(change);
+        }
+        self.last = Some(Instant::now());
+    }
+
+    /// Notes an acknowledged FLUSH. Without durability it says nothing about the name of the file.
+    pub(super) fn flushed(&mut self) {
+        if self.durable {
+            (self.own, self.last) = Default::default();
+        }
+    }
+
+    /// Notes a reclaim, which promises that no power cut has undone anything.
+    pub(super) fn reclaimed(&mut self) {
+        for changes in [&mut self.inherited, &mut self.own, &mut self.in_flight] {
+            changes.forget_past_cuts();
+        }
+    }
+
+    /// Why the open may be refused. Its client has lost the connection at `lost_at`, by this fault if one is
+    /// known. Otherwise the node may have been fenced because the machine was busy.
+    pub(super) fn excuse(&self, lost_at: Instant, fault: Option<InjectedFault>) -> Option<Excuse> {
+        let died_at = fault.as_ref().map_or(lost_at, |injected| injected.at.min(lost_at));
+        let is_dirty = self.storage.mode == DurabilityMode::Relaxed
+            && self.last.is_some_and(|last| died_at < last + DIRTY_FOR);
+        if is_dirty && fault.is_none_or(|injected| injected.fault.may_kill_smbd()) {
+            Some(Excuse::Dirty)
+        } else {
+            self.inherited.may_be_undone().then_some(Excuse::EarlierChangeUndone)
+        }
+    }
+
+    /// What is unsynced when the open has ended.
+    pub(super) fn left(&self) -> Unsynced {
+        let mut left = self.inherited.clone();
+        left.add(&self.own);
+        left.add(&self.in_flight);
+        left
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chaos::Fault;
+
+    /// An open that has made one acknowledged change.
+    fn changed(mode: DurabilityMode, durable: bool) -> (Arc<Storage>, Changes) {
+        let storage = Arc::new(Storage::new(mode, true));
+        let mut changes = Changes::new(&storage, durable, Unsynced::default());
+        changes.begin();
+        changes.acknowledged();
+        (storage, changes)
+    }
+
+    fn excuse(changes: &Changes, fault: Fault, after: Duration) -> Option<Excuse> {
+        let at = Instant::now() + after;
+        changes.excuse(at, Some(InjectedFault { fault, at, victims: vec![0] }))
+    }
+
+    #[test]
+    fn only_a_recent_unflushed_change_in_a_relaxed_share_excuses_a_refusal_after_a_death() {
+        let (_, mut relaxed) = changed(DurabilityMode::Relaxed, true);
+        assert_eq!(excuse(&relaxed, Fault::Smbd, Duration::ZERO), Some(Excuse::Dirty));
+        assert_eq!(excuse(&relaxed, Fault::PowerCut, DIRTY_FOR), None);
+        assert_eq!(excuse(&relaxed, Fault::Drain, Duration::ZERO), None);
+        relaxed.flushed();
+        assert_eq!(excuse(&relaxed, Fault::PowerCut, Duration::ZERO), None);
+        assert_eq!(excuse(&changed(DurabilityMode::Strict, true).1, Fault::PowerCut, Duration::ZERO), None);
+    }
+
+    #[test]
+    fn a_power_cut_may_undo_only_what_was_neither_promised_nor_synced() {
+        for (mode, durable, synced, undone) in [
+            (DurabilityMode::Strict, true, false, false),
+            (DurabilityMode::Strict, false, false, true),
+            (DurabilityMode::Relaxed, true, false, true),
+            (DurabilityMode::Relaxed, true, true, false),
+        ] {
+            let (storage, mut changes) = changed(mode, durable);
+            if synced {
+                storage.synced();
+            }
+            storage.lost_power();
+            assert_eq!(changes.left().may_be_undone(), undone, "{mode:?} {durable} {synced}");
+            changes.reclaimed();
+            assert!(!changes.left().may_be_undone());
+        }
+    }
+}
