@@ -141,6 +141,8 @@ pub(super) struct Handle {
     contents: Vec<u8>,
     /// The write time that the client has set. Later changes through this open leave it as it is.
     write_time: Option<u32>,
+    /// The contents may have changed since then. Samba 4.22 then restores that time only at the CLOSE.
+    written_since: bool,
     former_paths: Vec<String>,
     changes: Changes,
     locked: bool,
@@ -191,6 +193,7 @@ impl Handle {
             open,
             contents,
             write_time: None,
+            written_since: false,
             former_paths: file.former_paths,
             changes,
             locked: false,
@@ -358,7 +361,9 @@ impl Handle {
         self.contents = found;
         let time = unix_seconds(self.open.response().last_write_time);
         let is_in_flight = matches!(self.doubt, Some(Doubt::WriteTime(new)) if i64::from(new) == time);
-        if let Some(expected) = self.write_time.filter(|&set| i64::from(set) != time && !is_in_flight) {
+        if let Some(expected) = self.write_time.filter(|_| !self.written_since && !is_in_flight)
+            && time != i64::from(expected)
+        {
             return Err(format!("write time {time} instead of {expected}"));
         }
         if matches!(self.doubt, Some(Doubt::WriteTime(_))) {
@@ -423,6 +428,7 @@ impl Handle {
         if is_change {
             self.changes.begin();
         }
+        self.written_since |= matches!(doubt, Doubt::Contents(_));
         let end = self.contents.len();
         let result = match (&doubt, what) {
             (Doubt::Contents(contents), "append") => {
@@ -456,7 +462,7 @@ impl Handle {
             Doubt::Contents(contents) => self.contents = contents,
             Doubt::Lock => self.locked = !self.locked,
             Doubt::Names(_) => self.former_paths.push(mem::replace(&mut self.path, spare_name)),
-            Doubt::WriteTime(time) => self.write_time = Some(time),
+            Doubt::WriteTime(time) => (self.write_time, self.written_since) = (Some(time), false),
             Doubt::Flush => self.changes.flushed(),
             Doubt::Delete => self.deletes = true,
             Doubt::Close => {}
