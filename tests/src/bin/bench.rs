@@ -417,7 +417,8 @@ async fn writes(
     let names = WriteBenchmark::SHARES.map(|name| format!("{name:>12}")).concat();
     println!("    {:<26}{names}   {:<25}relaxed / plain", "", "strict / sync_always");
     let mut document = json!({
-        "repeats": repeats, "sync_delay_ms": delay_ms, "copy_mib": arguments.copy_size, "files": arguments.files,
+        "repeats": repeats, "sync_delay_ms": delay_ms,
+        "copy_mib": arguments.copy_size, "files": arguments.files,
     });
     for workload in [
         Workload::SmallWrites(TURN),
