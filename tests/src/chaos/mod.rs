@@ -71,6 +71,9 @@ const DELETED_WITHIN: Duration = Duration::from_secs(10);
 /// How long clients stay on a paused node before they are told to leave it.
 const PATIENCE: Duration = Duration::from_millis(500);
 
+/// How long clients work before they are moved to one node.
+const WORK_BEFORE_MOVE: Duration = Duration::from_secs(1);
+
 /// Time limit for a node to stop serving after a pause.
 const FENCED_WITHIN: Duration = Duration::from_secs(10);
 
@@ -301,6 +304,9 @@ impl Chaos {
     /// contains only what this node changes.
     async fn move_to_one_node(&mut self, round: Round) -> Result<(), ChaosError> {
         self.all("all clients connected", |states| states.iter().all(|state| state.settled)).await;
+        // The second claims have ended tree connects. Until its next request in the share, an smbd 4.17 does
+        // not find the files that it has to delete when it loses its client.
+        time::sleep(WORK_BEFORE_MOVE).await;
         let node = self.serving(round.aim);
         self.say(format!("             all clients move to node {node}"));
         let others: Vec<usize> = (0..self.cluster.len()).filter(|&other| other != node).collect();
