@@ -76,6 +76,7 @@ fn check_message<M: Debug>(
 pub fn seeds() -> Vec<Seed> {
     let record = |value| Record { database: Database::Leases, key: vec![7; 32], value };
     let wanted = |database| RecordKey { database, key: vec![5; 24] };
+    let (file, file_state) = ([5; 24], frame::FileState::default());
     let hello = Request::Hello {
         protocol: PROTOCOL,
         instance: [0xA1; 16],
@@ -89,8 +90,19 @@ pub fn seeds() -> Vec<Seed> {
         ("store", Request::Store { database: Database::Locking, key: vec![5; 24], value: vec![3; 64] }),
         (
             "store_open",
-            Request::StoreOpen { key: vec![0, 0, 0, 9], value: vec![3; 64], tree_id: 7, deletes_file: true },
+            Request::StoreOpen {
+                key: vec![0, 0, 0, 9],
+                value: vec![3; 64],
+                tree_id: 7,
+                deletes_file: true,
+                file_state,
+            },
         ),
+        (
+            "changing",
+            Request::Changing { file, opens: vec![9], until_ns: 5, changes_data: true, is_dirty: true },
+        ),
+        ("synced", Request::Synced { file, opens: vec![9], until_ns: 5, synced: file_state.synced }),
         ("enter_share", Request::EnterShare { tree_id: 9, directory: b"/srv/data".to_vec(), device: 0xFD01 }),
         ("delete", Request::Delete { database: Database::TconGlobal, key: vec![1, 2, 3, 4] }),
         ("records", Request::Records { records: vec![record(None), record(Some(vec![1, 2]))] }),
@@ -103,6 +115,7 @@ pub fn seeds() -> Vec<Seed> {
         ("refuse", Reply::Refuse { tdb_error: TdbError::Lock }),
         ("need", Reply::Need { keys: vec![wanted(Database::Locking), wanted(Database::Brlock)] }),
         ("fence", Reply::Fence),
+        ("compare", Reply::Compare { known: file_state }),
     ];
 
     let mut frames = Vec::new();

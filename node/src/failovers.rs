@@ -91,6 +91,8 @@ pub struct OpensOfDead {
     /// They were closed before that: another client wanted the file, no node could place them, or an operator
     /// has closed them.
     pub taken: u64,
+    /// They were dirty, or their reclaim was refused ([`CloseReason::is_refusal`]).
+    pub refused: u64,
     /// They were closed at once: the protocol does not keep them.
     pub not_kept: u64,
 }
@@ -99,7 +101,10 @@ impl OpensOfDead {
     /// The number of opens with this transition.
     fn of(&mut self, kind: &TransitionKind) -> &mut u64 {
         match kind {
-            TransitionKind::Orphaned { .. } | TransitionKind::Disconnected { .. } => &mut self.waiting,
+            TransitionKind::Orphaned { .. }
+            | TransitionKind::Disconnected { .. }
+            | TransitionKind::Claimed => &mut self.waiting,
+            TransitionKind::Closed { reason: Some(reason), .. } if reason.is_refusal() => &mut self.refused,
             TransitionKind::Reclaimed { .. } => &mut self.reclaimed,
             TransitionKind::Closed { loss: Loss::SmbService(_), .. } => &mut self.not_kept,
             TransitionKind::Closed { reason: Some(CloseReason::Expired), .. } => &mut self.expired,
@@ -108,8 +113,8 @@ impl OpensOfDead {
     }
 
     fn all(&self) -> u64 {
-        let Self { waiting, reclaimed, expired, taken, not_kept } = self;
-        waiting + reclaimed + expired + taken + not_kept
+        let Self { waiting, reclaimed, expired, taken, refused, not_kept } = self;
+        waiting + reclaimed + expired + taken + refused + not_kept
     }
 }
 
@@ -215,8 +220,13 @@ impl Failover {
         let end = match *kind {
             TransitionKind::Orphaned { .. }
             | TransitionKind::Disconnected { .. }
-            | TransitionKind::Closed { loss: Loss::SmbService(_), .. } => {
+            | TransitionKind::Claimed
+            | TransitionKind::Closed { loss: Loss::SmbService(_), reason: None } => {
                 return self.note(StepKind::Orphaned, unix_ms, None, self.opens.all());
+            }
+            TransitionKind::Closed { loss: Loss::SmbService(_), reason } => {
+                self.note(StepKind::Orphaned, unix_ms, None, self.opens.all());
+                OrphanEnd::Closed(reason)
             }
             TransitionKind::Reclaimed { by, left } => {
                 if self.opens.reclaimed == 1 {
@@ -236,7 +246,9 @@ impl Failover {
                 OrphanEnd::Closed(reason)
             }
         };
-        self.opens.waiting = self.opens.waiting.saturating_sub(1);
+        if !matches!(kind, TransitionKind::Closed { loss: Loss::SmbService(_), .. }) {
+            self.opens.waiting = self.opens.waiting.saturating_sub(1);
+        }
         let Transition { open, subject, .. } = transition;
         let former = FormerOrphan { open: *open, subject: subject.clone(), unix_ms, end };
         self.former_orphans.insert((end.margin(), *open), former);
@@ -439,6 +451,8 @@ impl Kept {
                 let mut newest_first = self.failovers.values().rev();
                 (newest_first.find(|failover| failover.died == *from).map(|failover| failover.id), false)
             }
+            // The open waits until its reclaim is granted.
+            TransitionKind::Claimed => return,
             TransitionKind::Reclaimed { .. } | TransitionKind::Closed { .. } => {
                 let orphan = self.orphans.get_mut(open).filter(|orphan| orphan.is_waiting);
                 let id = orphan.map(|orphan| {

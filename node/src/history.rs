@@ -87,6 +87,7 @@ impl History {
                 }),
                 TransitionKind::Orphaned { .. }
                 | TransitionKind::Disconnected { .. }
+                | TransitionKind::Claimed
                 | TransitionKind::Reclaimed { .. } => None,
             })
         });

@@ -119,9 +119,11 @@ impl Reclaims {
             TransitionKind::Closed { reason: Some(reason), loss: Loss::Client } => match reason {
                 CloseReason::Expired => add_one(&self.expired),
                 CloseReason::Purged | CloseReason::AppInstanceReplaced => add_one(&self.taken),
-                CloseReason::Reclaimed | CloseReason::Operator => {}
+                // Refusals are counted with their failovers.
+                _ => {}
             },
             TransitionKind::Closed { .. }
+            | TransitionKind::Claimed
             | TransitionKind::Orphaned { .. }
             | TransitionKind::Disconnected { .. } => {}
         }

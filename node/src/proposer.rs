@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use statedb::{Command, EventKind, LogId, Origin, Outcome, Owner, Rejection, Request, State};
+use statedb::{ClusterVersion, Command, EventKind, LogId, Origin, Outcome, Owner, Rejection, Request, State};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -118,6 +118,12 @@ impl Proposer {
         self.owner
     }
 
+    /// Whether the requests that a cluster version adds can be made.
+    #[must_use]
+    pub fn cluster_has(&self, version: ClusterVersion) -> bool {
+        self.raft.times().version() >= version
+    }
+
     /// Cancelled when the incarnation is over. Cancelling this ends the incarnation.
     #[must_use]
     pub fn ended(&self) -> &CancellationToken {
@@ -184,6 +190,11 @@ impl Proposer {
     ///
     /// As [`Self::propose`].
     pub async fn ask(&self, request: Request) -> Result<Answer<'_>, RequestError> {
+        let needed = request.needs_version();
+        if needed > ClusterVersion::default() && !self.cluster_has(needed) {
+            let reason = format!("it needs cluster version {needed}; upgrade the other nodes");
+            return Err(RequestError::Refused { reason });
+        }
         let outstanding = Outstanding::begin(self, &request);
         Ok(match self.first_answer(outstanding.sequence, &request).await? {
             FirstAnswer::Decided(decided) => {

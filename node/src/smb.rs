@@ -9,7 +9,7 @@
 //! | [`local_opens`] | the opens of this `smbd`, and how the cluster learns of their changes |
 //! | `group_commit` | lets concurrent requests share a commit while the machine is overloaded |
 //! | [`tree_connects`] | when a client may enter a share, and which clients have |
-//! | [`orphans`] | places orphans in this node's databases, and deletes files for a dead `smbd` |
+//! | [`orphans`] | places orphans in this node's databases, and has `smbd` delete files for a dead one |
 //! | `drain` | empties this node while an operator keeps clients away from it |
 //! | `storage` | has hooks take the storage away when `smbd` has ended |
 //! | [`topology`] | separate `smbd`s or a CTDB cluster, and what follows from that |

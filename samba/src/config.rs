@@ -37,6 +37,10 @@ const BIND_INTERFACES_ONLY: &str = "bind interfaces only";
 /// With this option, smbd still grants durable handles, but loses those with byte-range locks.
 const POSIX_LOCKING: &str = "posix locking";
 
+/// When changes through durable opens are acknowledged: `strict`, the default, or [`RELAXED`].
+const DURABILITY: &str = "holdfast:durability";
+const RELAXED: &str = "relaxed";
+
 /// Samba's own persistent handles, since 4.25. With this option, smbd's databases have another format, and
 /// shares that use it grant no durable handles.
 const PERSISTENT_HANDLES: &str = "persistent handles";
@@ -96,6 +100,8 @@ pub struct ShareSection {
     pub dfs_problems: Vec<Problem>,
     /// Whether links may lead clients out of its directory.
     pub follows_wide_links: bool,
+    /// Whether changes are acknowledged before they are on stable storage (`holdfast:durability = relaxed`).
+    pub is_relaxed: bool,
 }
 
 impl ShareSection {
@@ -110,7 +116,9 @@ impl ShareSection {
     #[must_use]
     pub fn grants_durable_handles(&self) -> bool {
         let Self { problems, .. } = self;
-        problems.iter().all(|Problem::WrongOption { option, .. }| *option == POSIX_LOCKING)
+        !problems
+            .iter()
+            .any(|problem| matches!(problem, Problem::WrongOption { option, .. } if *option != POSIX_LOCKING))
     }
 
     /// The smallest configured directory that contains the root of the share for every client. `None` if the
@@ -203,7 +211,9 @@ impl TestparmOutput {
             } else if let (Some((_, parameters)), Some((name, value))) =
                 (sections.last_mut(), line.split_once('='))
             {
-                parameters.insert(name.trim().to_owned(), value.trim().to_owned());
+                // Samba ignores the case of a name, and spaces around the colon of a module's option.
+                let name = name.split(':').map(str::trim).collect::<Vec<_>>().join(":").to_lowercase();
+                parameters.insert(name, value.trim().to_owned());
             }
         }
         Self { sections }
@@ -225,10 +235,22 @@ impl TestparmOutput {
             name: ShareName::new(section),
             path: self.parameter(section, "path").into(),
             maps_file_ids: modules.any(|name| FILE_ID_MODULES.contains(&name)),
-            problems: self.wrong_options(section).collect(),
+            problems: self.wrong_options(section).chain(self.unknown_durability(section)).collect(),
             dfs_problems: self.wrong_dfs_options(section).collect(),
             follows_wide_links: self.follows_wide_links(section),
+            is_relaxed: self.durability(section) == RELAXED,
         }
+    }
+
+    /// The value of [`DURABILITY`] in lower case. testparm prints the options of modules as they are written.
+    fn durability(&self, section: &str) -> String {
+        self.parameter(section, DURABILITY).to_lowercase()
+    }
+
+    fn unknown_durability(&self, section: &str) -> Option<Problem> {
+        let found = self.durability(section);
+        let is_known = ["", "strict", RELAXED].contains(&found.as_str());
+        (!is_known).then(|| Problem::UnknownDurability { share: section.to_owned(), found })
     }
 
     /// Samba turns wide links off if clients could create such links themselves.
@@ -337,6 +359,14 @@ pub enum Problem {
         found: String,
         /// The value it needs.
         needed: bool,
+    },
+    /// `holdfast:durability` has an unknown value, which counts as `strict`.
+    #[error("[{share}] has \"{DURABILITY} = {found}\"; set it to \"strict\" or \"{RELAXED}\"")]
+    UnknownDurability {
+        /// The share's section.
+        share: String,
+        /// The value.
+        found: String,
     },
 }
 

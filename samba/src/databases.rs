@@ -245,20 +245,6 @@ impl LocalDatabases {
         })
     }
 
-    /// Whether a file is open, in a live process or as a disconnected open.
-    pub fn is_open(&mut self, file: FileKey) -> Result<bool, PlaceError> {
-        let Some(value) = self.store.fetch(Table::Locking, &file_key(file))? else { return Ok(false) };
-        let record = LockingRecord::decode(self.layout, &value)?;
-        let is_known = self.existing_opens(disconnected_in_entries(&record))?;
-        let entries = record.share_modes().map_or(&[][..], |share_modes| &share_modes.entries);
-        self.decide(|is_alive| {
-            entries.iter().any(|entry| match entry.server_id {
-                ServerId::DISCONNECTED => is_known(DurableFileId(entry.share_file_id)),
-                process => is_alive(process),
-            })
-        })
-    }
-
     /// Returns a function that says whether a disconnected open still exists. The cluster closes some opens
     /// when their clients are lost, while smbd keeps them. And a recovery of CTDB may have brought back opens
     /// that have ended. Apart from the opens in `disconnected`, only those exist that the cluster knows.

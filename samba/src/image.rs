@@ -22,14 +22,13 @@
 //!
 //! smbd keeps some state only in its memory. Before 4.25 that includes the CreateOptions: an open with
 //! FILE_DELETE_ON_CLOSE looks like any other until the file is marked for deletion. Also missing are a break
-//! of an oplock in progress (that of a lease is in its record), and the file position and the lock sequence
-//! array since the last store of the open's own record.
+//! of an oplock in progress (that of a lease is in its record), and the position after a READ and the lock
+//! sequence array since the last store of the open's own record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
-use frame::{Database, RecordKey};
+use frame::{Database, HandleState, RecordKey};
 use statedb::{
     AppInstance, AppInstanceVersion, ByteRangeLock, ClientGuid, CreateAction, CreateGuid, CreateOptions,
     Durability, DurableFileId, FileKey, Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion,
@@ -51,10 +50,6 @@ const FILE_OPENED: u32 = 1;
 
 /// FILE_DELETE_ON_CLOSE among the CreateOptions (MS-SMB2 2.2.13).
 const FILE_DELETE_ON_CLOSE: u32 = 0x1000;
-
-/// If a file is younger than the open by less than this, the open may have created it. The file's own times
-/// prove nothing, because a client can set them.
-const MADE_BY_THE_OPEN_WITHIN: Duration = Duration::from_secs(1);
 
 /// The version of the stored format of images.
 const FORMAT_VERSION: u16 = 2;
@@ -159,10 +154,12 @@ impl OpenImage {
         if !open_global.durable {
             return Ok(ImageChange::Gone);
         }
-        // smbd stores the position when it disconnects the client. Until then, the position in this image is
+        // smbd stores what the client has set when it disconnects the client. Until then, this image is
         // newer.
         if let (Holder::Process(_), Some(cookie)) = (open_global.holder(), &mut open_global.backend_cookie) {
-            cookie.position = self.cookie().position;
+            let DurableCookie { position, initial_allocation_size, write_time_forced, .. } = *self.cookie();
+            *cookie =
+                DurableCookie { position, initial_allocation_size, write_time_forced, ..cookie.clone() };
         }
         // Every store increments the sequence number. That alone is no change.
         let seqnum_aside = OpenGlobal { seqnum: self.open_global.seqnum, ..open_global.clone() };
@@ -170,14 +167,6 @@ impl OpenImage {
             return Ok(ImageChange::Same);
         }
         self.replace(Self { open_global, ..self.clone() })
-    }
-
-    /// Lets the next node take the metadata of the file as they are when the client reclaims the open. By
-    /// default, a change since the client was disconnected ends the open.
-    pub fn accept_new_metadata(&mut self) {
-        if let Some(cookie) = &mut self.open_global.backend_cookie {
-            cookie.allow_reconnect = false;
-        }
     }
 
     /// Updates the image with a new value of the file's share modes; `None` if the record is deleted.
@@ -278,14 +267,19 @@ impl OpenImage {
         self.replace(Self { lease: Some(lease), ..self.clone() })
     }
 
-    /// Updates the image with a file position that its client has set, in bytes.
-    pub fn set_position(&mut self, position: u64) -> Result<ImageChange, ImageError> {
-        let mut image = self.clone();
-        match &mut image.open_global.backend_cookie {
-            Some(cookie) if cookie.position != position => cookie.position = position,
-            _ => return Ok(ImageChange::Same),
+    /// Updates the image with what its client has set on the handle.
+    pub fn set_handle_state(&mut self, state: &HandleState) -> Result<ImageChange, ImageError> {
+        let cookie = DurableCookie {
+            position: state.position,
+            initial_allocation_size: state.allocation_size,
+            write_time_forced: state.is_write_time_sticky,
+            ..self.cookie().clone()
+        };
+        if cookie == *self.cookie() {
+            return Ok(ImageChange::Same);
         }
-        self.replace(image)
+        let open_global = OpenGlobal { backend_cookie: Some(cookie), ..self.open_global.clone() };
+        self.replace(Self { open_global, ..self.clone() })
     }
 
     /// Updates the image with the state that its lease gets when its holder is told to break it to
@@ -416,24 +410,6 @@ impl OpenImage {
         self.data.base_name.as_deref().unwrap_or(&self.cookie().base_name)
     }
 
-    /// Whether a file that was created at `made_at` can be the file of this open. Otherwise it is younger
-    /// than the open, and has got the inode of the deleted file.
-    #[must_use]
-    pub fn can_be_of_file_made_at(&self, made_at: SystemTime) -> bool {
-        NtTime::from(made_at) <= self.file_was_there_at()
-    }
-
-    /// The latest known time at which the file existed.
-    ///
-    /// A CREATE creates the file after it has made the open. In between there may be a delay, under CTDB as
-    /// long as a recovery. At its end, the CREATE reads the times of the file, which are not older than the
-    /// file.
-    pub(crate) fn file_was_there_at(&self) -> NtTime {
-        let stat = &self.cookie().stat;
-        let made_by_the_open = self.open_global.open_time.after(MADE_BY_THE_OPEN_WITHIN);
-        [stat.atime, stat.mtime, stat.ctime].into_iter().map(NtTime::from).fold(made_by_the_open, NtTime::max)
-    }
-
     /// The facts that the cluster replicates. `share` is the share with the cookie's service path. Only the
     /// configuration knows its name.
     #[must_use]
@@ -482,6 +458,7 @@ impl OpenImage {
             allocation_size: self.cookie().initial_allocation_size,
             // In no record of the open.
             client_address: "".into(),
+            file_state: None,
             image: Arc::from(self.encode()),
         }
     }

@@ -178,11 +178,7 @@ fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
     let stat = if cookie.allow_reconnect {
         cookie.stat.clone()
     } else {
-        CookieStat {
-            mode: frame::MODE_TO_BE_READ,
-            btime: image.file_was_there_at().into(),
-            ..cookie.stat.clone()
-        }
+        CookieStat { mode: frame::MODE_TO_BE_READ, ..cookie.stat.clone() }
     };
     OpenGlobal {
         server_id: ServerId::DISCONNECTED,

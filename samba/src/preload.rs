@@ -12,25 +12,16 @@ use crate::process::{self, CommandError};
 /// The limit for the loader, which looks at about a hundred libraries.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The functions of Samba that the shim replaces. Samba has to call them through the procedure linkage table.
-const REPLACED: [&str; 17] = [
-    "fdos_mode",
-    "fh_set_position_information",
-    "file_free",
-    "file_fsp_smb2",
-    "make_connection_smb2",
+/// The functions of Samba that the shim replaces. Samba calls each from another library, so the loader has to
+/// look it up.
+const REPLACED: [&str; 7] = [
+    "_tevent_req_done",
+    "_tevent_req_nterror",
+    "lp_vfs_objects",
+    "map_nt_error_from_tdb",
     "messaging_send",
     "ndr_pull_vfs_default_durable_cookie",
-    "set_conn_connectpath",
-    "set_delete_on_close",
     "smb2_create_blob_parse",
-    "smb2srv_tcon_lookup",
-    "smb_vfs_call_create_file",
-    "smb_vfs_call_durable_reconnect",
-    "smb_vfs_call_fstat",
-    "smbd_smb2_request_error_ex",
-    "smbd_smb2_request_process_close",
-    "smbd_smb2_request_process_setinfo",
 ];
 
 /// Whether `smbd` can load the shim.
@@ -46,7 +37,7 @@ pub enum Preload {
     /// This smbd contains libtdb itself, so the shim cannot intercept its functions.
     NoLibtdb,
     /// Samba calls these functions of its own directly, so the shim cannot replace them. That is the case
-    /// after linking with `-Bsymbolic-functions`.
+    /// if its libraries are linked statically.
     Bypassed {
         /// Their names.
         functions: Vec<&'static str>,
@@ -89,7 +80,7 @@ fn called_directly(smbd: &Path) -> Result<Vec<&'static str>, CommandError> {
         ["LD_TRACE_LOADED_OBJECTS", "LD_WARN", "LD_BIND_NOW"].map(|name| (name, OsStr::new("1")));
     let environment = [&environment[..], &[("LD_DEBUG", OsStr::new("bindings"))]].concat();
     let printed = process::printed(smbd.as_os_str(), &[], &environment, TIMEOUT)?;
-    // "binding file … to …: normal symbol `file_free' [SAMBA_4.17.12]"
+    // "binding file … to …: normal symbol `messaging_send' [SAMBA_4.17.12]"
     let looked_up = printed.stderr.lines().filter_map(|line| line.split(['`', '\'']).nth(1));
     let looked_up: HashSet<_> = looked_up.collect();
     // Only glibc's loader prints these lines.
@@ -124,7 +115,7 @@ mod tests {
         fs::write(directory.join("library.c"), source).unwrap();
         fs::write(
             directory.join("program.c"),
-            "int call_file_free(void);\nint main(void) { return call_file_free(); }",
+            "int call_messaging_send(void);\nint main(void) { return call_messaging_send(); }",
         )
         .unwrap();
         let compile = |arguments: &[&str]| {

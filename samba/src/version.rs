@@ -111,6 +111,13 @@ impl Layout {
         }
     }
 
+    /// Whether its `smbd` gives an open back while the file has other opens. That came with the same
+    /// releases.
+    #[must_use]
+    pub fn reclaims_beside_other_opens(self) -> bool {
+        !self.keeps_locks_without_write_caching()
+    }
+
     /// The number of the layout in stored images. Never reused.
     pub(crate) fn number(self) -> u16 {
         match self {

@@ -148,6 +148,7 @@ pub fn description(id: u64) -> OpenDescription {
         allocation_size: 0,
         is_replay_eligible: false,
         client_address: "192.0.2.7".into(),
+        file_state: None,
         image: (*b"image").into(),
     }
 }

@@ -74,6 +74,7 @@ pub use oplock::{Lease, LeaseEpoch, LeaseState, LeaseVersion, Oplock, OplockLeve
 pub use outcome::{DurableAnswer, Opened, OpenedHow, Outcome};
 pub use public_address::PublicAddress;
 pub use rejection::Rejection;
+pub use reported::file_state::{FileChanging, FileStamp, FileState, FileSynced};
 pub use settings::{ChangeSettings, Settings, SettingsChange, Timing};
 pub use share::ServingNode;
 pub use snapshot::{Record, Snapshot, SnapshotError};
@@ -299,6 +300,12 @@ impl State {
             Request::Update(update) => self.update(owner, update),
             Request::Disconnect(open) => self.disconnect(owner, *open),
             Request::Reclaim(reclaim) => self.reclaim(owner, reclaim),
+            Request::Claim(claim) => self.claim(owner, claim),
+            Request::GrantClaim { open, left } => self.grant_claim(owner, *open, *left),
+            Request::RefuseClaim { open, reason } => self.refuse_claim(owner, *open, *reason),
+            Request::FileChanging(report) => Ok(self.file_changing(owner, report)),
+            Request::FileSynced(report) => Ok(self.file_synced(owner, report)),
+            Request::KeepFile(file) => self.keep_file(*file),
             Request::Close(open) => self.close(owner, *open),
             Request::ServeShare(share) => self.serve_share(owner, share, &BTreeSet::new()),
             Request::ServeShareAt { share, directories } => self.serve_share(owner, share, directories),
@@ -310,6 +317,7 @@ impl State {
     fn report_reclaim(&mut self, owner: Owner, request: &Request, outcome: &Outcome) {
         let Some(open) = request.reclaims() else { return };
         match outcome {
+            Outcome::Reclaimed if matches!(request, Request::Claim(_)) => {}
             Outcome::Reclaimed => self.emit(None, EventKind::Reclaimed { open, owner }),
             // A client may know a persistent open only by its CreateGuid.
             Outcome::Opened(Opened { how: OpenedHow::Reconnected, durable_file_id: open, .. }) => {

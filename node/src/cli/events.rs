@@ -123,6 +123,7 @@ pub(super) fn sentence(event: &Event) -> String {
             CloseReason::AppInstanceReplaced => format!("{open} is closed for a later application instance"),
             CloseReason::Reclaimed => format!("{open} continues in another session"),
             CloseReason::Operator => format!("{open} is closed by an operator"),
+            refusal => format!("{open} is lost: {}", super::handles::explained(*refusal)),
         },
         EventKind::SessionReplaced { session } => format!("session {session} is replaced by its client"),
         EventKind::DeleteFile { share, path, .. } => format!("a file is deleted: {share}/{path}"),

@@ -131,6 +131,7 @@ pub(super) fn failover_json(failover: &Failover) -> Value {
         "reclaimed": failover.reclaimed,
         "expired": failover.expired,
         "taken": failover.taken,
+        "refused": failover.refused,
         "not_kept": failover.not_kept,
         "smallest_margin_ms": failover.smallest_margin_ms,
         "complete": !failover.is_incomplete,
@@ -164,7 +165,7 @@ pub(super) fn result(failover: &Failover) -> String {
     let counts = [
         (failover.reclaimed, format!("reclaimed within {}", seconds(last))),
         (failover.waiting, "waiting".to_owned()),
-        (failover.expired + failover.taken, "lost".to_owned()),
+        (failover.expired + failover.taken + failover.refused, "lost".to_owned()),
         (failover.not_kept, "not durable".to_owned()),
     ];
     let counts = counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
@@ -275,8 +276,8 @@ fn subject(open: &FailoverOpen) -> Option<Subject> {
 
 /// All handles that the service had.
 fn opens(failover: &Failover) -> u64 {
-    let Failover { waiting, reclaimed, expired, taken, not_kept, .. } = failover;
-    waiting + reclaimed + expired + taken + not_kept
+    let Failover { waiting, reclaimed, expired, taken, refused, not_kept, .. } = failover;
+    waiting + reclaimed + expired + taken + refused + not_kept
 }
 
 /// The time since the first step, in ms.

@@ -216,6 +216,9 @@ fn row(open: &Open, clock: Clock, names: &UserNames) -> [String; HEADER.len()] {
         length(clock.now.since(open.opened_at).0),
         cache(open),
         match open.state {
+            OpenState::Connected { owner, .. } if description.is_dirty() => {
+                format!("node {}, dirty", owner.node)
+            }
             OpenState::Connected { owner, .. } => format!("node {}", owner.node),
             OpenState::Disconnected { durable_open_scavenger_timeout: until, .. } => {
                 format!("{} left", length(until.since(clock.now).0))
@@ -277,6 +280,7 @@ fn open_json(open: &Open, clock: Clock, names: &UserNames) -> Value {
             "offset": lock.offset, "length": lock.length, "exclusive": lock.exclusive,
         })).collect::<Vec<_>>(),
         "delete_on_close": description.delete_on_close,
+        "dirty": description.is_dirty(),
     })
 }
 
@@ -397,18 +401,10 @@ impl Explanation {
             );
         };
         let subject = closed.subject.clone().unwrap_or_default();
-        let why = match close_reason(closed.reason()) {
-            Some(CloseReason::Expired) => "its client did not reclaim it in time",
-            Some(CloseReason::Purged) => {
-                "its client was disconnected, and another client wanted the file, or no node could place it"
-            }
-            Some(CloseReason::AppInstanceReplaced) => {
-                "a later instance of its application has opened the file"
-            }
-            Some(CloseReason::Reclaimed) => "its client has reclaimed it through another session",
-            Some(CloseReason::Operator) => "an operator has closed it",
-            None => "its client has closed it, or was lost when the handle had no oplock or lease to keep it",
-        };
+        let why = close_reason(closed.reason()).map_or(
+            "its client has closed it, or was lost when the handle had no oplock or lease to keep it",
+            explained,
+        );
         format!(
             "Handle {} of {}/{} is gone since {}: {why}.",
             self.id,
@@ -457,7 +453,46 @@ pub(super) fn close_reason(reason: events::CloseReason) -> Option<CloseReason> {
         events::CloseReason::AppInstanceReplaced => CloseReason::AppInstanceReplaced,
         events::CloseReason::Reclaimed => CloseReason::Reclaimed,
         events::CloseReason::Operator => CloseReason::Operator,
+        events::CloseReason::Dirty => CloseReason::Dirty,
+        events::CloseReason::FileChanged => CloseReason::FileChanged,
+        events::CloseReason::FileRolledBack => CloseReason::FileRolledBack,
+        events::CloseReason::FileMissing => CloseReason::FileMissing,
+        events::CloseReason::OtherDevice => CloseReason::OtherDevice,
+        events::CloseReason::OtherSharePath => CloseReason::OtherSharePath,
+        events::CloseReason::SeveralOpens => CloseReason::SeveralOpens,
+        events::CloseReason::SambaRefused => CloseReason::SambaRefused,
     })
+}
+
+/// Why a handle is gone, as a part of a sentence.
+pub(super) fn explained(reason: CloseReason) -> &'static str {
+    match reason {
+        CloseReason::Expired => "its client did not reclaim it in time",
+        CloseReason::Purged => {
+            "its client was disconnected, and another client wanted the file, or no node could place it"
+        }
+        CloseReason::AppInstanceReplaced => "a later instance of its application has opened the file",
+        CloseReason::Reclaimed => "its client has reclaimed it through another session",
+        CloseReason::Operator => "an operator has closed it",
+        CloseReason::Dirty => {
+            "it was dirty: its smbd has died before acknowledged changes were on stable storage"
+        }
+        CloseReason::FileChanged => "somebody else has changed its file, so the cache of its client is stale",
+        CloseReason::FileRolledBack => {
+            "its file has gone back to an older state; does the storage ignore syncs?"
+        }
+        CloseReason::FileMissing => "smbd did not find its file at the reclaim",
+        CloseReason::OtherDevice => {
+            "its file has another device number on the node of the reclaim; give the storage the same number on all nodes, or use Samba's module fileid"
+        }
+        CloseReason::OtherSharePath => "its share has another path on the node of the reclaim",
+        CloseReason::SeveralOpens => {
+            "its file has other opens, and Samba before 4.20.6 refuses a reclaim then"
+        }
+        CloseReason::SambaRefused => {
+            "Samba has refused the reclaim; its client may no longer open the file, and the log of smbd says more"
+        }
+    }
 }
 
 fn close(one: &One) -> anyhow::Result<()> {

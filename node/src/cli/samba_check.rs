@@ -148,11 +148,11 @@ impl Findings {
                 "shim",
                 Verdict::Problem,
                 format!(
-                    "{} was linked with -Bsymbolic-functions, so the library cannot replace {}",
+                    "{} contains the libraries of Samba itself, so the library cannot replace {}",
                     samba.smbd.display(),
                     functions.join(", ")
                 ),
-                "build Samba's package without this flag; deploy/README.md says how",
+                "use an smbd with shared libraries, as distributions build it",
             ),
             Ok(Preload::Script) => self.note(
                 "shim",
@@ -203,6 +203,17 @@ impl Findings {
             }
         };
         let protected = conf.shares.iter().filter(|share| !unprotected.contains(&share.name));
+        for share in protected.clone().filter(|share| share.is_relaxed) {
+            self.note(
+                "smb.conf",
+                Verdict::Warning,
+                format!(
+                    "[{}] has \"holdfast:durability = relaxed\": a handle is lost if its node dies while its changes are not synced",
+                    share.name
+                ),
+                "remove the line for write-through, if clients cannot afford that",
+            );
+        }
         let problems: Vec<_> = protected.flat_map(|share| &share.problems).collect();
         if problems.is_empty() {
             self.ok("smb.conf", "every protected share can give durable handles");

@@ -1,5 +1,7 @@
 //! `holdfast status` and `shares`, and the list of `holdfast nodes`: the cluster as one node sees it.
 
+use std::collections::BTreeSet;
+
 use proto::pb::ops::v1::{NodeStatus, ShareStatus, StatusRequest, StatusResponse};
 use serde_json::{Value, json};
 
@@ -59,6 +61,7 @@ pub(super) fn fetch(query: &Query) -> anyhow::Result<StatusResponse> {
 pub(super) fn status_json(status: &StatusResponse) -> Value {
     json!({
         "protected": status.is_protected,
+        "relaxed_shares": relaxed_shares(status),
         "more_may_fail": status.more_may_fail,
         "has_quorum": status.has_quorum,
         "warnings": status.warnings,
@@ -193,10 +196,21 @@ pub(super) fn failures_left(status: &StatusResponse) -> String {
     }
 }
 
+/// The shares with `holdfast:durability = relaxed` on any node, by name.
+fn relaxed_shares(status: &StatusResponse) -> Vec<&str> {
+    let reports = status.nodes.iter().filter_map(|node| node.report.as_ref());
+    let shares: BTreeSet<_> = reports.flat_map(|report| &report.relaxed_shares).map(String::as_str).collect();
+    shares.into_iter().collect()
+}
+
 /// The answers to the first questions of an operator, on two lines.
 pub(super) fn headline(status: &StatusResponse) -> String {
-    let failures = failures_left(status);
+    let (failures, relaxed) = (failures_left(status), relaxed_shares(status));
     let verdict = match (status.is_protected, status.has_quorum) {
+        (true, _) if !relaxed.is_empty() => format!(
+            "Durable handles are protected except while they are dirty, in shares without write-through ({}): {failures}.",
+            relaxed.join(", ")
+        ),
         (true, _) => format!("Every durable handle is protected: {failures}."),
         (false, true) => format!("NOT EVERY DURABLE HANDLE IS PROTECTED: {failures}."),
         (false, false) => {

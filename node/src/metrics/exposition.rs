@@ -265,11 +265,12 @@ impl Scrape {
             ("reclaimed", opens.reclaimed),
             ("expired", opens.expired),
             ("taken", opens.taken),
+            ("refused", opens.refused),
             ("not-kept", opens.not_kept),
         ];
         writer.each(
             "holdfast_failover_opens_total",
-            "Opens of these SMB services by what has become of them. Those that are not kept were not durable.",
+            "Opens of these SMB services by what has become of them. Those that are refused were dirty, or their reclaim was refused. Those that are not kept were not durable.",
             results.map(|(result, count)| ([("result", result.to_owned())], Value::Counter(count))),
         )?;
         let newest = failovers.list(1).pop();

@@ -14,7 +14,7 @@ pub(super) fn with_opens(failover: &Failover) -> pb::Failover {
 impl From<&Failover> for pb::Failover {
     fn from(failover: &Failover) -> Self {
         let steps = failover.steps().into_iter().map(Into::into).collect();
-        let OpensOfDead { waiting, reclaimed, expired, taken, not_kept } = failover.opens;
+        let OpensOfDead { waiting, reclaimed, expired, taken, refused, not_kept } = failover.opens;
         Self {
             id: failover.id,
             died: Some(failover.died.into()),
@@ -24,6 +24,7 @@ impl From<&Failover> for pb::Failover {
             reclaimed,
             expired,
             taken,
+            refused,
             not_kept,
             smallest_margin_ms: failover.smallest_margin.map(|margin| margin.0),
             is_incomplete: failover.is_incomplete,

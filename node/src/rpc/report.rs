@@ -71,6 +71,11 @@ impl Reporter {
             disk_free_bytes: 0,
             problems: self.problems.list().into_iter().chain(self.raft.contradicting_states()).collect(),
             warnings: self.warnings(),
+            relaxed_shares: self
+                .smb_service
+                .get()
+                .map(|service| service.relaxed_shares())
+                .unwrap_or_default(),
             recovering: self.raft.recovery().map(|recovery| recovery.to_string()),
             commit: Some(self.raft.measured().commit.into()),
             opens_not_kept: None,

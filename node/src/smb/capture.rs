@@ -9,9 +9,10 @@
 //! no durable open of a protected share need no commit.
 
 mod breaks;
-mod delete_mark;
+mod claims;
+pub(super) mod file_state;
+mod handle_state;
 mod locks;
-mod position;
 mod previous_process;
 mod scavenger;
 mod shared_records;
@@ -25,7 +26,7 @@ use frame::{Database, RecordKey};
 use futures::{StreamExt, TryStreamExt, stream};
 use samba::records::{OpenGlobal, ServerId, open_global_key};
 use samba::{CaptureResult, ImageError, OpenImage};
-use statedb::{CreateOptions, DurableFileId, Open, OpenDescription, Outcome, Reclaim, Rejection, Request};
+use statedb::{CreateOptions, DurableFileId, Open, OpenDescription, Outcome, Rejection, Request};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
@@ -41,7 +42,7 @@ use crate::proposer::RequestError;
 /// How often a process is asked for records of one new open: share modes, then the lease, then nothing.
 const FETCH_ROUNDS_MAX: usize = 3;
 
-/// The TreeId that the shim reports if Samba never calls its `smb2srv_tcon_lookup`. Samba uses no such id.
+/// The TreeId that the shim reports if its VFS module has not seen the open. Samba uses no such id.
 const NO_TREE_CONNECT: u32 = 0;
 
 /// How many opens of a crashed process are disconnected at the same time.
@@ -64,6 +65,7 @@ pub struct Capture {
     dead_process_index: AtomicU64,
     /// The last open that each process was allowed to store as disconnected, until its end is dealt with.
     last_disconnected: Mutex<BTreeMap<u32, DurableFileId>>,
+    claims: Mutex<BTreeMap<DurableFileId, claims::Claim>>,
 }
 
 impl Capture {
@@ -71,7 +73,14 @@ impl Capture {
     #[must_use]
     pub fn new(opens: Arc<LocalOpens>, gate: Arc<Gate>, crashed_processes: Arc<CrashedProcesses>) -> Self {
         let (dead_process_index, last_disconnected) = (AtomicU64::new(0), Mutex::default());
-        Self { opens, gate, crashed_processes, dead_process_index, last_disconnected }
+        Self {
+            opens,
+            gate,
+            crashed_processes,
+            dead_process_index,
+            last_disconnected,
+            claims: Mutex::default(),
+        }
     }
 
     /// Disconnects the opens of a process that has exited while the rest of `smbd` lives, as after a clean
@@ -245,7 +254,9 @@ impl Capture {
                 let served = Rejection::ShareServedElsewhere { share, owner };
                 return Err(Refused::Rejected(Outcome::Rejected(served)));
             }
-            GateAnswer::Drained | GateAnswer::Undecided => return Err(Refused::NotServed(share)),
+            GateAnswer::Drained | GateAnswer::Undecided | GateAnswer::NotMounted => {
+                return Err(Refused::NotServed(share));
+            }
         }
         let image = match image {
             Some(image) => image,
@@ -270,7 +281,9 @@ impl Capture {
         let create_options =
             CreateOptions(if new_open.deletes_file { CreateOptions::DELETE_ON_CLOSE } else { 0 });
         let client_address = Arc::clone(connection.client_address());
-        let description = OpenDescription { create_options, client_address, ..image.describe(share) };
+        let file_state = self.opens.knows_file_states().then(|| file_state::from_smbd(new_open.file_state));
+        let description =
+            OpenDescription { create_options, client_address, file_state, ..image.describe(share) };
         // Tracked before the cluster grants it: the next change of the open can come as soon as smbd goes on.
         self.opens.tracker.track(&description);
         let outcome = self.grant(&description).await?;
@@ -355,36 +368,27 @@ impl Capture {
 
     /// Reports a change of an open, or its reclaim if it was disconnected.
     async fn update_or_reclaim(&self, local: LocalOpen, value: &[u8], process: u32) -> Result<(), Refused> {
-        let id = local.description.durable_file_id;
         let is_back = local.process.is_none();
         let local = LocalOpen { process: Some(process), ..local };
         if is_back {
-            let reclaim = Reclaim { durable_file_id: id, create_guid: local.description.create_guid };
-            let (_, outcome) = self.opens.proposer.propose(Request::Reclaim(reclaim)).await?;
-            match outcome {
-                Outcome::Reclaimed => {
-                    self.crashed_processes.remove(id);
-                    info!(durable_file_id = %id, share = %local.description.share, "a client has reclaimed its open")
-                }
-                // The request is repeated after a restart of this sidecar. The first answer was lost, but the
-                // open was reclaimed.
-                Outcome::Rejected(Rejection::OpenConnected { owner, .. })
-                    if owner == self.opens.proposer.owner() => {}
-                outcome => {
-                    if matches!(outcome, Outcome::Rejected(Rejection::OpenNotFound(_))) {
-                        self.opens.index().remove(id);
-                    }
-                    return Err(Refused::Rejected(outcome));
-                }
-            }
+            self.claim(&local).await?;
         }
+        let before = OpenImage::of(&local.description, self.opens.smbd.layout)?;
+        let mut image = before.clone();
+        image.update_open_global(value)?;
         let local = if is_back && !self.opens.smbd.topology.shares_records() {
             // Only the process has changed. A surviving node writes that field anew.
-            let mut image = OpenImage::of(&local.description, self.opens.smbd.layout)?;
-            image.update_open_global(value)?;
             LocalOpen { description: described(&image, &local.description), ..local }
         } else {
-            self.opens.report(local, |image| image.update_open_global(value)).await?
+            let granted = async {
+                match claims::grants_reclaim(&before, &image) {
+                    true => self.reclaim_is_granted(&local).await,
+                    false => Ok(()),
+                }
+            };
+            let report = self.opens.report(local.clone(), |image| image.update_open_global(value));
+            let (granted, reported) = tokio::join!(granted, report);
+            granted.and(reported)?
         };
         self.opens.index().insert(local);
         Ok(())
@@ -400,17 +404,8 @@ impl Capture {
                 false => None,
             }
         };
-        // The processes of a drained node exit together. One of them may still store the write time of a file
-        // that another client has opened since.
-        let is_drained = self.gate.is_drained();
         // Together, because its client may wait until all opens of the process are disconnected.
-        let report = self.opens.report(local, |image| {
-            let changed = image.update_open_global(value)?;
-            if is_drained {
-                image.accept_new_metadata();
-            }
-            Ok(changed)
-        });
+        let report = self.opens.report(local, |image| image.update_open_global(value));
         let (reported, disconnected) = tokio::join!(report, disconnect);
         let local = match reported {
             // The open is closed or on another node. smbd would crash on a refusal (4.17: smbXsrv_open_close
@@ -433,6 +428,7 @@ impl Capture {
     }
 
     fn mark_disconnected(&self, id: DurableFileId, outcome: &Outcome) {
+        self.claims().remove(&id);
         let mut opens = self.opens.index();
         match outcome {
             Outcome::Disconnected { .. } => opens.set_disconnected(id),

@@ -10,13 +10,17 @@ use std::os::unix::net::UnixStream as StdUnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use frame::{Database, FrameBuffer, FrameError, Record, RecordKey, Reply, Request};
+use frame::{
+    Database, Deleted, FrameBuffer, FrameError, HandleState, Record, RecordKey, Refusal, Reply, Request,
+};
 use samba::records::{ServerId, SharedRecord, file_of_key, open_of_key, tree_id_of_key};
-use statedb::{Directory, DurableFileId, FileKey};
+use statedb::{Directory, DurableFileId, FileChanging, FileKey, FileSynced};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::net::unix::UCred;
+
+use super::capture::file_state::stamp_of;
 
 /// How long a process may take to read one of its own records. That takes microseconds, unless the process is
 /// stopped, or another process that waits for the cluster has locked the record. After this time the process
@@ -140,19 +144,42 @@ pub enum Question {
         /// The message to it.
         message: Vec<u8>,
     },
-    /// May the position of an open be set?
-    Position {
-        /// The `share_file_id` in the open's share-mode entry.
-        share_file_id: u64,
-        /// In bytes.
-        position: u64,
+    /// Does the cluster know what a client has set on its handle?
+    Handle(DurableFileId, HandleState),
+    /// May a file be changed?
+    FileChanging(FileChanging),
+    /// Does the cluster know that changes of a file are on stable storage?
+    FileSynced(FileSynced),
+    /// With which state is the file of a claimed open to be compared?
+    Reclaiming(DurableFileId),
+    /// Does the cluster know that `smbd` has refused a reclaim?
+    ReclaimRefused {
+        /// The open.
+        open: DurableFileId,
+        /// The TreeId of the request.
+        tree_id: u32,
+        /// Why.
+        refusal: Refusal,
     },
-    /// Does the cluster know that an open has marked its file for deletion?
-    DeleteMark {
+    /// May a client open a file that may have to be deleted?
+    Opening {
         /// The file.
         file: FileKey,
-        /// The `share_file_id` in the open's share-mode entry.
-        share_file_id: u64,
+        /// The path by which the client opens it.
+        path: Vec<u8>,
+        /// Whether the client may change its data.
+        may_write: bool,
+    },
+    /// Which file is to be deleted next?
+    NextDeletion,
+    /// Does the cluster know the result of a deletion?
+    Deleted {
+        /// The file.
+        file: FileKey,
+        /// What has become of it.
+        result: Deleted,
+        /// The NTSTATUS with which Samba has refused, or 0.
+        status: u32,
     },
 }
 
@@ -184,12 +211,12 @@ impl Question {
             Self::Break { .. } => Some(
                 "cannot replicate a lease break; if the node dies now, the client may keep a stale cache",
             ),
-            Self::Position { .. } => {
-                Some("cannot replicate a file position; if this node dies, the client gets the previous one")
-            }
-            Self::DeleteMark { .. } => Some(
-                "the cluster does not know which open has marked its file for deletion; if this node dies, the file is not deleted",
+            Self::Handle(..) => Some(
+                "cannot replicate what a client has set on its handle; if this node dies, the client gets the previous state",
             ),
+            Self::FileSynced(_) => {
+                Some("cannot replicate that a file is synced; if this node dies, its handles may be lost")
+            }
             _ => None,
         }
     }
@@ -211,7 +238,7 @@ pub enum Decision {
 pub struct Root {
     /// Their directory.
     pub directory: Directory,
-    /// The number of its device. `None` if the kernel does not know the directory.
+    /// Its device, as in Samba's file ids. `None` if it is unknown.
     pub device: Option<u64>,
 }
 
@@ -222,6 +249,12 @@ pub struct NewOpen {
     pub tree_id: u32,
     /// Whether it was created with FILE_DELETE_ON_CLOSE.
     pub deletes_file: bool,
+    /// The state of its file.
+    pub file_state: frame::FileState,
+}
+
+fn open_of(id: u32) -> DurableFileId {
+    DurableFileId(id.into())
 }
 
 /// The address of a client in text form. A dual-stack socket reports IPv4 addresses as `::ffff:10.1.2.3`.
@@ -322,8 +355,11 @@ impl SmbdConnection {
                     Question::about_record(database, &key, Some(value))
                 }
                 Request::Delete { database, key } => Question::about_record(database, &key, None),
-                Request::StoreOpen { value, tree_id, deletes_file, .. } => {
-                    Some(Question::StoreOpen { value, new_open: NewOpen { tree_id, deletes_file } })
+                Request::StoreOpen { value, tree_id, deletes_file, file_state, .. } => {
+                    Some(Question::StoreOpen {
+                        value,
+                        new_open: NewOpen { tree_id, deletes_file, file_state },
+                    })
                 }
                 Request::Locks { key, released, taken } => {
                     file_of_key(&key).map(|file| Question::ChangeLocks { file, released, taken })
@@ -342,11 +378,26 @@ impl SmbdConnection {
                 Request::Break { receiver, message } => {
                     Some(Question::Break { receiver: ServerId::from_bytes(receiver), message })
                 }
-                Request::Position { share_file_id, position } => {
-                    Some(Question::Position { share_file_id, position })
+                Request::Handle { open, state } => Some(Question::Handle(open_of(open), state)),
+                Request::Changing { file, opens, until_ns, changes_data, is_dirty } => file_of_key(&file)
+                    .map(|file| {
+                        let opens = opens.into_iter().map(open_of).collect();
+                        Question::FileChanging(FileChanging { file, opens, until_ns, changes_data, is_dirty })
+                    }),
+                Request::Synced { file, opens, until_ns, synced } => file_of_key(&file).map(|file| {
+                    let opens = opens.into_iter().map(open_of).collect();
+                    Question::FileSynced(FileSynced { file, opens, until_ns, synced: stamp_of(synced) })
+                }),
+                Request::Reclaiming { open } => Some(Question::Reclaiming(open_of(open))),
+                Request::ReclaimRefused { open, tree_id, refusal } => {
+                    Some(Question::ReclaimRefused { open: open_of(open), tree_id, refusal })
                 }
-                Request::DeleteMark { file, share_file_id } => {
-                    file_of_key(&file).map(|file| Question::DeleteMark { file, share_file_id })
+                Request::Opening { file, path, may_write } => {
+                    file_of_key(&file).map(|file| Question::Opening { file, path, may_write })
+                }
+                Request::NextDeletion => Some(Question::NextDeletion),
+                Request::Deleted { file, result, status } => {
+                    file_of_key(&file).map(|file| Question::Deleted { file, result, status })
                 }
                 Request::Records { records } if ahead.is_none() => {
                     ahead = Some((request_id, records));
@@ -442,8 +493,10 @@ impl SmbdConnection {
             Request::Delete { .. } => "a delete",
             Request::Look { .. } => "a lookup",
             Request::Break { .. } => "a break",
-            Request::Position { .. } => "a position",
-            Request::DeleteMark { .. } => "a mark for deletion",
+            Request::Handle { .. } => "the state of a handle",
+            Request::Changing { .. } | Request::Synced { .. } => "a change of a file",
+            Request::Reclaiming { .. } | Request::ReclaimRefused { .. } => "a reclaim",
+            Request::Opening { .. } | Request::NextDeletion | Request::Deleted { .. } => "a deletion",
             Request::Records { .. } => "records",
             Request::Abandon { .. } => "a refusal",
         };

@@ -43,6 +43,9 @@ const CLIENTS_EXIT_WITHIN: Duration = Duration::from_secs(1);
 /// client waits until it gives up.
 const CLIENTS_EXIT_WITHIN_UNDER_CTDB: Duration = Duration::from_secs(20);
 
+/// The same for a process that still syncs the files of dirty opens. Killed, it would lose them.
+const SYNCED_WITHIN: Duration = Duration::from_secs(120);
+
 /// How often slow processes are looked for. Except under CTDB, a process that still disconnects its opens
 /// then is killed: it does so one after the other, with a few commits for each, while its client waits. This
 /// sidecar disconnects the remaining opens together, which takes much less time. Processes with some dozens
@@ -296,7 +299,8 @@ async fn empty(
 /// too: see [`Capture::process_ended`](super::capture::Capture::process_ended). False if some cannot be
 /// killed.
 async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>) -> bool {
-    let (processes, asked_at) = (&incarnation.processes, Instant::now());
+    let (processes, began_at) = (&incarnation.processes, Instant::now());
+    let mut asked_at = began_at;
     let is_clustered = incarnation.open_lookup.is_some();
     let within = if is_clustered { CLIENTS_EXIT_WITHIN_UNDER_CTDB } else { CLIENTS_EXIT_WITHIN };
     loop {
@@ -305,6 +309,12 @@ async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>) -> bool {
             return true;
         }
         clients.retain(|process| processes.has(*process));
+        if began_at.elapsed() < SYNCED_WITHIN
+            && clients.iter().any(|process| incarnation.opens.has_dirty_opens(*process))
+        {
+            asked_at = Instant::now();
+            continue;
+        }
         if asked_at.elapsed() >= within + KILLED_EXIT_WITHIN {
             error!(stuck = ?clients, "these processes of smbd were killed but are stuck in the kernel (state D in ps); ending this smbd, so that its clients can go to another node");
             return false;

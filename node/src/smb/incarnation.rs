@@ -17,6 +17,7 @@ use super::capture::Capture;
 use super::connection::{ConnectionError, Decision, Question, Root, SmbdConnection};
 use super::ctdb::open_lookup::OpenLookup;
 use super::local_opens::LocalOpens;
+use super::orphans::deletions::Deletions;
 use super::orphans::progress::Reconciled;
 use super::processes::{Processes, is_ending, is_ending_or_killed};
 use super::refused::Refused;
@@ -41,6 +42,7 @@ pub(super) struct Incarnation {
     pub(super) gate: Arc<Gate>,
     pub(super) opens: Arc<LocalOpens>,
     pub(super) capture: Capture,
+    pub(super) deletions: Arc<Deletions>,
     pub(super) reconciled: Reconciled,
     /// Only under CTDB.
     pub(super) open_lookup: Option<Arc<OpenLookup>>,
@@ -84,20 +86,35 @@ impl Incarnation {
             Question::Break { receiver, message } => {
                 opens.before_break(receiver, &message, connection).await?;
             }
-            Question::Position { share_file_id, position } => {
-                opens.position_set(process, share_file_id, position).await?;
+            Question::Handle(open, state) => opens.handle_changed(open, &state).await?,
+            Question::FileChanging(report) => {
+                if !opens.file_changing(report).await? {
+                    return Ok(Reply::Skip);
+                }
             }
-            Question::DeleteMark { file, share_file_id } => {
-                opens.delete_mark_set(file, share_file_id).await?;
+            Question::FileSynced(report) => opens.file_synced(report).await?,
+            Question::Reclaiming(open) => return Ok(self.capture.reclaiming(open)),
+            Question::ReclaimRefused { open, tree_id, refusal } => {
+                self.capture.reclaim_is_refused(open, tree_id, refusal, connection).await?;
             }
+            Question::Opening { file, path, may_write } => {
+                if !self.deletions.may_open(file, &path, may_write).await? {
+                    return Ok(Reply::Refuse { tdb_error: TdbError::Exists });
+                }
+            }
+            Question::NextDeletion => return Ok(self.deletions.next(process).await),
+            Question::Deleted { file, result, status } => self.deletions.ended(file, result, status).await?,
             Question::StoreTreeConnect { tree_id, value } => {
                 return self.tree_connect_stored(TreeConnect { process, tree_id }, &value).await;
             }
             Question::EnterShare { tree_id, root } => {
                 let connect = TreeConnect { process, tree_id };
-                if let Some(share) = self.gate.share_of(&connect) {
-                    return self.enter(connect, &share, &root).await;
+                let Some(share) = self.gate.share_of(&connect) else { return Ok(Reply::Skip) };
+                let reply = self.enter(connect, &share, &root).await?;
+                if reply == Reply::Proceed {
+                    self.deletions.finish_in(&share).await;
                 }
+                return Ok(reply);
             }
             Question::DeleteTreeConnect(tree_id) => {
                 self.gate.leave(&TreeConnect { process, tree_id }).await?;
@@ -243,6 +260,7 @@ impl Incarnation {
 fn reply_to(answer: &GateAnswer) -> Reply {
     match answer {
         GateAnswer::Enter => Reply::Proceed,
+        GateAnswer::NotMounted => Reply::Retry,
         // The client sees STATUS_FILE_LOCK_CONFLICT and may try again.
         GateAnswer::ServedBy(_) => Reply::Refuse { tdb_error: TdbError::Lock },
         // After a refusal the client could give up its handles. After a lost connection it tries again, where

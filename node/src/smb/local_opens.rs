@@ -93,6 +93,14 @@ impl LocalOpens {
         process.is_some_and(|process| process.is_none_or(|process| !is_ending_or_killed(process)))
     }
 
+    /// Whether a process serves an open whose changes are not on stable storage, as far as the cluster knows.
+    pub(super) fn has_dirty_opens(&self, process: u32) -> bool {
+        let served = self.index().of_process(process);
+        self.raft.read(|state| {
+            served.iter().filter_map(|id| state.open(*id)).any(|open| open.description.is_dirty())
+        })
+    }
+
     /// Whether the process that serves an open has lost its client: it is about to disconnect the open.
     pub(super) async fn is_client_leaving(&self, id: DurableFileId) -> bool {
         let served_by = self.index().get(id).and_then(|local| local.process);
@@ -350,7 +358,7 @@ pub(super) fn described(image: &OpenImage, before: &OpenDescription) -> OpenDesc
     OpenDescription {
         create_options: before.create_options,
         client_address: Arc::clone(&before.client_address),
-        // Another open may have set the mark: see `capture::delete_mark`.
+        // Another open may have set the mark: see `capture::handle_state`.
         delete_on_close: before.delete_on_close && now.delete_on_close,
         ..now
     }

@@ -3,6 +3,6 @@
 
 pub mod crashed_processes;
 pub(super) mod databases;
-mod deletion;
+pub mod deletions;
 pub mod progress;
 pub mod reconciler;

@@ -30,10 +30,9 @@ pub enum Refused {
     /// A message between two processes is invalid.
     #[error("cannot decode an oplock break message; is it from another version of smbd?")]
     Message,
-    /// The shim has not seen the request that makes the open.
+    /// The VFS module has not seen the request that makes the open.
     #[error(
-        "the library does not see the requests of this smbd, because Samba was linked with \
-         -Bsymbolic-functions; `holdfast samba check` says what to do"
+        "smbd has granted a durable open without the VFS module of the library; run `holdfast samba check`"
     )]
     NoTreeConnect,
     /// Another node serves the share, or the cluster has not decided.

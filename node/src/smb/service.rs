@@ -29,6 +29,7 @@ use super::incarnation::Incarnation;
 use super::local_opens::LocalOpens;
 use super::orphans::crashed_processes::CrashedProcesses;
 use super::orphans::databases::with_databases;
+use super::orphans::deletions::Deletions;
 use super::orphans::progress::Reconciled;
 use super::orphans::reconciler::{FoundOpens, Reconciler};
 use super::problems::Problems;
@@ -319,6 +320,12 @@ impl SmbService {
         }
     }
 
+    /// The protected shares that acknowledge changes before they are on stable storage.
+    #[must_use]
+    pub fn relaxed_shares(&self) -> Vec<String> {
+        self.smbd.shares.relaxed()
+    }
+
     /// Whether this node is one of a CTDB cluster.
     pub(super) fn is_clustered(&self) -> bool {
         self.smbd.topology.shares_records()
@@ -547,6 +554,7 @@ impl SmbService {
             processes: Arc::new(Processes::new(main_process)),
             unconnected: UnconnectedProcesses::default(),
             capture: Capture::new(Arc::clone(&opens), Arc::clone(&gate), Arc::clone(&self.crashed_processes)),
+            deletions: Deletions::start(Arc::clone(&opens)),
             gate,
             opens: Arc::clone(&opens),
             reconciled: self.reconciled.clone(),

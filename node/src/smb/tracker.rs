@@ -25,6 +25,8 @@ struct Inner {
     leases: HashMap<[u8; 32], usize>,
     /// The opens that this node's SMB service does not have.
     elsewhere: BTreeSet<DurableFileId>,
+    /// The files that are to be deleted. Each counts as one more open in `files`.
+    deleted: BTreeSet<FileKey>,
 }
 
 /// The keys of an open that the shim checks.
@@ -52,6 +54,7 @@ impl Tracker {
             files: HashMap::new(),
             leases: HashMap::new(),
             elsewhere: BTreeSet::new(),
+            deleted: BTreeSet::new(),
         };
         Self { inner: Mutex::new(inner) }
     }
@@ -60,6 +63,7 @@ impl Tracker {
     pub fn replace_all<'a>(&self, opens: impl Iterator<Item = &'a OpenDescription>) {
         let mut inner = self.inner();
         inner.elsewhere.clear();
+        inner.deleted.clear();
         inner.opens.clear();
         inner.files.clear();
         inner.leases.clear();
@@ -74,7 +78,7 @@ impl Tracker {
                 *inner.leases.entry(lease).or_default() += 1;
             }
         }
-        let Inner { page, opens, files, leases, elsewhere } = &mut *inner;
+        let Inner { page, opens, files, leases, elsewhere, .. } = &mut *inner;
         page.replace_all(
             opens.keys().filter_map(|id| samba_id(*id)),
             files.keys().map(|file| file_key(*file).to_vec()),
@@ -88,6 +92,32 @@ impl Tracker {
     #[must_use]
     pub fn has(&self, id: DurableFileId) -> bool {
         self.inner().opens.contains_key(&id)
+    }
+
+    /// Whether a file has tracked opens, or is to be deleted.
+    #[must_use]
+    pub fn has_file(&self, file: FileKey) -> bool {
+        self.inner().files.contains_key(&file)
+    }
+
+    /// Sets the files that are to be deleted. `smbd` asks before it opens or changes one.
+    pub fn set_deleted_files(&self, files: BTreeSet<FileKey>) {
+        let mut inner = self.inner();
+        let before = std::mem::take(&mut inner.deleted);
+        for file in files.difference(&before) {
+            inner.count_up(Keys { file: *file, lease: None });
+            inner.page.set_deleted_file(&file_key(*file), true);
+        }
+        for file in before.difference(&files) {
+            inner.page.set_deleted_file(&file_key(*file), false);
+            inner.count_down(Keys { file: *file, lease: None });
+        }
+        inner.deleted = files;
+    }
+
+    /// Makes `smbd` fork a deleter; see [`PageWriter::want_deleter`].
+    pub fn want_deleter(&self) {
+        self.inner().page.want_deleter();
     }
 
     /// The opens that are tracked.

@@ -5,7 +5,7 @@
 //! kernel about every process would take longer with every client. It is enough to ask about processes whose
 //! connection to this sidecar has closed: a dying process closes it before the connection to its client. The
 //! kernel closes descriptors from the highest number to the lowest, and the shim gives its own descriptor the
-//! highest number (`samba/shim/src/sidecar.rs`).
+//! highest number (`samba/shim/src/connection.rs`).
 //!
 //! The kernel does not guarantee this order. So a claim of an open always checks the process that had it,
 //! independently of this module

@@ -168,7 +168,7 @@ fn changes_that_cannot_be_refused_are_always_allowed() {
         let asked = Request::Break { receiver: [0xff; 24], message };
         assert_eq!(smbd.ask(&asked).expect("an answer"), Some(Reply::Proceed), "{asked:?}");
     }
-    let unknown = Request::Position { share_file_id: u64::MAX, position: u64::MAX };
+    let unknown = Request::Handle { open: u32::MAX, state: frame::HandleState::default() };
     assert_eq!(smbd.ask(&unknown).expect("an answer"), Some(Reply::Proceed));
     sidecar.wait_for_log("cannot decode an oplock break message");
     assert_serves(&mut sidecar, &site);
@@ -227,8 +227,7 @@ fn a_claim_of_a_purged_open_is_refused() {
     assert_serves(&mut sidecar, &site);
 }
 
-/// If Samba was linked with `-Bsymbolic-functions`, the shim does not see its tree connects. Then nothing can
-/// be protected, and that must not stay unnoticed.
+/// An open that the VFS module has not seen cannot be protected, and that must not stay unnoticed.
 #[test]
 fn a_durable_open_without_a_tree_connect_is_refused() {
     let Some(site) = Site::with_scripted_samba() else { return };
@@ -238,9 +237,10 @@ fn a_durable_open_without_a_tree_connect_is_refused() {
 
     let open = open_global(include_str!("../../../samba/testdata/v4_17/rwh_v2_locks.txt"));
     let value = open.value.expect("it is there");
-    let store = Request::StoreOpen { key: open.key, value, tree_id: 0, deletes_file: false };
+    let file_state = frame::FileState::default();
+    let store = Request::StoreOpen { key: open.key, value, tree_id: 0, deletes_file: false, file_state };
     assert_eq!(smbd.ask(&store).expect("an answer"), Some(Reply::Refuse { tdb_error: TdbError::Io }));
-    sidecar.wait_for_log("-Bsymbolic-functions");
+    sidecar.wait_for_log("without the VFS module");
     assert_serves(&mut sidecar, &site);
 }
 

@@ -24,7 +24,13 @@ pub(crate) struct Smbd {
 /// The request to store a record.
 pub(crate) fn store(database: Database, key: Vec<u8>, value: Vec<u8>) -> Request {
     match database {
-        Database::OpenGlobal => Request::StoreOpen { key, value, tree_id: 1, deletes_file: false },
+        Database::OpenGlobal => Request::StoreOpen {
+            key,
+            value,
+            tree_id: 1,
+            deletes_file: false,
+            file_state: frame::FileState::default(),
+        },
         database => Request::Store { database, key, value },
     }
 }

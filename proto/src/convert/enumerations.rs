@@ -48,6 +48,14 @@ enumerations! {
         AppInstanceReplaced = AppInstanceReplaced,
         Reclaimed = Reclaimed,
         Operator = Operator,
+        Dirty = Dirty,
+        FileChanged = FileChanged,
+        FileRolledBack = FileRolledBack,
+        FileMissing = FileMissing,
+        OtherDevice = OtherDevice,
+        OtherSharePath = OtherSharePath,
+        SeveralOpens = SeveralOpens,
+        SambaRefused = SambaRefused,
     }
     CreateAction or Opened = pb::CreateAction {
         Superseded = Superseded,

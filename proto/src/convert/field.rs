@@ -54,7 +54,7 @@ macro_rules! unchanged {
         }
     )+};
 }
-unchanged!(bool, u32, u64, Vec<u8>);
+unchanged!(bool, i64, u32, u64, Vec<u8>);
 
 /// Types with one unnamed field, by what messages contain.
 macro_rules! newtypes {

@@ -1,8 +1,8 @@
 //! Conversions of opens, with their oplocks, leases and byte-range locks.
 
 use statedb::{
-    AppInstance, AppInstanceVersion, ByteRangeLock, FileKey, Lease, LeaseId, Open, OpenDescription,
-    OpenState, Oplock, OplockLevel, Owner,
+    AppInstance, AppInstanceVersion, ByteRangeLock, FileKey, FileStamp, FileState, Lease, LeaseId, Open,
+    OpenDescription, OpenState, Oplock, OplockLevel, Owner,
 };
 
 use super::field::*;
@@ -29,6 +29,8 @@ message_fields!(Owner = pb::Owner);
 
 messages! {
     FileKey = pb::FileKey { device, inode, extid }
+    FileStamp = pb::FileStamp { size, write_time_ns, change_time_ns }
+    FileState = pb::FileState { synced, changing_until_ns, is_dirty, is_stale, root_device }
     LeaseId = pb::LeaseId { client_guid, key }
     AppInstance = pb::AppInstance { id, version }
     AppInstanceVersion = pb::AppInstanceVersion { high, low }
@@ -39,7 +41,7 @@ messages! {
         durable_file_id, create_guid, client_guid, durable_owner, share, path, file, is_directory,
         parent_directory, granted_access, share_access, create_options, create_action, oplock, oplock_state,
         durability, byte_range_locks, delete_on_close, position, allocation_size, is_replay_eligible,
-        client_address, image;
+        client_address, file_state, image;
         durable_open_timeout = durable_open_timeout_ms
     } + {
         encode(open) {

@@ -93,7 +93,9 @@ messages! {
     } + { encode(_) { node_id: 0 } }
     ServingNode = pb::ShareRecord { owner } + { encode(_) { share: String::new() } }
     Break = pb::BreakRecord { to, required; ack_until = ack_until_ms } + { encode(_) { target: None } }
-    DeletePending = pb::DeleteRecord { share, path, image, state, parent_directory, parent_lease } + {
+    DeletePending = pb::DeleteRecord {
+        share, path, image, file_state, state, parent_directory, parent_lease
+    } + {
         encode(pending) {
             file: None,
             arbiter: if pending.arbiter == Arbiter::Cluster { 0 } else { pending.arbiter.encode() }

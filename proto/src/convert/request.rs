@@ -1,8 +1,8 @@
 //! Conversions of `Request` and its parts, both as an SMB server sends it and as the sidecar proposes it.
 
 use statedb::{
-    Client, Create, CreateContexts, DurableReconnectV2, DurableRequestV2, Lock, LockElement, LockSequence,
-    LocksChange, Note, Operation, Reclaim, Request, Share, Update,
+    Client, Create, CreateContexts, DurableReconnectV2, DurableRequestV2, FileChanging, FileSynced, Lock,
+    LockElement, LockSequence, LocksChange, Note, Operation, Reclaim, Request, Share, Update,
 };
 
 use super::field::*;
@@ -28,7 +28,7 @@ macro_rules! requests {
             Request = $pb {
                 value:
                     Create Lock Note EndSession FileDeleted Grant Update Disconnect Reclaim Close ServeShare
-                    ReleaseShare;
+                    ReleaseShare Claim FileChanging FileSynced KeepFile;
                 one: Cancel { sequence } = Cancel;
                 message:
                     AckOplockBreak = pb::AckOplockBreak { level; open = durable_file_id }
@@ -40,6 +40,8 @@ macro_rules! requests {
                     ReplaceSession = pb::ReplaceSession { user; previous = previous_session_id }
                     EndTreeConnect = pb::EndTreeConnect { share; session = session_id }
                     ServeShareAt = pb::ServeShareAt { share, directories }
+                    GrantClaim = pb::GrantClaim { ; open = durable_file_id, left = left_ms }
+                    RefuseClaim = pb::RefuseClaim { reason; open = durable_file_id }
             }
         }
     )+};
@@ -80,6 +82,8 @@ messages! {
     LocksChange = pb::LocksChange { released, taken; open = durable_file_id }
     Note = pb::Note { position, image, is_used; open = durable_file_id }
     Reclaim = pb::Reclaim { durable_file_id, create_guid }
+    FileChanging = pb::FileChanging { file, opens, until_ns, changes_data, is_dirty }
+    FileSynced = pb::FileSynced { file, opens, until_ns, synced }
     Update = pb::Update { opens, replaces, locks }
 }
 

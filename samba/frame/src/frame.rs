@@ -29,16 +29,17 @@
 //! - It creates its page before it listens, because a process maps the page before it connects.
 //! - It answers each process independently of all others. A process asks while it holds the chain lock of a
 //!   record. So an answer that waits for another process or for that lock may never come, and the records of
-//!   [`Reply::Need`] may take as long as the answer to another process. Only [`Request::Look`] is sent
-//!   without any lock, and its answer may wait for a lock.
+//!   [`Reply::Need`] may take as long as the answer to another process. Only [`Request::Look`] and
+//!   [`Request::ReclaimRefused`] are certainly sent without any lock, and their answers may wait for a lock.
 //! - It answers `Proceed` only after the page names the instance of the process
 //!   ([`crate::LeaseWriter::bind`]) and contains the bits of what was granted.
 //! - It treats a reset connection like a closed one: a process may end with an unread reply.
 
+use crate::file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal};
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 5;
+pub const PROTOCOL: u16 = 6;
 
 /// Bytes before the payload.
 pub const HEADER_LEN: usize = 12;
@@ -113,15 +114,18 @@ pub enum Request {
         /// Whether the last CREATE of this process has made an open that deletes its file when it is closed
         /// (FILE_DELETE_ON_CLOSE).
         deletes_file: bool,
+        /// The state of the file of the last open that this process has made durable.
+        file_state: FileState,
     },
     /// May a client enter the share of this tree connect? Its record is stored, and `smbd` has found the
-    /// directory of the share. The client is answered after [`Reply::Proceed`].
+    /// directory of the share. The client is answered after [`Reply::Proceed`], or after [`Reply::Skip`] if
+    /// the share is not protected. After [`Reply::Retry`], the process looks at the directory and asks again.
     EnterShare {
         /// The TreeId, which is the key of the record.
         tree_id: u32,
         /// Where the share is for this client: an absolute path.
         directory: Vec<u8>,
-        /// The number of the device that the directory is on; zero if the kernel does not know the directory.
+        /// The device of the directory, as in Samba's file ids; zero if it is unknown.
         device: u64,
     },
     /// Asks whether the byte-range locks of a file may change in this way. They change only after
@@ -167,21 +171,75 @@ pub enum Request {
         /// The message.
         message: Vec<u8>,
     },
-    /// Reports a position that a client sets in an open of this process. No record contains it before the
-    /// connection is lost. `smbd` sets it whatever the answer is.
-    Position {
-        /// The open, by its `share_file_id` in its share-mode entry.
-        share_file_id: u64,
-        /// The position, in bytes.
-        position: u64,
+    /// Reports what a client has set on a durable handle, before it gets its response. `smbd` keeps the new
+    /// state whatever the answer is.
+    Handle {
+        /// The open: the low half of its persistent id.
+        open: u32,
+        /// The new state.
+        state: HandleState,
     },
-    /// Does the cluster know that this open has marked its file for deletion? The mark is stored already. No
-    /// record contains which open has set it.
-    DeleteMark {
+    /// Announces changes of a tracked file. `smbd` makes them whatever the answer is. Without
+    /// [`Reply::Proceed`], it syncs them before it acknowledges them.
+    Changing {
         /// The key of the file in `locking.tdb`.
         file: [u8; 24],
-        /// The number of the open in its entry among the share modes.
-        share_file_id: u64,
+        /// The durable opens of the file in this process.
+        opens: Vec<u32>,
+        /// The process announces again before it makes a change after this time of the file system.
+        until_ns: i64,
+        /// Whether the data change, and not only the metadata.
+        changes_data: bool,
+        /// Whether the process acknowledges changes before they are on stable storage.
+        is_dirty: bool,
+    },
+    /// Reports that all changes of a file by this process are on stable storage.
+    Synced {
+        /// The key of the file in `locking.tdb`.
+        file: [u8; 24],
+        /// The durable opens of the file in this process.
+        opens: Vec<u32>,
+        /// The time in its last [`Request::Changing`].
+        until_ns: i64,
+        /// The file as it is on stable storage.
+        synced: FileStamp,
+    },
+    /// Asks with which state the file of a claimed open has to be compared: [`Reply::Compare`], or
+    /// [`Reply::Proceed`] if the open is not protected.
+    Reclaiming {
+        /// The open.
+        open: u32,
+    },
+    /// Reports that `smbd` has refused a reclaim, and has stored the open as disconnected again.
+    ReclaimRefused {
+        /// The open.
+        open: u32,
+        /// The TreeId of the request.
+        tree_id: u32,
+        /// Why.
+        refusal: Refusal,
+    },
+    /// May a client open a file that may have to be deleted ([`crate::PageReader::may_delete_file`])? After
+    /// [`Reply::Refuse`], it gets STATUS_DELETE_PENDING.
+    Opening {
+        /// The key of the file in `locking.tdb`.
+        file: [u8; 24],
+        /// The path by which the client opens it.
+        path: Vec<u8>,
+        /// Whether the client may change its data.
+        may_write: bool,
+    },
+    /// Asks for a file to delete: [`Reply::Delete`], or [`Reply::Proceed`] if there is none. It comes from a
+    /// process that `smbd` has forked for this ([`crate::PageWriter::want_deleter`]).
+    NextDeletion,
+    /// Reports the result of a deletion.
+    Deleted {
+        /// The key of the file in `locking.tdb`.
+        file: [u8; 24],
+        /// What has become of the file.
+        result: Deleted,
+        /// The NTSTATUS with which Samba has refused, or 0.
+        status: u32,
     },
     /// The answer to [`Reply::Need`], with the same keys in the same order. Or, ahead of a request, the
     /// records that the sidecar will probably need.
@@ -220,6 +278,15 @@ pub enum Reply {
     /// The process must end at once, without storing or answering anything more. Its instance was superseded,
     /// or any answer to its client would be wrong. The client reconnects.
     Fence,
+    /// The storage of the share may not be mounted yet. Ask again in a moment.
+    Retry,
+    /// The reclaim is refused unless the file is in one of these states.
+    Compare {
+        /// What the client knows of the file.
+        known: FileState,
+    },
+    /// Delete this file, and report the result.
+    Delete(Box<Deletion>),
 }
 
 /// Why bytes are not a valid frame, or a message does not fit into one.
@@ -299,17 +366,26 @@ mod kind {
     pub(super) const ABANDON: u8 = 0x05;
     pub(super) const LOOK: u8 = 0x06;
     pub(super) const BREAK: u8 = 0x08;
-    pub(super) const POSITION: u8 = 0x09;
-    pub(super) const DELETE_MARK: u8 = 0x0A;
     pub(super) const LOCKS: u8 = 0x0B;
     pub(super) const STORE_OPEN: u8 = 0x0C;
     pub(super) const ENTER_SHARE: u8 = 0x0D;
+    pub(super) const HANDLE: u8 = 0x0E;
+    pub(super) const CHANGING: u8 = 0x0F;
+    pub(super) const SYNCED: u8 = 0x10;
+    pub(super) const RECLAIMING: u8 = 0x11;
+    pub(super) const RECLAIM_REFUSED: u8 = 0x12;
+    pub(super) const OPENING: u8 = 0x13;
+    pub(super) const NEXT_DELETION: u8 = 0x14;
+    pub(super) const DELETED: u8 = 0x15;
     pub(super) const WELCOME: u8 = 0x81;
     pub(super) const PROCEED: u8 = 0x82;
     pub(super) const REFUSE: u8 = 0x83;
     pub(super) const NEED: u8 = 0x84;
     pub(super) const FENCE: u8 = 0x85;
     pub(super) const SKIP: u8 = 0x86;
+    pub(super) const RETRY: u8 = 0x87;
+    pub(super) const COMPARE: u8 = 0x88;
+    pub(super) const DELETE_FILE: u8 = 0x89;
 }
 
 impl Request {
@@ -337,13 +413,14 @@ impl Request {
                 frame.bytes(key);
                 frame.bytes(value);
             }
-            Self::StoreOpen { key, value, tree_id, deletes_file } => {
-                let payload = bytes_len(key) + bytes_len(value) + 4 + 1;
+            Self::StoreOpen { key, value, tree_id, deletes_file, file_state } => {
+                let payload = bytes_len(key) + bytes_len(value) + 4 + 1 + FILE_STATE_LEN;
                 let mut frame = Encoder::begin(out, kind::STORE_OPEN, request_id, payload)?;
                 frame.bytes(key);
                 frame.bytes(value);
                 frame.fixed(&tree_id.to_le_bytes());
                 frame.u8(u8::from(*deletes_file));
+                frame.file_state(file_state);
             }
             Self::EnterShare { tree_id, directory, device } => {
                 let payload = 4 + bytes_len(directory) + 8;
@@ -367,15 +444,47 @@ impl Request {
                 frame.fixed(receiver);
                 frame.bytes(message);
             }
-            Self::Position { share_file_id, position } => {
-                let mut frame = Encoder::begin(out, kind::POSITION, request_id, 8 + 8)?;
-                frame.fixed(&share_file_id.to_le_bytes());
-                frame.fixed(&position.to_le_bytes());
+            Self::Handle { open, state } => {
+                let mut frame = Encoder::begin(out, kind::HANDLE, request_id, 4 + 8 + 8 + 2)?;
+                frame.fixed(&open.to_le_bytes());
+                frame.fixed(&state.position.to_le_bytes());
+                frame.fixed(&state.allocation_size.to_le_bytes());
+                frame.fixed(&[state.is_write_time_sticky.into(), state.has_marked_file.into()]);
             }
-            Self::DeleteMark { file, share_file_id } => {
-                let mut frame = Encoder::begin(out, kind::DELETE_MARK, request_id, file.len() + 8)?;
+            Self::Changing { file, opens, until_ns, changes_data, is_dirty } => {
+                let mut frame = Encoder::report(out, kind::CHANGING, request_id, file, opens, 8 + 2)?;
+                frame.fixed(&until_ns.to_le_bytes());
+                frame.fixed(&[(*changes_data).into(), (*is_dirty).into()]);
+            }
+            Self::Synced { file, opens, until_ns, synced } => {
+                let mut frame = Encoder::report(out, kind::SYNCED, request_id, file, opens, 8 + STAMP_LEN)?;
+                frame.fixed(&until_ns.to_le_bytes());
+                frame.stamp(synced);
+            }
+            Self::Reclaiming { open } => {
+                Encoder::begin(out, kind::RECLAIMING, request_id, 4)?.fixed(&open.to_le_bytes());
+            }
+            Self::ReclaimRefused { open, tree_id, refusal } => {
+                let mut frame = Encoder::begin(out, kind::RECLAIM_REFUSED, request_id, 4 + 4 + 1)?;
+                frame.fixed(&open.to_le_bytes());
+                frame.fixed(&tree_id.to_le_bytes());
+                frame.u8(*refusal as u8);
+            }
+            Self::Opening { file, path, may_write } => {
+                let payload = file.len() + bytes_len(path) + 1;
+                let mut frame = Encoder::begin(out, kind::OPENING, request_id, payload)?;
                 frame.fixed(file);
-                frame.fixed(&share_file_id.to_le_bytes());
+                frame.bytes(path);
+                frame.u8((*may_write).into());
+            }
+            Self::NextDeletion => {
+                Encoder::begin(out, kind::NEXT_DELETION, request_id, 0)?;
+            }
+            Self::Deleted { file, result, status } => {
+                let mut frame = Encoder::begin(out, kind::DELETED, request_id, file.len() + 1 + 4)?;
+                frame.fixed(file);
+                frame.u8(*result as u8);
+                frame.fixed(&status.to_le_bytes());
             }
             Self::Records { records } => {
                 let payload = records.iter().map(Record::encoded_len).sum::<usize>();
@@ -428,24 +537,56 @@ impl Request {
                 value: decoder.bytes("value")?,
                 tree_id: decoder.u32("tree_id")?,
                 deletes_file: decoder.flag("deletes_file")?,
+                file_state: decoder.file_state()?,
             },
             kind::ENTER_SHARE => Self::EnterShare {
                 tree_id: decoder.u32("tree_id")?,
                 directory: decoder.bytes("directory")?,
-                device: u64::from_le_bytes(decoder.fixed("device")?),
+                device: decoder.u64("device")?,
             },
             kind::DELETE => Self::Delete { database: decoder.database()?, key: decoder.bytes("key")? },
             kind::LOOK => Self::Look { database: decoder.database()?, key: decoder.bytes("key")? },
             kind::BREAK => {
                 Self::Break { receiver: decoder.fixed("receiver")?, message: decoder.bytes("message")? }
             }
-            kind::POSITION => Self::Position {
-                share_file_id: u64::from_le_bytes(decoder.fixed("share_file_id")?),
-                position: u64::from_le_bytes(decoder.fixed("position")?),
+            kind::HANDLE => Self::Handle {
+                open: decoder.u32("open")?,
+                state: HandleState {
+                    position: decoder.u64("position")?,
+                    allocation_size: decoder.u64("allocation_size")?,
+                    is_write_time_sticky: decoder.flag("is_write_time_sticky")?,
+                    has_marked_file: decoder.flag("has_marked_file")?,
+                },
             },
-            kind::DELETE_MARK => Self::DeleteMark {
+            kind::CHANGING => Self::Changing {
                 file: decoder.fixed("file")?,
-                share_file_id: u64::from_le_bytes(decoder.fixed("share_file_id")?),
+                opens: decoder.list("opens", |decoder| decoder.u32("opens"))?,
+                until_ns: decoder.i64("until_ns")?,
+                changes_data: decoder.flag("changes_data")?,
+                is_dirty: decoder.flag("is_dirty")?,
+            },
+            kind::SYNCED => Self::Synced {
+                file: decoder.fixed("file")?,
+                opens: decoder.list("opens", |decoder| decoder.u32("opens"))?,
+                until_ns: decoder.i64("until_ns")?,
+                synced: decoder.stamp()?,
+            },
+            kind::RECLAIMING => Self::Reclaiming { open: decoder.u32("open")? },
+            kind::RECLAIM_REFUSED => Self::ReclaimRefused {
+                open: decoder.u32("open")?,
+                tree_id: decoder.u32("tree_id")?,
+                refusal: decoder.one_of("refusal", &Refusal::ALL)?,
+            },
+            kind::OPENING => Self::Opening {
+                file: decoder.fixed("file")?,
+                path: decoder.bytes("path")?,
+                may_write: decoder.flag("may_write")?,
+            },
+            kind::NEXT_DELETION => Self::NextDeletion,
+            kind::DELETED => Self::Deleted {
+                file: decoder.fixed("file")?,
+                result: decoder.one_of("result", &Deleted::ALL)?,
+                status: decoder.u32("status")?,
             },
             kind::RECORDS => Self::Records {
                 records: decoder.list("records", |decoder| {
@@ -502,6 +643,23 @@ impl Reply {
             Self::Fence => {
                 Encoder::begin(out, kind::FENCE, request_id, 0)?;
             }
+            Self::Retry => {
+                Encoder::begin(out, kind::RETRY, request_id, 0)?;
+            }
+            Self::Compare { known } => {
+                Encoder::begin(out, kind::COMPARE, request_id, FILE_STATE_LEN)?.file_state(known);
+            }
+            Self::Delete(deletion) => {
+                let Deletion { share, directory, path, file, state, owner, uid } = &**deletion;
+                let names = [share, directory, path, owner].map(|name| bytes_len(name)).iter().sum::<usize>();
+                let payload = names + file.len() + FILE_STATE_LEN + 4;
+                let mut frame = Encoder::begin(out, kind::DELETE_FILE, request_id, payload)?;
+                [share, directory, path].into_iter().for_each(|name| frame.bytes(name));
+                frame.fixed(file);
+                frame.file_state(state);
+                frame.bytes(owner);
+                frame.fixed(&uid.to_le_bytes());
+            }
         }
         Ok(())
     }
@@ -524,6 +682,17 @@ impl Reply {
                 })?,
             },
             kind::FENCE => Self::Fence,
+            kind::RETRY => Self::Retry,
+            kind::COMPARE => Self::Compare { known: decoder.file_state()? },
+            kind::DELETE_FILE => Self::Delete(Box::new(Deletion {
+                share: decoder.bytes("share")?,
+                directory: decoder.bytes("directory")?,
+                path: decoder.bytes("path")?,
+                file: decoder.fixed("file")?,
+                state: decoder.file_state()?,
+                owner: decoder.bytes("owner")?,
+                uid: decoder.u32("uid")?,
+            })),
             _ => return Err(unknown_kind(kind)),
         };
         decoder.end()?;
@@ -590,6 +759,12 @@ fn unknown_kind(kind: u8) -> FrameError {
     FrameError::Value { field: "kind", offset: 4, value: u64::from(kind) }
 }
 
+/// The encoded length of a [`FileStamp`].
+const STAMP_LEN: usize = 3 * 8;
+
+/// The encoded length of a [`FileState`].
+const FILE_STATE_LEN: usize = STAMP_LEN + 8 + 1 + 8;
+
 /// The encoded length of a byte string.
 fn bytes_len(bytes: &[u8]) -> usize {
     4 + bytes.len()
@@ -627,6 +802,35 @@ impl<'a> Encoder<'a> {
         frame.u8(database as u8);
         frame.bytes(key);
         Ok(())
+    }
+
+    /// Begins a message about a file and its opens, after which `more` bytes follow.
+    fn report(
+        out: &'a mut Vec<u8>,
+        kind: u8,
+        request_id: u32,
+        file: &[u8; 24],
+        opens: &[u32],
+        more: usize,
+    ) -> Result<Self, FrameError> {
+        let mut frame = Self::begin(out, kind, request_id, file.len() + 4 + size_of_val(opens) + more)?;
+        frame.fixed(file);
+        frame.u32(opens.len());
+        opens.iter().for_each(|open| frame.fixed(&open.to_le_bytes()));
+        Ok(frame)
+    }
+
+    fn stamp(&mut self, stamp: &FileStamp) {
+        self.fixed(&stamp.size.to_le_bytes());
+        self.fixed(&stamp.write_time_ns.to_le_bytes());
+        self.fixed(&stamp.change_time_ns.to_le_bytes());
+    }
+
+    fn file_state(&mut self, state: &FileState) {
+        self.stamp(&state.synced);
+        self.fixed(&state.changing_until_ns.to_le_bytes());
+        self.u8(state.is_dirty.into());
+        self.fixed(&state.root_device.to_le_bytes());
     }
 
     fn fixed(&mut self, bytes: &[u8]) {
@@ -692,6 +896,42 @@ impl<'a> Decoder<'a> {
         self.fixed(field).map(u32::from_le_bytes)
     }
 
+    fn u64(&mut self, field: &'static str) -> Result<u64, FrameError> {
+        self.fixed(field).map(u64::from_le_bytes)
+    }
+
+    fn i64(&mut self, field: &'static str) -> Result<i64, FrameError> {
+        self.fixed(field).map(i64::from_le_bytes)
+    }
+
+    fn stamp(&mut self) -> Result<FileStamp, FrameError> {
+        Ok(FileStamp {
+            size: self.u64("size")?,
+            write_time_ns: self.i64("write_time_ns")?,
+            change_time_ns: self.i64("change_time_ns")?,
+        })
+    }
+
+    fn file_state(&mut self) -> Result<FileState, FrameError> {
+        Ok(FileState {
+            synced: self.stamp()?,
+            changing_until_ns: self.i64("changing_until_ns")?,
+            is_dirty: self.flag("is_dirty")?,
+            root_device: self.u64("root_device")?,
+        })
+    }
+
+    /// One of these values, by its position.
+    fn one_of<T: Copy>(&mut self, field: &'static str, values: &[T]) -> Result<T, FrameError> {
+        let offset = self.offset;
+        let number = self.u8(field)?;
+        values.get(usize::from(number)).copied().ok_or(FrameError::Value {
+            field,
+            offset,
+            value: number.into(),
+        })
+    }
+
     fn bytes(&mut self, field: &'static str) -> Result<Vec<u8>, FrameError> {
         let offset = self.offset;
         let length = self.u32(field)?;
@@ -705,12 +945,7 @@ impl<'a> Decoder<'a> {
     }
 
     fn flag(&mut self, field: &'static str) -> Result<bool, FrameError> {
-        let offset = self.offset;
-        match self.u8(field)? {
-            0 => Ok(false),
-            1 => Ok(true),
-            other => Err(FrameError::Value { field, offset, value: u64::from(other) }),
-        }
+        self.one_of(field, &[false, true])
     }
 
     fn optional_bytes(&mut self, field: &'static str) -> Result<Option<Vec<u8>>, FrameError> {
@@ -732,10 +967,7 @@ impl<'a> Decoder<'a> {
     }
 
     fn database(&mut self) -> Result<Database, FrameError> {
-        let offset = self.offset;
-        let number = self.u8("database")?;
-        let unknown = FrameError::Value { field: "database", offset, value: u64::from(number) };
-        Database::from_wire(number).ok_or(unknown)
+        self.one_of("database", &Database::ALL)
     }
 
     fn tdb_error(&mut self) -> Result<TdbError, FrameError> {
@@ -757,6 +989,13 @@ impl<'a> Decoder<'a> {
 mod tests {
     use super::*;
 
+    const FILE_STATE: FileState = FileState {
+        synced: FileStamp { size: 1, write_time_ns: -2, change_time_ns: 3 },
+        changing_until_ns: 4,
+        is_dirty: true,
+        root_device: 5,
+    };
+
     fn requests() -> Vec<Request> {
         let record = |value| Record { database: Database::Leases, key: vec![7; 32], value };
         vec![
@@ -771,13 +1010,39 @@ mod tests {
             Request::Store { database: Database::OpenGlobal, key: vec![0, 0, 0, 9], value: vec![3; 648] },
             Request::Store { database: Database::Locking, key: Vec::new(), value: Vec::new() },
             Request::Locks { key: vec![1; 24], released: vec![2; 72], taken: Vec::new() },
-            Request::StoreOpen { key: vec![0, 0, 0, 9], value: vec![3; 648], tree_id: 7, deletes_file: true },
+            Request::StoreOpen {
+                key: vec![0, 0, 0, 9],
+                value: vec![3; 648],
+                tree_id: 7,
+                deletes_file: true,
+                file_state: FILE_STATE,
+            },
             Request::EnterShare { tree_id: 9, directory: b"/srv/data".to_vec(), device: 0xFD01 },
             Request::Delete { database: Database::TconGlobal, key: vec![1, 2, 3, 4] },
             Request::Look { database: Database::OpenGlobal, key: vec![9, 8, 7, 6] },
             Request::Break { receiver: [6; 24], message: vec![5; 33] },
-            Request::Position { share_file_id: u64::MAX - 1, position: 0x1000 },
-            Request::DeleteMark { file: [7; 24], share_file_id: 0x2000 },
+            Request::Handle {
+                open: 9,
+                state: HandleState {
+                    position: 1,
+                    allocation_size: 2,
+                    is_write_time_sticky: true,
+                    has_marked_file: false,
+                },
+            },
+            Request::Changing {
+                file: [7; 24],
+                opens: vec![9, 10],
+                until_ns: -1,
+                changes_data: true,
+                is_dirty: false,
+            },
+            Request::Synced { file: [7; 24], opens: Vec::new(), until_ns: 8, synced: FILE_STATE.synced },
+            Request::Reclaiming { open: 9 },
+            Request::ReclaimRefused { open: 9, tree_id: 7, refusal: Refusal::NotTriedReadOnly },
+            Request::Opening { file: [7; 24], path: b"a/b".to_vec(), may_write: true },
+            Request::NextDeletion,
+            Request::Deleted { file: [7; 24], result: Deleted::Failed, status: 0xC000_0022 },
             Request::Records { records: Vec::new() },
             Request::Records { records: vec![record(None), record(Some(Vec::new())), record(Some(vec![1]))] },
             Request::Abandon { tdb_error: TdbError::Oom },
@@ -793,6 +1058,17 @@ mod tests {
             Reply::Skip,
             Reply::Need { keys: vec![wanted(Database::Locking), wanted(Database::Brlock)] },
             Reply::Fence,
+            Reply::Retry,
+            Reply::Compare { known: FILE_STATE },
+            Reply::Delete(Box::new(Deletion {
+                share: b"data".to_vec(),
+                directory: b"/srv/data".to_vec(),
+                path: b"a/b".to_vec(),
+                file: [7; 24],
+                state: FILE_STATE,
+                owner: b"S-1-22-1-1000".to_vec(),
+                uid: 1000,
+            })),
         ]
     }
 
@@ -813,7 +1089,7 @@ mod tests {
         for (request_id, request) in (1..).zip(requests()) {
             assert_eq!(Request::decode(&encoded_request(&request, request_id)), Ok((request_id, request)));
         }
-        for (request_id, reply) in (u32::MAX - 9..).zip(replies()) {
+        for (request_id, reply) in (u32::MAX - 19..).zip(replies()) {
             assert_eq!(Reply::decode(&encoded_reply(&reply, request_id)), Ok((request_id, reply)));
         }
     }

@@ -24,11 +24,13 @@
 //! - The socket and the page are in one directory, [`PRIVATE_DIR`] in the *run directory* ([`RUN_DIR_ENV`]).
 //!   The sidecar creates it, and only the sidecar's user and root can access it.
 
+mod file;
 pub mod frame;
 pub mod page;
 mod run_dir;
 mod tdb;
 
+pub use file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal};
 pub use frame::{FrameBuffer, FrameError, Record, RecordKey, Reply, Request};
 pub use page::{
     BoundService, LeaseWriter, Limits, NodeSlot, PageError, PageLease, PageReader, PageWriter, Prelude,
@@ -48,8 +50,6 @@ pub const SOCKET_FILE: &str = "private/shim.sock";
 /// The shared page in the run directory.
 pub const PAGE_FILE: &str = "private/page";
 
-/// The mode (`st_ex_mode`) in the record of an orphan that the sidecar has placed. No file has this mode. It
-/// means that `smbd` reads the metadata of the file when the open is reclaimed. The time of creation
-/// (`st_ex_btime`) in such a record is a time at which the file existed. A file that was created later is
-/// another file.
+/// The mode (`st_ex_mode`) in the record of an orphan that the sidecar has placed. No file has this mode. So
+/// Samba's own comparison refuses the reclaim, unless the shim has compared the file in its place.
 pub const MODE_TO_BE_READ: u64 = u64::from_le_bytes(*b"HOLDFAST");

@@ -23,10 +23,12 @@
 //!    1096        8  main_process                 the process id of its main process
 //!    1104        8  main_process_started_at      the start time of that process, from /proc/PID/stat
 //!    1112        4  lock_len                     bytes of one lock in brlock.tdb; 0 until it is known
-//!    1116     2980  (zero)
+//!    1116        4  deleters_wanted              grows by one for each process that smbd is to fork
+//!    1120     2976  (zero)
 //!    4096   131072  ids                          2^20 bits; bit (id xor id / 2^20) mod 2^20 per tracked id
 //!  135168    32768  files                        2^18 bits; bit (key_hash mod 2^18) per tracked file id,
-//!                                              and one more if several tracked opens have it
+//!                                              one more if several tracked opens have it,
+//!                                              and one more if it is to be deleted
 //!  167936    32768  leases                       2^18 bits; bit (key_hash mod 2^18) per tracked lease key
 //!  200704   131072  elsewhere                    2^20 bits; the same per open that others may have
 //!  331776           PAGE_LEN: 81 pages of 4 KiB
@@ -103,7 +105,8 @@ struct PageLayout {
     main_process: AtomicU64,
     main_process_started_at: AtomicU64,
     lock_len: AtomicU32,
-    zero_to_page_end: [u8; 2980],
+    deleters_wanted: AtomicU32,
+    zero_to_page_end: [u8; 2976],
     ids: [AtomicU64; ID_BITS / 64],
     files: [AtomicU64; KEY_BITS / 64],
     leases: [AtomicU64; KEY_BITS / 64],
@@ -218,6 +221,12 @@ fn key_bit(key: &[u8]) -> usize {
 fn shared(file_id: &[u8]) -> Vec<u8> {
     const SHARED: &[u8] = b"shared";
     [file_id, SHARED].concat()
+}
+
+/// The same for a file that is to be deleted.
+fn deleted(file_id: &[u8]) -> Vec<u8> {
+    const DELETED: &[u8] = b"deleted";
+    [file_id, DELETED].concat()
 }
 
 fn is_set(bitmap: &[AtomicU64], bit: usize) -> bool {
@@ -364,6 +373,16 @@ impl PageWriter {
     /// Removes the mark, when at most one tracked open of the file is left.
     pub fn clear_shared_file(&mut self, file_id: &[u8]) {
         self.clear_file(&shared(file_id));
+    }
+
+    /// Sets whether a file is to be deleted: processes then ask before they open it.
+    pub fn set_deleted_file(&mut self, file_id: &[u8], is_deleted: bool) {
+        if is_deleted { self.set_file(&deleted(file_id)) } else { self.clear_file(&deleted(file_id)) }
+    }
+
+    /// Makes the main process of `smbd` fork a process that asks for files to delete.
+    pub fn want_deleter(&mut self) {
+        self.mapping.layout().deleters_wanted.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Tracks a lease by its key in `leases.tdb` (client guid and lease key).
@@ -685,6 +704,16 @@ impl PageReader {
     /// Whether several tracked opens may have this file. False is always right.
     pub fn may_share_file(&self, file_id: &[u8]) -> bool {
         self.may_track_file(&shared(file_id))
+    }
+
+    /// Whether this file may have to be deleted for a dead process. False is always right.
+    pub fn may_delete_file(&self, file_id: &[u8]) -> bool {
+        self.may_track_file(file_id) && self.may_track_file(&deleted(file_id))
+    }
+
+    /// How often [`PageWriter::want_deleter`] was called. It wraps around.
+    pub fn deleters_wanted(&self) -> u32 {
+        self.mapping.layout().deleters_wanted.load(Ordering::SeqCst)
     }
 
     /// Whether this lease may be tracked. False is always right.

@@ -20,11 +20,11 @@
 //!
 //! # The thread
 //!
-//! It also maintains the connection to the sidecar ([`sidecar::keep_connected`]). All signals are blocked in
-//! this thread, so `smbd`'s handlers run in the same threads as without it. The one exception is the signal
-//! with which the C library's `setuid` changes all threads of a process; it cannot be blocked. Samba does not
-//! use that function: it changes the user of one thread with system calls, so this thread keeps the user that
-//! started `smbd`.
+//! It also maintains the connection to the sidecar, by a function that it is given. All signals are blocked
+//! in this thread, so `smbd`'s handlers run in the same threads as without it. The one exception is the
+//! signal with which the C library's `setuid` changes all threads of a process; it cannot be blocked. Samba
+//! does not use that function: it changes the user of one thread with system calls, so this thread keeps the
+//! user that started `smbd`.
 //!
 //! After its start, the thread never allocates memory or takes a lock that would stay locked after a fork.
 //! Each forked process starts its own thread.
@@ -43,6 +43,10 @@
 
 #![expect(unsafe_code, reason = "timers, signals and threads are C interfaces")]
 
+pub(crate) mod event;
+pub(crate) mod exclusive;
+pub(crate) mod instance;
+
 use std::cell::UnsafeCell;
 use std::ffi::{CStr, c_int, c_void};
 use std::mem::{self, MaybeUninit};
@@ -52,12 +56,9 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 use frame::PageReader;
 use frame::page::now_ns;
 
-use crate::event::Event;
-use crate::exclusive::Exclusive;
-use crate::syslog::Problem;
-use crate::{process, sidecar};
-
-const NS_PER_SEC: u64 = 1_000_000_000;
+use self::event::{Event, NS_PER_SEC, timespec};
+use self::exclusive::Exclusive;
+use crate::abi::syslog::Problem;
 
 /// How often the thread checks the lease as long as there is no page.
 const FENCE_TICK_DEFAULT_NS: u64 = 100_000_000;
@@ -106,8 +107,9 @@ static ARMED: AtomicBool = AtomicBool::new(false);
 /// Wakes the thread before its next check.
 static WAKE: Event = Event::new();
 
-/// Creates the timer and the thread of this process.
-pub(crate) fn begin() {
+/// Creates the timer and the thread of this process. The thread calls `after_check` after each check; it must
+/// neither wait nor allocate memory.
+pub(crate) fn begin(after_check: fn()) {
     // SAFETY: no other thread of this process uses it. This process was just forked, or did not belong to an
     // instance before.
     *unsafe { DEADLINE_NS.take_over() } = 0;
@@ -115,7 +117,7 @@ pub(crate) fn begin() {
         TIMER.store(timer, Ordering::Relaxed);
         // A child of a bound process is bound too, and must always have a deadline.
         follow_lease();
-        start_thread()
+        start_thread(after_check)
     });
     ARMED.store(is_armed, Ordering::Relaxed);
     if !is_armed {
@@ -155,7 +157,7 @@ pub(crate) fn follow_page(path: &CStr) -> bool {
 /// Ends this process if it must not continue. If this returns and the page names this instance, the kernel
 /// will end the process at the end of the lease at the latest.
 pub(crate) fn check() {
-    let (Some(page), Some(process)) = (page(), process::current()) else { return };
+    let (Some(page), Some(process)) = (page(), instance::current()) else { return };
     match page.serving_until(&process.instance) {
         Some(deadline_ns) if now_ns() >= deadline_ns => end_process(),
         // The timer is set, and the thread updates it.
@@ -185,7 +187,7 @@ pub(crate) fn end_process() -> ! {
 fn follow_lease() -> Option<u64> {
     DEADLINE_NS.with(|set_to| {
         // The page is read under the lock, so that the last thread to set the timer uses the newest deadline.
-        let (page, process) = page().zip(process::current())?;
+        let (page, process) = page().zip(instance::current())?;
         let Some(deadline_ns) = page.serving_until(&process.instance) else {
             return if is_bound() { end_process() } else { None };
         };
@@ -203,7 +205,9 @@ fn follow_lease() -> Option<u64> {
 }
 
 /// The main loop of the thread.
-extern "C" fn run_thread(_: *mut c_void) -> *mut c_void {
+extern "C" fn run_thread(after_check: *mut c_void) -> *mut c_void {
+    // SAFETY: `start_thread` passes such a function.
+    let after_check = unsafe { mem::transmute::<*mut c_void, fn()>(after_check) };
     // SAFETY: the first takes a C string. Both apply only to this thread. An ordinary user may not raise the
     // priority; then it does not change.
     unsafe {
@@ -213,14 +217,14 @@ extern "C" fn run_thread(_: *mut c_void) -> *mut c_void {
     loop {
         let wanted = WAKE.times();
         let lease_ns = follow_lease().unwrap_or(u64::MAX);
-        sidecar::keep_connected();
+        after_check();
         WAKE.wait(wanted, tick_ns(lease_ns));
     }
 }
 
-fn start_thread() -> bool {
+fn start_thread(after_check: fn()) -> bool {
     // SAFETY: all-zero bytes are valid for these types, and each is initialised before it is read. The
-    // thread's function takes no argument and uses only statics.
+    // thread's function gets a function, and uses only statics.
     unsafe {
         let (mut all, mut before): (libc::sigset_t, libc::sigset_t) = mem::zeroed();
         libc::sigfillset(&mut all);
@@ -231,7 +235,7 @@ fn start_thread() -> bool {
         // The thread inherits the signal mask, so it never receives a signal.
         libc::pthread_sigmask(libc::SIG_SETMASK, &all, &mut before);
         let mut thread = mem::zeroed();
-        let error = libc::pthread_create(&mut thread, &attributes, run_thread, ptr::null_mut());
+        let error = libc::pthread_create(&mut thread, &attributes, run_thread, after_check as *mut c_void);
         libc::pthread_sigmask(libc::SIG_SETMASK, &before, ptr::null_mut());
         libc::pthread_attr_destroy(&mut attributes);
         error == 0
@@ -265,11 +269,6 @@ fn tick_ns(lease_ns: u64) -> u64 {
         Some(told) => told,
     };
     told.min(lease_ns / CHECKS_IN_A_LEASE).clamp(*FENCE_TICK_NS.start(), *FENCE_TICK_NS.end())
-}
-
-pub(crate) fn timespec(ns: u64) -> libc::timespec {
-    // Both fit: the seconds of a u64 of nanoseconds are far below 2^63.
-    libc::timespec { tv_sec: (ns / NS_PER_SEC).cast_signed(), tv_nsec: (ns % NS_PER_SEC).cast_signed() }
 }
 
 /// Pages that one thread adds and others read. It has no lock that could stay locked in a forked child.

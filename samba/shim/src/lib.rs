@@ -1,45 +1,29 @@
 //! `libholdfast_tdb.so`: the library that `smbd` preloads. With it, no durable open is acknowledged before
-//! the cluster has committed it.
+//! the cluster has committed it, and no change through such an open is lost without an error.
 //!
-//! It interposes the libtdb calls with which Samba stores its opens. For the five databases of
-//! [`frame::Database`], it checks in the shared page whether a store or delete concerns the cluster. If so,
-//! it asks the sidecar, and makes the real call only after `Proceed`. All other calls go directly to libtdb,
-//! after a few memory loads.
-//!
-//! It also interposes functions of Samba itself. Some provide what no record contains. Others let a reclaim
-//! succeed that Samba would refuse.
+//! It has two ways into Samba. It interposes libtdb, and so sees the *records* of opens. For the five
+//! databases of [`frame::Database`], it checks in the shared page whether a store or delete concerns the
+//! cluster. If so, it asks the sidecar, and makes the real call only after `Proceed`. And it is a *VFS
+//! module* above those of each share, and so sees the files.
 //!
 //! ```text
-//!   smbd ── tdb_store ──► interpose ── concerns the cluster? ── no ───────────────► libtdb
-//!                             │ yes                                                   ▲
-//!                             └► sidecar::ask ══ unix socket ══► holdfast ── Proceed ─┘
+//!   smbd ── tdb_store ──► records ── concerns the cluster? ── no ─────────────────► libtdb
+//!     │                      │ yes                                                    ▲
+//!     │                      └► connection ══ unix socket ══► holdfast ── Proceed ────┘
+//!     │                             ▲
+//!     └── pwrite, rename … ──► module ──► the modules of the share, and a sync before the response
 //!   a thread ── every few ms ──► fence: until when may it serve? ──► a timer that sends SIGKILL
 //! ```
 //!
-//! | module | contents |
+//! Each layer uses only those below it:
+//!
+//! | layer | contents |
 //! |---|---|
-//! | `interpose` | the exported functions that libtdb's callers use |
-//! | `libtdb` | the real functions, and libtdb's types |
-//! | `databases` | the database of each `TDB_CONTEXT`, and the last refusal |
-//! | `client` | the address of the client that this process serves |
-//! | `create_file` | whether the last CREATE had FILE_DELETE_ON_CLOSE |
-//! | `close_request` | which changes are part of a CLOSE, and concern no other open |
-//! | `refused_create` | the file of a CREATE that the cluster has refused |
-//! | `create_contexts` | the create contexts of a reclaim by a Linux client |
-//! | `delete_mark` | the open that has marked its file for deletion |
-//! | `file_position` | the file positions that clients set |
-//! | `tree_connect` | the tree connect of the current request, and the directory of its share |
-//! | `messages` | messages that ask for the break of an oplock or a lease |
-//! | `nt_status` | the status for a client whose claim was refused |
-//! | `reclaim` | the metadata of a file when an open of it is reclaimed |
-//! | `moved_file` | the name of a file that was being renamed when its node died |
-//! | `chain_locks` | the number of locks that this process holds |
-//! | `own_opens` | the opens that this process has stored |
-//! | `concern` | which calls concern the cluster: a pure function of the page |
-//! | `process` | the instance: one start of `smbd`, with all forked processes |
-//! | `sidecar` | the connection to the sidecar, and its requests |
-//! | `fence` | the page, the thread, and the timer |
-//! | `exclusive`, `event` | synchronisation between this thread and that of `smbd`, safe at a fork |
+//! | `records` | the interposed functions of libtdb: which stores concern the cluster |
+//! | `module` | the VFS module: the gate, write-through, reclaims, deletions |
+//! | `connection` | the connection to the sidecar, and its requests |
+//! | `fence` | the instance, the shared page, the thread and the timer |
+//! | `abi` | the types and the real functions of Samba and its libraries, and what differs between versions |
 //!
 //! # Limits
 //!
@@ -51,38 +35,20 @@
 //!
 //! - Without [`frame::RUN_DIR_ENV`], `smbd` works as if the library were not loaded. With it, a process in
 //!   which the library cannot work refuses all tree connects, and writes the reason to syslog once.
+//! - Only functions that Samba calls from another library are interposed. The linker may bind calls within
+//!   one library (`-Bsymbolic-functions`).
 //! - `errno` after a call is that of libtdb.
 //! - A process that was ever bound never outlives the service lease: the kernel has the timer.
 //! - A forked child never uses its parent's connection or timer.
 //! - A process waits for the sidecar while it holds the chain lock of a record. So the sidecar must answer
-//!   each process independently of all others, and must not need a chain lock for that. Only the answer to
-//!   [`frame::Request::Look`] may take longer, and a process never sends this request while it holds a lock.
+//!   each process independently of all others, and must not need a chain lock for that. The exceptions are in
+//!   [`frame::frame`].
 
-mod chain_locks;
-mod client;
-mod close_request;
-mod concern;
-mod create_contexts;
-mod create_file;
-mod databases;
-mod delete_mark;
-mod event;
-mod exclusive;
+mod abi;
+mod connection;
 mod fence;
-mod file_position;
-mod interpose;
-mod libtdb;
-mod messages;
-mod moved_file;
-mod nt_status;
-mod own_opens;
-mod process;
-mod recent;
-mod reclaim;
-mod refused_create;
-mod sidecar;
-mod syslog;
-mod tree_connect;
+mod module;
+mod records;
 
 /// The shared object that cargo built together with the running test or program.
 ///

@@ -104,12 +104,6 @@ impl NtTime {
 
     const TICKS_PER_SECOND: u64 = 10_000_000;
 
-    /// The time that is later by `time`.
-    pub(crate) fn after(self, time: Duration) -> Self {
-        let ticks = u64::try_from(time.as_nanos() / 100).unwrap_or(u64::MAX);
-        Self(self.0.saturating_add(ticks))
-    }
-
     /// The same instant in whole microseconds since 1970, as in share-mode entries.
     pub(crate) fn to_unix_micros(self) -> UnixMicros {
         let ticks = self.0.saturating_sub(Self::UNIX_EPOCH);

@@ -118,7 +118,7 @@ pub struct DurableCookie {
     pub close_write_time: NtTime,
     /// Whether the open was made with FILE_DELETE_ON_CLOSE. Since 4.25.
     pub initial_delete_on_close: bool,
-    /// The file's metadata. smbd refuses a reclaim if they have changed.
+    /// The file's metadata. Without the shim, smbd refuses a reclaim if they have changed.
     pub stat: CookieStat,
 }
 
@@ -147,7 +147,7 @@ pub struct CookieStat {
     pub mtime: UnixNanos,
     /// `st_ctim`.
     pub ctime: UnixNanos,
-    /// The creation time that smbd shows to clients. [`frame::MODE_TO_BE_READ`] gives it another meaning.
+    /// The creation time that smbd shows to clients.
     pub btime: UnixNanos,
     /// `st_blksize`.
     pub block_size: u64,

@@ -1,7 +1,6 @@
 //! Images of opens, captured from their records.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
 
 use frame::{Database, RecordKey};
 use samba::image::ImageError;
@@ -101,8 +100,10 @@ fn position_set_by_a_client_stays_until_smbd_stores_one() {
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "batch_v2");
         let mut image = situation.image();
-        assert_eq!(image.set_position(image.cookie().position), Ok(ImageChange::Same));
-        assert_eq!(image.set_position(0x1000), Ok(ImageChange::Changed));
+        let allocation_size = image.cookie().initial_allocation_size;
+        let at = |position| frame::HandleState { position, allocation_size, ..Default::default() };
+        assert_eq!(image.set_handle_state(&at(image.cookie().position)), Ok(ImageChange::Same));
+        assert_eq!(image.set_handle_state(&at(0x1000)), Ok(ImageChange::Changed));
         assert_eq!(image.describe(share()).position, 0x1000);
 
         let stored = situation.value(Database::OpenGlobal);
@@ -500,25 +501,5 @@ fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
         image.update_locking(Some(&record.encode(layout))).unwrap();
         image.restore_name(path, name_hash);
         assert_eq!(image.path(), "renamed");
-    }
-}
-
-/// A CREATE can be delayed by a recovery of CTDB, which takes half a minute, and creates its file afterwards.
-#[test]
-fn file_of_a_delayed_create_belongs_to_the_open() {
-    for layout in Layout::ALL {
-        let made_at = SystemTime::now();
-        let mut image = Situation::load(layout, "rwh_v2_locks").image();
-        assert!(!image.can_be_of_file_made_at(made_at), "the test data are older");
-        let mut open = image.open_global().clone();
-        open.open_time = NtTime::from(made_at - Duration::from_secs(30));
-        open.backend_cookie.as_mut().unwrap().stat.mtime =
-            NtTime::from(made_at + Duration::from_millis(1)).into();
-        image.update_open_global(&open.encode(layout)).unwrap();
-        assert!(image.can_be_of_file_made_at(made_at));
-        assert!(
-            !image.can_be_of_file_made_at(made_at + Duration::from_secs(2)),
-            "a younger file is another one"
-        );
     }
 }

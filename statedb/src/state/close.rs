@@ -64,6 +64,10 @@ impl State {
             self.close_open(id, None);
             return None;
         }
+        if let Some(reason) = open.description.file_state.and_then(|known| known.loss()) {
+            self.close_open(id, Some(reason));
+            return None;
+        }
         let until = open.deadline().unwrap_or_else(|| {
             let lost_at = self.declared_down_at(open).unwrap_or(self.now);
             lost_at.after(open.description.durable_open_timeout)

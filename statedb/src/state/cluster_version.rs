@@ -22,8 +22,12 @@ impl ClusterVersion {
     /// [`Command::MoveAddress`](super::Command::MoveAddress).
     pub const DRAINS_NODES: Self = Self(2);
 
+    /// Adds [`FileState`](super::FileState) and the requests about it, claims that an SMB server grants or
+    /// refuses later, and [`Request::KeepFile`](super::Request::KeepFile).
+    pub const KNOWS_FILE_STATES: Self = Self(3);
+
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self::DRAINS_NODES;
+    pub const NEWEST: Self = Self::KNOWS_FILE_STATES;
 }
 
 impl fmt::Display for ClusterVersion {

@@ -5,10 +5,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::state::{
-    Arbiter, ByteRangeLock, ChangeSettings, ClusterVersion, Create, CreateGuid, Dialect, Directory,
-    DurableFileId, FileKey, HookReport, ImageDigest, Incarnation, Instance, LeaseId, LeaseState, Lock,
-    Millis, NodeId, OpenDescription, OplockLevel, Owner, PublicAddress, SessionId, SettingsChange, ShareName,
-    Sid,
+    Arbiter, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion, Create, CreateGuid, Dialect,
+    Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport, ImageDigest, Incarnation,
+    Instance, LeaseId, LeaseState, Lock, Millis, NodeId, OpenDescription, OplockLevel, Owner, PublicAddress,
+    SessionId, SettingsChange, ShareName, Sid,
 };
 
 /// One entry of the log that changes the state.
@@ -235,6 +235,30 @@ pub enum Request {
         /// Some of the directories that it leads to: there can be others for each client.
         directories: BTreeSet<Directory>,
     },
+    /// The same as [`Self::Reclaim`], if the proposer has further checks to make. The reclaim counts with
+    /// [`Self::GrantClaim`]. After [`Self::Disconnect`], the client can try again.
+    Claim(Reclaim),
+    /// A client is about to be told that it has the open of a claim back.
+    GrantClaim {
+        /// The open.
+        open: DurableFileId,
+        /// The time that was left until its deadline at the claim.
+        left: Millis,
+    },
+    /// No client can have the open of a claim back. It is closed.
+    RefuseClaim {
+        /// The open.
+        open: DurableFileId,
+        /// Why not.
+        reason: CloseReason,
+    },
+    /// A file is about to be changed.
+    FileChanging(FileChanging),
+    /// Changes of a file are on stable storage.
+    FileSynced(FileSynced),
+    /// A client wants to write to a file that a dead SMB server should have deleted. The file stays then.
+    /// Refused if a client has the file open, or if it is being deleted.
+    KeepFile(FileKey),
 }
 
 /// Changed opens.
@@ -436,8 +460,31 @@ impl Request {
             | Self::ServeShare(_)
             | Self::ReleaseShare(_)
             | Self::ServeShareAt { .. } => true,
-            Self::Grant(_) | Self::Update(_) | Self::Reclaim(_) => arbiter != Arbiter::Cluster,
+            Self::Grant(_)
+            | Self::Update(_)
+            | Self::Reclaim(_)
+            | Self::Claim(_)
+            | Self::GrantClaim { .. }
+            | Self::RefuseClaim { .. }
+            | Self::FileChanging(_)
+            | Self::FileSynced(_)
+            | Self::KeepFile(_) => arbiter != Arbiter::Cluster,
             _ => arbiter == Arbiter::Cluster,
+        }
+    }
+
+    /// The oldest cluster version in which this request may be proposed.
+    #[must_use]
+    pub fn needs_version(&self) -> ClusterVersion {
+        match self {
+            Self::Grant(open) if open.file_state.is_some() => ClusterVersion::KNOWS_FILE_STATES,
+            Self::Claim(_)
+            | Self::GrantClaim { .. }
+            | Self::RefuseClaim { .. }
+            | Self::FileChanging(_)
+            | Self::FileSynced(_)
+            | Self::KeepFile(_) => ClusterVersion::KNOWS_FILE_STATES,
+            _ => ClusterVersion::default(),
         }
     }
 
@@ -445,7 +492,7 @@ impl Request {
     #[must_use]
     pub fn reclaims(&self) -> Option<DurableFileId> {
         match self {
-            Self::Reclaim(reclaim) => Some(reclaim.durable_file_id),
+            Self::Reclaim(reclaim) | Self::Claim(reclaim) => Some(reclaim.durable_file_id),
             Self::Create(create) => {
                 let again = create.contexts.durable_reconnect_v2.map(|again| again.durable_file_id);
                 create.contexts.durable_reconnect.or(again)
@@ -478,6 +525,12 @@ impl Request {
             Self::ServeShare(_) => "serve-share",
             Self::ReleaseShare(_) => "release-share",
             Self::ServeShareAt { .. } => "serve-share-at",
+            Self::Claim(_) => "claim",
+            Self::GrantClaim { .. } => "grant-claim",
+            Self::RefuseClaim { .. } => "refuse-claim",
+            Self::FileChanging(_) => "file-changing",
+            Self::FileSynced(_) => "file-synced",
+            Self::KeepFile(_) => "keep-file",
         }
     }
 }
@@ -533,6 +586,12 @@ impl fmt::Display for Request {
                 write!(f, " share={share}")?;
                 directories.iter().try_for_each(|directory| write!(f, " directory={directory}"))
             }
+            Self::Claim(claim) => write!(f, " open={}", claim.durable_file_id),
+            Self::GrantClaim { open, .. } => write!(f, " open={open}"),
+            Self::RefuseClaim { open, reason } => write!(f, " open={open} reason={reason}"),
+            Self::FileChanging(FileChanging { file, .. })
+            | Self::FileSynced(FileSynced { file, .. })
+            | Self::KeepFile(file) => write!(f, " file={file}"),
         }
     }
 }

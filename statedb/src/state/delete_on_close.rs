@@ -7,14 +7,14 @@
 //!
 //! SMB servers that decide for themselves also delete for themselves. The exception is a server that dies
 //! with an open whose file it would have deleted when the client disconnected. That file is deleted by the
-//! next serving node of the share, before it admits a client; or by any of the SMB servers that have common
-//! records.
+//! next serving node of the share, or by any of the SMB servers that have common records. A client that saves
+//! the file before that keeps it.
 
 use std::sync::Arc;
 
 use crate::state::{
-    Arbiter, EventKind, FileKey, LeaseId, NodeState, Open, OpenDescription, Outcome, Owner, Rejection,
-    ShareName, State,
+    Arbiter, EventKind, FileKey, FileState, LeaseId, NodeState, Open, OpenDescription, Outcome, Owner,
+    Rejection, ShareName, State,
 };
 
 /// A file that is to be deleted.
@@ -33,6 +33,8 @@ pub struct DeletePending {
     /// The image of the open that requested the deletion, by which another SMB server recognises the file.
     /// Empty if the cluster is the arbiter.
     pub image: Arc<[u8]>,
+    /// The states of the file that its client knew of. A file in another state was saved afterwards.
+    pub file_state: Option<FileState>,
     /// Whether the deletion is due, and which SMB server has to do it.
     pub state: DeleteState,
 }
@@ -78,6 +80,7 @@ impl State {
             parent_lease: description.parent_lease(),
             arbiter,
             image,
+            file_state: description.file_state,
             state: DeleteState::Pending,
         };
         self.deletes.entry(description.file).or_insert(pending);
@@ -96,6 +99,36 @@ impl State {
     pub(super) fn keep_reopened_file(&mut self, file: FileKey) {
         if self.deletes.get(&file).is_some_and(|pending| pending.state != DeleteState::Pending) {
             self.clear_delete_pending(file);
+        }
+    }
+
+    /// Cancels the deletion of a file that a client wants to write to, as long as no client has the file open
+    /// and no SMB server is deleting it.
+    pub(super) fn keep_file(&mut self, file: FileKey) -> Result<Outcome, Rejection> {
+        if self.is_delete_pending(file) {
+            return Err(Rejection::DeletePending(file));
+        }
+        self.clear_delete_pending(file);
+        Ok(Outcome::Updated)
+    }
+
+    /// Whether a file that is to be deleted cannot be opened (STATUS_DELETE_PENDING, MS-FSA 2.1.5.1.2). Among
+    /// SMB servers that decide for themselves, it can while all its opens are disconnected: they do not
+    /// keep a file from other clients.
+    #[must_use]
+    pub fn is_delete_pending(&self, file: FileKey) -> bool {
+        self.deletes.get(&file).is_some_and(|pending| {
+            pending.arbiter == Arbiter::Cluster
+                || matches!(pending.state, DeleteState::Due(Some(_)))
+                || self.opens.of_file(file).any(|open| open.connected_through().is_some())
+        })
+    }
+
+    /// Changes what is known about a file that is to be deleted.
+    pub(super) fn edit_deleted_file(&mut self, file: FileKey, edit: impl FnOnce(&mut FileState)) {
+        if let Some(known) = self.deletes.get_mut(&file).and_then(|pending| pending.file_state.as_mut()) {
+            edit(known);
+            self.changes.deletes.insert(file);
         }
     }
 

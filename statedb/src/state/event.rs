@@ -211,6 +211,33 @@ pub enum CloseReason {
     Reclaimed,
     /// An operator has closed it.
     Operator,
+    /// Its process or node has died while acknowledged changes were not on stable storage.
+    Dirty,
+    /// Somebody else has changed its file.
+    FileChanged,
+    /// Its file has gone back to an older state.
+    FileRolledBack,
+    /// Its file was not found.
+    FileMissing,
+    /// Its file has another device number on the node of the reclaim.
+    OtherDevice,
+    /// Its share has another path on the node of the reclaim.
+    OtherSharePath,
+    /// Its file has other opens, and this version of Samba reclaims none then.
+    SeveralOpens,
+    /// Samba has refused the reclaim for another reason, which is in its log.
+    SambaRefused,
+}
+
+impl CloseReason {
+    /// Whether its client could not have the open back, although it may have come in time.
+    #[must_use]
+    pub fn is_refusal(self) -> bool {
+        !matches!(
+            self,
+            Self::Expired | Self::Purged | Self::AppInstanceReplaced | Self::Reclaimed | Self::Operator
+        )
+    }
 }
 
 impl State {
@@ -319,6 +346,14 @@ impl fmt::Display for CloseReason {
             Self::AppInstanceReplaced => "app-instance-replaced",
             Self::Reclaimed => "reclaimed",
             Self::Operator => "operator",
+            Self::Dirty => "dirty",
+            Self::FileChanged => "file-changed",
+            Self::FileRolledBack => "file-rolled-back",
+            Self::FileMissing => "file-missing",
+            Self::OtherDevice => "other-device",
+            Self::OtherSharePath => "other-share-path",
+            Self::SeveralOpens => "several-opens",
+            Self::SambaRefused => "samba-refused",
         })
     }
 }

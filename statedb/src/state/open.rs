@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use crate::state::{
     AppInstance, Arbiter, ByteRangeLock, ClientGuid, CloseReason, CreateGuid, DurableFileId, FileKey,
-    LeaseId, Millis, Oplock, OplockState, Outcome, Owner, Rejection, SessionId, ShareName, Sid, State,
-    Timestamp, fnv_1a,
+    FileState, LeaseId, Millis, Oplock, OplockState, Outcome, Owner, Rejection, SessionId, ShareName, Sid,
+    State, Timestamp, fnv_1a,
 };
 
 /// An access mask (MS-SMB2 2.2.13.1): the access that an open was granted.
@@ -136,6 +136,8 @@ pub struct OpenDescription {
     pub is_replay_eligible: bool,
     /// The address of the client's machine when it opened the file. Empty if unknown. For operators only.
     pub client_address: Arc<str>,
+    /// The states of its file that its client knows of. `None` if its SMB server reports none.
+    pub file_state: Option<FileState>,
     /// What the SMB server needs to rebuild its own records; opaque here.
     pub image: Arc<[u8]>,
 }
@@ -145,6 +147,13 @@ impl OpenDescription {
     #[must_use]
     pub fn deletes_its_file(&self) -> bool {
         self.delete_on_close || self.create_options.deletes_on_close()
+    }
+
+    /// Whether its client was told of changes that are not on stable storage. The open is closed if it loses
+    /// its connection in this state.
+    #[must_use]
+    pub fn is_dirty(&self) -> bool {
+        self.file_state.is_some_and(|known| known.is_dirty)
     }
 
     /// Whether the open outlives the loss of its connection (MS-SMB2 3.3.7.1). A durable open does not if a

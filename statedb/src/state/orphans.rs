@@ -16,7 +16,8 @@
 use std::collections::BTreeSet;
 
 use crate::state::{
-    Create, DurableFileId, FileKey, Open, Operation, Outcome, Owner, Request, State, Timestamp, WaitingAction,
+    Create, DurableFileId, FileChanging, FileKey, FileSynced, Open, Operation, Outcome, Owner, Request,
+    State, Timestamp, WaitingAction,
 };
 
 impl State {
@@ -117,11 +118,18 @@ impl State {
             Request::Operate { open, operation } => self.files_affected_by_operation(*open, operation),
             Request::AckOplockBreak { open, .. }
             | Request::RequestResiliency { open, .. }
+            | Request::GrantClaim { open, .. }
+            | Request::RefuseClaim { open, .. }
             | Request::Disconnect(open)
             | Request::Close(open) => self.file_of(*open).into_iter().collect(),
             Request::Lock(lock) => self.file_of(lock.open).into_iter().collect(),
             Request::Note(note) => self.file_of(note.open).into_iter().collect(),
-            Request::Reclaim(reclaim) => self.file_of(reclaim.durable_file_id).into_iter().collect(),
+            Request::FileChanging(FileChanging { file, .. })
+            | Request::FileSynced(FileSynced { file, .. })
+            | Request::KeepFile(file) => [*file].into(),
+            Request::Reclaim(reclaim) | Request::Claim(reclaim) => {
+                self.file_of(reclaim.durable_file_id).into_iter().collect()
+            }
             // These concern no particular open. Where they break leases, the opens of dead nodes are
             // disconnected first.
             Request::Cancel { .. }

@@ -4,10 +4,11 @@
 //! this node.
 
 mod conflicts;
+pub(super) mod file_state;
 
 use crate::state::{
-    Arbiter, DurableFileId, ImageDigest, Open, OpenDescription, OpenState, Outcome, Owner, Reclaim,
-    Rejection, State, Timestamp, Update,
+    Arbiter, CloseReason, DurableFileId, EventKind, ImageDigest, Millis, Open, OpenDescription, OpenState,
+    Outcome, Owner, Reclaim, Rejection, State, Timestamp, Transition, TransitionKind, Update,
 };
 
 impl State {
@@ -42,7 +43,10 @@ impl State {
                 return Err(Rejection::IdentityChanged(description.durable_file_id));
             }
             self.check_limits(description, open.description.byte_range_locks.len())?;
-            updated.push(Open { description: description.clone(), ..open.clone() });
+            // Only the reports about the file change its state.
+            let file_state = open.description.file_state.map(|known| known.kept_for(description));
+            let description = OpenDescription { file_state, ..description.clone() };
+            updated.push(Open { description, ..open.clone() });
         }
         let limit = self.limits.locks_max;
         for change in &update.locks {
@@ -74,6 +78,45 @@ impl State {
     /// Accepts or refuses a reclaim that an SMB server reports. The server has compared the user, the
     /// ClientGuid, the lease context and the name.
     pub(super) fn reclaim(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<Outcome, Rejection> {
+        self.take_over_open(owner, reclaim)?;
+        self.connect_reclaimed_open(reclaim.durable_file_id, owner, None);
+        Ok(Outcome::Reclaimed)
+    }
+
+    /// The same for a server that has further checks to make. The open is its own meanwhile.
+    pub(super) fn claim(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<Outcome, Rejection> {
+        let id = reclaim.durable_file_id;
+        self.take_over_open(owner, reclaim)?;
+        self.transitions.extend(self.opens.get(id).map(|open| Transition::of(open, TransitionKind::Claimed)));
+        self.set_open_state(id, OpenState::Connected { owner, session: None });
+        Ok(Outcome::Reclaimed)
+    }
+
+    pub(super) fn grant_claim(
+        &mut self,
+        owner: Owner,
+        id: DurableFileId,
+        left: Millis,
+    ) -> Result<Outcome, Rejection> {
+        let reclaimed = TransitionKind::Reclaimed { by: owner, left };
+        self.transitions.push(Transition::of(self.connected_open(owner, id)?, reclaimed));
+        self.emit(None, EventKind::Reclaimed { open: id, owner });
+        Ok(Outcome::Updated)
+    }
+
+    pub(super) fn refuse_claim(
+        &mut self,
+        owner: Owner,
+        id: DurableFileId,
+        reason: CloseReason,
+    ) -> Result<Outcome, Rejection> {
+        self.reported_open(owner, id)?;
+        self.close_open(id, Some(reason));
+        Ok(Outcome::Closed)
+    }
+
+    /// Checks that `owner` may have a disconnected open, and gives the open its arbiter.
+    fn take_over_open(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<(), Rejection> {
         let id = reclaim.durable_file_id;
         let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
         if open.arbiter == Arbiter::Cluster {
@@ -94,8 +137,7 @@ impl State {
         if open.arbiter != arbiter {
             self.put_open(Open { arbiter, ..open.clone() });
         }
-        self.connect_reclaimed_open(id, owner, None);
-        Ok(Outcome::Reclaimed)
+        Ok(())
     }
 
     /// Whether an SMB server has the records of an open that may belong to another one: both are among the

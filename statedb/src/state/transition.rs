@@ -30,6 +30,8 @@ pub enum TransitionKind {
         /// The SMB service of that node.
         from: Owner,
     },
+    /// An SMB server has it, and checks whether a client may reclaim it.
+    Claimed,
     /// Its client has reclaimed it.
     Reclaimed {
         /// The new owner.

@@ -46,7 +46,11 @@
 //! grant OWNER open=ID [DESCRIPTION]
 //! update OWNER open=ID [DESCRIPTION]        changes only the named fields
 //! disconnect|close OWNER open=ID
-//! reclaim OWNER open=ID [create_guid=NAME]
+//! reclaim|claim OWNER open=ID [create_guid=NAME]
+//! grant-claim OWNER open=ID left=T
+//! refuse-claim OWNER open=ID                its file has gone back to an older state
+//! file-changing OWNER file=NAME [open=ID] [data] [dirty]
+//! file-synced OWNER file=NAME open=ID
 //! serve-share|release-share OWNER share=NAME
 //! serve-share-at OWNER share=NAME directory=PATH
 //!
@@ -127,6 +131,7 @@ scripts! {
     exactly_once,
     expiry,
     fencing,
+    file_states,
     grant_and_close,
     identity,
     kept_after_disconnect,

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use statedb::{
-    AppInstance, AppInstanceVersion, ByteRangeLock, Client, ClientGuid, Create, CreateContexts, CreateGuid,
-    CreateOptions, Dialect, Directory, Durability, DurableReconnectV2, DurableRequestV2, FileKey,
-    ImageDigest, Lease, LeaseEpoch, LeaseId, LeaseKey, LeaseVersion, Lock, LockElement, LockKind,
-    LockSequence, LocksChange, Note, OpenDescription, Operation, Oplock, OplockLevel, OplockState, Reclaim,
-    Request, SessionId, Share, ShareName, Sid, State, Update, fixtures,
+    AppInstance, AppInstanceVersion, ByteRangeLock, Client, ClientGuid, CloseReason, Create, CreateContexts,
+    CreateGuid, CreateOptions, Dialect, Directory, Durability, DurableReconnectV2, DurableRequestV2,
+    FileChanging, FileKey, FileStamp, FileSynced, ImageDigest, Lease, LeaseEpoch, LeaseId, LeaseKey,
+    LeaseVersion, Lock, LockElement, LockKind, LockSequence, LocksChange, Note, OpenDescription, Operation,
+    Oplock, OplockLevel, OplockState, Reclaim, Request, SessionId, Share, ShareName, Sid, State, Update,
+    fixtures,
 };
 
 use super::Result;
@@ -110,12 +111,28 @@ pub(crate) fn request(
         }
         "disconnect" => Request::Disconnect(open(args)?),
         "close" => Request::Close(open(args)?),
-        "reclaim" => {
+        "reclaim" | "claim" => {
             let durable_file_id = open(args)?;
             let made_with = fixtures::description(durable_file_id.0).create_guid;
             let create_guid = args.take("create_guid", create_guid)?.unwrap_or(made_with);
-            Request::Reclaim(Reclaim { durable_file_id, create_guid })
+            let reclaim = Reclaim { durable_file_id, create_guid };
+            if name == "claim" { Request::Claim(reclaim) } else { Request::Reclaim(reclaim) }
         }
+        "grant-claim" => Request::GrantClaim { open: open(args)?, left: args.required("left", length)? },
+        "refuse-claim" => Request::RefuseClaim { open: open(args)?, reason: CloseReason::FileRolledBack },
+        "file-changing" => Request::FileChanging(FileChanging {
+            file: files.key(&args.required("file", text)?),
+            opens: args.take("open", open_id)?.into_iter().collect(),
+            until_ns: 1,
+            changes_data: args.has("data"),
+            is_dirty: args.has("dirty"),
+        }),
+        "file-synced" => Request::FileSynced(FileSynced {
+            file: files.key(&args.required("file", text)?),
+            opens: vec![open(args)?],
+            until_ns: 1,
+            synced: FileStamp::default(),
+        }),
         "serve-share" => Request::ServeShare(args.required("share", share_name)?),
         "release-share" => Request::ReleaseShare(args.required("share", share_name)?),
         "serve-share-at" => Request::ServeShareAt {

@@ -213,15 +213,14 @@ fn records_that_a_recovery_brings_back_do_not_count_if_their_open_has_ended(
     // protect.
     for (is_known, may_exist) in [(true, false), (false, true)] {
         let databases = || cluster.databases(0).with_known_opens(move |_| is_known, move |_, _| may_exist);
-        assert!(databases().is_open(file).unwrap(), "known: {is_known}");
         databases().remove_stale_locks().unwrap();
         databases().remove_stale_entries(file).unwrap();
         assert!(locks().is_some(), "known: {is_known}");
-        assert!(databases().is_open(file).unwrap(), "known: {is_known}");
+        let share_modes = cluster.record(0, Database::Locking, &file_key(file));
+        assert!(share_modes.is_some_and(|record| !record.is_empty()), "known: {is_known}");
     }
 
     let databases = || cluster.databases(0).with_known_opens(move |known| known != id, |_, _| false);
-    assert!(!databases().is_open(file).unwrap());
     databases().remove_stale_locks().unwrap();
     assert_eq!(locks(), None);
     databases().remove_stale_entries(file).unwrap();

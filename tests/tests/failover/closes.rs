@@ -36,18 +36,28 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
     let cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap();
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     // With the first request, smbd stores the tree connect again.
-    share.create(CreateRequest::new("file-0")).await.unwrap().close().await.unwrap();
+    for path in ["file-0", "file-1"] {
+        share.create(CreateRequest::new(path)).await.unwrap().close().await.unwrap();
+    }
     let asked = || cluster.metric(0, "holdfast_smbd_wait_seconds_count");
     let before = asked().await;
     for round in 0..ROUNDS {
         let path = format!("file-{}", round % 2);
         let open = share.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap();
         open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
-        open.write(0, b"content").await.unwrap();
         open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
         open.close().await.unwrap();
     }
     assert_eq!(asked().await - before, f64::from(ROUNDS * REQUESTS));
+
+    // One announcement covers the writes of 125 ms.
+    let open = share.create(CreateRequest::durable_v2_with_lease("file-0")).await.unwrap();
+    let (before, started) = (asked().await, std::time::Instant::now());
+    for _ in 0..200 {
+        open.write(0, b"content").await.unwrap();
+    }
+    let (asked, time) = (asked().await - before, started.elapsed());
+    assert!((1.0..=2.0 + time.as_secs_f64() / 0.125).contains(&asked), "{asked} times in {time:?}");
 }
 
 /// The share moves to the next client's node although the CLOSE is not committed yet when the last tree

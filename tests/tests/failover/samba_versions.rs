@@ -101,16 +101,22 @@ async fn give_back(from: &SambaTools, to: &SambaTools) {
     ];
     let mut opens = Vec::new();
     for request in requests {
+        let file = site.share_dir().join(&request.path);
+        fs::write(&file, "written before the death").unwrap();
+        fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o666)).unwrap();
         let open = share.create(request).await.unwrap();
         assert!(open.is_durable(), "{context}");
-        open.write(0, b"written before the death").await.unwrap();
         open.lock(&[LockElement::exclusive(10, 20)]).await.unwrap();
         opens.push(open);
     }
-    let images = dead.images(from.layout());
+    let mut images = dead.images(from.layout());
+    // Without a cluster, Samba compares the file with the metadata that it stores at a disconnect.
+    dead.lose_client(&session).await.unwrap();
+    for (image, later) in images.iter_mut().zip(dead.images(from.layout())) {
+        image.update_open_global(&later.open_global().encode(from.layout())).unwrap();
+    }
     assert_eq!(images.len(), opens.len(), "{context}");
     dead.kill().unwrap();
-    session.drop_connection().await;
 
     let (_site, survivor) = survivor(&site, &dead, to).await;
     place(to, &survivor, &images);
@@ -129,12 +135,11 @@ async fn give_back(from: &SambaTools, to: &SambaTools) {
     session.drop_connection().await;
 }
 
-/// An smbd of this version for the same share, with the same users and SIDs. It preloads the shim, which
-/// makes it read the metadata of the files.
+/// An smbd of this version for the same share, with the same users and SIDs.
 async fn survivor(site: &SambaSite, dead: &Smbd, tools: &SambaTools) -> (SambaSite, Smbd) {
     let of_its_own = SambaSite::new(tools.clone()).unwrap();
     let path = ("path".to_owned(), site.share_dir().display().to_string());
-    let options = SmbdOptions { share_options: vec![path], ..with_shim() };
+    let options = SmbdOptions { share_options: vec![path], ..SmbdOptions::default() };
     let mut smbd = of_its_own.smbd("survivor", options).unwrap();
     let private = |smbd: &Smbd| smbd.config_file().with_file_name("private");
     for file in ["passdb.tdb", "secrets.tdb"] {

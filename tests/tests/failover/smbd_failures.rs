@@ -298,6 +298,8 @@ async fn an_unprotected_share_is_left_alone_beside_a_protected_one() {
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let scratch = session.tree_connect(&cluster.smbd(0).share_called(SCRATCH)).await.unwrap();
 
+    // The process would report the state of a file that the durable open has created, a second later.
+    share.create(CreateRequest::new("kept")).await.unwrap().close().await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
     let left_alone = scratch.create(CreateRequest::durable_v2_with_lease("left alone")).await.unwrap();
     assert!(left_alone.is_durable(), "Samba itself keeps it");

@@ -1,6 +1,6 @@
 //! How far this node's databases agree with the replicated state, and what clients wait for.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use statedb::{DurableFileId, ShareName};
@@ -11,8 +11,6 @@ use tokio::sync::{Notify, watch};
 pub(super) struct Progress {
     /// Every change up to this log index has been compared.
     pub(super) index: Option<u64>,
-    /// Shares with a file that must be deleted before a client may enter.
-    pub(super) deleting: BTreeSet<ShareName>,
     /// Orphans that are not placed yet, and their shares.
     missing: BTreeMap<DurableFileId, ShareName>,
     /// Their number in each share.
@@ -41,8 +39,8 @@ impl Progress {
 
     fn is_through(&self, share: Option<&ShareName>, index: u64) -> bool {
         let is_clear = match share {
-            Some(share) => !self.missing_in_share.contains_key(share) && !self.deleting.contains(share),
-            None => self.missing.is_empty() && self.deleting.is_empty(),
+            Some(share) => !self.missing_in_share.contains_key(share),
+            None => self.missing.is_empty(),
         };
         is_clear && self.index.is_some_and(|done| done >= index)
     }
@@ -70,12 +68,6 @@ impl Awaited {
 
     pub(super) fn orphans(&self) -> Vec<DurableFileId> {
         self.counts().orphans.keys().copied().collect()
-    }
-
-    /// Whether a client waits for this share, or for all of them.
-    pub(super) fn any_waits_for(&self, share: &ShareName) -> bool {
-        let counts = self.counts();
-        counts.all_shares > 0 || counts.shares.contains_key(share)
     }
 
     /// Whether any client waits.
@@ -153,9 +145,8 @@ impl Reconciled {
         Self { progress, awaited }
     }
 
-    /// Resolves when the orphans of a share, or of all shares, are placed according to the log up to `index`,
-    /// and its pending deletions are done. If that is impossible it never resolves: the caller needs a
-    /// timeout.
+    /// Resolves when the orphans of a share, or of all shares, are placed according to the log up to `index`.
+    /// If that is impossible it never resolves: the caller needs a timeout.
     pub async fn through(&self, share: Option<&ShareName>, index: u64) {
         let _guard = WaitGuard::new(&self.awaited, share, None);
         self.reached(|progress| progress.is_through(share, index)).await;
@@ -210,8 +201,6 @@ mod tests {
         assert!(!is_through(Some(&data), 9));
         progress.send_modify(|progress| drop(progress.settle(DurableFileId(2))));
         assert!(is_through(Some(&data), 9) && is_through(None, 9));
-        progress.send_modify(|progress| progress.deleting = [data.clone()].into());
-        assert!(!is_through(Some(&data), 9) && is_through(Some(&home), 9));
         assert_eq!((awaited.shares(), awaited.orphans()), (vec![], vec![]), "no task waits any more");
     }
 

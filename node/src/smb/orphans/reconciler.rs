@@ -21,8 +21,8 @@ use std::time::Duration;
 use samba::databases::{LocalDatabases, PlaceError};
 use samba::records::{Holder, OpenGlobal};
 use statedb::{
-    Arbiter, DeletePending, DeleteState, DurableFileId, FileKey, NodeState, Open, OpenDescription, OpenState,
-    Owner, Request, ShareName, State, TransitionKind,
+    DurableFileId, FileKey, NodeState, Open, OpenDescription, OpenState, Owner, Request, ShareName, State,
+    TransitionKind,
 };
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::{broadcast, watch};
@@ -35,7 +35,6 @@ use super::super::smbd::SmbdSetup;
 use super::super::tracker::Tracker;
 use super::crashed_processes::CrashedProcesses;
 use super::databases::{CLOSED_AFTER, Placed, RECORD_LOCKED_AT_MOST, place_all, with_databases};
-use super::deletion::{self, Deletion, UserGroups};
 use super::progress::{Awaited, Progress, Reconciled};
 use crate::error_chain::chain;
 use crate::lease::ServiceLease;
@@ -147,14 +146,6 @@ pub struct Reconciler {
     failing: BTreeMap<DurableFileId, Instant>,
     /// Byte-range locks of dead processes. `smbd` does not remove them.
     stale_locks: StaleLocks,
-    /// The files that this node must delete.
-    due: BTreeMap<FileKey, DeletePending>,
-    /// Those of them that were not tried since the last check.
-    to_delete: BTreeSet<FileKey>,
-    /// Files that are deleted when their last open is closed.
-    in_use: BTreeSet<FileKey>,
-    /// Files to delete that cannot be reached, and since when a client waits for that.
-    unreachable: BTreeMap<FileKey, Instant>,
 }
 
 /// What may have changed since it was last compared.
@@ -168,15 +159,13 @@ struct ToCheck {
     all: bool,
     /// Listed opens that are not compared yet.
     listed: Vec<DurableFileId>,
-    /// Whether the files to delete have changed.
-    deletes: bool,
     /// Whether CTDB has lost records since all opens were last compared.
     records_are_lost: bool,
 }
 
 impl ToCheck {
     fn everything() -> Self {
-        Self { all: true, deletes: true, ..Self::default() }
+        Self { all: true, ..Self::default() }
     }
 
     /// Whether there are opens to list.
@@ -189,7 +178,7 @@ impl ToCheck {
     }
 
     fn is_empty(&self) -> bool {
-        self.changed.is_empty() && self.listed.is_empty() && !self.has_to_list() && !self.deletes
+        self.changed.is_empty() && self.listed.is_empty() && !self.has_to_list()
     }
 }
 
@@ -235,10 +224,6 @@ impl Reconciler {
             up: BTreeSet::new(),
             failing: BTreeMap::new(),
             stale_locks: StaleLocks::None,
-            due: BTreeMap::new(),
-            to_delete: BTreeSet::new(),
-            in_use: BTreeSet::new(),
-            unreachable: BTreeMap::new(),
         }
     }
 
@@ -288,7 +273,6 @@ impl Reconciler {
                 continue;
             }
             self.store_and_remove().await;
-            self.delete_files().await;
             // No client waits for this, so it is done last.
             if self.stale_locks != StaleLocks::None && self.incarnation.is_some() && self.is_idle() {
                 self.stale_locks = self.remove_stale_locks().await;
@@ -323,7 +307,6 @@ impl Reconciler {
                 () = try_again => {
                     try_again_at = None;
                     self.to_check.changed.append(&mut self.failed);
-                    self.to_check.deletes = true;
                 }
                 () = stop.cancelled() => return,
             }
@@ -338,9 +321,6 @@ impl Reconciler {
         self.to_remove.clear();
         self.failed.clear();
         self.failing.clear();
-        self.due.clear();
-        self.to_delete.clear();
-        self.unreachable.clear();
         self.has_read_databases = false;
         // A process may have died while no sidecar was running.
         self.stale_locks = StaleLocks::Possible;
@@ -351,16 +331,13 @@ impl Reconciler {
 
     /// Whether everything is compared and was tried.
     fn is_idle(&self) -> bool {
-        self.to_check.is_empty()
-            && self.to_place.is_empty()
-            && self.to_remove.is_empty()
-            && self.to_delete.is_empty()
+        self.to_check.is_empty() && self.to_place.is_empty() && self.to_remove.is_empty()
     }
 
     /// Whether something must be tried again.
     fn has_failed(&self) -> bool {
         let has_stale_locks = self.stale_locks != StaleLocks::None && self.incarnation.is_some();
-        !self.failed.is_empty() || !self.due.is_empty() || has_stale_locks
+        !self.failed.is_empty() || has_stale_locks
     }
 
     fn retry_after(&self) -> Duration {
@@ -389,16 +366,19 @@ impl Reconciler {
             Some(StateChange::Applied { upto, changes, entries }) => {
                 // The open may be an orphan again by now, with newer records.
                 for transition in entries.iter().flat_map(|entry| &entry.transitions) {
-                    if let TransitionKind::Reclaimed { .. } = transition.kind
-                        && let Some(held) = self.held.get_mut(&transition.open)
-                    {
+                    let is_outdated = match transition.kind {
+                        TransitionKind::Claimed | TransitionKind::Reclaimed { .. } => true,
+                        // smbd has kept the records, or its process has died.
+                        TransitionKind::Closed { reason: Some(reason), .. } => reason.is_refusal(),
+                        _ => false,
+                    };
+                    if is_outdated && let Some(held) = self.held.get_mut(&transition.open) {
                         held.kind = HeldKind::Disconnected;
                     }
                 }
                 self.notified_index = self.notified_index.max(upto.map(|log_id| log_id.index));
                 self.to_check.changed.extend(&changes.opens);
                 self.to_check.shares.extend(changes.shares.iter().cloned());
-                self.to_check.deletes |= !changes.deletes.is_empty();
             }
             Some(StateChange::Replaced) | None => {
                 let placed = self.held.iter().filter(|(_, held)| held.kind == HeldKind::Orphan);
@@ -409,7 +389,6 @@ impl Reconciler {
                     self.held.entry(id).and_modify(|held| held.kind = HeldKind::Disconnected);
                 }
                 self.to_check.all = true;
-                self.to_check.deletes = true;
             }
         }
     }
@@ -437,9 +416,8 @@ impl Reconciler {
         }
         let opens = self.raft.read(|state| {
             if all {
-                // The list of all opens and files to delete covers every change up to here.
+                // The list of all opens covers every change up to here.
                 self.notified_index = state.applied().map(|log_id| log_id.index);
-                self.to_check.deletes = true;
             }
             state.copy_opens()
         });
@@ -556,9 +534,6 @@ impl Reconciler {
                     let Some(id) = self.to_check.next() else { break };
                     self.check(state, id, progress);
                 }
-                if std::mem::take(&mut self.to_check.deletes) {
-                    self.check_deletes(state, progress);
-                }
             });
             if self.to_check.is_empty() {
                 self.to_check.records_are_lost = false;
@@ -621,27 +596,6 @@ impl Reconciler {
                 }
             }
         }
-    }
-
-    fn check_deletes(&mut self, state: &State, progress: &mut Progress) {
-        let is_ours = |pending: &DeletePending| {
-            pending.arbiter != Arbiter::Cluster
-                && self.incarnation.is_some()
-                && pending.state == DeleteState::Due(self.incarnation)
-        };
-        let due = state.deletes_pending().filter(|(_, pending)| is_ours(pending));
-        self.due = due.map(|(file, pending)| (file, pending.clone())).collect();
-        self.in_use.retain(|file| self.due.contains_key(file));
-        self.unreachable.retain(|file, _| self.due.contains_key(file));
-        self.to_delete = self.due.keys().copied().collect();
-        progress.deleting = self.deleting();
-    }
-
-    /// The shares with a file that must be deleted before a client may enter. A file that is still open does
-    /// not hold up tree connects.
-    fn deleting(&self) -> BTreeSet<ShareName> {
-        let deleting = self.due.iter().filter(|(file, _)| !self.in_use.contains(file));
-        deleting.map(|(_, pending)| pending.share.clone()).collect()
     }
 
     /// Stores and removes the records of the next opens.
@@ -737,76 +691,18 @@ impl Reconciler {
         }
     }
 
-    /// Deletes the next files that this node must delete.
-    async fn delete_files(&mut self) {
-        let mut to_do = Vec::new();
-        while to_do.len() < BATCH_MAX
-            && let Some(file) = self.to_delete.pop_first()
-        {
-            to_do.extend(self.due.get(&file).map(|pending| (file, pending.clone())));
-        }
-        if to_do.is_empty() {
-            return;
-        }
-        // Whether a file is open is decided by the opens that this node knows.
-        if !self.knows_all_opens().await {
-            return;
-        }
-        // If the device number says nothing, only a client that waits for the share shows that the storage is
-        // there: hooks have brought it before.
-        let (shares_records, awaited) = (self.smbd.topology.shares_records(), Arc::clone(&self.awaited));
-        let (smbd, is_awaited) =
-            (Arc::clone(&self.smbd), move |share: &ShareName| awaited.any_waits_for(share));
-        let done = with_databases(&self.smbd, &self.raft, &self.tracker, move |databases| {
-            let mut groups = UserGroups::default();
-            let delete = |(file, pending): (FileKey, DeletePending)| {
-                let any_device = smbd.shares.maps_file_ids(&pending.share)
-                    && (shares_records || is_awaited(&pending.share));
-                let what = deletion::delete(databases, file, &pending, any_device, &mut groups);
-                (file, pending, what)
-            };
-            to_do.into_iter().map(delete).collect::<Vec<_>>()
-        });
-        let mut deleted = Vec::new();
-        for (file, pending, what) in done.await.unwrap_or_default() {
-            match what {
-                Deletion::Settled => deleted.push(file),
-                Deletion::Open => drop(self.in_use.insert(file)),
-                Deletion::Unreachable if self.awaited.any_waits_for(&pending.share) => {
-                    // As for an orphan: what cannot be done here does not keep clients out for ever.
-                    if self.unreachable.entry(file).or_insert_with(Instant::now).elapsed() >= CLOSED_AFTER {
-                        error!(%file, path = %pending.path, share = %pending.share, "a file that a dead smbd should have deleted stays: its file system is not mounted here, or has another device number than on the dead node; or the name service does not say which groups its owner has");
-                        deleted.push(file);
-                    }
-                }
-                Deletion::Unreachable => drop(self.unreachable.remove(&file)),
-                Deletion::Unknown => {}
-            }
-        }
-        if self.request(deleted.iter().copied().map(Request::FileDeleted).collect()).await {
-            deleted.iter().for_each(|file| drop(self.due.remove(file)));
-        }
-        let deleting = self.deleting();
-        self.progress.send_modify(|progress| progress.deleting = deleting);
-    }
-
-    /// Makes requests for the SMB service of this node, and waits until their effects are applied here. False
-    /// if there are none, or the incarnation is over.
-    async fn request(&self, requests: Vec<Request>) -> bool {
+    /// Makes requests for the SMB service of this node, and waits until their effects are applied here.
+    async fn request(&self, requests: Vec<Request>) {
         let proposer = self.proposer.borrow().clone();
-        let Some(proposer) = proposer.filter(|_| !requests.is_empty()) else { return false };
+        let Some(proposer) = proposer.filter(|_| !requests.is_empty()) else { return };
         match proposer.propose_all(requests.clone()).await {
             Ok(decided) => {
                 for (request, (log_id, outcome)) in requests.iter().zip(decided) {
-                    debug!(%request, %outcome, "the cluster has decided about an orphan or a deleted file");
+                    debug!(%request, %outcome, "the cluster has decided about an orphan");
                     self.raft.applied_through(log_id.index).await;
                 }
-                true
             }
-            Err(error) => {
-                debug!(%error, "cannot close orphans or report deleted files");
-                false
-            }
+            Err(error) => debug!(%error, "cannot close orphans"),
         }
     }
 

@@ -13,9 +13,9 @@
 //! system is mounted twice. `smbd` reports where the files of a share are ([`Root`]). The cluster records
 //! these directories, and never lets two nodes serve shares with common files.
 //!
-//! `smbd` identifies a file partly by its device number. If that number differs from the one on the dead
-//! node, a new open here would not conflict with the orphan. So the orphan is closed before any client
-//! enters.
+//! The storage of a dead node may be mounted here after the first clients have come. `smbd` reports the
+//! device of a share's root, and each open has the one that it saw. So a tree connect waits a moment while
+//! they differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,8 +23,7 @@ use std::sync::{Arc, Mutex as SyncMutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::join_all;
-use samba::OpenImage;
-use statedb::{Directory, Open, OpenDescription, Outcome, Owner, Rejection, Request, ShareName, State};
+use statedb::{Directory, Outcome, Owner, Rejection, Request, ShareName, State};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
@@ -35,7 +34,6 @@ use super::super::orphans::progress::Reconciled;
 use super::super::smbd::SmbdSetup;
 use super::mounts::Mounts;
 use super::{TreeConnect, TreeConnects};
-use crate::error_chain::chain;
 use crate::hooks::{HookEvent, Hooks};
 use crate::os;
 use crate::proposer::{Proposer, RequestError};
@@ -55,11 +53,8 @@ const DRAINED_PAUSE: Duration = Duration::from_millis(200);
 /// How often a waiting tree connect looks whether it still has to wait for the serving node.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a client waits for the storage of a dead node, after the verdict.
+/// How long a client waits for the storage of a dead node, from when the first one could enter.
 const MOUNTED_WITHIN: Duration = Duration::from_secs(5);
-
-/// How often the mounts are read meanwhile.
-const MOUNTS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many orphans are compared with the device of their share, while commands wait.
 const ORPHANS_CHECKED_MAX: usize = 1000;
@@ -76,6 +71,8 @@ pub enum GateAnswer {
     ServedBy(Owner),
     /// An operator has drained this node.
     Drained,
+    /// The storage of the share may not be mounted yet. `smbd` has to look again.
+    NotMounted,
     /// The cluster did not decide in time.
     Undecided,
 }
@@ -106,6 +103,8 @@ struct ShareGate {
     served_at: BTreeSet<Directory>,
     /// Whether hooks have brought the storage of the share here since this node serves it.
     has_storage: bool,
+    /// Since when clients wait for the storage to be mounted.
+    not_mounted_since: Option<Instant>,
 }
 
 /// A client that waits for its share.
@@ -275,7 +274,9 @@ impl Gate {
         if !self.smbd.topology.has_serving_nodes() {
             return Ok(self.admit(connect, share, None));
         }
-        let Some(directories) = self.directories_of(share, root) else { return Ok(GateAnswer::Undecided) };
+        let Some(directories) = self.directories_of(share, root).await else {
+            return Ok(GateAnswer::Undecided);
+        };
         if !self.smbd.shares.grant_durable_handles(share)
             && !self.smbd.shares.others_may_lead_to(&directories, share)
             && self.raft.read(|state| state.shares_at(&directories).is_empty())
@@ -294,7 +295,9 @@ impl Gate {
             return Ok(GateAnswer::Enter);
         };
         let root = Root { directory, device: None };
-        let Some(directories) = self.directories_of(&share, &root) else { return Ok(GateAnswer::Undecided) };
+        let Some(directories) = self.directories_of(&share, &root).await else {
+            return Ok(GateAnswer::Undecided);
+        };
         self.enter_served(*connect, &share, &root, &directories).await
     }
 
@@ -323,11 +326,14 @@ impl Gate {
                     // Another node may have had these shares meanwhile, and changed their opens.
                     let disconnected = self.opens.index().disconnected_in(&together);
                     self.opens.forget_moved(disconnected.into_iter());
-                    let device = self.device_with_orphans(&together, root).await;
-                    let root = &Root { device, ..root.clone() };
-                    let closed = self.close_unreachable(&together, root).await?;
+                    if self.was_on_other_device(share, root)
+                        && share_gate.not_mounted_since.get_or_insert_with(Instant::now).elapsed()
+                            < MOUNTED_WITHIN
+                    {
+                        return Ok(GateAnswer::NotMounted);
+                    }
                     // The lock is kept: releasing the share must wait, and so must the next client.
-                    if !self.orphans_are_placed(&together, log_id.index.max(closed), held.since).await {
+                    if !self.orphans_are_placed(&together, log_id.index, held.since).await {
                         return Ok(GateAnswer::Undecided);
                     }
                     share_gate.served_at.insert(root.directory.clone());
@@ -420,106 +426,33 @@ impl Gate {
 
     /// The directories in which the files of a share can be found. `None` if the kernel's list of mounts
     /// cannot be read.
-    fn directories_of(&self, share: &ShareName, root: &Root) -> Option<BTreeSet<Directory>> {
+    async fn directories_of(&self, share: &ShareName, root: &Root) -> Option<BTreeSet<Directory>> {
         if self.smbd.shares.follows_wide_links(share) {
             return Some([Directory::new("/")].into());
         }
-        match Mounts::read() {
-            Ok(mounts) => Some(mounts.ways_to(&root.directory)),
-            Err(error) => {
-                error!(%share, %error, "refusing a tree connect: cannot read the mounts of this node");
-                None
-            }
-        }
-    }
-
-    /// The device number of a share's directory. The storage of a dead node may be mounted here after the
-    /// first clients have come. So if no orphan is on that device, or on one that is mounted inside the
-    /// share, this waits a moment for another one.
-    async fn device_with_orphans(&self, shares: &BTreeSet<ShareName>, root: &Root) -> Option<u64> {
-        let mut device = root.device?;
-        let mut inside = BTreeSet::new();
-        let mounted_by = Instant::now() + MOUNTED_WITHIN;
-        loop {
-            if let Ok(mounts) = Mounts::read() {
-                device = mounts.device_now(&root.directory, device);
-                inside = mounts.devices_inside(&root.directory);
-            }
-            let are_elsewhere = self.raft.read(|state| {
-                let by_device = shares
-                    .iter()
-                    .filter(|share| state.has_orphans(share) && !self.smbd.shares.maps_file_ids(share));
-                let opens =
-                    by_device.flat_map(|share| state.ids_in_share(share)).filter_map(|id| state.open(id));
-                let orphans = opens.filter(|open| open.holder().is_none()).take(ORPHANS_CHECKED_MAX);
-                let mut devices = orphans.map(|open| open.description.file.device).peekable();
-                devices.peek().is_some()
-                    && devices.all(|orphaned| orphaned != device && !inside.contains(&orphaned))
-            });
-            if !are_elsewhere || Instant::now() >= mounted_by {
-                return Some(device);
-            }
-            sleep(MOUNTS_CHECK_INTERVAL).await;
-        }
-    }
-
-    /// Closes the orphans whose files have another device number on this node. Returns the log index of the
-    /// last close.
-    async fn close_unreachable(
-        &self,
-        shares: &BTreeSet<ShareName>,
-        root: &Root,
-    ) -> Result<u64, RequestError> {
-        let (Some(device), Ok(mounts)) = (root.device, Mounts::read()) else { return Ok(0) };
-        // Many tree connects come here, and most of them when all orphans are reclaimed.
-        let by_device: BTreeSet<_> = self.raft.read(|state| {
-            let orphaned = shares.iter().filter(|share| state.has_orphans(share));
-            orphaned.filter(|share| !self.smbd.shares.maps_file_ids(share)).cloned().collect()
-        });
-        if by_device.is_empty() {
-            return Ok(0);
-        }
-        // With mounts inside the share, the device of each orphan's file must be determined.
-        let has_mounts_inside = self.raft.read(|state| {
-            let directories = by_device.iter().filter_map(|share| state.directories_of(share)).flatten();
-            directories.into_iter().any(|directory| !mounts.are_together(directory, &root.directory))
-                || !mounts.devices_inside(&root.directory).is_empty()
-        });
-        let may_be_unreachable =
-            move |open: &OpenDescription| has_mounts_inside || open.file.device != device;
-        let orphans = self.raft.orphans_of(by_device, may_be_unreachable).await;
+        // On another thread, because there may be thousands of mounts.
         let directory = root.directory.clone();
-        let is_unreachable = move |open: &Open| {
-            let (id, image) = (open.description.durable_file_id, OpenImage::decode(&open.description.image));
-            let image = match image {
-                Ok(image) => image,
-                // The reconciler closes it.
-                Err(error) => {
-                    debug!(durable_file_id = %id, error = %chain(&error), "cannot decode the image of an orphan");
-                    return false;
-                }
-            };
-            // A module of Samba has generated the file id, in a share that is not in smb.conf for all
-            // clients.
-            if image.file().device != image.cookie().stat.device {
-                return false;
-            }
-            let file = Directory::new(&format!("{}/{}", image.cookie().service_path, image.path()));
-            let is_beside = mounts.are_together(&file, &directory);
-            let here = if is_beside { Some(device) } else { mounts.device_at(&file) };
-            let is_unreachable = here != Some(image.file().device);
-            if is_unreachable {
-                warn!(durable_file_id = %id, %file, "closing an orphan: its file has another device number here than on the dead node; give the storage the same device number on all nodes, or use Samba's module fileid");
-            }
-            is_unreachable
-        };
-        let unreachable: Vec<_> = os::run_blocking(move || {
-            let unreachable = orphans.iter().filter(|open| is_unreachable(open));
-            unreachable.map(|open| Request::Close(open.description.durable_file_id)).collect()
+        let ways = os::run_blocking(move || Mounts::read().map(|mounts| mounts.ways_to(&directory))).await;
+        ways.inspect_err(
+            |error| error!(%share, %error, "refusing a tree connect: cannot read the mounts of this node"),
+        )
+        .ok()
+    }
+
+    /// Whether a share has orphans or files to delete, and none of them has seen its root on this device.
+    fn was_on_other_device(&self, share: &ShareName, root: &Root) -> bool {
+        let Some(device) = root.device else { return false };
+        self.raft.read(|state| {
+            let ids = state.has_orphans(share).then(|| state.ids_in_share(share)).into_iter().flatten();
+            let orphans = ids.filter_map(|id| state.open(id)).filter(|open| open.holder().is_none());
+            let deletes = state.deletes_pending().filter(|(_, pending)| pending.share == *share);
+            let known = orphans
+                .map(|open| open.description.file_state)
+                .chain(deletes.map(|(_, pending)| pending.file_state));
+            let devices = known.take(ORPHANS_CHECKED_MAX).flatten().map(|known| known.root_device);
+            let mut devices = devices.filter(|seen| *seen != 0).peekable();
+            devices.peek().is_some() && devices.all(|seen| seen != device)
         })
-        .await;
-        let closed = self.proposer.propose_all(unreachable).await?;
-        Ok(closed.iter().map(|(log_id, _)| log_id.index).max().unwrap_or(0))
     }
 
     /// Whether the orphans of these shares are placed in time.
@@ -639,8 +572,7 @@ impl Gate {
             {
                 let (_, outcome) = self.proposer.propose(Request::ReleaseShare(share.clone())).await?;
                 // The next tree connect requests the share again.
-                share_gate.served_at.clear();
-                share_gate.has_storage = false;
+                *share_gate = ShareGate::default();
                 // Refused while the share has opens. Then this node goes on serving it.
                 if outcome == Outcome::ShareReleased {
                     info!(%share, "released a share after its last tree connect");

@@ -1,8 +1,10 @@
 //! The mounts of this node: by which paths clients reach the same files.
 //!
-//! Reads only the kernel's list and accesses no file system: one that hangs would block all clients.
+//! Reads only the kernel's list and accesses no file system: one that hangs would block all clients. The
+//! devices in the list only tell which mounts show the same file system. Files may have other ones (btrfs).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::Path;
 use std::{fs, io};
 
 use nix::sys::stat::makedev;
@@ -41,59 +43,46 @@ impl Mounts {
         Self(mounts.split(|byte| *byte == b'\n').filter_map(mount).collect())
     }
 
-    /// The device number of the mount that contains a path. Some file systems (btrfs) report another number
-    /// for their files.
-    pub(super) fn device_at(&self, path: &Directory) -> Option<u64> {
-        self.at(path).map(|mount| mount.device)
-    }
-
-    /// The device number of a directory for which `smbd` has read the number `before`. Another file system
-    /// may have been mounted there since. Numbers that are not in the list (btrfs) are kept.
-    pub(super) fn device_now(&self, directory: &Directory, before: u64) -> u64 {
-        let is_listed = self.0.iter().any(|mount| mount.device == before);
-        self.device_at(directory).filter(|_| is_listed).unwrap_or(before)
-    }
-
-    /// Whether two paths are in one mount.
-    pub(super) fn are_together(&self, one: &Directory, other: &Directory) -> bool {
-        self.at(one).map(|mount| &mount.point) == self.at(other).map(|mount| &mount.point)
-    }
-
-    /// The device numbers of everything that is mounted inside a directory.
-    pub(super) fn devices_inside(&self, directory: &Directory) -> BTreeSet<u64> {
-        let inside =
-            self.0.iter().filter(|mount| directory.contains(&mount.point) && mount.point != *directory);
-        inside.map(|mount| mount.device).collect()
-    }
-
     /// All directories in which files of this directory can be found: itself, and every other place where its
-    /// file system, or one mounted inside it, is mounted. None of them contains another.
+    /// file system, or one mounted inside it, is mounted. None of them contains an earlier one.
+    ///
+    /// Each part of a file system is followed once, so the time does not grow faster than the number of
+    /// mounts times the number of different parts.
     pub(super) fn ways_to(&self, directory: &Directory) -> BTreeSet<Directory> {
-        let mut ways = vec![directory.clone()];
-        let mut next = 0;
-        while let Some(way) = ways.get(next).cloned() {
-            next += 1;
-            let inside = self.0.iter().filter(|mount| way.contains(&mount.point));
+        let mut at_point: BTreeMap<&str, Vec<&Mount>> = BTreeMap::new();
+        let mut of_device: BTreeMap<u64, Vec<&Mount>> = BTreeMap::new();
+        for mount in &self.0 {
+            at_point.entry(mount.point.as_str()).or_default().push(mount);
+            of_device.entry(mount.device).or_default().push(mount);
+        }
+        let (mut ways, mut parts) = (BTreeSet::from([directory.as_str().to_owned()]), BTreeSet::new());
+        let mut to_follow = VecDeque::from([directory.clone()]);
+        while let Some(way) = to_follow.pop_front() {
+            let below =
+                at_point.range(way.as_str()..).take_while(|(point, _)| point.starts_with(way.as_str()));
+            let inside = below.flat_map(|(_, mounts)| mounts).filter(|mount| way.contains(&mount.point));
             let inside = inside.map(|mount| (mount.device, mount.root.clone()));
-            let own = self.at(&way).map(|mount| (mount.device, mount.seen_at_root(&way)));
-            for (device, path) in inside.chain(own) {
-                for mount in self.0.iter().filter(|mount| mount.device == device) {
-                    if let Some(seen) = mount.shows(&path)
-                        && !ways.iter().any(|way| way.contains(&seen))
-                    {
-                        ways.push(seen);
+            // The last of several mounts at one point hides the others.
+            let own = upwards(&way).find_map(|point| at_point.get(point)?.last());
+            for (device, path) in inside.chain(own.map(|mount| (mount.device, mount.seen_at_root(&way)))) {
+                if !parts.insert((device, path.clone())) {
+                    continue;
+                }
+                for seen in of_device[&device].iter().filter_map(|mount| mount.shows(&path)) {
+                    if !upwards(&seen).any(|above| ways.contains(above)) {
+                        ways.insert(seen.as_str().to_owned());
+                        to_follow.push_back(seen);
                     }
                 }
             }
         }
-        ways.into_iter().collect()
+        ways.iter().map(|way| Directory::new(way)).collect()
     }
+}
 
-    /// The last of several mounts at one point hides the others.
-    fn at(&self, path: &Directory) -> Option<&Mount> {
-        let covering = self.0.iter().filter(|mount| mount.point.contains(path));
-        covering.max_by_key(|mount| mount.point.as_str().len())
-    }
+/// A directory and those above it, the nearest first.
+fn upwards(directory: &Directory) -> impl Iterator<Item = &str> {
+    Path::new(directory.as_str()).ancestors().filter_map(Path::to_str)
 }
 
 impl Mount {
@@ -163,21 +152,5 @@ mod tests {
     fn a_part_of_a_directory_is_found_elsewhere_too() {
         assert_ways("/srv/x", &["/srv/x", "/mnt/with space"]);
         assert_ways("/srv/all", &["/srv/all", "/home"]);
-    }
-
-    #[test]
-    fn a_path_is_on_the_device_of_the_mount_that_it_is_in() {
-        let mounts = Mounts::parse(MOUNTS);
-        let device = |path: &str| mounts.device_at(&Directory::new(path));
-        assert_eq!(device("/srv/x/volume/file"), Some(makedev(8, 3)));
-        assert_eq!(device("/srv/x/volumes"), Some(makedev(8, 2)));
-        let device_now = |before| mounts.device_now(&Directory::new("/srv/x/volume"), before);
-        assert_eq!([makedev(8, 2), makedev(8, 3)].map(device_now), [makedev(8, 3); 2]);
-        assert_eq!(device_now(makedev(0, 44)), makedev(0, 44));
-        let are_together = |one, other| mounts.are_together(&Directory::new(one), &Directory::new(other));
-        assert!(are_together("/srv/x", "/srv/y") && !are_together("/srv/x", "/srv/x/volume"));
-        let devices_inside = |directory| mounts.devices_inside(&Directory::new(directory));
-        assert_eq!(devices_inside("/srv/x"), [makedev(8, 3)].into());
-        assert_eq!(devices_inside("/srv/x/volume"), BTreeSet::new());
     }
 }

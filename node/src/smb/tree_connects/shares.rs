@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex as SyncMutex, MutexGuard};
 use std::time::Duration;
 
-use samba::config::{ConfigError, SambaConfig, ShareSection};
+use samba::config::{ConfigError, Problem, SambaConfig, ShareSection};
 use statedb::{Directory, ShareName};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -144,10 +144,12 @@ impl Shares {
         self.config().section_of(share).is_some_and(|section| section.follows_wide_links)
     }
 
-    /// Whether file ids in a share are the same on all nodes, independent of device numbers.
+    /// The protected shares that acknowledge changes before they are on stable storage.
     #[must_use]
-    pub fn maps_file_ids(&self, share: &ShareName) -> bool {
-        self.config().section_of(share).is_some_and(|section| section.maps_file_ids)
+    pub fn relaxed(&self) -> Vec<String> {
+        let is_meant =
+            |section: &&ShareSection| section.is_relaxed && !self.is_named_unprotected(&section.name);
+        self.config().shares.iter().filter(is_meant).map(|section| section.name.to_string()).collect()
     }
 
     /// Whether another share may lead to files in these directories, judged by its path. A variable at the
@@ -201,8 +203,13 @@ impl Shares {
             !section.problems.is_empty() && !self.is_named_unprotected(&section.name)
         };
         let unprotected = used.filter(is_meant).map(|section| {
-            let problems = section.problems.iter().map(|problem| {
-                format!("{problem}; until then clients of the share lose their handles when this node dies")
+            let problems = section.problems.iter().map(|problem| match problem {
+                Problem::WrongOption { .. } => {
+                    format!(
+                        "{problem}; until then clients of the share lose their handles when this node dies"
+                    )
+                }
+                Problem::UnknownDurability { .. } => format!("{problem}; until then it counts as strict"),
             });
             (section.name.clone(), problems.collect())
         });

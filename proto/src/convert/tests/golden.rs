@@ -6,15 +6,15 @@ use std::path::PathBuf;
 use prost::Message;
 use statedb::{
     AccessMask, AppInstance, AppInstanceVersion, Arbiter, Break, BreakTarget, ByteRangeLock, ChangeSettings,
-    Client, ClientGuid, ClusterVersion, Command, Create, CreateAction, CreateContexts, CreateGuid,
-    CreateOptions, DeletePending, DeleteState, Dialect, Directory, Durability, DurableAnswer, DurableFileId,
-    DurableReconnectV2, DurableRequestV2, FileKey, HookReport, ImageDigest, Incarnation, Instance, Lease,
-    LeaseEpoch, LeaseId, LeaseKey, LeaseState, LeaseVersion, Limits, Lock, LockElement, LockKind,
-    LockSequence, LocksChange, LogId, Millis, Node, NodeId, NodeState, Note, Observation, ObservationKind,
-    Open, OpenDescription, OpenState, Opened, OpenedHow, Operation, Oplock, OplockLevel, OplockState, Origin,
-    Outcome, Owner, PublicAddress, Reclaim, Record, Rejection, Request, ServingNode, SessionId, Settings,
-    SettingsChange, Share, ShareAccess, ShareName, Sid, Silence, Timestamp, Timing, Update, WaitingAction,
-    WaitingRequest,
+    Client, ClientGuid, CloseReason, ClusterVersion, Command, Create, CreateAction, CreateContexts,
+    CreateGuid, CreateOptions, DeletePending, DeleteState, Dialect, Directory, Durability, DurableAnswer,
+    DurableFileId, DurableReconnectV2, DurableRequestV2, FileChanging, FileKey, FileStamp, FileState,
+    FileSynced, HookReport, ImageDigest, Incarnation, Instance, Lease, LeaseEpoch, LeaseId, LeaseKey,
+    LeaseState, LeaseVersion, Limits, Lock, LockElement, LockKind, LockSequence, LocksChange, LogId, Millis,
+    Node, NodeId, NodeState, Note, Observation, ObservationKind, Open, OpenDescription, OpenState, Opened,
+    OpenedHow, Operation, Oplock, OplockLevel, OplockState, Origin, Outcome, Owner, PublicAddress, Reclaim,
+    Record, Rejection, Request, ServingNode, SessionId, Settings, SettingsChange, Share, ShareAccess,
+    ShareName, Sid, Silence, Timestamp, Timing, Update, WaitingAction, WaitingRequest,
 };
 
 use super::super::decode;
@@ -27,6 +27,13 @@ const OTHER_OPEN: DurableFileId = DurableFileId(7);
 const FILE: FileKey = FileKey { device: 4, inode: 5, extid: 6 };
 const DIRECTORY: FileKey = FileKey { device: 4, inode: 2, extid: 0 };
 const LEASE: LeaseId = LeaseId { client_guid: ClientGuid([2; 16]), key: LeaseKey([10; 16]) };
+const FILE_STATE: FileState = FileState {
+    synced: FileStamp { size: 61, write_time_ns: -62, change_time_ns: 63 },
+    changing_until_ns: 64,
+    is_dirty: true,
+    is_stale: true,
+    root_device: 65,
+};
 
 fn share() -> ShareName {
     ShareName::new("data")
@@ -75,6 +82,7 @@ pub(super) fn first_description() -> OpenDescription {
         allocation_size: 0,
         is_replay_eligible: false,
         client_address: "".into(),
+        file_state: None,
         image: vec![16, 17, 18].into(),
     }
 }
@@ -212,6 +220,36 @@ fn commands() -> Named<Command> {
         (
             "serve-share-at",
             from(Request::ServeShareAt { share: share(), directories: [Directory::new("/srv/data")].into() }),
+        ),
+        ("claim", from(Request::Claim(Reclaim { durable_file_id: OPEN, create_guid: CreateGuid([1; 16]) }))),
+        ("grant-claim", from(Request::GrantClaim { open: OPEN, left: Millis(66) })),
+        ("refuse-claim", from(Request::RefuseClaim { open: OPEN, reason: CloseReason::FileRolledBack })),
+        (
+            "file-changing",
+            from(Request::FileChanging(FileChanging {
+                file: FILE,
+                opens: vec![OPEN],
+                until_ns: 67,
+                changes_data: true,
+                is_dirty: true,
+            })),
+        ),
+        (
+            "file-synced",
+            from(Request::FileSynced(FileSynced {
+                file: FILE,
+                opens: vec![OPEN],
+                until_ns: 67,
+                synced: FILE_STATE.synced,
+            })),
+        ),
+        ("keep-file", from(Request::KeepFile(FILE))),
+        (
+            "grant-file-state",
+            from(Request::Grant(Box::new(OpenDescription {
+                file_state: Some(FILE_STATE),
+                ..first_description()
+            }))),
         ),
         ("register-node-cluster", register(Arbiter::Cluster)),
         ("grant-all-fields", from(Request::Grant(Box::new(description())))),
@@ -474,6 +512,16 @@ fn records() -> Named<Record> {
             "delete-due-smb-server",
             Record::Delete(FILE, delete_pending(Arbiter::SmbServer, b"image", DeleteState::Due(None))),
         ),
+        (
+            "delete-file-state",
+            Record::Delete(
+                FILE,
+                DeletePending {
+                    file_state: Some(FILE_STATE),
+                    ..delete_pending(Arbiter::SmbServer, &[], DeleteState::Pending)
+                },
+            ),
+        ),
         ("node-registered-at", Record::Node(NodeId(1), registered)),
         ("node-dead-holders", Record::Node(NodeId(1), after_a_death)),
         ("node-drained", Record::Node(NodeId(1), drained)),
@@ -619,6 +667,7 @@ fn delete_pending(arbiter: Arbiter, image: &[u8], state: DeleteState) -> DeleteP
         parent_lease: None,
         arbiter,
         image: image.into(),
+        file_state: None,
         state,
     }
 }

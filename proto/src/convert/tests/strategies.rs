@@ -9,13 +9,14 @@ use statedb::{
     AccessMask, AppInstance, AppInstanceVersion, Arbiter, Break, BreakTarget, ByteRangeLock, ChangeSettings,
     Client, ClientGuid, CloseReason, ClusterVersion, Command, Create, CreateAction, CreateContexts,
     CreateGuid, CreateOptions, DeletePending, DeleteState, Dialect, Directory, Durability, DurableAnswer,
-    DurableFileId, DurableReconnectV2, DurableRequestV2, Event, EventKind, FileKey, HookReport, ImageDigest,
-    Incarnation, Instance, Lease, LeaseEpoch, LeaseId, LeaseKey, LeaseState, LeaseVersion, Limits, Lock,
-    LockElement, LockKind, LockSequence, LocksChange, LogId, Millis, Node, NodeId, NodeState, Note,
-    Observation, ObservationKind, Open, OpenDescription, OpenState, Opened, OpenedHow, Operation, Oplock,
-    OplockLevel, OplockState, Origin, Outcome, Owner, PublicAddress, Reclaim, Record, Rejection, Request,
-    ServingNode, SessionId, Settings, SettingsChange, Share, ShareAccess, ShareName, Sid, Silence, Subject,
-    Timestamp, Timing, Update, WaitingAction, WaitingRequest,
+    DurableFileId, DurableReconnectV2, DurableRequestV2, Event, EventKind, FileChanging, FileKey, FileStamp,
+    FileState, FileSynced, HookReport, ImageDigest, Incarnation, Instance, Lease, LeaseEpoch, LeaseId,
+    LeaseKey, LeaseState, LeaseVersion, Limits, Lock, LockElement, LockKind, LockSequence, LocksChange,
+    LogId, Millis, Node, NodeId, NodeState, Note, Observation, ObservationKind, Open, OpenDescription,
+    OpenState, Opened, OpenedHow, Operation, Oplock, OplockLevel, OplockState, Origin, Outcome, Owner,
+    PublicAddress, Reclaim, Record, Rejection, Request, ServingNode, SessionId, Settings, SettingsChange,
+    Share, ShareAccess, ShareName, Sid, Silence, Subject, Timestamp, Timing, Update, WaitingAction,
+    WaitingRequest,
 };
 
 pub(super) const ARBITERS: [Arbiter; 3] = [Arbiter::Cluster, Arbiter::SmbServer, Arbiter::SmbCluster];
@@ -43,12 +44,20 @@ const LOCK_KINDS: [LockKind; 3] = [LockKind::Shared, LockKind::Exclusive, LockKi
 
 const HOWS: [OpenedHow; 3] = [OpenedHow::Created, OpenedHow::Replayed, OpenedHow::Reconnected];
 
-const CLOSE_REASONS: [CloseReason; 5] = [
+const CLOSE_REASONS: [CloseReason; 13] = [
     CloseReason::Expired,
     CloseReason::Purged,
     CloseReason::AppInstanceReplaced,
     CloseReason::Reclaimed,
     CloseReason::Operator,
+    CloseReason::Dirty,
+    CloseReason::FileChanged,
+    CloseReason::FileRolledBack,
+    CloseReason::FileMissing,
+    CloseReason::OtherDevice,
+    CloseReason::OtherSharePath,
+    CloseReason::SeveralOpens,
+    CloseReason::SambaRefused,
 ];
 
 fn owner() -> impl Strategy<Value = Owner> {
@@ -156,6 +165,26 @@ fn locks_change() -> impl Strategy<Value = LocksChange> {
         .prop_map(|(open, released, taken)| LocksChange { open, released, taken })
 }
 
+fn file_stamp() -> impl Strategy<Value = FileStamp> {
+    any::<(u64, i64, i64)>().prop_map(|(size, write_time_ns, change_time_ns)| FileStamp {
+        size,
+        write_time_ns,
+        change_time_ns,
+    })
+}
+
+fn file_state() -> impl Strategy<Value = FileState> {
+    (file_stamp(), any::<(i64, bool, bool, u64)>()).prop_map(
+        |(synced, (changing_until_ns, is_dirty, is_stale, root_device))| FileState {
+            synced,
+            changing_until_ns,
+            is_dirty,
+            is_stale,
+            root_device,
+        },
+    )
+}
+
 prop_compose! {
     fn description()(
         guids in any::<([u8; 16], [u8; 16])>(),
@@ -170,7 +199,7 @@ prop_compose! {
         lock_sequence_array in vec(any::<u8>(), 0..=64),
         (is_directory, delete_on_close, is_replay_eligible) in any::<(bool, bool, bool)>(),
         (position, allocation_size) in any::<(u64, u64)>(),
-        (client_address, image) in (address(), image()),
+        (client_address, file_state, image) in (address(), option::of(file_state()), image()),
     ) -> OpenDescription {
         OpenDescription {
             durable_file_id: DurableFileId(id),
@@ -198,6 +227,7 @@ prop_compose! {
             allocation_size,
             is_replay_eligible,
             client_address,
+            file_state,
             image,
         }
     }
@@ -338,6 +368,20 @@ pub(super) fn request() -> impl Strategy<Value = Request> {
         (id(), create_guid()).prop_map(|(durable_file_id, create_guid)| {
             Request::Reclaim(Reclaim { durable_file_id, create_guid })
         }),
+        (id(), create_guid()).prop_map(|(durable_file_id, create_guid)| {
+            Request::Claim(Reclaim { durable_file_id, create_guid })
+        }),
+        (id(), millis()).prop_map(|(open, left)| Request::GrantClaim { open, left }),
+        (id(), select(&CLOSE_REASONS[..])).prop_map(|(open, reason)| Request::RefuseClaim { open, reason }),
+        (file(), vec(id(), 0..3), any::<(i64, bool, bool)>()).prop_map(
+            |(file, opens, (until_ns, changes_data, is_dirty))| {
+                Request::FileChanging(FileChanging { file, opens, until_ns, changes_data, is_dirty })
+            }
+        ),
+        (file(), vec(id(), 0..3), any::<i64>(), file_stamp()).prop_map(|(file, opens, until_ns, synced)| {
+            Request::FileSynced(FileSynced { file, opens, until_ns, synced })
+        }),
+        file().prop_map(Request::KeepFile),
         share_name().prop_map(Request::ServeShare),
         share_name().prop_map(Request::ReleaseShare),
         (share_name(), btree_set(directory(), 0..3))
@@ -619,15 +663,10 @@ pub(super) fn record() -> impl Strategy<Value = Record> {
     let delete_state =
         prop_oneof![Just(DeleteState::Pending), option::of(owner()).prop_map(DeleteState::Due),];
     let parent = (option::of(file()), option::of(lease_id()));
-    let pending = (share_name(), path(), parent, select(&ARBITERS[..]), image(), delete_state).prop_map(
-        |(share, path, (parent_directory, parent_lease), arbiter, image, state)| DeletePending {
-            share,
-            path,
-            parent_directory,
-            parent_lease,
-            arbiter,
-            image,
-            state,
+    let of_open = (image(), option::of(file_state()));
+    let pending = (share_name(), path(), parent, select(&ARBITERS[..]), of_open, delete_state).prop_map(
+        |(share, path, (parent_directory, parent_lease), arbiter, (image, file_state), state)| {
+            DeletePending { file_state, share, path, parent_directory, parent_lease, arbiter, image, state }
         },
     );
     prop_oneof![

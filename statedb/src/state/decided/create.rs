@@ -308,6 +308,7 @@ impl State {
             allocation_size: create.allocation_size,
             is_replay_eligible,
             client_address: Arc::clone(&create.client.address),
+            file_state: None,
             image: Arc::clone(&create.image),
         };
         let state = OpenState::Connected { owner, session: Some(create.client.session) };

@@ -1,0 +1,119 @@
+//! What `smbd` and the sidecar tell each other about files. Only `smbd` sees the files themselves.
+//!
+//! All times are those of the file system, in nanoseconds since 1970.
+
+/// The metadata by which two states of a file are told apart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FileStamp {
+    /// `st_size`, in bytes.
+    pub size: u64,
+    /// `st_mtim`.
+    pub write_time_ns: i64,
+    /// `st_ctim`, which no program can set.
+    pub change_time_ns: i64,
+}
+
+/// The states of its file that the client of an open knows of.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FileState {
+    /// The newest state that is known to be on stable storage.
+    pub synced: FileStamp,
+    /// Changes up to this time are announced. 0 if there are none since `synced`.
+    pub changing_until_ns: i64,
+    /// Whether the client may know of changes that are not on stable storage.
+    pub is_dirty: bool,
+    /// The device of the share's root, as in Samba's file ids. 0 if it is unknown.
+    pub root_device: u64,
+}
+
+/// What a client has set on its handle. Samba keeps it only in memory until the connection is lost.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HandleState {
+    /// FilePositionInformation (MS-FSCC 2.4.40), in bytes.
+    pub position: u64,
+    /// FileAllocationInformation (MS-FSCC 2.4.4), in bytes.
+    pub allocation_size: u64,
+    /// Whether the client has set the write time, so that its writes no longer change it.
+    pub is_write_time_sticky: bool,
+    /// Whether this open has marked its file for deletion (FileDispositionInformation, MS-FSCC 2.4.11).
+    pub has_marked_file: bool,
+}
+
+/// Why `smbd` has refused a reclaim. The numbers are part of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Refusal {
+    /// The file is newer than every state that the client knows of.
+    FileChanged = 0,
+    /// The file is older than a state that was on stable storage.
+    FileRolledBack = 1,
+    /// There is no such file, or another file has its name.
+    FileMissing = 2,
+    /// The file has another device number here.
+    OtherDevice = 3,
+    /// The share of the request has another path than that of the open.
+    OtherSharePath = 4,
+    /// Samba could not open the file.
+    NotOpened = 5,
+    /// Samba has refused before it opened the file, because of the request or of the share modes.
+    NotTried = 6,
+    /// The same in a share that the client may only read.
+    NotTriedReadOnly = 7,
+}
+
+impl Refusal {
+    /// All of them, in the order of their numbers.
+    pub const ALL: [Self; 8] = [
+        Self::FileChanged,
+        Self::FileRolledBack,
+        Self::FileMissing,
+        Self::OtherDevice,
+        Self::OtherSharePath,
+        Self::NotOpened,
+        Self::NotTried,
+        Self::NotTriedReadOnly,
+    ];
+}
+
+/// A file that a dead process should have deleted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Deletion {
+    /// The name of the share.
+    pub share: Vec<u8>,
+    /// The root of the share for the client that wanted the deletion: an absolute path.
+    pub directory: Vec<u8>,
+    /// The path of the file below it.
+    pub path: Vec<u8>,
+    /// Samba's id of the file, which is its key in `locking.tdb`.
+    pub file: [u8; 24],
+    /// A file in a newer state was saved afterwards, and stays.
+    pub state: FileState,
+    /// The user of the client, as a SID in string form.
+    pub owner: Vec<u8>,
+    /// The Unix user as which `smbd` acted for the client.
+    pub uid: u32,
+}
+
+/// The result of a [`Deletion`]. The numbers are part of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Deleted {
+    /// The file is deleted, or has Samba's own mark for deletion.
+    Done = 0,
+    /// The file no longer exists; another one may have its name.
+    Missing = 1,
+    /// The file was changed afterwards, and stays.
+    Changed = 2,
+    /// The storage of the share is not mounted, or has another device number.
+    NotMounted = 3,
+    /// An open of the file does not share the right to delete it.
+    InUse = 4,
+    /// Samba has refused for another reason, such as the rights of the user.
+    Failed = 5,
+}
+
+impl Deleted {
+    /// All of them, in the order of their numbers.
+    pub const ALL: [Self; 6] =
+        [Self::Done, Self::Missing, Self::Changed, Self::NotMounted, Self::InUse, Self::Failed];
+}

@@ -1,0 +1,104 @@
+//! A decoded `struct vfs_default_durable_cookie`: what Samba keeps in the record of a durable open in order
+//! to open its file again.
+
+use std::ffi::{CStr, c_char, c_int};
+use std::ptr::NonNull;
+
+use super::smbd::{FileId, Stat, StatEnd};
+use super::version::Version;
+use super::{Opaque, real};
+
+/// NDR_ERR_VALIDATE: a value that cannot be right.
+pub(crate) const NDR_INVALID: c_int = 10;
+
+/// The first members, which are the same in all versions.
+#[repr(C)]
+struct CookieStart {
+    magic: *const c_char,
+    version: u32,
+    allow_reconnect: u8,
+    file: FileId,
+    share_path: *const c_char,
+    path: *const c_char,
+}
+
+/// `struct vfs_default_durable_stat`.
+#[repr(C)]
+struct CookieStat {
+    /// Device, inode, mode, links, user, group, special device and size.
+    numbers: [u64; 8],
+    times: [libc::timespec; 4],
+    end: StatEnd,
+}
+
+/// A cookie in a stack frame of Samba. It exists until the reclaim that has decoded it ends.
+#[repr(transparent)]
+#[derive(Clone, Copy)]
+pub(crate) struct Cookie(NonNull<CookieStart>);
+
+real! {
+    fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_int, cookie: Cookie) -> c_int, else NDR_INVALID;
+}
+
+impl Cookie {
+    pub(crate) fn file(self) -> FileId {
+        // SAFETY: the cookie exists.
+        unsafe { (*self.0.as_ptr()).file }
+    }
+
+    /// The root of the share in which the open was made.
+    pub(crate) fn share_path<'a>(self) -> &'a CStr {
+        // SAFETY: the cookie exists, and the sidecar has decoded both of its paths.
+        unsafe { CStr::from_ptr((*self.0.as_ptr()).share_path) }
+    }
+
+    /// The path of the file below that root.
+    pub(crate) fn path<'a>(self) -> &'a CStr {
+        // SAFETY: as above.
+        unsafe { CStr::from_ptr((*self.0.as_ptr()).path) }
+    }
+
+    /// # Safety
+    ///
+    /// `path` lives as long as the cookie.
+    pub(crate) unsafe fn set_path(self, path: &CStr) {
+        // SAFETY: the cookie exists.
+        unsafe { (*self.0.as_ptr()).path = path.as_ptr() };
+    }
+
+    /// The kernel's number of the inode, which a module may have changed in [`Self::file`].
+    pub(crate) fn inode(self) -> u64 {
+        // SAFETY: the cookie exists.
+        unsafe { (*self.stat()).numbers[1] }
+    }
+
+    /// Replaces the metadata with which Samba compares the file. They are converted as Samba does.
+    #[allow(clippy::useless_conversion, reason = "the widths depend on the architecture")]
+    pub(crate) fn set_stat(self, stat: &Stat) {
+        let Stat { device, inode, mode, nlink, uid, gid, rdev, size, .. } = *stat;
+        let numbers =
+            [device, inode, mode.into(), nlink.into(), uid.into(), gid.into(), rdev, size.cast_unsigned()];
+        let times = [stat.atime, stat.mtime, stat.ctime, stat.btime];
+        // SAFETY: the cookie exists.
+        unsafe { self.stat().write(CookieStat { numbers, times, end: stat.end() }) };
+    }
+
+    fn stat(self) -> *mut CookieStat {
+        self.0.as_ptr().wrapping_byte_add(Version::current().cookie_stat_at).cast()
+    }
+}
+
+#[cfg(test)]
+#[cfg(target_arch = "x86_64")]
+mod tests {
+    use std::mem::offset_of;
+
+    use super::*;
+
+    /// By the structures that Samba generates from `open_files.idl`.
+    #[test]
+    fn structures_are_those_of_samba() {
+        assert_eq!((offset_of!(CookieStart, file), offset_of!(CookieStart, path)), (16, 48));
+        assert_eq!(size_of::<CookieStat>(), 152);
+    }
+}

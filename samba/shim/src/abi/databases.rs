@@ -1,0 +1,78 @@
+//! Maps each open `TDB_CONTEXT` to its database, and keeps the error of calls that were refused here.
+//!
+//! The table has a fixed size: libtdb does not open the same file twice in one process, so there is at most
+//! one context for each database. A forked process inherits the table together with the contexts.
+
+use std::ptr;
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU8, Ordering};
+
+use frame::{Database, DatabaseFile, TdbError};
+
+use super::libtdb::Context;
+
+struct Slot {
+    context: AtomicPtr<Context>,
+    /// Whether the file belongs to CTDB.
+    is_clustered: AtomicBool,
+    /// The error of the last call if it was refused here and not passed to libtdb; else 0.
+    refused: AtomicU8,
+}
+
+static SLOTS: [Slot; Database::ALL.len()] = [const {
+    Slot {
+        context: AtomicPtr::new(ptr::null_mut()),
+        is_clustered: AtomicBool::new(false),
+        refused: AtomicU8::new(0),
+    }
+}; Database::ALL.len()];
+
+/// The database of this context, if it is one of the five.
+pub(crate) fn database_of(context: *mut Context) -> Option<Database> {
+    if context.is_null() {
+        return None;
+    }
+    Database::ALL.into_iter().find(|database| slot(*database).context.load(Ordering::Relaxed) == context)
+}
+
+/// The file of this context, if it is one of the five databases.
+pub(crate) fn file_of(context: *mut Context) -> Option<DatabaseFile> {
+    let database = database_of(context)?;
+    Some(DatabaseFile { database, is_clustered: slot(database).is_clustered.load(Ordering::Relaxed) })
+}
+
+/// The open context of a database, and its file. `None` if this process has not opened it.
+pub(crate) fn context_of(database: Database) -> Option<(*mut Context, DatabaseFile)> {
+    let context = slot(database).context.load(Ordering::Relaxed);
+    file_of(context).map(|file| (context, file))
+}
+
+/// Adds a context. The caller has to [`forget`] its address first: libtdb may have closed an earlier context
+/// without a call to this library, and malloc may reuse the address.
+pub(crate) fn remember(file: DatabaseFile, context: *mut Context) {
+    let slot = slot(file.database);
+    slot.refused.store(0, Ordering::Relaxed);
+    slot.is_clustered.store(file.is_clustered, Ordering::Relaxed);
+    slot.context.store(context, Ordering::Relaxed);
+}
+
+/// Removes a closed context.
+pub(crate) fn forget(context: *mut Context) {
+    if let Some(database) = database_of(context) {
+        slot(database).context.store(ptr::null_mut(), Ordering::Relaxed);
+    }
+}
+
+/// Sets the result of [`refused`]: an error after a call that was refused here, `None` after a call to
+/// libtdb.
+pub(crate) fn set_refused(database: Database, error: Option<TdbError>) {
+    slot(database).refused.store(error.map_or(0, |error| error as u8), Ordering::Relaxed);
+}
+
+/// The error of the last call on this database, if it was refused here.
+pub(crate) fn refused(database: Database) -> Option<TdbError> {
+    TdbError::from_wire(slot(database).refused.load(Ordering::Relaxed))
+}
+
+fn slot(database: Database) -> &'static Slot {
+    &SLOTS[database as usize]
+}

@@ -1,0 +1,90 @@
+//! The types of libtdb's ABI, and the real functions behind the interposed ones.
+
+use std::ffi::{c_char, c_int, c_void};
+use std::ptr;
+
+use frame::TdbError;
+
+use super::real;
+use super::status::{INTERNAL_ERROR, Status};
+
+/// An open database (`TDB_CONTEXT`); opaque.
+#[repr(C)]
+pub(crate) struct Context {
+    opaque: [u8; 0],
+}
+
+/// `TDB_DATA`: a key or value, passed by value. It depends on the function which side owns the bytes.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub(crate) struct Data {
+    pub(crate) dptr: *mut u8,
+    pub(crate) dsize: usize,
+}
+
+impl Data {
+    pub(crate) const NULL: Self = Self { dptr: ptr::null_mut(), dsize: 0 };
+
+    /// Libtdb does not change keys or values through this type; its declaration only lacks `const`.
+    pub(crate) fn from_slice(bytes: &[u8]) -> Self {
+        Self { dptr: bytes.as_ptr().cast_mut(), dsize: bytes.len() }
+    }
+
+    /// # Safety
+    ///
+    /// `dptr` is null, or points to `dsize` readable bytes that do not change during `'a`.
+    pub(crate) unsafe fn as_slice<'a>(self) -> &'a [u8] {
+        if self.dptr.is_null() {
+            return &[];
+        }
+        // SAFETY: promised by the caller.
+        unsafe { std::slice::from_raw_parts(self.dptr, self.dsize) }
+    }
+}
+
+/// The callback of `tdb_parse_record`.
+pub(crate) type Parser = unsafe extern "C" fn(key: Data, data: Data, private_data: *mut c_void) -> c_int;
+
+real! {
+    fn tdb_open_ex(
+        name: *const c_char, hash_size: c_int, tdb_flags: c_int, open_flags: c_int, mode: libc::mode_t,
+        log_ctx: *const c_void, hash_fn: *const c_void
+    ) -> *mut Context, else ptr::null_mut();
+    fn tdb_close(tdb: *mut Context) -> c_int, else -1;
+    fn tdb_store(tdb: *mut Context, key: Data, dbuf: Data, flag: c_int) -> c_int, else -1;
+    fn tdb_storev(
+        tdb: *mut Context, key: Data, dbufs: *const Data, num_dbufs: c_int, flag: c_int
+    ) -> c_int, else -1;
+    fn tdb_delete(tdb: *mut Context, key: Data) -> c_int, else -1;
+    fn tdb_error(tdb: *mut Context) -> c_int, else TdbError::Io as c_int;
+    fn tdb_parse_record(
+        tdb: *mut Context, key: Data, parser: Parser, private_data: *mut c_void
+    ) -> c_int, else -1;
+    fn tdb_fetch(tdb: *mut Context, key: Data) -> Data, else Data::NULL;
+    fn tdb_chainlock(tdb: *mut Context, key: Data) -> c_int, else -1;
+    fn tdb_chainunlock(tdb: *mut Context, key: Data) -> c_int, else -1;
+    fn map_nt_error_from_tdb(error: c_int) -> Status, else INTERNAL_ERROR;
+}
+
+/// Fetches a stored record, without the interposed functions.
+///
+/// # Safety
+///
+/// `tdb` is an open database.
+pub(crate) unsafe fn fetch(tdb: *mut Context, key: &[u8]) -> Result<Option<Vec<u8>>, TdbError> {
+    // SAFETY: promised by the caller.
+    let fetched = unsafe { tdb_fetch(tdb, Data::from_slice(key)) };
+    if fetched.dptr.is_null() {
+        // SAFETY: promised by the caller.
+        let error = unsafe { tdb_error(tdb) };
+        return match u8::try_from(error).ok().and_then(TdbError::from_wire) {
+            None | Some(TdbError::NoExist) => Ok(None),
+            Some(error) => Err(error),
+        };
+    }
+    // SAFETY: `tdb_fetch` has returned a buffer of this length from malloc, which belongs to the caller.
+    let value = unsafe { fetched.as_slice() }.to_vec();
+    // SAFETY: as above; it is not used again.
+    unsafe { libc::free(fetched.dptr.cast()) };
+    Ok(Some(value))
+}

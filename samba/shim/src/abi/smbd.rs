@@ -1,0 +1,507 @@
+//! The structures of `smbd` that a VFS module gets, and the functions of `smbd` that this library calls.
+//!
+//! The pointer types have safe methods. A value comes from Samba, and is used only while Samba's object
+//! exists. `docs/samba-versions.md` names the source of each structure and function.
+
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::fs;
+use std::os::fd::BorrowedFd;
+use std::ptr::{self, NonNull};
+
+use super::libtdb::Data;
+use super::status::{INTERNAL_ERROR, Status, checked};
+use super::tevent::{self, Events, Frame, Request};
+use super::version::Version;
+use super::vfs::Handle;
+use super::{Opaque, Symbol, real};
+
+/// `struct file_id`. Its bytes are the key of the file in `locking.tdb`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FileId {
+    pub(crate) device: u64,
+    pub(crate) inode: u64,
+    pub(crate) extension: u64,
+}
+
+impl FileId {
+    pub(crate) fn key(self) -> [u8; 24] {
+        // SAFETY: three numbers without padding.
+        unsafe { std::mem::transmute(self) }
+    }
+
+    pub(crate) fn of_key(key: [u8; 24]) -> Self {
+        // SAFETY: all bytes are valid numbers.
+        unsafe { std::mem::transmute(key) }
+    }
+}
+
+/// `struct stat_ex`: the metadata of a file. The members after the times depend on the version.
+#[repr(C)]
+pub(crate) struct Stat {
+    pub(crate) device: libc::dev_t,
+    pub(crate) inode: libc::ino_t,
+    pub(crate) mode: libc::mode_t,
+    pub(crate) nlink: libc::nlink_t,
+    pub(crate) uid: libc::uid_t,
+    pub(crate) gid: libc::gid_t,
+    pub(crate) rdev: libc::dev_t,
+    pub(crate) size: libc::off_t,
+    pub(crate) atime: libc::timespec,
+    pub(crate) mtime: libc::timespec,
+    pub(crate) ctime: libc::timespec,
+    pub(crate) btime: libc::timespec,
+    /// `cached_dos_attributes` if the version has it, then [`StatEnd`].
+    end: [u64; 4],
+}
+
+/// The last members of `struct stat_ex`.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub(crate) struct StatEnd {
+    pub(crate) block_size: u64,
+    pub(crate) blocks: u64,
+    pub(crate) flags: u32,
+    pub(crate) internal_flags: u32,
+}
+
+impl Stat {
+    pub(crate) fn zeroed() -> Self {
+        // SAFETY: it consists of numbers.
+        unsafe { std::mem::zeroed() }
+    }
+
+    /// The length of the structure in this version.
+    fn len() -> usize {
+        size_of::<Self>() - if Version::current().caches_dos_attributes { 0 } else { size_of::<u64>() }
+    }
+
+    pub(crate) fn end(&self) -> StatEnd {
+        // SAFETY: it is within `self`, and aligned.
+        unsafe { (&raw const *self).byte_add(Self::len() - size_of::<StatEnd>()).cast::<StatEnd>().read() }
+    }
+}
+
+/// `struct smb_file_time`: the times that `fntimes` sets.
+#[repr(C)]
+pub(crate) struct FileTimes {
+    pub(crate) mtime: libc::timespec,
+    pub(crate) atime: libc::timespec,
+    pub(crate) ctime: libc::timespec,
+    pub(crate) create_time: libc::timespec,
+}
+
+/// `SAMBA_UTIME_OMIT` in `tv_nsec`: this time is not set.
+pub(crate) const TIME_OMITTED: i64 = (1 << 30) - 2;
+
+/// The first members of `struct smb_filename`. Then follow `twrp` and `fsp`.
+#[repr(C)]
+struct NameStart {
+    base_name: *const c_char,
+    stream_name: *const c_char,
+    flags: u32,
+    stat: [u64; 0],
+}
+
+/// A `struct smb_filename`: a path, with the metadata and perhaps a handle of its file.
+#[repr(transparent)]
+#[derive(Clone, Copy)]
+pub(crate) struct Name(NonNull<NameStart>);
+
+impl Name {
+    /// A name without metadata, which lives as long as `frame`.
+    pub(crate) fn new(frame: &Frame, path: &CStr) -> Option<Self> {
+        // SAFETY: the path is a C string; the others may be null.
+        unsafe { synthetic_smb_fname(frame.as_parent(), path.as_ptr(), ptr::null(), ptr::null(), 0, 0) }
+    }
+
+    pub(crate) fn path<'a>(self) -> &'a CStr {
+        // SAFETY: every name has one.
+        unsafe { CStr::from_ptr((*self.0.as_ptr()).base_name) }
+    }
+
+    /// The name of its named stream, such as `:name:$DATA`.
+    pub(crate) fn stream<'a>(self) -> Option<&'a CStr> {
+        // SAFETY: it is null or a C string.
+        unsafe { (*self.0.as_ptr()).stream_name.as_ref().map(|name| CStr::from_ptr(name)) }
+    }
+
+    /// The metadata that Samba has read last. `nlink` is zero if there are none.
+    pub(crate) fn stat(self) -> Stat {
+        let mut stat = Stat::zeroed();
+        // SAFETY: both have at least this length.
+        unsafe { (&raw mut stat).cast::<u8>().copy_from_nonoverlapping(self.stat_at(), Stat::len()) };
+        stat
+    }
+
+    /// The handle that Samba has opened for the metadata of the file (a *pathref*).
+    pub(crate) fn handle(self) -> Option<Fsp> {
+        // SAFETY: it follows the metadata and `twrp`.
+        unsafe { self.stat_at().add(Stat::len() + size_of::<u64>()).cast::<Option<Fsp>>().read() }
+    }
+
+    fn stat_at(self) -> *const u8 {
+        // SAFETY: the name exists.
+        unsafe { &raw const (*self.0.as_ptr()).stat }.cast()
+    }
+}
+
+/// The first members of `struct connection_struct`.
+#[repr(C)]
+struct ConnStart {
+    list: [Opaque; 2],
+    server: Opaque,
+    tcon: Opaque,
+    tree_id: u32,
+    share_number: *const c_int,
+    force_user: bool,
+    vuid_cache: Opaque,
+    printer: bool,
+    ipc: bool,
+    read_only: bool,
+    have_proc_fds: bool,
+    open_how_resolve: u64,
+    share_access: u32,
+    ts_res: c_int,
+    connectpath: *const c_char,
+    cwd_fsp: Fsp,
+    tcon_done: bool,
+    vfs_handles: Handle,
+}
+
+/// A `struct connection_struct`: a tree connect, or a connection to a share that `smbd` has made for itself.
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Conn(NonNull<ConnStart>);
+
+impl Conn {
+    /// The connection of the request that Samba handles: the first member of `current_user`.
+    ///
+    /// # Safety
+    ///
+    /// Samba handles a request for a share.
+    pub(crate) unsafe fn of_request() -> Option<Self> {
+        static CURRENT_USER: Symbol = Symbol::new(&["current_user\0"]);
+        // SAFETY: the address is null or that of the structure.
+        unsafe { *CURRENT_USER.address().cast::<Option<Self>>().as_ref()? }
+    }
+
+    fn get<T>(self, member: impl FnOnce(&ConnStart) -> T) -> T {
+        // SAFETY: the connection exists, and Samba does not run during this call.
+        member(unsafe { self.0.as_ref() })
+    }
+
+    /// Whether a client is connected to files by it.
+    pub(crate) fn serves_files(self) -> bool {
+        self.get(|conn| !conn.tcon.is_null() && !conn.ipc && !conn.printer)
+    }
+
+    pub(crate) fn tree_id(self) -> u32 {
+        self.get(|conn| conn.tree_id)
+    }
+
+    pub(crate) fn is_read_only(self) -> bool {
+        self.get(|conn| conn.read_only)
+    }
+
+    /// The root of the share.
+    pub(crate) fn directory<'a>(self) -> &'a CStr {
+        // SAFETY: Samba sets it before it loads the modules.
+        unsafe { CStr::from_ptr(self.get(|conn| conn.connectpath)) }
+    }
+
+    /// The first of its VFS modules.
+    pub(crate) fn top(self) -> Handle {
+        self.get(|conn| conn.vfs_handles)
+    }
+
+    /// The value of `holdfast:NAME` for the share, or else in `[global]`. Empty if it is not set.
+    pub(crate) fn option<'a>(self, name: &CStr) -> &'a CStr {
+        // SAFETY: all are C strings, and so is the result.
+        unsafe {
+            let share = self.get(|conn| conn.share_number).read();
+            CStr::from_ptr(lp_parm_const_string(share, c"holdfast".as_ptr(), name.as_ptr(), c"".as_ptr()))
+        }
+    }
+
+    /// Whether `vfs objects` names a module for the share.
+    pub(crate) fn has_module(self, module: &CStr) -> bool {
+        // SAFETY: the connection exists.
+        unsafe { modules_of(self.get(|conn| conn.share_number).read()) }.any(|name| name == module)
+    }
+
+    /// The id that the modules of the share give a file.
+    pub(crate) fn file_id(self, stat: &Stat) -> FileId {
+        // SAFETY: both exist.
+        unsafe { vfs_file_id_from_sbuf(self, stat) }
+    }
+
+    /// Finds a path below the root of the share in the way of Samba, and opens it for its metadata until
+    /// `frame` ends. The root must be the working directory.
+    pub(crate) fn find(self, frame: &Frame, path: &CStr) -> Result<(Name, Fsp), Status> {
+        let (root, mut name) = (self.get(|conn| conn.cwd_fsp), None);
+        // SAFETY: the path is a C string, and there is room for the result.
+        checked(unsafe {
+            synthetic_pathref(
+                frame.as_parent(),
+                root,
+                path.as_ptr(),
+                ptr::null(),
+                ptr::null(),
+                0,
+                0,
+                &mut name,
+            )
+        })?;
+        name.and_then(|name| Some((name, name.handle()?))).ok_or(INTERNAL_ERROR)
+    }
+}
+
+/// The `vfs objects` of a share, as in `smb.conf`.
+///
+/// # Safety
+///
+/// The names are used only until Samba reads its configuration again.
+pub(crate) unsafe fn modules_of<'a>(share: c_int) -> impl Iterator<Item = &'a CStr> {
+    // SAFETY: the list is null, or consists of C strings and ends with a null pointer.
+    unsafe {
+        let names = lp_vfs_objects(share);
+        (0..).map_while(move |at| {
+            let name = (!names.is_null()).then(|| names.add(at).read())?;
+            (!name.is_null()).then(|| CStr::from_ptr(name))
+        })
+    }
+}
+
+/// The first members of `struct files_struct`.
+#[repr(C)]
+struct FspStart {
+    list: [Opaque; 2],
+    fnum: u64,
+    open: Opaque,
+    conn: Conn,
+    fd_handle: Opaque,
+    num_smb_operations: u32,
+    file_id: FileId,
+    initial_allocation_size: u64,
+    file_pid: u16,
+    vuid: u64,
+    open_time: libc::timeval,
+    access_mask: u32,
+    flags: [u8; 4],
+}
+
+/// Bits of `fsp_flags`, by their numbers in the versions that delay the update of the write time.
+#[derive(Clone, Copy)]
+pub(crate) enum Flag {
+    /// The descriptor reaches only the metadata.
+    Pathref = 0,
+    /// The client has set the write time.
+    WriteTimeForced = 6,
+    /// The open was made with FILE_DELETE_ON_CLOSE.
+    InitialDeleteOnClose = 14,
+    /// The open has marked its file for deletion.
+    DeleteOnClose = 15,
+    /// The file is sparse.
+    Sparse = 16,
+    /// A CLOSE is in progress.
+    Closing = 19,
+}
+
+impl Flag {
+    /// Its byte and its bit there.
+    fn place(self) -> (usize, u8) {
+        const WRITE_TIME_BITS: usize = 2;
+        let is_moved = !matches!(self, Self::Pathref) && !Version::current().delays_write_time;
+        let number = self as usize - if is_moved { WRITE_TIME_BITS } else { 0 };
+        (number / 8, 1 << (number % 8))
+    }
+}
+
+/// A `struct files_struct`: an open file of this process.
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Fsp(NonNull<FspStart>);
+
+impl Fsp {
+    /// The distance from `fsp_name` to `base_fsp`.
+    const BASE_AFTER_NAME: usize = 48;
+
+    fn get<T>(self, member: impl FnOnce(&FspStart) -> T) -> T {
+        // SAFETY: the file is open, and Samba does not run during this call.
+        member(unsafe { self.0.as_ref() })
+    }
+
+    pub(crate) fn conn(self) -> Conn {
+        self.get(|fsp| fsp.conn)
+    }
+
+    pub(crate) fn file_id(self) -> FileId {
+        self.get(|fsp| fsp.file_id)
+    }
+
+    /// Its `struct smbXsrv_open`. Null if no client has it.
+    pub(crate) fn open(self) -> Opaque {
+        self.get(|fsp| fsp.open)
+    }
+
+    /// The allocation size that its client has set, in bytes.
+    pub(crate) fn allocation_size(self) -> u64 {
+        self.get(|fsp| fsp.initial_allocation_size)
+    }
+
+    /// The granted access (MS-SMB2 2.2.13.1.1).
+    pub(crate) fn access(self) -> u32 {
+        self.get(|fsp| fsp.access_mask)
+    }
+
+    /// Keeps a value until Samba frees the handle.
+    pub(crate) fn keep<T>(self, value: T) {
+        // SAFETY: Samba allocates handles with talloc.
+        unsafe { tevent::keep(self.0.as_ptr().cast(), value) };
+    }
+
+    /// A copy of its descriptor. `None` if the kernel does not know the file, or if it is a named stream that
+    /// is no file of its own.
+    pub(crate) fn duplicate(self) -> Option<fs::File> {
+        // SAFETY: the handle exists.
+        let fd = Some(unsafe { fsp_get_pathref_fd(self) }).filter(|fd| *fd >= 0)?;
+        // SAFETY: it is only copied, which fails if it is not open.
+        let file = fs::File::from(unsafe { BorrowedFd::borrow_raw(fd) }.try_clone_to_owned().ok()?);
+        let is_known = match self.name().stream() {
+            Some(_) => file.metadata().ok()?.is_file(),
+            None => self.kernel_stat().is_some(),
+        };
+        is_known.then_some(file)
+    }
+
+    /// FilePositionInformation, in bytes.
+    pub(crate) fn position(self) -> u64 {
+        // SAFETY: every open file has an `fd_handle`.
+        unsafe { fh_get_position_information(self.get(|fsp| fsp.fd_handle)) }
+    }
+
+    pub(crate) fn has(self, flag: Flag) -> bool {
+        let (byte, bit) = flag.place();
+        self.get(|fsp| fsp.flags[byte] & bit != 0)
+    }
+
+    pub(crate) fn set(self, flag: Flag) {
+        let (byte, bit) = flag.place();
+        // SAFETY: the file is open.
+        unsafe { (*self.0.as_ptr()).flags[byte] |= bit };
+    }
+
+    /// Its path below the root of the share.
+    pub(crate) fn name(self) -> Name {
+        // SAFETY: the member is there in this version, and an open file has a name.
+        unsafe { self.0.byte_add(Version::current().fsp_name_at).cast::<Name>().read() }
+    }
+
+    /// The file to which it belongs, if it is a named stream.
+    pub(crate) fn base(self) -> Option<Self> {
+        let at = Version::current().fsp_name_at + Self::BASE_AFTER_NAME;
+        // SAFETY: the member is there in this version.
+        unsafe { self.0.byte_add(at).cast::<Option<Self>>().read() }
+    }
+
+    /// The kernel's metadata of the file. `None` if the kernel does not know it, as with `vfs_ceph`.
+    pub(crate) fn kernel_stat(self) -> Option<libc::stat> {
+        // SAFETY: all-zero bytes are a valid `stat`. Any other descriptor is an error or has another inode.
+        unsafe {
+            let mut stat: libc::stat = std::mem::zeroed();
+            let is_found = libc::fstat(fsp_get_pathref_fd(self), &mut stat) == 0;
+            (is_found && stat.st_ino == self.name().stat().inode).then_some(stat)
+        }
+    }
+}
+
+/// `enum file_close_type`.
+#[repr(C)]
+pub(crate) enum Close {
+    Normal = 0,
+    Error = 2,
+}
+
+/// `struct server_id`, which identifies a process.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub(crate) struct ServerId {
+    pub(crate) pid: u64,
+    pub(crate) task_id: u32,
+    pub(crate) vnn: u32,
+    pub(crate) unique_id: u64,
+}
+
+/// `struct dom_sid`; opaque.
+pub(crate) type Sid = [u32; 17];
+
+real! {
+    fn lp_vfs_objects(share: c_int) -> *const *const c_char, else ptr::null();
+    fn lp_parm_const_string(
+        share: c_int, module: *const c_char, name: *const c_char, default: *const c_char
+    ) -> *const c_char, else default;
+    fn map_nt_error_from_unix(errno: c_int) -> Status, else INTERNAL_ERROR;
+    fn messaging_send(
+        messaging: Opaque, server: ServerId, kind: u32, data: *const Data
+    ) -> Status, else INTERNAL_ERROR;
+    fn smb2_create_blob_parse(parent: Opaque, buffer: Data, blobs: Opaque) -> Status, else INTERNAL_ERROR;
+    fn synthetic_smb_fname(
+        parent: Opaque, path: *const c_char, stream: *const c_char, stat: *const Stat, twrp: u64, flags: u32
+    ) -> Option<Name>, else None;
+    fn synthetic_pathref(
+        parent: Opaque, directory: Fsp, path: *const c_char, stream: *const c_char, stat: *const Stat,
+        twrp: u64, flags: u32, name: &mut Option<Name>
+    ) -> Status, else INTERNAL_ERROR;
+    fn vfs_file_id_from_sbuf(conn: Conn, stat: &Stat) -> FileId, else FileId::default();
+    fn fh_get_position_information(fd_handle: Opaque) -> u64, else 0;
+    fn fsp_get_pathref_fd(fsp: Fsp) -> c_int, else -1;
+    fn fsp_set_fd(fsp: Fsp, fd: c_int) -> (), else ();
+    fn create_internal_fsp(conn: Conn, name: Name, fsp: &mut Option<Fsp>) -> Status, else INTERNAL_ERROR;
+    fn fd_close(fsp: Fsp) -> Status, else INTERNAL_ERROR;
+    fn file_free(request: Opaque, fsp: Fsp) -> (), else ();
+    fn close_file_free(request: Opaque, fsp: &mut Option<Fsp>, how: Close) -> Status, else INTERNAL_ERROR;
+    fn smbXsrv_open_close(open: Opaque, now: u64) -> Status, else INTERNAL_ERROR;
+    fn aio_add_req_to_fsp(fsp: Fsp, request: Request) -> (), else ();
+    fn chdir_current_service(conn: Conn) -> bool, else false;
+    fn change_to_user_and_service_by_fsp(fsp: Fsp) -> bool, else false;
+    fn become_root() -> (), else ();
+    fn unbecome_root() -> (), else ();
+    fn global_messaging_context() -> Opaque, else ptr::null_mut();
+    fn smbd_reinit_after_fork(
+        messaging: Opaque, events: Events, parent_lives_long: bool, name_before_4_18: *const c_char
+    ) -> Status, else INTERNAL_ERROR;
+    fn dom_sid_parse(text: *const c_char, sid: &mut Sid) -> bool, else false;
+    fn sid_to_uid(sid: &Sid, uid: &mut libc::uid_t) -> bool, else false;
+    fn make_session_info_from_username(
+        parent: Opaque, name: *const c_char, is_guest: bool, session: &mut Opaque
+    ) -> Status, else INTERNAL_ERROR;
+    fn find_service(parent: Opaque, name: *const c_char, found_as: &mut *mut c_char) -> c_int, else -1;
+    fn create_conn_struct_tos_cwd(
+        messaging: Opaque, share: c_int, path: *const c_char, session: Opaque, conn: &mut *const Conn
+    ) -> Status, else INTERNAL_ERROR;
+    fn create_conn_struct_chdir(
+        parent: Opaque, messaging: Opaque, share: c_int, path: *const c_char, session: Opaque,
+        wrapped: &mut *mut c_void
+    ) -> Status, else INTERNAL_ERROR;
+    fn conn_wrap_connection(wrapped: Opaque) -> Option<Conn>, else None;
+    fn set_conn_force_user_group(conn: Conn, share: c_int) -> Status, else INTERNAL_ERROR;
+    fn become_user_without_service_by_session(conn: Conn, session: Opaque) -> bool, else false;
+    fn unbecome_user_without_service() -> bool, else false;
+}
+
+#[cfg(test)]
+#[cfg(target_arch = "x86_64")]
+mod tests {
+    use std::mem::offset_of;
+
+    use super::*;
+
+    #[test]
+    fn structures_are_those_of_samba() {
+        assert_eq!((offset_of!(Stat, end), size_of::<Stat>()), (120, 152));
+        assert_eq!((offset_of!(FspStart, file_id), offset_of!(FspStart, flags)), (56, 124));
+        assert_eq!((offset_of!(ConnStart, connectpath), offset_of!(ConnStart, vfs_handles)), (88, 112));
+        assert_eq!(offset_of!(NameStart, stat), 24);
+    }
+}

@@ -1,0 +1,68 @@
+//! Writes a line to syslog if the library cannot work, or if a sync has failed. It has no other output.
+
+use std::ffi::CStr;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// The problems. Each process reports each of them once.
+#[derive(Clone, Copy)]
+pub(crate) enum Problem {
+    /// A function is missing.
+    NoFunction,
+    /// The run directory is unusable.
+    RunDir,
+    /// There are no random bytes for the instance.
+    NoRandom,
+    /// The fence cannot be armed, so this process may not serve protected shares.
+    NoFence,
+    /// The sidecar did not answer.
+    NoAnswer,
+    /// The VFS module cannot be registered.
+    NoModule,
+    /// A sync of a file has failed.
+    SyncFailed,
+}
+
+static LOGGED: AtomicU32 = AtomicU32::new(0);
+
+impl Problem {
+    fn message(self) -> &'static CStr {
+        match self {
+            Self::NoFunction => c"holdfast: libtdb or Samba lacks a function that is needed; its call fails",
+            Self::RunDir => {
+                c"holdfast: HOLDFAST_RUN_DIR is not an absolute path that fits a socket address; \
+                  tree connects are refused, because nothing could be protected"
+            }
+            Self::NoRandom => {
+                c"holdfast: no random bytes from getrandom(2); \
+                  tree connects are refused, because nothing could be protected"
+            }
+            Self::NoFence => {
+                c"holdfast: cannot create a timer or a thread (RLIMIT_SIGPENDING, RLIMIT_NPROC, TasksMax?); \
+                  tree connects are refused, because this process could not be fenced"
+            }
+            Self::NoAnswer => {
+                c"holdfast: the sidecar did not answer in time and a store was refused; \
+                  is `holdfast run` up, and its run directory the one in HOLDFAST_RUN_DIR?"
+            }
+            Self::NoModule => {
+                c"holdfast: cannot register the VFS module in this version of Samba; \
+                  tree connects are refused, because nothing could be protected"
+            }
+            Self::SyncFailed => {
+                c"holdfast: a sync of a file has failed, and its durable handles cannot be reclaimed any more; \
+                  check the storage of the share"
+            }
+        }
+    }
+
+    /// Writes the message, unless this process has done so before.
+    pub(crate) fn log_once(self) {
+        let bit = 1 << (self as u32);
+        if LOGGED.fetch_or(bit, Ordering::Relaxed) & bit == 0 {
+            // SAFETY: the format takes one C string and gets one.
+            unsafe {
+                libc::syslog(libc::LOG_DAEMON | libc::LOG_ERR, c"%s".as_ptr(), self.message().as_ptr())
+            };
+        }
+    }
+}

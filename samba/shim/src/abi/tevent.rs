@@ -1,0 +1,200 @@
+//! libtevent and libtalloc, whose ABI is stable: Samba's asynchronous requests, timers and memory.
+//!
+//! Freeing memory of talloc frees everything that was allocated below it. Samba cancels a request in this
+//! way, so a callback may never be called.
+
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ptr::{self, NonNull};
+use std::time::{Duration, SystemTime};
+
+use super::status::Status;
+use super::{Opaque, real};
+
+/// The name and the source location of what this library allocates, in Samba's reports.
+const NAME: *const c_char = c"holdfast".as_ptr();
+
+/// A `struct tevent_context`: an event loop.
+#[repr(transparent)]
+#[derive(Clone, Copy)]
+pub(crate) struct Events(NonNull<c_void>);
+
+/// A `struct tevent_req` that is not freed yet.
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Request(NonNull<c_void>);
+
+/// A context of talloc that frees what was allocated in it when it is dropped. They are dropped in the
+/// reverse order of their creation.
+pub(crate) struct Frame(Opaque);
+
+type TimerHandler = extern "C" fn(Opaque, Opaque, libc::timeval, Opaque);
+
+real! {
+    fn _tevent_req_done(req: Request, location: *const c_char) -> (), else ();
+    fn _tevent_req_nterror(req: Request, status: Status, location: *const c_char) -> bool, else false;
+    fn _tevent_req_create(
+        parent: Opaque, state: *mut Opaque, len: usize, name: *const c_char, location: *const c_char
+    ) -> Option<Request>, else None;
+    fn _tevent_req_data(req: Request) -> Opaque, else ptr::null_mut();
+    fn _tevent_req_callback_data(req: Request) -> Opaque, else ptr::null_mut();
+    fn tevent_req_set_callback(req: Request, callback: extern "C" fn(Request), data: Opaque) -> (), else ();
+    fn _tevent_add_timer(
+        events: Events, parent: Opaque, at: libc::timeval, handler: TimerHandler, data: Opaque,
+        name: *const c_char, location: *const c_char
+    ) -> Opaque, else ptr::null_mut();
+    fn _tevent_loop_once(events: Events, location: *const c_char) -> c_int, else -1;
+    fn global_event_context() -> Option<Events>, else None;
+    fn samba_tevent_context_init(parent: Opaque) -> Option<Events>, else None;
+    fn talloc_named_const(parent: Opaque, len: usize, name: *const c_char) -> Opaque, else ptr::null_mut();
+    fn talloc_get_name(memory: Opaque) -> *const c_char, else c"".as_ptr();
+    fn _talloc_set_destructor(memory: Opaque, destructor: extern "C" fn(Opaque) -> c_int) -> (), else ();
+    fn _talloc_stackframe(location: *const c_char) -> Opaque, else ptr::null_mut();
+    fn _talloc_free(memory: Opaque, location: *const c_char) -> c_int, else -1;
+}
+
+/// Keeps a value until `parent` is freed, and returns its address. `None` if there is not enough memory.
+///
+/// # Safety
+///
+/// `parent` is memory of talloc.
+pub(super) unsafe fn keep<T>(parent: Opaque, value: T) -> Option<NonNull<T>> {
+    extern "C" fn destructor<T>(memory: Opaque) -> c_int {
+        // SAFETY: it was written below, and talloc calls this once.
+        unsafe { memory.cast::<T>().drop_in_place() };
+        0
+    }
+    // SAFETY: talloc returns memory of this length, with the alignment of malloc.
+    unsafe {
+        let memory = NonNull::new(talloc_named_const(parent, size_of::<T>(), NAME))?;
+        memory.cast::<T>().write(value);
+        _talloc_set_destructor(memory.as_ptr(), destructor::<T>);
+        Some(memory.cast())
+    }
+}
+
+impl Events {
+    /// The loop in which `smbd` serves its client.
+    pub(crate) fn main() -> Option<Self> {
+        // SAFETY: takes nothing.
+        unsafe { global_event_context() }
+    }
+
+    /// A loop that runs only what is started on it. It is never freed.
+    pub(crate) fn separate() -> Option<Self> {
+        // SAFETY: null is a valid parent.
+        unsafe { samba_tevent_context_init(ptr::null_mut()) }
+    }
+
+    /// Waits for one event and handles it. False if the loop has failed.
+    pub(crate) fn run_once(self) -> bool {
+        // SAFETY: the loop exists.
+        unsafe { _tevent_loop_once(self, NAME) == 0 }
+    }
+
+    /// Calls `action` once, after `delay`. False if there is not enough memory.
+    pub(crate) fn after(self, delay: Duration, action: fn()) -> bool {
+        extern "C" fn handler(_: Opaque, _: Opaque, _: libc::timeval, action: Opaque) {
+            let _frame = Frame::new();
+            // SAFETY: it was made of such a function below.
+            unsafe { std::mem::transmute::<Opaque, fn()>(action)() };
+        }
+        let at = (SystemTime::now() + delay).duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let at = libc::timeval { tv_sec: at.as_secs().cast_signed(), tv_usec: at.subsec_micros().into() };
+        // SAFETY: the loop exists, and frees the timer after its call.
+        !unsafe { _tevent_add_timer(self, self.0.as_ptr(), at, handler, action as Opaque, NAME, NAME) }
+            .is_null()
+    }
+}
+
+impl Request {
+    /// A request in progress with a state of its own, below `parent`, which may be null. `None` if there is
+    /// not enough memory.
+    pub(crate) fn new<State: Copy>(parent: Opaque, state: State) -> Option<Self> {
+        let mut memory = ptr::null_mut();
+        // SAFETY: talloc returns memory of this length, with the alignment of malloc.
+        unsafe {
+            let request = _tevent_req_create(parent, &raw mut memory, size_of::<State>(), NAME, NAME)?;
+            memory.cast::<State>().write(state);
+            Some(request)
+        }
+    }
+
+    /// The request as a parent for talloc.
+    pub(crate) fn as_parent(self) -> Opaque {
+        self.0.as_ptr()
+    }
+
+    /// The address of its state.
+    pub(crate) fn state<State>(self) -> *mut State {
+        // SAFETY: the request exists.
+        unsafe { _tevent_req_data(self) }.cast()
+    }
+
+    /// The C type of its state, such as `struct smbd_smb2_write_state`. It says what the request is for.
+    pub(crate) fn kind(self) -> &'static CStr {
+        let state = self.state::<c_void>();
+        // SAFETY: libtevent names the state by a string constant.
+        if state.is_null() { c"" } else { unsafe { CStr::from_ptr(talloc_get_name(state)) } }
+    }
+
+    /// Keeps a value until the request is freed; see [`keep`].
+    pub(crate) fn keep<T>(self, value: T) -> Option<NonNull<T>> {
+        // SAFETY: the request exists.
+        unsafe { keep(self.as_parent(), value) }
+    }
+
+    /// Calls `action` when the request is done. It is dropped instead if the request is freed before. `None`
+    /// if there is not enough memory.
+    pub(crate) fn then<F: FnOnce(Self) + 'static>(self, action: F) -> Option<()> {
+        extern "C" fn callback<F: FnOnce(Request)>(request: Request) {
+            // SAFETY: the data were set below, and live as long as the request.
+            let action = unsafe { (*_tevent_req_callback_data(request).cast::<Option<F>>()).take() };
+            if let Some(action) = action {
+                action(request);
+            }
+        }
+        let action = self.keep(Some(action))?;
+        // SAFETY: the request exists.
+        unsafe { tevent_req_set_callback(self, callback::<F>, action.as_ptr().cast()) };
+        Some(())
+    }
+
+    /// Ends the request and calls its callback, which usually frees it.
+    pub(crate) fn done(self) {
+        // SAFETY: the request exists.
+        unsafe { _tevent_req_done(self, NAME) }
+    }
+
+    /// Ends the request with an error.
+    pub(crate) fn fail(self, status: Status) {
+        // SAFETY: the request exists.
+        unsafe { _tevent_req_nterror(self, status, NAME) };
+    }
+
+    /// # Safety
+    ///
+    /// Neither the request nor anything below it is used afterwards.
+    pub(crate) unsafe fn free(self) {
+        // SAFETY: promised by the caller.
+        unsafe { _talloc_free(self.as_parent(), NAME) };
+    }
+}
+
+impl Frame {
+    /// Samba's functions also keep their temporary data in the newest frame.
+    pub(crate) fn new() -> Self {
+        // SAFETY: takes a C string.
+        Self(unsafe { _talloc_stackframe(NAME) })
+    }
+
+    pub(crate) fn as_parent(&self) -> Opaque {
+        self.0
+    }
+}
+
+impl Drop for Frame {
+    fn drop(&mut self) {
+        // SAFETY: nothing else frees it.
+        unsafe { _talloc_free(self.0, NAME) };
+    }
+}

@@ -1,0 +1,221 @@
+//! Samba's VFS: the table of a module's operations, and the calls of the next module.
+//!
+//! The places of the operations in `struct vfs_fn_pointers` differ between versions. So they are not compiled
+//! in: [`Table::set`] asks Samba's own dispatcher for each. Samba calls a module through this table, so no
+//! linker flag can bind these calls.
+
+use std::cell::Cell;
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::ptr::{self, NonNull};
+
+use super::smbd::{Conn, FileTimes, Fsp, Name, Stat};
+use super::status::{INTERNAL_ERROR, SUCCESS, Status};
+use super::tevent::{Events, Frame, Request};
+use super::version::Version;
+use super::{Opaque, real};
+
+/// An argument that is only passed on: a pointer, or a number of at most that width. A function may be given
+/// more arguments than it has, so one signature serves versions that differ in their last ones.
+pub(crate) type Word = usize;
+
+/// More than `struct vfs_fn_pointers` has members in any version.
+const SLOTS: usize = 256;
+
+/// `struct vfs_handle_struct`.
+#[repr(C)]
+struct HandleStruct {
+    next: Option<Handle>,
+    previous: Opaque,
+    parameter: *const c_char,
+    conn: Option<Conn>,
+    table: *const Table,
+    data: Opaque,
+    free_data: Option<extern "C" fn(&mut Opaque)>,
+}
+
+/// One VFS module of one connection.
+#[repr(transparent)]
+#[derive(Clone, Copy)]
+pub(crate) struct Handle(NonNull<HandleStruct>);
+
+impl Handle {
+    /// The module below this one. Samba's default module is the last, and does not call this.
+    pub(crate) fn next(self) -> Self {
+        // SAFETY: the handle exists as long as its connection.
+        unsafe { (*self.0.as_ptr()).next }.unwrap_or(self)
+    }
+
+    pub(crate) fn conn(self) -> Option<Conn> {
+        // SAFETY: as above.
+        unsafe { (*self.0.as_ptr()).conn }
+    }
+
+    /// Keeps a value as long as the connection.
+    pub(crate) fn set_data<T>(self, data: T) {
+        extern "C" fn free<T>(data: &mut Opaque) {
+            if let Some(data) = NonNull::new(std::mem::take(data)) {
+                // SAFETY: it was made of a box below.
+                drop(unsafe { Box::from_raw(data.cast::<T>().as_ptr()) });
+            }
+        }
+        // SAFETY: as above.
+        let handle = unsafe { &mut *self.0.as_ptr() };
+        handle.data = Box::into_raw(Box::new(data)).cast();
+        handle.free_data = Some(free::<T>);
+    }
+
+    /// # Safety
+    ///
+    /// [`Self::set_data`] was called with this type, or not at all.
+    pub(crate) unsafe fn data<'a, T>(self) -> Option<&'a T> {
+        // SAFETY: promised by the caller.
+        unsafe { (*self.0.as_ptr()).data.cast::<T>().as_ref() }
+    }
+}
+
+/// `struct vfs_aio_state`: the error and the duration of an asynchronous operation.
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+pub(crate) struct AioState {
+    pub(crate) error: c_int,
+    pub(crate) duration_ns: u64,
+}
+
+/// `struct vfs_open_how`.
+#[repr(C)]
+pub(crate) struct OpenHow {
+    pub(crate) flags: c_int,
+    pub(crate) mode: libc::mode_t,
+    pub(crate) resolve: u64,
+}
+
+/// `struct vfs_fn_pointers`. An operation without a function goes to the next module.
+#[repr(transparent)]
+pub(crate) struct Table([*const c_void; SLOTS]);
+
+thread_local! {
+    /// While a place is searched: whether the dispatcher has called one of the places in question.
+    static IS_HIT: Cell<bool> = const { Cell::new(false) };
+    /// The parent of the requests that are returned to the dispatcher meanwhile.
+    static PARENT: Cell<Opaque> = const { Cell::new(ptr::null_mut()) };
+}
+
+/// Stands for every operation. The dispatchers of asynchronous ones expect a request.
+extern "C" fn probe<const HITS: bool>() -> Option<Request> {
+    IS_HIT.set(HITS);
+    Request::new(PARENT.get(), 0_u8)
+}
+
+impl Table {
+    pub(crate) const EMPTY: Self = Self([ptr::null(); SLOTS]);
+
+    /// Sets the function of an operation, and those of the operations that follow it, as `_recv` follows
+    /// `_send`. `None` if this Samba has no such operation.
+    pub(crate) fn set(&mut self, operation: &str, functions: &[*const c_void]) -> Option<()> {
+        let place = place_of(operation)?;
+        self.0.get_mut(place..place + functions.len())?.copy_from_slice(functions);
+        Some(())
+    }
+
+    /// Registers the module. False if Samba refuses it.
+    pub(crate) fn register(self, name: &CStr, version: &Version) -> bool {
+        // SAFETY: Samba keeps the table, so it is never freed.
+        unsafe {
+            smb_register_vfs(version.vfs_interface, name.as_ptr(), Box::leak(Box::new(self))) == SUCCESS
+        }
+    }
+}
+
+/// The place of an operation in the table, by a binary search with Samba's `smb_vfs_call_OPERATION`.
+fn place_of(operation: &str) -> Option<usize> {
+    /// As many as the operation with the most arguments has, after the handle.
+    type Dispatcher = unsafe extern "C" fn(
+        *mut HandleStruct,
+        Opaque,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+        Word,
+    );
+    let name = CString::new(format!("smb_vfs_call_{operation}")).ok()?;
+    // SAFETY: takes a C string.
+    let dispatcher = NonNull::new(unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr()) })?;
+    let frame = Frame::new();
+    PARENT.set(frame.as_parent());
+    let is_below = |end: usize| {
+        let function = |place| if place < end { probe::<true> as _ } else { probe::<false> as _ };
+        let table = Table(std::array::from_fn(function));
+        // SAFETY: all-zero bytes are a valid handle. A dispatcher only passes its arguments on, except that
+        // one of an asynchronous operation allocates below the first.
+        unsafe {
+            let mut handle = HandleStruct { table: &table, ..std::mem::zeroed() };
+            let dispatch = std::mem::transmute::<NonNull<c_void>, Dispatcher>(dispatcher);
+            IS_HIT.set(false);
+            dispatch(&mut handle, frame.as_parent(), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0);
+        }
+        IS_HIT.get()
+    };
+    let places: [usize; SLOTS] = std::array::from_fn(|place| place);
+    Some(places.partition_point(|place| !is_below(place + 1))).filter(|place| *place < SLOTS)
+}
+
+real! {
+    fn smb_register_vfs(version: c_int, name: *const c_char, table: &Table) -> Status, else INTERNAL_ERROR;
+    fn smb_vfs_call_connect(handle: Handle, share: Word, user: Word) -> c_int, else -1;
+    fn smb_vfs_call_realpath(handle: Handle, parent: Opaque, name: Name) -> Option<Name>, else None;
+    fn smb_vfs_call_stat(handle: Handle, name: Name) -> c_int, else -1;
+    fn smb_vfs_call_fstat(handle: Handle, fsp: Fsp, stat: *mut Stat) -> c_int, else -1;
+    fn smb_vfs_call_fget_dos_attributes(
+        handle: Handle, fsp: Fsp, attributes: *mut u32
+    ) -> Status, else INTERNAL_ERROR;
+    fn smb_vfs_call_openat(handle: Handle, directory: Fsp, name: Name, fsp: Fsp, how: &OpenHow) -> c_int, else -1;
+    fn smb_vfs_call_create_file(
+        handle: Handle, request: Opaque, directory: Option<Fsp>, name: Name, access: u32, share_access: u32,
+        disposition: u32, options: u32, attributes: u32, oplock: u32, lease: Word, allocation_size: u64,
+        private_flags: u32, security: Word, eas: Word, result: *mut Option<Fsp>, action: *mut c_int,
+        contexts_in: Word, contexts_out: Word
+    ) -> Status, else INTERNAL_ERROR;
+    fn smb_vfs_call_close(handle: Handle, fsp: Fsp) -> c_int, else -1;
+    fn smb_vfs_call_durable_cookie(
+        handle: Handle, fsp: Fsp, parent: Word, cookie: Word
+    ) -> Status, else INTERNAL_ERROR;
+    fn smb_vfs_call_durable_disconnect(
+        handle: Handle, fsp: Fsp, cookie: Word, cookie_len: Word, parent: Word, new_cookie: Word
+    ) -> Status, else INTERNAL_ERROR;
+    fn smb_vfs_call_durable_reconnect(
+        handle: Handle, request: Word, open: Opaque, a4: Word, a5: Word, a6: Word, a7: Word, a8: Word, a9: Word
+    ) -> Status, else INTERNAL_ERROR;
+    fn smb_vfs_call_pwrite_send(
+        handle: Handle, parent: Opaque, events: Events, fsp: Fsp, data: Word, len: Word, offset: Word
+    ) -> Option<Request>, else None;
+    fn smb_vfs_call_pwrite_recv or SMB_VFS_PWRITE_RECV(
+        request: Request, state: &mut AioState
+    ) -> isize, else -1;
+    fn smb_vfs_call_fsync_send(
+        handle: Handle, parent: Opaque, events: Events, fsp: Fsp
+    ) -> Option<Request>, else None;
+    fn smb_vfs_call_fsync_recv or SMB_VFS_FSYNC_RECV(
+        request: Request, state: &mut AioState
+    ) -> c_int, else -1;
+    fn smb_vfs_call_fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_int, else -1;
+    fn smb_vfs_call_renameat(
+        handle: Handle, from_directory: Fsp, from: Name, to_directory: Word, to: Word, how_since_4_22: Word
+    ) -> c_int, else -1;
+    fn smb_vfs_call_linkat(
+        handle: Handle, from_directory: Word, from: Name, to_directory: Fsp, to: Word, flags: Word
+    ) -> c_int, else -1;
+    fn smb_vfs_call_unlinkat(handle: Handle, directory: Fsp, name: Name, flags: Word) -> c_int, else -1;
+}

@@ -1,0 +1,507 @@
+//! The connection of this process to the sidecar. It sends requests, waits for the answers, and repeats them
+//! after a lost connection.
+//!
+//! # Connecting
+//!
+//! Only the thread of [`fence`] connects. The socket is in a directory that only the user that started `smbd`
+//! can access. This thread keeps that user, while the thread that sends requests mostly acts as its client's
+//! user. So the sidecar sees the same user on every connection, and other users cannot connect.
+//!
+//! # Time limits
+//!
+//! A bound process waits without a limit, because the fence will end it. Other processes wait for
+//! [`UNBOUND_WAIT_MAX_NS`] and then refuse the store, so that the client gets an error if there is no
+//! sidecar. After one such wait, they refuse at once until the sidecar is there: `smbd` makes several calls
+//! before it answers a failed tree connect. They also refuse at once for [`REFUSAL_COUNTS_FOR_NS`] after the
+//! sidecar has refused their hello.
+//!
+//! # Robustness
+//!
+//! Nothing that is received is trusted. A malformed reply counts as a broken connection, and a reply to an
+//! earlier request is ignored. If `smbd` has closed the descriptor and reused its number, this is noticed
+//! before any data is sent.
+
+#![expect(unsafe_code, reason = "sockets are C interfaces")]
+
+pub(crate) mod client;
+
+use std::ffi::c_int;
+use std::mem;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use frame::frame::{HEADER_LEN, PROTOCOL};
+use frame::page::now_ns;
+use frame::{FrameBuffer, Record, RecordKey, Reply, Request, TdbError};
+
+use crate::abi::syslog::Problem;
+use crate::abi::{databases, errno, libtdb};
+use crate::fence;
+use crate::fence::event::Event;
+use crate::fence::exclusive::Exclusive;
+use crate::fence::instance::{self, Process};
+
+/// How long a process waits for an answer before it is bound. This is longer than the cluster needs to elect
+/// a leader and to declare a node down, and short enough that the client gets the refusal. Samba's own
+/// clients give up a tree connect after 20 s, Windows after 60 s.
+const UNBOUND_WAIT_MAX_NS: u64 = 15_000_000_000;
+
+/// How long to wait for a connection before the thread is woken again.
+const RECONNECT_INTERVAL_NS: u64 = 20_000_000;
+
+/// How long a refused hello counts. The reason may disappear, and hundreds of processes must not retry all
+/// the time.
+const REFUSAL_COUNTS_FOR_NS: u64 = 1_000_000_000;
+
+/// The longest sleep between two checks of the fence.
+const SLEEP_MAX_MS: c_int = 1000;
+
+/// The length of the longest answer to a hello: a refusal with its error.
+const HELLO_ANSWER_LEN_MAX: usize = HEADER_LEN + 1;
+
+/// The minimum number of the connection's descriptor. When a process dies, the kernel closes its descriptors
+/// from the highest number to the lowest. `smbd` gets its client's socket first, with a low number. So the
+/// sidecar notices the end before the client does, which may reconnect within a millisecond. The number is
+/// below every usual limit of open files.
+const DESCRIPTOR_MIN: c_int = 500;
+
+/// The request id of Hello. Other requests have higher ones.
+const HELLO_ID: u32 = 0;
+
+/// Sends a request and waits for the answer. It does not return if this process must end. `expected` are
+/// records that the sidecar will probably need. `None` if there was no answer in the time that an unbound
+/// process waits.
+pub(crate) fn ask(request: &Request, expected: Vec<Record>) -> Option<Reply> {
+    // `smbd` should be protected, but the run directory is unusable, so there is no sidecar to ask.
+    instance::current()?;
+    if !fence::is_armed() {
+        Problem::NoFence.log_once();
+        return Some(Reply::Refuse { tdb_error: TdbError::Io });
+    }
+    fence::check();
+    let answer = answer_to(request, expected);
+    // The lease may have ended meanwhile. Then the answer is no longer valid.
+    fence::check();
+    answer
+}
+
+fn answer_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
+    let encoded = CONNECTION.with(|connection| connection.encode(request, expected));
+    let Some((request_id, frame)) = encoded else { return Some(Reply::Refuse { tdb_error: TdbError::Oom }) };
+    let wait = Wait::begin();
+    loop {
+        let connections = CONNECTED.times();
+        // Released after each attempt, so that the thread can connect.
+        let conversed = CONNECTION.with(|connection| connection.converse(request_id, &frame, &wait));
+        let waits_on = match conversed {
+            Ok(answer) => return Some(answer),
+            Err(Failure::Lost) if TIMED_OUT.load(Ordering::Relaxed) && !fence::is_bound() => false,
+            Err(Failure::Lost) => wait.for_connection(connections).is_ok(),
+            Err(Failure::TimedOut) => false,
+        };
+        if !waits_on {
+            TIMED_OUT.store(true, Ordering::Relaxed);
+            Problem::NoAnswer.log_once();
+            return None;
+        }
+    }
+}
+
+/// Connects if there is no connection, and closes a broken one. So a restarted sidecar finds all living
+/// processes. Only for the thread of [`fence`]. It neither waits nor allocates memory.
+pub(crate) fn keep_connected() {
+    let Some(process) = instance::current() else { return };
+    // If another thread uses the connection, that thread notices when it breaks.
+    let is_new = CONNECTION.try_with(|connection| {
+        if connection.is_broken() {
+            connection.disconnect();
+        }
+        let may_connect = fence::is_bound() || connection.refusal().is_none();
+        connection.fd < 0 && may_connect && connection.connect(process).is_ok()
+    });
+    if is_new == Some(true) {
+        CONNECTED.signal();
+    }
+}
+
+/// Prepares the connection of this process, which may be a fork of one with a connection.
+pub(crate) fn begin() {
+    let Some(process) = instance::current() else { return };
+    // SAFETY: called at the start of this process, by its only thread.
+    let connection = unsafe { CONNECTION.take_over() };
+    connection.disconnect();
+    connection.hello.clear();
+    let hello = Request::Hello {
+        protocol: PROTOCOL,
+        instance: process.instance,
+        main_pid: process.main_pid,
+        pid: instance::pid(),
+        samba_version: process.samba_version.to_bytes().to_vec(),
+        client: client::address(),
+    };
+    // If there is not enough memory for these few bytes, the hello stays empty, and the sidecar will not
+    // welcome it.
+    let _ = hello.encode(HELLO_ID, &mut connection.hello);
+}
+
+/// The thread has connected.
+static CONNECTED: Event = Event::new();
+
+/// Whether the last wait has timed out.
+static TIMED_OUT: AtomicBool = AtomicBool::new(false);
+
+static CONNECTION: Exclusive<Connection> = Exclusive::new(Connection {
+    fd: -1,
+    file: (0, 0),
+    welcomed: false,
+    hello: Vec::new(),
+    request_id: HELLO_ID,
+    received: FrameBuffer::new(),
+    refused: None,
+});
+
+/// The connection of this process.
+struct Connection {
+    /// -1 without a connection.
+    fd: c_int,
+    /// Device and inode of the socket, to recognise it.
+    file: (libc::dev_t, libc::ino_t),
+    /// Whether the answer to Hello has been read.
+    welcomed: bool,
+    /// The encoded Hello of this process. It is prepared because the thread that sends it must not allocate
+    /// memory.
+    hello: Vec<u8>,
+    /// The id of the last request.
+    request_id: u32,
+    received: FrameBuffer,
+    /// The error of the last refused hello, and its time.
+    refused: Option<(TdbError, u64)>,
+}
+
+/// Why an exchange ended without an answer.
+enum Failure {
+    /// There is no connection, or it broke: try again.
+    Lost,
+    /// The time limit has passed.
+    TimedOut,
+}
+
+impl Connection {
+    /// Gives a request its id, and returns the id and the frame; `None` if there is not enough memory.
+    fn encode(&mut self, request: &Request, expected: Vec<Record>) -> Option<(u32, Vec<u8>)> {
+        self.request_id = self.request_id.checked_add(1).unwrap_or(HELLO_ID + 1);
+        let mut frame = Vec::new();
+        if !expected.is_empty() {
+            // Records that do not fit are left out. The sidecar will ask for them.
+            let _ = Request::Records { records: expected }.encode(self.request_id, &mut frame);
+        }
+        request.encode(self.request_id, &mut frame).ok()?;
+        Some((self.request_id, frame))
+    }
+
+    /// Sends a request and waits for the answer. Closes the connection if there is none.
+    fn converse(&mut self, request_id: u32, frame: &[u8], wait: &Wait) -> Result<Reply, Failure> {
+        if let Some(tdb_error) = self.refusal().filter(|_| !fence::is_bound()) {
+            return Ok(Reply::Refuse { tdb_error });
+        }
+        let conversed = self.exchange(request_id, frame, wait);
+        // After a timeout during the hello, a partial answer may be left in the connection.
+        if conversed.as_ref().is_err_and(|failure| matches!(failure, Failure::Lost) || !self.welcomed) {
+            self.disconnect();
+        }
+        conversed
+    }
+
+    fn exchange(&mut self, request_id: u32, frame: &[u8], wait: &Wait) -> Result<Reply, Failure> {
+        if self.fd < 0 || !self.is_own() {
+            return Err(Failure::Lost);
+        }
+        if !self.welcomed {
+            match self.receive(HELLO_ID, wait)? {
+                Reply::Welcome => self.welcome(),
+                Reply::Refuse { tdb_error } => {
+                    self.refused = Some((tdb_error, now_ns()));
+                    return Err(Failure::Lost);
+                }
+                _ => return Err(Failure::Lost),
+            }
+        }
+        self.send(frame, wait)?;
+        loop {
+            match self.receive(request_id, wait)? {
+                Reply::Need { keys } => {
+                    if let Some(tdb_error) = self.send_records(keys, wait)? {
+                        return Ok(Reply::Refuse { tdb_error });
+                    }
+                }
+                Reply::Welcome | Reply::Fence => return Err(Failure::Lost),
+                reply => return Ok(reply),
+            }
+        }
+    }
+
+    fn welcome(&mut self) {
+        self.welcomed = true;
+        TIMED_OUT.store(false, Ordering::Relaxed);
+        self.refused = None;
+    }
+
+    /// The error of the last hello, if it was refused recently.
+    fn refusal(&self) -> Option<TdbError> {
+        let (tdb_error, refused_at_ns) = self.refused?;
+        (now_ns().saturating_sub(refused_at_ns) < REFUSAL_COUNTS_FOR_NS).then_some(tdb_error)
+    }
+
+    /// Sends the records that the sidecar needs. If they cannot be sent, cancels the request and returns the
+    /// error.
+    fn send_records(&self, keys: Vec<RecordKey>, wait: &Wait) -> Result<Option<TdbError>, Failure> {
+        let mut frame = Vec::new();
+        let records = records_of(keys).and_then(|records| {
+            let encoded = Request::Records { records }.encode(self.request_id, &mut frame);
+            encoded.map_err(|_| TdbError::Oom)
+        });
+        if let Err(tdb_error) = records {
+            // If there is not enough memory even for this, nothing is sent, and the next request cancels this
+            // one.
+            let _ = Request::Abandon { tdb_error }.encode(self.request_id, &mut frame);
+        }
+        self.send(&frame, wait)?;
+        Ok(records.err())
+    }
+
+    /// Connects and sends the hello, without waiting.
+    fn connect(&mut self, process: &Process) -> Result<(), Failure> {
+        process.regain_user();
+        // The sidecar creates its page before it listens.
+        if !fence::follow_page(&process.page_path) {
+            return Err(Failure::Lost);
+        }
+        // SAFETY: takes no memory.
+        let fd = unsafe {
+            libc::socket(libc::AF_UNIX, libc::SOCK_STREAM | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK, 0)
+        };
+        if fd < 0 {
+            return Err(Failure::Lost);
+        }
+        let fd = with_high_number(fd);
+        self.fd = fd;
+        let address = (&raw const process.socket).cast::<libc::sockaddr>();
+        let address_len = mem::size_of::<libc::sockaddr_un>() as libc::socklen_t;
+        // SAFETY: the address is valid for its length.
+        let connected = unsafe { libc::connect(fd, address, address_len) } == 0;
+        match file_of(fd) {
+            // A new connection has space for a few bytes, so a partial write means an error.
+            Some(file) if connected && self.send_some(&self.hello) == Some(self.hello.len()) => {
+                self.file = file;
+                Ok(())
+            }
+            _ => {
+                // SAFETY: `fd` was opened above.
+                unsafe { libc::close(fd) };
+                self.fd = -1;
+                Err(Failure::Lost)
+            }
+        }
+    }
+
+    /// Closes the connection if the descriptor still belongs to it.
+    fn disconnect(&mut self) {
+        if self.fd >= 0 && self.is_own() {
+            // SAFETY: the descriptor is ours.
+            unsafe { libc::close(self.fd) };
+        }
+        self.fd = -1;
+        self.welcomed = false;
+        self.received.clear();
+    }
+
+    /// Whether the descriptor is still the connection's socket. `smbd` may have closed it and reused its
+    /// number.
+    fn is_own(&self) -> bool {
+        file_of(self.fd) == Some(self.file)
+    }
+
+    /// Reads the answer to the hello if it has arrived. Returns whether the sidecar has closed the connection
+    /// or refused the hello. Does not allocate memory.
+    fn is_broken(&mut self) -> bool {
+        if self.fd < 0 || !self.is_own() {
+            return true;
+        }
+        if !self.welcomed {
+            match self.hello_answer() {
+                Some(Reply::Fence) => fence::end_process(),
+                Some(Reply::Welcome) => self.welcome(),
+                Some(Reply::Refuse { tdb_error }) => {
+                    self.refused = Some((tdb_error, now_ns()));
+                    return true;
+                }
+                Some(_) => return true,
+                None => {}
+            }
+        }
+        // Reading would not show it: unread data comes before the end of the stream.
+        let mut entry = libc::pollfd { fd: self.fd, events: libc::POLLRDHUP, revents: 0 };
+        // SAFETY: one entry, which is writable.
+        let ready = unsafe { libc::poll(&mut entry, 1, 0) };
+        ready > 0 && entry.revents & (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) != 0
+    }
+
+    /// Reads the answer to the hello, if it is complete. A malformed answer counts as a refusal.
+    fn hello_answer(&self) -> Option<Reply> {
+        const NONSENSE: Reply = Reply::Refuse { tdb_error: TdbError::Io };
+
+        let mut answer = [0_u8; HELLO_ANSWER_LEN_MAX];
+        self.receive_whole(answer.get_mut(..HEADER_LEN)?, libc::MSG_PEEK)?;
+        let len = answer.first_chunk().map_or(0, |len| u32::from_le_bytes(*len) as usize);
+        if !(HEADER_LEN..=HELLO_ANSWER_LEN_MAX).contains(&len) {
+            return Some(NONSENSE);
+        }
+        // The answer is removed from the socket. Otherwise the end of this process would reset the
+        // connection.
+        let answer = answer.get_mut(..len)?;
+        self.receive_whole(answer, 0)?;
+        // None of the answers of this length allocates memory when it is decoded.
+        Some(Reply::decode(answer).map_or(NONSENSE, |(_, reply)| reply))
+    }
+
+    /// Fills the buffer, if there is enough data.
+    fn receive_whole(&self, buffer: &mut [u8], flags: c_int) -> Option<()> {
+        let flags = flags | libc::MSG_DONTWAIT;
+        // SAFETY: the buffer is writable for its length.
+        let got = unsafe { libc::recv(self.fd, buffer.as_mut_ptr().cast(), buffer.len(), flags) };
+        (usize::try_from(got) == Ok(buffer.len())).then_some(())
+    }
+
+    fn send(&self, mut frame: &[u8], wait: &Wait) -> Result<(), Failure> {
+        while !frame.is_empty() {
+            match self.send_some(frame) {
+                Some(sent) => frame = frame.get(sent..).unwrap_or_default(),
+                None if would_block_or_interrupted() => wait.until_ready(self.fd, libc::POLLOUT)?,
+                None => return Err(Failure::Lost),
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends as much as possible without waiting. `None`: errno has the reason.
+    fn send_some(&self, bytes: &[u8]) -> Option<usize> {
+        // SAFETY: the bytes are readable for their length.
+        let sent = unsafe {
+            libc::send(self.fd, bytes.as_ptr().cast(), bytes.len(), libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT)
+        };
+        usize::try_from(sent).ok()
+    }
+
+    /// The next reply to this request. Replies to earlier ones are ignored, except for `Fence`, which always
+    /// counts.
+    fn receive(&mut self, request_id: u32, wait: &Wait) -> Result<Reply, Failure> {
+        let mut chunk = [0_u8; 4096];
+        loop {
+            wait.check()?;
+            if let Some(frame) = self.received.take_frame().map_err(|_| Failure::Lost)? {
+                match Reply::decode(&frame).map_err(|_| Failure::Lost)? {
+                    (_, Reply::Fence) => fence::end_process(),
+                    (answered, reply) if answered == request_id => return Ok(reply),
+                    _ => continue,
+                }
+            }
+            // SAFETY: the buffer is writable for its length.
+            let got =
+                unsafe { libc::recv(self.fd, chunk.as_mut_ptr().cast(), chunk.len(), libc::MSG_DONTWAIT) };
+            match usize::try_from(got) {
+                Ok(0) => return Err(Failure::Lost),
+                Ok(got) => {
+                    let received = chunk.get(..got).unwrap_or_default();
+                    self.received.push(received).map_err(|_| Failure::Lost)?;
+                }
+                Err(_) if would_block_or_interrupted() => wait.until_ready(self.fd, libc::POLLIN)?,
+                Err(_) => return Err(Failure::Lost),
+            }
+        }
+    }
+}
+
+/// The records that the sidecar needs, as they are stored now. A database that this process has not opened
+/// contains nothing about its opens.
+pub(crate) fn records_of(keys: Vec<RecordKey>) -> Result<Vec<Record>, TdbError> {
+    let mut records = Vec::new();
+    for RecordKey { database, key } in keys {
+        let value = match databases::context_of(database) {
+            // SAFETY: the table holds open contexts only.
+            Some((context, file)) => unsafe { libtdb::fetch(context, &key) }?
+                .and_then(|value| samba_value(value, file.header_len())),
+            None => None,
+        };
+        records.push(Record { database, key, value });
+    }
+    Ok(records)
+}
+
+/// A stored value without CTDB's header. A value that consists only of the header means that there is no
+/// record.
+fn samba_value(mut value: Vec<u8>, header_len: usize) -> Option<Vec<u8>> {
+    if header_len == 0 {
+        return Some(value);
+    }
+    value.drain(..header_len.min(value.len()));
+    (!value.is_empty()).then_some(value)
+}
+
+/// Moves a descriptor to a number of at least [`DESCRIPTOR_MIN`], if one is free.
+fn with_high_number(fd: c_int) -> c_int {
+    // SAFETY: takes no memory.
+    let moved = unsafe { libc::fcntl(fd, libc::F_DUPFD_CLOEXEC, DESCRIPTOR_MIN) };
+    if moved < 0 {
+        return fd;
+    }
+    // SAFETY: the caller has just opened it, and no other code uses it.
+    unsafe { libc::close(fd) };
+    moved
+}
+
+/// Device and inode of an open file.
+fn file_of(fd: c_int) -> Option<(libc::dev_t, libc::ino_t)> {
+    // SAFETY: all-zero bytes are a valid `stat`.
+    let mut stat: libc::stat = unsafe { mem::zeroed() };
+    // SAFETY: `stat` is writable; a descriptor that is not open is an error.
+    (unsafe { libc::fstat(fd, &mut stat) } == 0).then_some((stat.st_dev, stat.st_ino))
+}
+
+fn would_block_or_interrupted() -> bool {
+    matches!(errno(), libc::EAGAIN | libc::EINTR)
+}
+
+/// The time limit of one request, over all attempts.
+struct Wait {
+    began_ns: u64,
+}
+
+impl Wait {
+    fn begin() -> Self {
+        Self { began_ns: now_ns() }
+    }
+
+    /// Fails if the time limit has passed. Ends the process if the lease has ended.
+    fn check(&self) -> Result<(), Failure> {
+        fence::check();
+        if !fence::is_bound() && now_ns() - self.began_ns >= UNBOUND_WAIT_MAX_NS {
+            return Err(Failure::TimedOut);
+        }
+        Ok(())
+    }
+
+    /// Sleeps until the descriptor is ready, a signal arrives, or the fence has to be checked.
+    fn until_ready(&self, fd: c_int, events: libc::c_short) -> Result<(), Failure> {
+        let mut entry = libc::pollfd { fd, events, revents: 0 };
+        // SAFETY: one entry, which is writable.
+        unsafe { libc::poll(&mut entry, 1, SLEEP_MAX_MS) };
+        self.check()
+    }
+
+    /// Wakes the thread, and waits until it has connected once more than `connections`, or for
+    /// [`RECONNECT_INTERVAL_NS`].
+    fn for_connection(&self, connections: u32) -> Result<(), Failure> {
+        fence::wake_thread();
+        CONNECTED.wait(connections, RECONNECT_INTERVAL_NS);
+        self.check()
+    }
+}

@@ -1,0 +1,59 @@
+//! A value that one thread of this process can use at a time.
+//!
+//! It does not use a lock of the C library or of Rust. A fork copies only the thread that calls it, so a lock
+//! that another thread held at that moment would never be released in the child. This one can be taken over
+//! there.
+
+use std::cell::UnsafeCell;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+pub(crate) struct Exclusive<T> {
+    taken: AtomicBool,
+    value: UnsafeCell<T>,
+}
+
+// SAFETY: `taken` ensures that only one thread uses the value at a time.
+unsafe impl<T: Send> Sync for Exclusive<T> {}
+
+impl<T> Exclusive<T> {
+    pub(crate) const fn new(value: T) -> Self {
+        Self { taken: AtomicBool::new(false), value: UnsafeCell::new(value) }
+    }
+
+    /// Runs `action` on the value, unless another thread is using it.
+    pub(crate) fn try_with<R>(&self, action: impl FnOnce(&mut T) -> R) -> Option<R> {
+        if self.taken.swap(true, Ordering::Acquire) {
+            return None;
+        }
+        // SAFETY: this thread has just set `taken`, so there is no other reference.
+        let result = action(unsafe { &mut *self.value.get() });
+        self.taken.store(false, Ordering::Release);
+        Some(result)
+    }
+
+    /// Runs `action` on the value when no other thread uses it. `action` must not use the value through this
+    /// type.
+    pub(crate) fn with<R>(&self, action: impl FnOnce(&mut T) -> R) -> R {
+        let mut action = Some(action);
+        loop {
+            let tried = self.try_with(|value| action.take().map(|action| action(value)));
+            if let Some(Some(result)) = tried {
+                return result;
+            }
+            // SAFETY: takes nothing.
+            unsafe { libc::sched_yield() };
+        }
+    }
+
+    /// Takes the value over, even if another thread was using it.
+    ///
+    /// # Safety
+    ///
+    /// This process has no other thread that uses the value, and starts none while the reference exists.
+    #[expect(clippy::mut_from_ref, reason = "the caller promises that there is no other reference")]
+    pub(crate) unsafe fn take_over(&self) -> &mut T {
+        self.taken.store(false, Ordering::Relaxed);
+        // SAFETY: promised by the caller.
+        unsafe { &mut *self.value.get() }
+    }
+}

@@ -1,0 +1,154 @@
+//! The instance: the process that opens the databases first, and all processes that it forks.
+//!
+//! Its name is drawn once and inherited by fork, so all these processes use the same one. A program that one
+//! of them executes, such as a script, does not belong to it. It must not become an instance of its own
+//! either, because the sidecar would take that for a restart of `smbd` and end the first instance. Therefore
+//! the run directory is removed from the environment when the name is drawn.
+//!
+//! With an unusable run directory, there is no instance. The database calls are still interposed, so that
+//! tree connects are refused: an `smbd` that should be protected does not serve without protection.
+
+use std::ffi::{CStr, CString};
+use std::mem;
+use std::sync::OnceLock;
+
+use crate::abi::syslog::Problem;
+use crate::abi::version;
+
+/// What all processes of an instance have in common.
+pub(crate) struct Process {
+    /// Random bytes that identify the instance, and authenticate its processes to the sidecar.
+    pub(crate) instance: [u8; 16],
+    /// The process that drew them.
+    pub(crate) main_pid: u32,
+    /// The path of the shared page.
+    pub(crate) page_path: CString,
+    /// The address of the sidecar's socket.
+    pub(crate) socket: libc::sockaddr_un,
+    /// The user of the main process. The sidecar knows it, and gives it access to its directory.
+    user: libc::uid_t,
+    /// The version of the running Samba, which may differ from the installed one. Empty if it is unknown.
+    pub(crate) samba_version: &'static CStr,
+}
+
+static PROCESS: OnceLock<Process> = OnceLock::new();
+
+/// The instance of this process; `None` until it has opened one of the databases with a usable run directory.
+pub(crate) fn current() -> Option<&'static Process> {
+    PROCESS.get()
+}
+
+/// The id of this process. A forked process has its own.
+pub(crate) fn pid() -> u32 {
+    std::process::id()
+}
+
+/// Makes this process, and all that it will fork, an instance if there is a run directory. Only the first
+/// call has an effect. It happens when the first database was opened: `smbd` does that after it has become a
+/// daemon, and before it forks for clients. Returns whether `smbd` should be protected.
+///
+/// `begin` initialises a process of the instance: the first one now, the others directly after the fork, when
+/// the descriptors are still the parent's and there is no timer.
+pub(crate) fn join(begin: extern "C" fn()) -> bool {
+    static IS_MEANT_TO_BE_PROTECTED: OnceLock<bool> = OnceLock::new();
+    *IS_MEANT_TO_BE_PROTECTED.get_or_init(|| {
+        let Some(run_dir) = take_run_dir() else { return false };
+        match Process::new(&run_dir) {
+            Ok(process) => {
+                let _ = PROCESS.set(process);
+                // SAFETY: the handler is a function that lives as long as the process.
+                unsafe { libc::pthread_atfork(None, None, Some(begin)) };
+                begin();
+            }
+            Err(problem) => problem.log_once(),
+        }
+        true
+    })
+}
+
+/// Returns the run directory from the environment, and removes it there.
+fn take_run_dir() -> Option<CString> {
+    let name = CString::new(frame::RUN_DIR_ENV).ok()?;
+    // SAFETY: both get a C string. The value is copied before it is removed. `smbd` has only one thread when
+    // it starts, so no other thread reads the environment meanwhile.
+    unsafe {
+        let value = libc::getenv(name.as_ptr());
+        if value.is_null() {
+            return None;
+        }
+        let run_dir = CStr::from_ptr(value).to_owned();
+        libc::unsetenv(name.as_ptr());
+        Some(run_dir)
+    }
+}
+
+impl Process {
+    fn new(run_dir: &CStr) -> Result<Self, Problem> {
+        let file = |name: &str| {
+            let path = [run_dir.to_bytes(), b"/", name.as_bytes()].concat();
+            CString::new(path).map_err(|_| Problem::RunDir)
+        };
+        // A relative path would name another directory after a process has changed its working directory.
+        if !run_dir.to_bytes().starts_with(b"/") {
+            return Err(Problem::RunDir);
+        }
+        let socket = socket_address(&file(frame::SOCKET_FILE)?).ok_or(Problem::RunDir)?;
+        let instance = random_bytes().ok_or(Problem::NoRandom)?;
+        // SAFETY: takes nothing.
+        let user = unsafe { libc::geteuid() };
+        Ok(Self {
+            instance,
+            main_pid: pid(),
+            page_path: file(frame::PAGE_FILE)?,
+            socket,
+            user,
+            samba_version: version::name(),
+        })
+    }
+
+    /// Gives the calling thread, and no other, the user that started `smbd`. It has another one only if a
+    /// module of `smbd` has changed the user of all threads with the C library's `setuid`.
+    pub(crate) fn regain_user(&self) {
+        const UNCHANGED: libc::uid_t = libc::uid_t::MAX;
+        // SAFETY: takes no memory. Unlike the C library's function, the system call changes only the calling
+        // thread.
+        unsafe { libc::syscall(libc::SYS_setresuid, UNCHANGED, self.user, UNCHANGED) };
+    }
+}
+
+/// The address of a unix socket; `None` if the path is too long.
+fn socket_address(path: &CStr) -> Option<libc::sockaddr_un> {
+    // SAFETY: all-zero bytes are a valid address of no family.
+    let mut address: libc::sockaddr_un = unsafe { mem::zeroed() };
+    address.sun_family = libc::AF_UNIX as libc::sa_family_t;
+    let path = path.to_bytes_with_nul();
+    for (to, from) in address.sun_path.get_mut(..path.len())?.iter_mut().zip(path) {
+        *to = libc::c_char::from_ne_bytes([*from]);
+    }
+    Some(address)
+}
+
+fn random_bytes() -> Option<[u8; 16]> {
+    let mut bytes = [0; 16];
+    // SAFETY: the buffer is writable for its length. So few bytes are returned completely or not at all.
+    let got = unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
+    (got == 16).then_some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_directory_must_be_absolute_and_fit_an_address() {
+        assert!(Process::new(c"/run/holdfast").is_ok());
+        assert!(matches!(Process::new(c"run/holdfast"), Err(Problem::RunDir)));
+        let long = CString::new(format!("/{}", "x".repeat(100))).expect("no zero byte");
+        assert!(matches!(Process::new(&long), Err(Problem::RunDir)));
+    }
+
+    #[test]
+    fn instances_differ() {
+        assert_ne!(random_bytes().expect("random"), random_bytes().expect("random"));
+    }
+}

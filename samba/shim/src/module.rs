@@ -1,0 +1,114 @@
+//! The VFS module, through which this library sees the files.
+//!
+//! It is above the modules of each share, without a line in `smb.conf`. So it sees what a client asks for,
+//! and whatever it does to a file goes through the modules of the share.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `tree_connect` | the gate, and the options of a share |
+//! | `create_file` | a CREATE, the moment at which its open becomes durable, and its end |
+//! | `changes` | the operations that change a file |
+//! | `response` | what has to happen before a client gets a response |
+//! | `reclaim`, `moved_file`, `create_contexts` | a reclaim, and the comparison of its file |
+//! | `deletion` | files that a dead process should have deleted |
+//! | `durability` | the two modes: when a change is announced, synced and reported |
+//! | `files` | the files with durable opens in this process |
+//! | `sync` | syncs of files and directories |
+//! | `unsynced` | which files of this machine have changes that are not synced |
+//! | `stamp` | the state of a file, and its comparison |
+//!
+//! Samba handles all requests of a process in one thread, so the state here is local to that thread.
+
+#![expect(unsafe_code, reason = "these are C functions")]
+
+mod changes;
+mod create_contexts;
+mod create_file;
+mod deletion;
+mod durability;
+mod files;
+mod moved_file;
+mod reclaim;
+mod response;
+mod stamp;
+mod sync;
+mod tree_connect;
+mod unsynced;
+
+use std::cell::RefCell;
+use std::ffi::{CStr, c_char, c_int};
+use std::mem::ManuallyDrop;
+use std::ptr;
+use std::sync::Once;
+
+pub(crate) use self::create_file::{NewOpen, new_open, open_is_refused, open_is_stored};
+pub(crate) use self::files::closes_only_open;
+use crate::abi::smbd;
+use crate::abi::syslog::Problem;
+use crate::abi::version::Version;
+use crate::abi::vfs::Table;
+use crate::fence::instance;
+
+const NAME: &CStr = c"holdfast";
+
+thread_local! {
+    /// The result of the last [`lp_vfs_objects`].
+    static MODULES: ManuallyDrop<RefCell<Vec<*const c_char>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
+}
+
+/// Prepares what the processes of an instance share. Only the first call has an effect, which is in the main
+/// process.
+pub(crate) fn start() {
+    static START: Once = Once::new();
+    START.call_once(|| {
+        if instance::current().is_some() && Version::known().is_some() {
+            unsynced::start();
+            deletion::start();
+        }
+    });
+}
+
+/// Adds this module to the `vfs objects` of a share. The list is valid until the next call.
+///
+/// The module is registered at the first call, when Samba has registered its built-in ones. If that fails,
+/// Samba does not find the module, and refuses the tree connect.
+///
+/// # Safety
+///
+/// As for Samba's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
+    static REGISTER: Once = Once::new();
+    // A negative number stands for the defaults in `[global]`.
+    if share < 0 || instance::current().is_none() {
+        // SAFETY: passed through.
+        return unsafe { smbd::lp_vfs_objects(share) };
+    }
+    REGISTER.call_once(|| {
+        if !Version::known().zip(table()).is_some_and(|(version, table)| table.register(NAME, version)) {
+            Problem::NoModule.log_once();
+        }
+    });
+    // SAFETY: the names are valid as long as those in Samba's own result.
+    let configured = unsafe { smbd::modules_of(share) }.map(CStr::as_ptr);
+    MODULES.with(|modules| {
+        modules.replace([NAME.as_ptr()].into_iter().chain(configured).chain([ptr::null()]).collect());
+        modules.borrow().as_ptr()
+    })
+}
+
+/// The operations of this module. `None` if Samba lacks one of them.
+fn table() -> Option<Table> {
+    let mut table = Table::EMPTY;
+    table.set("connect", &[tree_connect::connect as _])?;
+    table.set("realpath", &[tree_connect::realpath as _])?;
+    table.set("create_file", &[create_file::create_file as _])?;
+    table.set("durable_cookie", &[create_file::durable_cookie as _])?;
+    table.set("durable_disconnect", &[create_file::durable_disconnect as _])?;
+    table.set("close", &[create_file::close as _])?;
+    table.set("durable_reconnect", &[reclaim::durable_reconnect as _])?;
+    table.set("fstat", &[reclaim::fstat as _])?;
+    table.set("fget_dos_attributes", &[reclaim::fget_dos_attributes as _])?;
+    changes::add_to(&mut table)?;
+    Some(table)
+}

@@ -1,0 +1,204 @@
+//! The operations that change a file. Each is passed on to the next module between
+//! [`durability::before_change`] and [`durability::after_change`].
+//!
+//! The modules below may call the first module again, for example to store a named stream or the DOS
+//! attributes in an extended attribute. Then one change counts twice, which costs nothing.
+
+use std::ffi::c_int;
+
+use super::durability::{self, Change};
+use super::sync::{Outcome, Waiter};
+use super::tree_connect;
+use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
+use crate::abi::status::{INTERNAL_ERROR, Status};
+use crate::abi::tevent::{Events, Request};
+use crate::abi::vfs::{self, AioState, Handle, Table, Word};
+use crate::abi::{Opaque, keeping_errno, real};
+
+/// Defines the operations that need nothing else, by their names and their arguments around the file.
+macro_rules! operations {
+    ($($change:ident: $name:ident = $next:ident($($before:ident),* ; $($after:ident),*) -> $result:ty, else $missing:expr;)*) => {
+        real! {
+            $(fn $next(handle: Handle, $($before: Word,)* fsp: Fsp $(, $after: Word)*) -> $result, else $missing;)*
+        }
+
+        $(unsafe extern "C" fn $name(handle: Handle, $($before: Word,)* fsp: Fsp $(, $after: Word)*) -> $result {
+            // SAFETY: passed through.
+            change_handle(fsp, Change::$change, || unsafe { $next(handle.next(), $($before,)* fsp $(, $after)*) })
+        })*
+
+        fn add_simple_ones(table: &mut Table) -> Option<()> {
+            $(table.set(stringify!($name), &[$name as _])?;)*
+            Some(())
+        }
+    };
+}
+
+operations! {
+    Data: pwrite = smb_vfs_call_pwrite(; data, len, offset) -> isize, else -1;
+    Data: recvfile = smb_vfs_call_recvfile(socket; offset, len) -> isize, else -1;
+    Data: ftruncate = smb_vfs_call_ftruncate(; len) -> c_int, else -1;
+    Data: fallocate = smb_vfs_call_fallocate(; mode, offset, len) -> c_int, else -1;
+    // A copy that does not end within this call is made by `pwrite_send`. The token is passed by address.
+    Data: offload_write_send = smb_vfs_call_offload_write_send(
+        parent, events, fsctl, token, token_offset; offset, len
+    ) -> Option<Request>, else None;
+    Metadata: fchmod = smb_vfs_call_fchmod(; mode) -> c_int, else -1;
+    Metadata: fchown = smb_vfs_call_fchown(; uid, gid) -> c_int, else -1;
+    Metadata: fsetxattr = smb_vfs_call_fsetxattr(; name, value, len, flags) -> c_int, else -1;
+    Metadata: fremovexattr = smb_vfs_call_fremovexattr(; name) -> c_int, else -1;
+    Metadata: fset_dos_attributes = smb_vfs_call_fset_dos_attributes(; attributes) -> Status, else INTERNAL_ERROR;
+    Metadata: fset_nt_acl = smb_vfs_call_fset_nt_acl(; parts, descriptor) -> Status, else INTERNAL_ERROR;
+    Metadata: sys_acl_set_fd = smb_vfs_call_sys_acl_set_fd(; kind, acl) -> c_int, else -1;
+    Metadata: set_compression = smb_vfs_call_set_compression(parent; format) -> Status, else INTERNAL_ERROR;
+}
+
+/// Adds all operations that change a file. `None` if Samba lacks one of them.
+pub(super) fn add_to(table: &mut Table) -> Option<()> {
+    table.set("pwrite_send", &[pwrite_send as _, receive::<isize> as _])?;
+    table.set("fsync_send", &[fsync_send as _, receive::<c_int> as _])?;
+    table.set("fntimes", &[fntimes as _])?;
+    table.set("renameat", &[renameat as _])?;
+    table.set("linkat", &[linkat as _])?;
+    table.set("unlinkat", &[unlinkat as _])?;
+    add_simple_ones(table)
+}
+
+/// The file that changes through a handle, and how. A named stream is metadata of its file. `None` if no
+/// client is connected to the share.
+fn subject(fsp: Fsp, change: Change) -> Option<(FileId, Change)> {
+    if !tree_connect::serves_files(fsp.conn()) {
+        return None;
+    }
+    let Some(base) = fsp.base() else { return Some((fsp.file_id(), change)) };
+    durability::stream_changes(base.file_id(), fsp);
+    Some((base.file_id(), if change == Change::Data { Change::Metadata } else { change }))
+}
+
+fn change_handle<R>(fsp: Fsp, change: Change, operation: impl FnOnce() -> R) -> R {
+    match subject(fsp, change) {
+        Some((file, change)) => change_file(file, change, operation),
+        None => operation(),
+    }
+}
+
+fn change_file<R>(file: FileId, change: Change, operation: impl FnOnce() -> R) -> R {
+    durability::before_change(file, change);
+    let result = operation();
+    keeping_errno(|| durability::after_change(file, change));
+    result
+}
+
+/// Changes an entry of the file `name` in a directory. Samba has read the metadata of that file.
+fn change_entry(directory: Fsp, name: Name, operation: impl FnOnce() -> c_int) -> c_int {
+    let (conn, stat) = (directory.conn(), name.stat());
+    if !tree_connect::serves_files(conn) || stat.nlink == 0 {
+        return operation();
+    }
+    let file = conn.file_id(&stat);
+    change_file(file, Change::Metadata, || {
+        let result = operation();
+        keeping_errno(|| durability::directory_changes(file, directory.name().path().into()));
+        result
+    })
+}
+
+unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_int {
+    // A write time that a client sets is sticky by now.
+    let is_of_samba = !fsp.has(Flag::WriteTimeForced)
+        && [times.atime, times.create_time].iter().all(|time| time.tv_nsec == TIME_OMITTED);
+    let change = if is_of_samba { Change::WriteTime } else { Change::Metadata };
+    // SAFETY: passed through.
+    change_handle(fsp, change, || unsafe { vfs::smb_vfs_call_fntimes(handle.next(), fsp, times) })
+}
+
+unsafe extern "C" fn renameat(
+    handle: Handle,
+    from_in: Fsp,
+    from: Name,
+    to_in: Word,
+    to: Word,
+    how: Word,
+) -> c_int {
+    // SAFETY: passed through.
+    change_entry(from_in, from, || unsafe {
+        vfs::smb_vfs_call_renameat(handle.next(), from_in, from, to_in, to, how)
+    })
+}
+
+unsafe extern "C" fn linkat(
+    handle: Handle,
+    from_in: Word,
+    from: Name,
+    to_in: Fsp,
+    to: Word,
+    flags: Word,
+) -> c_int {
+    // SAFETY: passed through.
+    change_entry(to_in, from, || unsafe {
+        vfs::smb_vfs_call_linkat(handle.next(), from_in, from, to_in, to, flags)
+    })
+}
+
+unsafe extern "C" fn unlinkat(handle: Handle, directory: Fsp, name: Name, flags: Word) -> c_int {
+    // SAFETY: passed through.
+    change_entry(directory, name, || unsafe {
+        vfs::smb_vfs_call_unlinkat(handle.next(), directory, name, flags)
+    })
+}
+
+unsafe extern "C" fn pwrite_send(
+    handle: Handle,
+    parent: Opaque,
+    events: Events,
+    fsp: Fsp,
+    data: Word,
+    len: Word,
+    offset: Word,
+) -> Option<Request> {
+    let request = Request::new(parent, Outcome::default())?;
+    let (waiter, subject) = (Waiter::new(request, fsp)?, subject(fsp, Change::Data));
+    if let Some((file, change)) = subject {
+        durability::before_write(file, change);
+    }
+    // SAFETY: passed through.
+    let write = unsafe {
+        vfs::smb_vfs_call_pwrite_send(handle.next(), request.as_parent(), events, fsp, data, len, offset)
+    }?;
+    write.then(move |write| {
+        let mut aio = AioState::default();
+        // SAFETY: the request has ended.
+        let result = unsafe { vfs::smb_vfs_call_pwrite_recv(write, &mut aio) };
+        waiter.set_outcome(Outcome { result, aio });
+        match subject {
+            Some((file, change)) => durability::after_write(file, change, waiter),
+            None => waiter.finish(Ok(())),
+        }
+    })?;
+    Some(request)
+}
+
+unsafe extern "C" fn fsync_send(handle: Handle, parent: Opaque, events: Events, fsp: Fsp) -> Option<Request> {
+    let request = Request::new(parent, Outcome::default())?;
+    let Some(waiter) = durability::flush(request.as_parent(), events, Waiter::new(request, fsp)?) else {
+        return Some(request);
+    };
+    // SAFETY: passed through.
+    let sync = unsafe { vfs::smb_vfs_call_fsync_send(handle.next(), request.as_parent(), events, fsp) }?;
+    sync.then(move |sync| {
+        let mut aio = AioState::default();
+        // SAFETY: the request has ended.
+        let result = unsafe { vfs::smb_vfs_call_fsync_recv(sync, &mut aio) } as isize;
+        waiter.set_outcome(Outcome { result, aio });
+        waiter.finish(Ok(()));
+    })?;
+    Some(request)
+}
+
+/// The result of [`pwrite_send`] or [`fsync_send`], in the type of that operation.
+unsafe extern "C" fn receive<R: TryFrom<isize> + From<i8>>(request: Request, aio: &mut AioState) -> R {
+    // SAFETY: the request has ended, and has such a state.
+    let outcome = unsafe { request.state::<Outcome>().read() };
+    *aio = outcome.aio;
+    outcome.result.try_into().unwrap_or(R::from(-1))
+}

@@ -1,0 +1,224 @@
+//! A CREATE, the moment at which its open becomes durable, and the end of that open.
+//!
+//! ```text
+//!   create_file       Samba opens the file, and stores the open as not durable
+//!   durable_cookie    the open becomes durable: its file is synced, or the open is dirty
+//!   tdb_store         Samba stores the open as durable, and the cluster commits it with [`NewOpen`]
+//! ```
+
+use std::cell::Cell;
+use std::ffi::c_int;
+use std::ptr;
+
+use frame::FileState;
+
+use super::unsynced::{self, Part};
+use super::{deletion, durability, files, tree_connect};
+use crate::abi::smbd::{self, Close, Conn, Flag, Fsp, Name};
+use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
+use crate::abi::version::Version;
+use crate::abi::vfs::{self, Handle, Word};
+use crate::abi::{Opaque, set_errno};
+
+/// FILE_CREATED, a CreateAction (MS-SMB2 2.2.14).
+const CREATED: c_int = 2;
+
+/// FILE_OPEN and FILE_OPEN_IF, the CreateDispositions that keep the data of a file (MS-SMB2 2.2.13).
+const KEEP_DATA: [u32; 2] = [1, 3];
+
+/// FILE_WRITE_DATA and FILE_APPEND_DATA (MS-SMB2 2.2.13.1.1).
+const MAY_WRITE: u32 = 0x2 | 0x4;
+
+/// What the cluster has to know of a new durable open, and no record contains.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct NewOpen {
+    /// The TreeId of its tree connect. Zero if this module has not seen the open.
+    pub(crate) tree_id: u32,
+    /// Whether it was made with FILE_DELETE_ON_CLOSE.
+    pub(crate) deletes_file: bool,
+    pub(crate) file_state: FileState,
+}
+
+thread_local! {
+    /// The open whose record this process has stored last.
+    static STORED: Cell<u32> = const { Cell::new(0) };
+    /// The handle whose CREATE has just created its file.
+    static CREATOR: Cell<Option<Fsp>> = const { Cell::new(None) };
+    /// The open that has become durable last, and its handle until its CREATE ends.
+    static NEW_OPEN: Cell<Option<(NewOpen, Option<Fsp>)>> = const { Cell::new(None) };
+    /// The handle of a CREATE whose open the cluster has refused.
+    static REFUSED: Cell<Option<Fsp>> = const { Cell::new(None) };
+}
+
+/// Notes that the record of an open is about to be stored. No structure that the module knows has its id.
+pub(crate) fn open_is_stored(open: u32) {
+    STORED.set(open);
+}
+
+/// The open that a CREATE is making or reclaiming.
+pub(super) fn open_in_progress() -> u32 {
+    STORED.get()
+}
+
+/// Notes the tree connect of a CREATE. A reclaim stores its open before it reaches any operation of the VFS.
+pub(super) fn begin_create(conn: Option<Conn>) {
+    let tree_id = conn.filter(|conn| tree_connect::serves_files(*conn)).map_or(0, Conn::tree_id);
+    NEW_OPEN.set(Some((NewOpen { tree_id, ..NewOpen::default() }, None)));
+}
+
+/// The open that has become durable last. Samba stores it before it handles the next CREATE.
+pub(crate) fn new_open() -> NewOpen {
+    NEW_OPEN.get().map(|(open, _)| open).unwrap_or_default()
+}
+
+/// Notes that the store of an open is refused.
+pub(crate) fn open_is_refused() {
+    if Version::current().leaves_refused_file_open {
+        REFUSED.set(NEW_OPEN.get().and_then(|(_, fsp)| fsp));
+    }
+}
+
+/// Whether [`end_create`] has something to do.
+pub(super) fn is_in_progress() -> bool {
+    NEW_OPEN.get().is_some_and(|(_, fsp)| fsp.is_some())
+}
+
+/// Ends a CREATE whose open has become durable.
+///
+/// If the store of the open has failed, Samba before 4.18 sends its client the error, but does not close the
+/// file. Every other client would wait for the break of its oplock. The file cannot be closed earlier,
+/// because the record is locked during the store.
+pub(super) fn end_create() {
+    NEW_OPEN.set(NEW_OPEN.get().map(|(open, _)| (open, None)));
+    let mut refused = REFUSED.take();
+    if refused.is_some() {
+        // SAFETY: the file is still open. Samba itself passes no request when it closes files of its own
+        // accord.
+        unsafe { smbd::close_file_free(ptr::null_mut(), &mut refused, Close::Error) };
+    }
+}
+
+pub(super) unsafe extern "C" fn create_file(
+    handle: Handle,
+    request: Opaque,
+    directory: Option<Fsp>,
+    name: Name,
+    access: u32,
+    share_access: u32,
+    disposition: u32,
+    options: u32,
+    attributes: u32,
+    oplock: u32,
+    lease: Word,
+    allocation_size: u64,
+    private_flags: u32,
+    security: Word,
+    eas: Word,
+    result: *mut Option<Fsp>,
+    action: *mut c_int,
+    contexts_in: Word,
+    contexts_out: Word,
+) -> Status {
+    let of_client = handle.conn().filter(|conn| tree_connect::serves_files(*conn));
+    if let Some(conn) = of_client
+        && let Err(status) = tree_connect::entered(conn).and_then(|_| deletion::check_open(conn, name, false))
+    {
+        return status;
+    }
+    // SAFETY: passed through.
+    let status = unsafe {
+        vfs::smb_vfs_call_create_file(
+            handle.next(),
+            request,
+            directory,
+            name,
+            access,
+            share_access,
+            disposition,
+            options,
+            attributes,
+            oplock,
+            lease,
+            allocation_size,
+            private_flags,
+            security,
+            eas,
+            result,
+            action,
+            contexts_in,
+            contexts_out,
+        )
+    };
+    // SAFETY: Samba sets it if the call succeeds.
+    let opened = (status == SUCCESS && of_client.is_some()).then(|| unsafe { result.read() }).flatten();
+    // SAFETY: the same. A caller need not ask for the action.
+    let creator = opened.filter(|_| unsafe { action.as_ref() } == Some(&CREATED));
+    if let Some(fsp) = opened.filter(|fsp| fsp.access() & MAY_WRITE != 0 || !KEEP_DATA.contains(&disposition))
+        && creator.is_none()
+        && let Err(status) = deletion::check_open(fsp.conn(), fsp.name(), true)
+    {
+        // SAFETY: no other code has this handle yet.
+        unsafe { smbd::close_file_free(request, &mut *result, Close::Error) };
+        return status;
+    }
+    if let Some(fsp) = creator {
+        [Part::Inode, Part::Entry].into_iter().for_each(|part| unsynced::note(fsp.file_id(), part));
+    }
+    CREATOR.set(creator);
+    status
+}
+
+/// Without a cookie, Samba grants the open without durability.
+pub(super) unsafe extern "C" fn durable_cookie(
+    handle: Handle,
+    fsp: Fsp,
+    parent: Word,
+    cookie: Word,
+) -> Status {
+    // SAFETY: passed through.
+    let status = unsafe { vfs::smb_vfs_call_durable_cookie(handle.next(), fsp, parent, cookie) };
+    if status != SUCCESS {
+        return status;
+    }
+    let file_state = match tree_connect::entered(fsp.conn()) {
+        Ok(Some(share)) => durability::protect(fsp, STORED.get(), share, CREATOR.get() == Some(fsp)).ok(),
+        Ok(None) => Some(FileState::default()),
+        Err(_) => None,
+    };
+    let Some(file_state) = file_state else { return UNEXPECTED_IO_ERROR };
+    let (tree_id, deletes_file) = (fsp.conn().tree_id(), fsp.has(Flag::InitialDeleteOnClose));
+    NEW_OPEN.set(Some((NewOpen { tree_id, deletes_file, file_state }, Some(fsp))));
+    SUCCESS
+}
+
+/// Samba closes the file within this call, and then stores the open as disconnected.
+pub(super) unsafe extern "C" fn durable_disconnect(
+    handle: Handle,
+    fsp: Fsp,
+    cookie: Word,
+    cookie_len: Word,
+    parent: Word,
+    new_cookie: Word,
+) -> Status {
+    let set_disconnecting = |is_disconnecting| {
+        files::with(fsp.file_id(), |known| {
+            let own = known.opens.iter_mut().filter(|open| open.fsp == fsp);
+            own.for_each(|open| open.is_disconnecting = is_disconnecting);
+        });
+    };
+    set_disconnecting(true);
+    // SAFETY: passed through.
+    let status = unsafe {
+        vfs::smb_vfs_call_durable_disconnect(handle.next(), fsp, cookie, cookie_len, parent, new_cookie)
+    };
+    // If Samba does not keep the open, it closes it next.
+    set_disconnecting(false);
+    status
+}
+
+pub(super) unsafe extern "C" fn close(handle: Handle, fsp: Fsp) -> c_int {
+    let released = durability::release(fsp);
+    // SAFETY: passed through.
+    let result = unsafe { vfs::smb_vfs_call_close(handle.next(), fsp) };
+    released.inspect_err(|error| set_errno(*error)).map_or(-1, |()| result)
+}

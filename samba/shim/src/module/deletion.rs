@@ -1,0 +1,231 @@
+//! Deletes the files that a dead process should have deleted, as that process would have done.
+//!
+//! When the sidecar asks for it, the main process of `smbd` forks a *deleter*. This process has no client.
+//! For each file it connects to the share as the user of the open, opens the file with FILE_DELETE_ON_CLOSE
+//! and closes it. So the rights of the user, the share modes, the recycle bin and the audit log apply. If a
+//! file hangs, only its deleter does, and the sidecar asks for another one.
+//!
+//! Until then no record has a mark for deletion. So a client that opens such a file is asked about.
+
+use std::cell::Cell;
+use std::ffi::{CStr, CString};
+use std::ptr;
+use std::time::Duration;
+
+use frame::{Deleted, Deletion, Refusal, Reply, Request};
+
+use super::stamp::Found;
+use super::{sync, tree_connect};
+use crate::abi::smbd::{self, Close, Conn, FileId, Name, Sid};
+use crate::abi::status::{self, Status, checked};
+use crate::abi::tevent::{Events, Frame};
+use crate::abi::version::Version;
+use crate::abi::{Opaque, vfs};
+use crate::fence::instance;
+use crate::{connection, fence};
+
+/// How often the main process looks whether a deleter is wanted. A client may wait for that.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The name of a deleter in `ps`.
+const PROCESS_NAME: &CStr = c"smbd-deleter";
+
+/// The arguments of the CREATE (MS-SMB2 2.2.13).
+mod create {
+    /// DELETE.
+    pub(super) const ACCESS: u32 = 0x1_0000;
+    /// FILE_SHARE_READ, FILE_SHARE_WRITE and FILE_SHARE_DELETE.
+    pub(super) const SHARE_ACCESS: u32 = 0x7;
+    /// FILE_OPEN.
+    pub(super) const DISPOSITION: u32 = 1;
+    /// FILE_NON_DIRECTORY_FILE and FILE_DELETE_ON_CLOSE.
+    pub(super) const OPTIONS: u32 = 0x40 | 0x1000;
+}
+
+thread_local! {
+    /// The number in the shared page for which the last deleter was forked.
+    static FORKED_FOR: Cell<u32> = const { Cell::new(0) };
+}
+
+/// Asks the sidecar whether a client may have a file open, if that may have to be deleted. With `may_write`,
+/// the answer cancels the deletion, so Samba must have granted that access.
+pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), Status> {
+    let stat = name.stat();
+    let existing = (stat.nlink != 0).then(|| conn.file_id(&stat).key());
+    let Some(file) = existing.filter(|file| fence::page().is_some_and(|page| page.may_delete_file(file)))
+    else {
+        return Ok(());
+    };
+    match connection::ask(
+        &Request::Opening { file, path: name.path().to_bytes().into(), may_write },
+        Vec::new(),
+    ) {
+        Some(Reply::Proceed) => Ok(()),
+        _ => Err(status::DELETE_PENDING),
+    }
+}
+
+/// Makes the main process look whether a deleter is wanted.
+pub(super) fn start() {
+    if let Some(events) = Events::main() {
+        events.after(POLL_INTERVAL, poll);
+    }
+}
+
+fn poll() {
+    if instance::current().is_none_or(|process| process.main_pid != instance::pid()) {
+        return;
+    }
+    let wanted = fence::page().map_or(0, |page| page.deleters_wanted());
+    // SAFETY: Samba forks its own helpers in the same way, and reaps every child. The sidecar asks again if
+    // there is no new process.
+    if FORKED_FOR.replace(wanted) != wanted && unsafe { libc::fork() } == 0 {
+        run_deleter();
+        // SAFETY: takes nothing. The handlers of `exit` belong to the main process.
+        unsafe { libc::_exit(0) };
+    }
+    start();
+}
+
+fn run_deleter() {
+    let Some(events) = Events::main() else { return };
+    // SAFETY: the first takes a C string. The second is what Samba calls after a fork.
+    let status = unsafe {
+        libc::prctl(libc::PR_SET_NAME, PROCESS_NAME.as_ptr());
+        smbd::smbd_reinit_after_fork(smbd::global_messaging_context(), events, true, ptr::null())
+    };
+    // Only now: until then, the event loop has them.
+    connection::client::close_listeners();
+    while status == status::SUCCESS
+        && let Some(Reply::Delete(deletion)) = connection::ask(&Request::NextDeletion, Vec::new())
+    {
+        let (result, status) = match as_user_in_share(&deletion, |conn| delete(conn, &deletion)) {
+            Ok(result) => (result, status::SUCCESS),
+            Err(status @ status::SHARING_VIOLATION) => (Deleted::InUse, status),
+            Err(status) => (Deleted::Failed, status),
+        };
+        connection::ask(&Request::Deleted { file: deletion.file, result, status }, Vec::new());
+    }
+}
+
+fn c_string(bytes: &[u8]) -> Result<CString, Status> {
+    CString::new(bytes).map_err(|_| status::INVALID_PARAMETER)
+}
+
+/// Connects to the share of a deletion, and runs `action` there as its user.
+fn as_user_in_share(
+    deletion: &Deletion,
+    action: impl FnOnce(Conn) -> Result<Deleted, Status>,
+) -> Result<Deleted, Status> {
+    // The connection ends with the frame.
+    let frame = Frame::new();
+    let (session, share, directory) =
+        (session_of(&frame, deletion)?, c_string(&deletion.share)?, c_string(&deletion.directory)?);
+    // SAFETY: all strings are C strings, and there is room for each result.
+    unsafe {
+        let share = smbd::find_service(frame.as_parent(), share.as_ptr(), &mut ptr::null_mut());
+        if share < 0 {
+            return Err(status::BAD_NETWORK_NAME);
+        }
+        let (messaging, path) = (smbd::global_messaging_context(), directory.as_ptr());
+        let conn = if Version::current().wraps_connections {
+            let mut wrapped = ptr::null_mut();
+            let status = smbd::create_conn_struct_chdir(
+                frame.as_parent(),
+                messaging,
+                share,
+                path,
+                session,
+                &mut wrapped,
+            );
+            checked(status).ok().and_then(|()| smbd::conn_wrap_connection(wrapped))
+        } else {
+            let mut conn = ptr::null();
+            let status = smbd::create_conn_struct_tos_cwd(messaging, share, path, session, &mut conn);
+            checked(status).ok().map(|()| conn.read())
+        };
+        let Some(conn) = conn else { return Ok(Deleted::NotMounted) };
+        checked(smbd::set_conn_force_user_group(conn, share))?;
+        if !smbd::become_user_without_service_by_session(conn, session) {
+            return Err(status::ACCESS_DENIED);
+        }
+        let result = action(conn);
+        smbd::unbecome_user_without_service();
+        result
+    }
+}
+
+/// A `struct auth_session_info` for the user who has logged on, before `force user` and `admin users` apply.
+fn session_of(frame: &Frame, deletion: &Deletion) -> Result<Opaque, Status> {
+    let (owner, mut sid, mut uid) = (c_string(&deletion.owner)?, Sid::default(), deletion.uid);
+    let mut session = ptr::null_mut();
+    // SAFETY: the strings are C strings, and there is room for each result. This process has no other thread
+    // that looks up users.
+    unsafe {
+        // The number that the dead node had for the user stands in if the SID is unknown here, but never
+        // root.
+        if !(smbd::dom_sid_parse(owner.as_ptr(), &mut sid) && smbd::sid_to_uid(&sid, &mut uid)) {
+            uid = Some(deletion.uid).filter(|uid| *uid != 0).ok_or(status::NO_SUCH_USER)?;
+        }
+        let name =
+            CStr::from_ptr(libc::getpwuid(uid).as_ref().ok_or(status::NO_SUCH_USER)?.pw_name).to_owned();
+        checked(smbd::make_session_info_from_username(
+            frame.as_parent(),
+            name.as_ptr(),
+            false,
+            &mut session,
+        ))?;
+    }
+    Ok(session)
+}
+
+fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
+    let (frame, path, known) = (Frame::new(), c_string(&deletion.path)?, &deletion.state);
+    let name = match conn.find(&frame, &path) {
+        Ok((name, fsp)) if fsp.file_id() == FileId::of_key(deletion.file) => {
+            // An older state of the file is to be deleted, too.
+            if Found::of(fsp).ok_or(status::UNEXPECTED_IO_ERROR)?.compare(known) == Err(Refusal::FileChanged)
+            {
+                return Ok(Deleted::Changed);
+            }
+            name
+        }
+        Ok(_) | Err(status::OBJECT_NAME_NOT_FOUND | status::OBJECT_PATH_NOT_FOUND) => {
+            let is_mounted = tree_connect::device_of(conn, conn.directory()) == Some(known.root_device);
+            return Ok(if is_mounted { Deleted::Missing } else { Deleted::NotMounted });
+        }
+        Err(status) => return Err(status),
+    };
+    let mut fsp = None;
+    // SAFETY: Samba opens and closes files in this way where it has no request.
+    unsafe {
+        checked(vfs::smb_vfs_call_create_file(
+            conn.top(),
+            ptr::null_mut(),
+            None,
+            name,
+            create::ACCESS,
+            create::SHARE_ACCESS,
+            create::DISPOSITION,
+            create::OPTIONS,
+            0,
+            0,
+            0,
+            0,
+            0,
+            0,
+            0,
+            &raw mut fsp,
+            ptr::null_mut(),
+            0,
+            0,
+        ))?;
+        checked(smbd::close_file_free(ptr::null_mut(), &mut fsp, Close::Normal))?;
+    }
+    // The cluster forgets the deletion next. This connection has no thread pool for the sync of a module.
+    if let Ok(directory) = sync::open(conn, &sync::split(&path).0, sync::CURRENT) {
+        let _ = directory.duplicate().map(|directory| directory.sync_all());
+        sync::close(directory);
+    }
+    Ok(Deleted::Done)
+}

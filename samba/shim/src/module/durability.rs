@@ -1,0 +1,559 @@
+//! When the changes of a file are announced, synced and reported.
+//!
+//! ```text
+//!             before a change       before its response           a second after the last change
+//!   strict    announce              sync; writes share one        report the state of the file
+//!   relaxed   announce, as dirty                                  sync, then report: the opens are clean
+//! ```
+//!
+//! An announcement covers the changes of the next [`ANNOUNCED_FOR_NS`], so a WRITE rarely waits for the
+//! cluster. A process without a durable open of the file announces its changes too, if the file is tracked.
+//! The cluster then knows which clients have stale caches, through whatever share or node the file is
+//! changed.
+//!
+//! # What must stay true
+//!
+//! - No client is told of a change that is neither synced nor known to a quorum as dirty.
+//! - A state that is reported as synced was read before the sync began.
+//! - After a failed sync the opens of the file stay dirty, in both modes.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::ffi::CString;
+use std::mem::{self, ManuallyDrop};
+use std::ptr;
+use std::time::Duration;
+
+use frame::page::now_ns;
+use frame::{FileStamp, FileState, Reply, Request};
+
+use super::files::{self, Announced, File, Open};
+use super::stamp::{Found, time_of_day_ns};
+use super::sync::{Plan, Synced, Waiter};
+use super::tree_connect::Protected;
+use super::unsynced::{self, Part};
+use crate::abi::Opaque;
+use crate::abi::smbd::{self, FileId, Flag, Fsp};
+use crate::abi::syslog::Problem;
+use crate::abi::tevent::Events;
+use crate::{connection, fence};
+
+/// How far an announcement reaches. A program on the server that changes a file within this time after a
+/// client is not noticed. It is shorter than the time until a silent node is declared down.
+const ANNOUNCED_FOR_NS: i64 = 250_000_000;
+
+/// A change may take this long to reach the file system, so it needs an announcement that reaches as far.
+const CHANGED_WITHIN_NS: i64 = ANNOUNCED_FOR_NS / 2;
+
+/// A file is synced and reported when it has not changed for this long.
+const IDLE_AFTER_NS: u64 = 1_000_000_000;
+
+/// How often idle files are looked for, as long as there are changed ones.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How many files are synced in the background at the same time. Each takes a thread.
+const BACKGROUND_SYNCS_MAX: usize = 64;
+
+/// Expired announcements of files without durable opens are forgotten when there are so many.
+const OTHERS_MAX: usize = 64;
+
+/// What an operation changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    /// Contents or size.
+    Data,
+    /// Times, attributes, names or named streams.
+    Metadata,
+    /// The write time, which Samba updates by itself. No client is told of that.
+    WriteTime,
+}
+
+thread_local! {
+    /// The files that have to be synced before the next response.
+    static OWED: ManuallyDrop<RefCell<Vec<FileId>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
+    /// The announcements for files without durable opens in this process.
+    static OTHERS: ManuallyDrop<RefCell<BTreeMap<FileId, Announced>>> =
+        const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
+    /// The open named streams that have changed, with their files. Samba may have separated a stream from its
+    /// file when it closes the stream.
+    static STREAMS: ManuallyDrop<RefCell<Vec<(Fsp, FileId)>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
+    static IS_POLLING: Cell<bool> = const { Cell::new(false) };
+    /// Whether the cluster has recorded an announcement. It records none while a node has an older release.
+    static IS_RECORDED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Begins to protect the file of an open that has become durable. `is_new` if the open has just created the
+/// file. Returns the state that the cluster is to know with the open.
+pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, is_new: bool) -> Result<FileState, libc::c_int> {
+    let file = fsp.file_id();
+    let synced = Found::of(fsp).ok_or(libc::EIO)?.stamp;
+    add(fsp, id, share, synced);
+    // The grant marks only the new open as dirty, and only in a cluster that records this.
+    if files::with(file, |known| known.is_dirty() && (known.opens.len() > 1 || !IS_RECORDED.get()))
+        == Some(true)
+    {
+        announce(file, Change::Metadata, 0);
+    }
+    if files::with(file, |known| known.is_strict && known.changes != known.synced) == Some(true) {
+        sync_now(file).inspect_err(|_| forget(fsp, file))?;
+    }
+    let announced = files::with(file, |known| {
+        // Writes usually follow. No other client has a new file open, so this announces them.
+        if is_new {
+            known.announced =
+                Announced { until_ns: known.horizon_ns(), changes_data: true, ..known.announced };
+        }
+        known.announced.is_dirty |= known.is_dirty();
+        known.announced
+    });
+    let Announced { until_ns, is_dirty, .. } = announced.unwrap_or_default();
+    if is_dirty || until_ns != 0 {
+        poll_later();
+    }
+    Ok(FileState { synced, changing_until_ns: until_ns, is_dirty, root_device: share.root_device })
+}
+
+/// The same for an open that Samba has given back to its client. The cluster knows `known` of it.
+pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &FileState) {
+    let file = fsp.file_id();
+    add(fsp, id, share, known.synced);
+    let is_unsynced = files::with(file, |known| {
+        // The cluster does not know yet that this open is dirty, too.
+        known.announced.is_dirty = false;
+        known.changes != known.synced || known.has_failed
+    });
+    if is_unsynced == Some(true) {
+        announce(file, Change::Metadata, 0);
+        poll_later();
+        if is_strict(file) {
+            // After a failed sync the open is dirty.
+            let _ = sync_now(file);
+        }
+    }
+}
+
+/// Adds a durable open of a file that has this state. Changes of other processes count as those of this one.
+fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
+    let file = fsp.file_id();
+    let is_unsynced =
+        [Part::Inode, Part::Entry].into_iter().any(|part| unsynced::changes(file, part).is_some());
+    let open = Open { fsp, id, reported: files::handle_state(fsp), is_disconnecting: false };
+    fsp.keep(Forgets(fsp, file));
+    files::all(|files| {
+        let known = files.entry(file).or_default();
+        known.opens.push(open);
+        known.is_strict |= !share.is_relaxed;
+        known.note_clock(stamp);
+        if is_unsynced {
+            known.note_change(Change::Data);
+        }
+    });
+}
+
+/// Ends the protection of a handle that Samba closes. The error is one that its client has to get.
+pub(super) fn release(fsp: Fsp) -> Synced {
+    let of_stream =
+        STREAMS.with(|streams| streams.borrow().iter().find(|(stream, _)| *stream == fsp).copied());
+    if let Some((_, file)) = of_stream {
+        // It cannot be synced later.
+        let synced = if is_unsynced(file) { sync_now(file) } else { Ok(()) };
+        forget(fsp, file);
+        return synced;
+    }
+    let file = fsp.file_id();
+    let open =
+        |known: &mut File| known.opens.iter().find(|open| open.fsp == fsp).map(|open| open.is_disconnecting);
+    let synced = match files::with(file, open).flatten() {
+        None => return Ok(()),
+        // An error leaves the open dirty, and the cluster closes it.
+        Some(true) => {
+            settle_now(fsp);
+            Ok(())
+        }
+        Some(false) if is_strict(file) && is_unsynced(file) => take_error(file).and(sync_now(file)),
+        Some(false) => take_error(file),
+    };
+    forget(fsp, file);
+    synced
+}
+
+fn forget(fsp: Fsp, file: FileId) {
+    STREAMS.with(|streams| streams.borrow_mut().retain(|(stream, _)| *stream != fsp));
+    files::with(file, |known| known.opens.retain(|open| open.fsp != fsp));
+    files::forget_if_unused(file);
+}
+
+/// Forgets a handle when Samba frees it. After some errors, Samba does that without [`release`].
+struct Forgets(Fsp, FileId);
+
+impl Drop for Forgets {
+    fn drop(&mut self) {
+        forget(self.0, self.1);
+    }
+}
+
+/// Announces a change that is about to be made.
+pub(super) fn before_change(file: FileId, change: Change) {
+    unsynced::note(file, Part::Inode);
+    announce(file, change, CHANGED_WITHIN_NS);
+}
+
+/// The same for an asynchronous write.
+pub(super) fn before_write(file: FileId, change: Change) {
+    before_change(file, change);
+    files::with(file, |known| known.writing += 1);
+}
+
+/// Notes a change that was made, or has failed halfway. The next response waits for its sync.
+pub(super) fn after_change(file: FileId, change: Change) {
+    if note_change(file, change) && change != Change::WriteTime {
+        OWED.with(|owed| {
+            let mut owed = owed.borrow_mut();
+            if !owed.contains(&file) {
+                owed.push(file);
+            }
+        });
+    }
+}
+
+/// The same for an asynchronous write, which ends when it may be acknowledged.
+pub(super) fn after_write(file: FileId, change: Change, write: Waiter) {
+    files::with(file, |known| known.writing = known.writing.saturating_sub(1));
+    if !note_change(file, change) {
+        return write.finish(Ok(()));
+    }
+    files::with(file, |known| known.waiting.push(write));
+    sync_waiting(file);
+}
+
+/// Notes that a named stream of a file has changed.
+pub(super) fn stream_changes(file: FileId, stream: Fsp) {
+    STREAMS.with(|streams| {
+        let mut streams = streams.borrow_mut();
+        if !stream.has(Flag::Pathref)
+            && !streams.contains(&(stream, file))
+            && files::with(file, |_| ()).is_some()
+        {
+            streams.push((stream, file));
+            stream.keep(Forgets(stream, file));
+        }
+    });
+}
+
+/// Notes that a directory has got or lost an entry of a file.
+pub(super) fn directory_changes(file: FileId, directory: CString) {
+    unsynced::note(file, Part::Entry);
+    files::with(file, |known| known.directories.push(directory));
+}
+
+/// Returns whether the change has to be synced before it is acknowledged.
+fn note_change(file: FileId, change: Change) -> bool {
+    unsynced::note(file, Part::Inode);
+    // The change may have taken long, and a FLUSH may have made the opens clean meanwhile.
+    announce(file, change, 0);
+    if files::with(file, |known| known.note_change(change)).is_some() {
+        poll_later();
+    }
+    is_strict(file)
+}
+
+/// Whether a client has made a change that is not synced.
+fn is_unsynced(file: FileId) -> bool {
+    files::with(file, |known| known.of_clients > known.synced) == Some(true)
+}
+
+fn is_strict(file: FileId) -> bool {
+    files::with(file, |known| known.is_strict) == Some(true)
+}
+
+/// Tells the cluster of a change that takes up to `within_ns`, unless it knows already.
+fn announce(file: FileId, change: Change, within_ns: i64) {
+    let own = files::with(file, |known| {
+        let is_dirty = known.has_failed || (!known.is_strict && change != Change::WriteTime);
+        (known.announced, known.horizon_ns(), is_dirty)
+    });
+    let key = file.key();
+    if own.is_none() && !fence::page().is_some_and(|page| page.may_track_file(&key)) {
+        return;
+    }
+    let of_other = || OTHERS.with(|others| others.borrow().get(&file).copied()).unwrap_or_default();
+    let (before, until_ns, is_dirty) =
+        own.unwrap_or_else(|| (of_other(), time_of_day_ns().saturating_add(ANNOUNCED_FOR_NS), false));
+    let changes_data = change == Change::Data;
+    let is_covered = before.until_ns >= until_ns - ANNOUNCED_FOR_NS + within_ns
+        && (before.changes_data || !changes_data)
+        && (before.is_dirty || !is_dirty);
+    if is_covered || (!changes_data && files::closes_only_open(&key)) {
+        return;
+    }
+    let opens = files::with(file, |known| known.open_ids()).unwrap_or_default();
+    // Only the first announcement of dirty opens waits for the disks of the cluster.
+    let request = Request::Changing {
+        file: key,
+        opens,
+        until_ns,
+        changes_data,
+        is_dirty: is_dirty && !before.is_dirty,
+    };
+    let is_known = connection::ask(&request, Vec::new()) == Some(Reply::Proceed);
+    IS_RECORDED.set(IS_RECORDED.get() || is_known);
+    let announced = Announced { until_ns, changes_data, is_dirty: before.is_dirty || (is_dirty && is_known) };
+    let is_own = files::with(file, |known| {
+        known.announced = announced;
+        known.is_strict |= !is_known;
+    });
+    if is_own.is_none() {
+        OTHERS.with(|others| {
+            let mut others = others.borrow_mut();
+            if others.len() >= OTHERS_MAX {
+                others.retain(|_, other| other.until_ns > until_ns - ANNOUNCED_FOR_NS);
+            }
+            others.insert(file, announced);
+        });
+    }
+}
+
+/// Whether the next response has to wait for a sync.
+pub(super) fn is_sync_owed() -> bool {
+    OWED.with(|owed| !owed.borrow().is_empty())
+}
+
+/// Syncs what has changed since the last response.
+pub(super) fn sync_owed() -> Synced {
+    let owed = OWED.with(|owed| owed.take());
+    owed.into_iter().filter(|file| is_unsynced(*file)).map(sync_now).fold(Ok(()), Result::and)
+}
+
+/// Plans a sync of a file, with a handle of it or of one of its streams if the caller has one. A handle that
+/// a client is closing is used only if the caller waits for the sync. Also returns the number of changes that
+/// the sync covers. `None` if the file is not protected.
+fn begin_sync(file: FileId, through: Option<Fsp>, waits: bool) -> Option<(Plan, u64)> {
+    let is_usable = |fsp: &Fsp| waits || Some(*fsp) == through || !fsp.has(Flag::Closing);
+    let (fsp, changes, directories) = files::with(file, |known| {
+        let opens = known.opens.iter().map(|open| open.fsp);
+        let handles = through.filter(|fsp| fsp.base().is_none()).into_iter().chain(opens).filter(is_usable);
+        let fsp = handles.chain(through.and_then(Fsp::base)).min_by_key(|fsp| fsp.has(Flag::Pathref))?;
+        Some((fsp, known.changes, known.directories.clone()))
+    })??;
+    let mut plan = Plan::of_file(fsp, &directories);
+    let streams = STREAMS.with(|streams| streams.borrow().clone());
+    let of_file = streams.into_iter().filter(|(_, of)| *of == file).map(|(fsp, _)| fsp);
+    of_file.filter(is_usable).for_each(|stream| plan.add_stream(stream));
+    Some((plan, changes))
+}
+
+/// Notes the result of a sync that covers so many changes.
+fn end_sync(file: FileId, changes: u64, synced: Synced) -> Synced {
+    // The kernel reports an error to only one of two syncs.
+    end_background_sync(file);
+    files::with(file, |known| match synced {
+        Ok(()) => {
+            known.synced = known.synced.max(changes);
+            if known.changes == changes {
+                known.directories.clear();
+            }
+        }
+        Err(_) => known.has_failed = true,
+    });
+    if synced.is_err() {
+        Problem::SyncFailed.log_once();
+        announce(file, Change::Metadata, 0);
+    }
+    synced
+}
+
+fn sync_now(file: FileId) -> Synced {
+    begin_sync(file, None, true).map_or(Ok(()), |(plan, changes)| end_sync(file, changes, plan.run()))
+}
+
+fn any_open(file: FileId) -> Option<Fsp> {
+    files::with(file, |known| known.opens.iter().map(|open| open.fsp).find(|fsp| !fsp.has(Flag::Closing)))?
+}
+
+/// Starts one sync for all writes that wait, unless one is in progress.
+fn sync_waiting(file: FileId) {
+    /// Also dropped if Samba cancels the sync.
+    struct Syncing(FileId);
+    impl Drop for Syncing {
+        fn drop(&mut self) {
+            files::with(self.0, |known| known.is_syncing = false);
+        }
+    }
+    let writes = files::with(file, |known| {
+        known.waiting.retain(Waiter::exists);
+        if known.is_syncing { Vec::new() } else { mem::take(&mut known.waiting) }
+    });
+    let Some(through) = writes.iter().flatten().next().map(|write| write.fsp) else { return };
+    let finish = move |synced| writes.into_iter().flatten().for_each(|write| write.finish(synced));
+    let Some((events, (plan, changes))) = Events::main().zip(begin_sync(file, Some(through), false)) else {
+        return finish(Err(libc::EAGAIN));
+    };
+    files::with(file, |known| known.is_syncing = true);
+    let syncing = Syncing(file);
+    plan.start(ptr::null_mut(), events, move |synced| {
+        drop(syncing);
+        let synced = end_sync(file, changes, synced);
+        // Network file systems set the change time when they get the data.
+        announce(file, Change::Data, 0);
+        finish(synced);
+        sync_waiting(file);
+        files::forget_if_unused(file);
+    });
+}
+
+/// Starts the sync of a FLUSH below `parent`, after which the opens of the file are clean. Gives the request
+/// back if the file is not protected.
+pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Waiter> {
+    let base = flush.fsp.base().unwrap_or(flush.fsp);
+    let file = base.file_id();
+    let is_dirty = files::with(file, |known| known.announced.is_dirty) == Some(true);
+    let stamp = is_dirty.then(|| Found::of(base)).flatten().map(|found| found.stamp);
+    let Some((mut plan, changes)) = begin_sync(file, Some(flush.fsp), false) else { return Some(flush) };
+    // There is always something to wait for, so the request does not end before Samba has got it.
+    if !plan.handles.contains(&flush.fsp) {
+        plan.handles.push(flush.fsp);
+    }
+    plan.start(parent, events, move |synced| {
+        let synced = end_sync(file, changes, synced);
+        if let (Ok(()), Some(stamp)) = (synced, stamp) {
+            report(file, changes, stamp);
+        }
+        flush.finish(take_error(file).and(synced));
+    });
+    None
+}
+
+/// The error of a sync in the background. The kernel reports it only once, so the client's own sync or CLOSE
+/// would succeed.
+fn take_error(file: FileId) -> Synced {
+    files::with(file, |known| known.unreported_error.take()).flatten().map_or(Ok(()), Err)
+}
+
+/// Reports that a file had this state after so many changes, which are synced. Does nothing if it has changed
+/// since.
+fn report(file: FileId, changes: u64, synced: FileStamp) {
+    let request = files::with(file, |known| {
+        known.note_clock(synced);
+        (known.changes == changes && !known.has_failed).then(|| {
+            let until_ns = mem::take(&mut known.announced).until_ns;
+            Request::Synced { file: file.key(), opens: known.open_ids(), until_ns, synced }
+        })
+    });
+    if let Some(Some(request)) = request {
+        // If the cluster does not record it, the opens stay dirty there, which is safe.
+        connection::ask(&request, Vec::new());
+        // A write may still reach the file, also after its client is lost. No client knows of it yet.
+        if files::with(file, |known| known.writing > 0) == Some(true) {
+            announce(file, Change::WriteTime, 0);
+            poll_later();
+        }
+    }
+}
+
+/// The number of changes of a file and its state now, and whether that state may not be on stable storage.
+/// `None` if the cluster knows that state.
+fn unreported(fsp: Fsp) -> Option<(u64, FileStamp, bool)> {
+    let file = fsp.file_id();
+    let (changes, synced) =
+        files::with(file, |known| known.is_unreported().then_some((known.changes, known.synced)))??;
+    let stamp = Found::of(fsp)?.stamp;
+    Some((changes, stamp, changes != synced || unsynced::changes(file, Part::Inode).is_some()))
+}
+
+/// Syncs and reports the file of a handle, and waits for that.
+fn settle_now(fsp: Fsp) {
+    let file = fsp.file_id();
+    if let Some((changes, stamp, is_unsynced)) = unreported(fsp)
+        && (!is_unsynced || sync_now(file).is_ok())
+    {
+        report(file, changes, stamp);
+    }
+}
+
+/// The same in the background.
+fn settle(file: FileId) {
+    let Some(fsp) = any_open(file) else { return };
+    // SAFETY: the file is open. Samba's own timers do this, too.
+    unsafe { smbd::change_to_user_and_service_by_fsp(fsp) };
+    let Some((changes, stamp, is_unsynced)) = unreported(fsp) else { return };
+    match is_unsynced.then(|| begin_sync(file, None, false)).flatten().map(|(plan, _)| plan.detach()) {
+        Some(Ok(sync)) => drop(files::with(file, |known| known.background = Some((sync, changes, stamp)))),
+        Some(Err(plan)) => end_settling(file, changes, stamp, plan.run()),
+        None => report(file, changes, stamp),
+    }
+}
+
+/// Waits for the sync of a file in the background, if there is one.
+fn end_background_sync(file: FileId) {
+    if let Some((sync, changes, stamp)) = files::with(file, |known| known.background.take()).flatten() {
+        end_settling(file, changes, stamp, sync.wait());
+    }
+}
+
+fn end_settling(file: FileId, changes: u64, stamp: FileStamp, synced: Synced) {
+    match end_sync(file, changes, synced) {
+        Ok(()) => report(file, changes, stamp),
+        Err(error) => drop(files::with(file, |known| known.unreported_error = Some(error))),
+    }
+}
+
+fn poll_later() {
+    if !IS_POLLING.get() {
+        IS_POLLING.set(Events::main().is_some_and(|events| events.after(POLL_INTERVAL, poll)));
+    }
+}
+
+fn poll() {
+    IS_POLLING.set(false);
+    let changed: Vec<_> = files::all(|files| {
+        let is_changed =
+            |known: &File| known.is_unreported() || !known.waiting.is_empty() || known.background.is_some();
+        files.iter().filter(|(_, known)| is_changed(known)).map(|(file, _)| *file).collect()
+    });
+    let is_settling =
+        |file| files::with(file, |known| known.background.as_ref().map(|(sync, ..)| !sync.has_ended()));
+    let is_idle = |known: &mut File| !known.is_syncing && now_ns() - known.changed_at_ns >= IDLE_AFTER_NS;
+    let mut settling = changed.iter().filter(|file| is_settling(**file) == Some(Some(true))).count();
+    for &file in &changed {
+        // Writes still wait if Samba has cancelled the sync before theirs.
+        sync_waiting(file);
+        match is_settling(file).flatten() {
+            Some(false) => end_background_sync(file),
+            None if settling < BACKGROUND_SYNCS_MAX && files::with(file, is_idle) == Some(true) => {
+                settle(file);
+                settling += usize::from(is_settling(file).flatten().is_some());
+            }
+            _ => {}
+        }
+    }
+    if !changed.is_empty() {
+        poll_later();
+    }
+}
+
+impl File {
+    fn note_change(&mut self, change: Change) {
+        self.changes += 1;
+        if change != Change::WriteTime {
+            self.of_clients = self.changes;
+        }
+        self.changed_at_ns = now_ns();
+    }
+
+    fn note_clock(&mut self, stamp: FileStamp) {
+        self.clock_ahead_ns = self.clock_ahead_ns.max(stamp.change_time_ns.saturating_sub(time_of_day_ns()));
+    }
+
+    /// How far an announcement reaches that is made now.
+    fn horizon_ns(&self) -> i64 {
+        time_of_day_ns().saturating_add(self.clock_ahead_ns).saturating_add(ANNOUNCED_FOR_NS)
+    }
+
+    fn is_dirty(&self) -> bool {
+        self.has_failed || (self.changes != self.synced && !self.is_strict)
+    }
+
+    fn is_unreported(&self) -> bool {
+        !self.has_failed && (self.announced.until_ns != 0 || self.announced.is_dirty)
+    }
+}

@@ -1,0 +1,122 @@
+//! The files that have durable opens of protected shares in this process.
+//!
+//! The unit is the file and not the open: a client writes what it has cached through any of its handles,
+//! durable or not. The table is never borrowed while Samba runs, because Samba calls the module again.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ffi::{CString, c_int};
+use std::mem::ManuallyDrop;
+
+use frame::{FileStamp, HandleState};
+
+use super::sync::{Detached, Waiter};
+use crate::abi::smbd::{FileId, Flag, Fsp};
+use crate::fence;
+
+/// A durable open.
+pub(super) struct Open {
+    pub(super) fsp: Fsp,
+    /// The low half of its persistent id.
+    pub(super) id: u32,
+    /// What the cluster knows of the handle.
+    pub(super) reported: HandleState,
+    /// Whether its client is lost, and Samba is about to keep the open for it.
+    pub(super) is_disconnecting: bool,
+}
+
+/// What the cluster knows of the changes that this process makes to a file.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Announced {
+    /// They may go on until this time of the file system. 0 if all are reported as synced.
+    pub(super) until_ns: i64,
+    pub(super) changes_data: bool,
+    /// Whether the opens are dirty.
+    pub(super) is_dirty: bool,
+}
+
+/// A file with durable opens.
+#[derive(Default)]
+pub(super) struct File {
+    pub(super) opens: Vec<Open>,
+    /// Whether changes are synced before they are acknowledged.
+    pub(super) is_strict: bool,
+    pub(super) announced: Announced,
+    /// How far the clock of the storage was seen to be ahead of that of this machine.
+    pub(super) clock_ahead_ns: i64,
+    /// The number of changes so far.
+    pub(super) changes: u64,
+    /// Their number after the last one that a client has made, and not Samba by itself.
+    pub(super) of_clients: u64,
+    /// How many of them are synced.
+    pub(super) synced: u64,
+    /// When the last change was made, on the clock of [`frame::page::now_ns`].
+    pub(super) changed_at_ns: u64,
+    /// The directories in which its entries have changed since the last sync, except that of its name.
+    pub(super) directories: Vec<CString>,
+    /// Whether a sync has failed. The page cache may then differ from the storage for ever.
+    pub(super) has_failed: bool,
+    /// The `errno` of a failed sync in the background, until a client gets it.
+    pub(super) unreported_error: Option<c_int>,
+    /// The asynchronous writes that have not ended. Those that Samba has cancelled count for ever.
+    pub(super) writing: usize,
+    /// Whether a sync is in progress that the next writes wait for.
+    pub(super) is_syncing: bool,
+    /// The writes that share the next sync.
+    pub(super) waiting: Vec<Waiter>,
+    /// A sync in the background, the number of changes that it covers, and the state of the file before it.
+    pub(super) background: Option<(Detached, u64, FileStamp)>,
+}
+
+thread_local! {
+    // Never dropped: Samba may still close files while the process exits.
+    static FILES: ManuallyDrop<RefCell<BTreeMap<FileId, File>>> =
+        const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
+}
+
+/// Runs `action`, which must not call the VFS, on all files.
+pub(super) fn all<R>(action: impl FnOnce(&mut BTreeMap<FileId, File>) -> R) -> R {
+    FILES.with(|files| action(&mut files.borrow_mut()))
+}
+
+/// The same for one file. `None` if it has no durable open here.
+pub(super) fn with<R>(file: FileId, action: impl FnOnce(&mut File) -> R) -> Option<R> {
+    all(|files| files.get_mut(&file).map(action))
+}
+
+/// Forgets a file that has no opens any more, unless writes still wait for it.
+pub(super) fn forget_if_unused(file: FileId) {
+    let is_unused = |file: &mut File| file.opens.is_empty() && file.waiting.is_empty() && !file.is_syncing;
+    if with(file, is_unused) == Some(true) {
+        all(|files| files.remove(&file));
+    }
+}
+
+/// Whether a client is closing the only durable open that a file has in the cluster, and the file stays.
+/// `key` is that of the file in `locking.tdb`.
+pub(crate) fn closes_only_open(key: &[u8]) -> bool {
+    let is_closed = |file: &mut File| match &file.opens[..] {
+        [Open { fsp, is_disconnecting: false, .. }] => {
+            fsp.has(Flag::Closing) && !fsp.has(Flag::InitialDeleteOnClose)
+        }
+        _ => false,
+    };
+    key.try_into().ok().and_then(|key| with(FileId::of_key(key), is_closed)) == Some(true)
+        && fence::page().is_some_and(|page| !page.may_share_file(key))
+}
+
+impl File {
+    pub(super) fn open_ids(&self) -> Vec<u32> {
+        self.opens.iter().map(|open| open.id).collect()
+    }
+}
+
+/// What the client has set on a handle.
+pub(super) fn handle_state(fsp: Fsp) -> HandleState {
+    HandleState {
+        position: fsp.position(),
+        allocation_size: fsp.allocation_size(),
+        is_write_time_sticky: fsp.has(Flag::WriteTimeForced),
+        has_marked_file: fsp.has(Flag::DeleteOnClose),
+    }
+}

@@ -1,0 +1,195 @@
+//! A reclaim: the file is compared with what its client knows of it, and the sidecar learns of a refusal.
+//!
+//! The record of an open contains a *cookie*, with the metadata that the file had when the client was
+//! disconnected. Samba refuses a reclaim if any of them differs. After the death of a node there are no such
+//! metadata. So the module compares the file itself ([`super::stamp`]), and then lets Samba's comparison
+//! succeed.
+//!
+//! ```text
+//!   tdb_store                               the claim: the open belongs to this process
+//!   durable_reconnect
+//!     ndr_pull_vfs_default_durable_cookie   the module finds and compares the file; it may refuse here
+//!     fstat, fget_dos_attributes            Samba has opened the file; its metadata go into the cookie
+//!   tdb_store                               Samba has granted the reclaim; only now it counts
+//! ```
+//!
+//! If the file is not found, the node may have died during a rename (see [`super::moved_file`]).
+
+use std::cell::Cell;
+use std::ffi::{CString, c_int};
+
+use frame::{FileState, Refusal, Reply, Request};
+
+use super::stamp::{Found, time_of_day_ns};
+use super::{create_file, durability, moved_file, response, tree_connect};
+use crate::abi::cookie::{self, Cookie, NDR_INVALID};
+use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Stat};
+use crate::abi::status::{INVALID_PARAMETER, OBJECT_NAME_NOT_FOUND, SUCCESS, Status};
+use crate::abi::tevent::Frame;
+use crate::abi::vfs::{self, Handle, Word};
+use crate::abi::{Opaque, keeping_errno};
+use crate::{connection, fence};
+
+/// FILE_ATTRIBUTE_SPARSE_FILE (MS-FSCC 2.6).
+const SPARSE: u32 = 0x200;
+
+/// 1970 in the time of Windows, which counts 100 ns since 1601.
+const UNIX_EPOCH_NT: u64 = 116_444_736_000_000_000;
+
+/// The reclaim in progress.
+#[derive(Clone, Copy)]
+struct Reclaim {
+    conn: Conn,
+    /// Samba's `struct smbXsrv_open`.
+    open: Opaque,
+    known: FileState,
+    /// The decoded cookie, when its file was accepted.
+    cookie: Option<Cookie>,
+    /// The new handle, when Samba has opened the file.
+    fsp: Option<Fsp>,
+    refusal: Option<Refusal>,
+}
+
+thread_local! {
+    static RECLAIM: Cell<Option<Reclaim>> = const { Cell::new(None) };
+    /// The name that replaces the one in the cookie.
+    static NEW_NAME: Cell<Option<CString>> = const { Cell::new(None) };
+}
+
+/// The other arguments are the two words of `old_cookie`, since 4.25 `lease`, `mem_ctx`, `fsp` and
+/// `new_cookie`.
+pub(super) unsafe extern "C" fn durable_reconnect(
+    handle: Handle,
+    request: Word,
+    open: Opaque,
+    a4: Word,
+    a5: Word,
+    a6: Word,
+    a7: Word,
+    a8: Word,
+    a9: Word,
+) -> Status {
+    // SAFETY: passed through.
+    let reconnect = || unsafe {
+        vfs::smb_vfs_call_durable_reconnect(handle.next(), request, open, a4, a5, a6, a7, a8, a9)
+    };
+    let id = create_file::open_in_progress();
+    let (conn, known) = match (handle.conn(), connection::ask(&Request::Reclaiming { open: id }, Vec::new()))
+    {
+        (Some(conn), Some(Reply::Compare { known })) => (conn, known),
+        (Some(conn), _) if matches!(tree_connect::entered(conn), Ok(None)) => return reconnect(),
+        // The open would go on without its syncs. The client reconnects.
+        _ => fence::end_process(),
+    };
+    let begun = Reclaim { conn, open, known, cookie: None, fsp: None, refusal: None };
+    // A protected open comes back only in a protected share.
+    let (share, status, ended) = match tree_connect::entered(conn) {
+        Ok(Some(share)) => {
+            RECLAIM.set(Some(begun));
+            (Some(share), reconnect(), RECLAIM.take().unwrap_or(begun))
+        }
+        _ => (None, OBJECT_NAME_NOT_FOUND, Reclaim { refusal: Some(Refusal::OtherSharePath), ..begun }),
+    };
+    NEW_NAME.take();
+    if status == SUCCESS {
+        let Some((share, fsp)) = share.zip(ended.fsp) else { fence::end_process() };
+        durability::protect_reclaimed(fsp, id, share, &known);
+    } else {
+        let now = UNIX_EPOCH_NT + time_of_day_ns().cast_unsigned() / 100;
+        // SAFETY: the open has no file. Samba would keep it until the end of this process, and then do the
+        // same. A second call has no effect.
+        unsafe { smbd::smbXsrv_open_close(open, now) };
+        let refusal = ended.refusal.unwrap_or(ended.refusal_of_samba(status));
+        connection::ask(&Request::ReclaimRefused { open: id, tree_id: conn.tree_id(), refusal }, Vec::new());
+    }
+    status
+}
+
+impl Reclaim {
+    fn refusal_of_samba(&self, status: Status) -> Refusal {
+        if self.fsp.is_some() || ![OBJECT_NAME_NOT_FOUND, INVALID_PARAMETER].contains(&status) {
+            Refusal::NotOpened
+        } else if self.conn.is_read_only() {
+            Refusal::NotTriedReadOnly
+        } else {
+            Refusal::NotTried
+        }
+    }
+
+    /// Finds the file of a cookie and compares it.
+    fn accept(&self, cookie: Cookie) -> Result<(), Refusal> {
+        if cookie.share_path() != self.conn.directory() {
+            return Err(Refusal::OtherSharePath);
+        }
+        let (frame, file) = (Frame::new(), cookie.file());
+        let find = |path| match self.conn.find(&frame, path).map(|(_, fsp)| (fsp, fsp.file_id())) {
+            Ok((fsp, found)) if found == file => Ok(fsp),
+            Ok((_, found)) if found == (FileId { device: found.device, ..file }) => Err(Refusal::OtherDevice),
+            _ => Err(Refusal::FileMissing),
+        };
+        let moved = match find(cookie.path()) {
+            Err(Refusal::FileMissing) => moved_file::new_name_of(cookie.inode(), cookie.path()),
+            found => return self.compare(found?),
+        };
+        let moved = moved.ok_or(Refusal::FileMissing)?;
+        self.compare(find(&moved)?)?;
+        // SAFETY: the name is kept until the reclaim has ended.
+        unsafe { cookie.set_path(&moved) };
+        NEW_NAME.set(Some(moved));
+        Ok(())
+    }
+
+    fn compare(&self, fsp: Fsp) -> Result<(), Refusal> {
+        Found::of(fsp).ok_or(Refusal::NotOpened)?.compare(&self.known)
+    }
+}
+
+/// Compares the file of a reclaim, before Samba has changed anything.
+///
+/// # Safety
+///
+/// As for Samba's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_int, cookie: Cookie) -> c_int {
+    // SAFETY: passed through.
+    let result = unsafe { cookie::ndr_pull_vfs_default_durable_cookie(ndr, flags, cookie) };
+    let Some(reclaim) = RECLAIM.get().filter(|_| result == 0) else { return result };
+    let refusal = keeping_errno(|| reclaim.accept(cookie)).err();
+    RECLAIM.set(Some(Reclaim { cookie: refusal.is_none().then_some(cookie), refusal, ..reclaim }));
+    if refusal.is_some() { NDR_INVALID } else { result }
+}
+
+/// Puts the metadata that Samba has just read into the cookie, if `fsp` is the handle of a reclaim.
+fn update_cookie(fsp: Fsp) -> bool {
+    let Some(reclaim @ Reclaim { cookie: Some(cookie), .. }) = RECLAIM.get() else { return false };
+    let is_reclaimed = fsp.open() == reclaim.open;
+    if is_reclaimed {
+        cookie.set_stat(&fsp.name().stat());
+        RECLAIM.set(Some(Reclaim { fsp: Some(fsp), ..reclaim }));
+    }
+    is_reclaimed
+}
+
+pub(super) unsafe extern "C" fn fstat(handle: Handle, fsp: Fsp, stat: *mut Stat) -> c_int {
+    // SAFETY: passed through.
+    let result = unsafe { vfs::smb_vfs_call_fstat(handle.next(), fsp, stat) };
+    response::examines(fsp);
+    update_cookie(fsp);
+    result
+}
+
+/// The DOS attributes contain the time of creation, which completes the metadata.
+pub(super) unsafe extern "C" fn fget_dos_attributes(
+    handle: Handle,
+    fsp: Fsp,
+    attributes: *mut u32,
+) -> Status {
+    // SAFETY: passed through.
+    let status = unsafe { vfs::smb_vfs_call_fget_dos_attributes(handle.next(), fsp, attributes) };
+    // Before 4.25, Samba forgets that the client has made the file sparse.
+    // SAFETY: they are set if the call succeeds.
+    if update_cookie(fsp) && status == SUCCESS && unsafe { attributes.read() } & SPARSE != 0 {
+        fsp.set(Flag::Sparse);
+    }
+    status
+}

@@ -1,0 +1,104 @@
+//! What has to happen before a client gets a response.
+//!
+//! One SMB2 request may make many changes, and no VFS operation marks its end. But Samba ends each request
+//! through libtevent, and names the type of its state. So two functions of that library are interposed. They
+//! cost a few memory loads for every other request.
+
+use std::cell::Cell;
+use std::ffi::{CStr, c_char};
+
+use frame::{HandleState, Request};
+
+use super::{create_file, durability, files, tree_connect};
+use crate::abi::smbd::{self, Fsp};
+use crate::abi::status::{SUCCESS, Status};
+use crate::abi::tevent;
+use crate::connection;
+
+const TREE_CONNECT: &CStr = c"struct smbd_smb2_tree_connect_state";
+const CREATE: &CStr = c"struct smbd_smb2_create_state";
+const SET_INFO: &CStr = c"struct smbd_smb2_setinfo_state";
+
+/// The other requests that change files.
+const CHANGING: [&CStr; 3] =
+    [c"struct smbd_smb2_write_state", c"struct smbd_smb2_ioctl_state", c"struct smbd_smb2_close_state"];
+
+thread_local! {
+    /// The handle of a client whose metadata Samba has read last. It does so at the start of a SET_INFO.
+    static EXAMINED: Cell<Option<Fsp>> = const { Cell::new(None) };
+}
+
+/// Notes that Samba reads the metadata of a handle.
+pub(super) fn examines(fsp: Fsp) {
+    if !fsp.open().is_null() {
+        EXAMINED.set(Some(fsp));
+    }
+}
+
+/// Syncs what a request has changed, and reports what it has set on handles. A sync that fails is the
+/// result of the request.
+///
+/// # Safety
+///
+/// As for libtevent's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const c_char) {
+    let is_protecting = create_file::is_in_progress() || files::all(|files| !files.is_empty());
+    let kind = if is_protecting { request.kind() } else { c"" };
+    if kind == CREATE {
+        // The open exists, so the client has to get it. After a failed sync it is dirty.
+        let _ = durability::sync_owed();
+        create_file::end_create();
+    } else if kind == SET_INFO || (durability::is_sync_owed() && CHANGING.contains(&kind)) {
+        let synced = durability::sync_owed();
+        if kind == SET_INFO {
+            report_handles();
+        }
+        if let Err(error) = synced {
+            // SAFETY: it takes any number.
+            return request.fail(unsafe { smbd::map_nt_error_from_unix(error) });
+        }
+    }
+    // SAFETY: passed through.
+    unsafe { tevent::_tevent_req_done(request, location) }
+}
+
+/// Gives a refused tree connect the status of the sidecar, and ends a CREATE that has failed.
+///
+/// # Safety
+///
+/// As for Samba's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn _tevent_req_nterror(
+    request: tevent::Request,
+    status: Status,
+    location: *const c_char,
+) -> bool {
+    let kind = if status == SUCCESS { c"" } else { request.kind() };
+    if kind == CREATE {
+        create_file::end_create();
+    }
+    let refusal = if kind == TREE_CONNECT { tree_connect::take_refusal() } else { None };
+    // SAFETY: passed through.
+    unsafe { tevent::_tevent_req_nterror(request, refusal.unwrap_or(status), location) }
+}
+
+/// Reports the handles that differ from what the cluster knows. A READ moves the position too, but a commit
+/// for each would take too long. So only the position of the handle of this SET_INFO counts.
+fn report_handles() {
+    let examined = EXAMINED.take();
+    let changed: Vec<_> = files::all(|files| {
+        let opens = files.values_mut().flat_map(|file| &mut file.opens);
+        let changed = opens.filter_map(|open| {
+            let now = files::handle_state(open.fsp);
+            let position = if examined == Some(open.fsp) { now.position } else { open.reported.position };
+            let state = HandleState { position, ..now };
+            (std::mem::replace(&mut open.reported, state) != state)
+                .then_some(Request::Handle { open: open.id, state })
+        });
+        changed.collect()
+    });
+    for request in changed {
+        connection::ask(&request, Vec::new());
+    }
+}

@@ -1,0 +1,108 @@
+//! The state of a file, and whether the client of an open knows of it: the second defence against stale
+//! caches.
+//!
+//! It rests on the change time (`st_ctim`), which the file system sets at every change and no program can
+//! set. Every process announces its changes before it makes them, and reports the state of the file when it
+//! has synced them. So any other change time comes from somebody else, or from an older state. Neither the
+//! gate, nor the name of a share, nor a path has a part in this.
+
+use std::time::SystemTime;
+
+use frame::{FileStamp, FileState, Refusal};
+
+use crate::abi::smbd::{Fsp, Stat};
+use crate::abi::vfs;
+
+/// A program that sets the access time to the present also sets the change time. The two differ by at most
+/// one tick of the kernel's clock.
+const SET_TOGETHER_WITHIN_NS: u64 = 10_000_000;
+
+/// A file as it is now.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Found {
+    pub(super) stamp: FileStamp,
+    access_time_ns: i64,
+}
+
+/// The time of day, in nanoseconds since 1970.
+pub(super) fn time_of_day_ns() -> i64 {
+    let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since_1970.as_nanos()).unwrap_or(i64::MAX)
+}
+
+fn nanoseconds(seconds: i64, nanoseconds: i64) -> i64 {
+    seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds)
+}
+
+impl Found {
+    /// Reads the metadata of an open file through the modules of its share.
+    pub(super) fn of(fsp: Fsp) -> Option<Self> {
+        let mut stat = Stat::zeroed();
+        // SAFETY: the file is open, and there is room for the answer.
+        if unsafe { vfs::smb_vfs_call_fstat(fsp.conn().top().next(), fsp, &raw mut stat) } != 0 {
+            return None;
+        }
+        let [access_time_ns, write_time_ns, change_time_ns] =
+            [stat.atime, stat.mtime, stat.ctime].map(|time| nanoseconds(time.tv_sec, time.tv_nsec));
+        // Older versions of Samba put the seconds of the write time into the change time.
+        let of_kernel = fsp.kernel_stat().map(|stat| nanoseconds(stat.st_ctime, stat.st_ctime_nsec));
+        let change_time_ns = of_kernel.unwrap_or(change_time_ns);
+        Some(Self {
+            stamp: FileStamp { size: stat.size.cast_unsigned(), write_time_ns, change_time_ns },
+            access_time_ns,
+        })
+    }
+
+    /// Checks that the file is in a state that a client knows of.
+    pub(super) fn compare(&self, known: &FileState) -> Result<(), Refusal> {
+        let (found, synced, until_ns) = (self.stamp, known.synced, known.changing_until_ns);
+        let has_same_data = (found.size, found.write_time_ns) == (synced.size, synced.write_time_ns);
+        if found.change_time_ns < synced.change_time_ns {
+            return Err(Refusal::FileRolledBack);
+        }
+        let is_announced = found.change_time_ns <= until_ns;
+        let is_unchanged = has_same_data && found.change_time_ns == synced.change_time_ns;
+        let was_only_accessed = self.access_time_ns.abs_diff(found.change_time_ns) <= SET_TOGETHER_WITHIN_NS
+            && (has_same_data || (synced.change_time_ns..=until_ns).contains(&found.write_time_ns));
+        if is_announced || is_unchanged || was_only_accessed { Ok(()) } else { Err(Refusal::FileChanged) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_accepted_only_in_a_state_that_its_client_knows_of() {
+        const SECOND: i64 = 1_000_000_000;
+        let stamp = |size, written: i64, changed: i64| FileStamp {
+            size,
+            write_time_ns: written * SECOND,
+            change_time_ns: changed * SECOND,
+        };
+        let (changed, rolled_back) = (Err(Refusal::FileChanged), Err(Refusal::FileRolledBack));
+        for (case, until, (size, written, change), accessed, expected) in [
+            ("the same", 0, (7, 10, 20), 1, Ok(())),
+            ("read", 0, (7, 10, 20), 40, Ok(())),
+            ("access time set", 0, (7, 10, 40), 40, Ok(())),
+            ("written", 0, (7, 40, 40), 1, changed),
+            ("written and read", 0, (7, 40, 40), 40, changed),
+            ("written, with the write time set back", 0, (7, 10, 40), 1, changed),
+            ("grown within one tick of the clock", 0, (8, 10, 20), 1, changed),
+            ("older", 0, (7, 10, 19), 1, rolled_back),
+            ("own writes", 30, (9, 29, 29), 1, Ok(())),
+            ("own writes, and access time set", 30, (9, 29, 40), 40, Ok(())),
+            ("written after the own writes", 30, (9, 31, 31), 31, changed),
+            ("the same with the write time set back", 30, (9, 29, 31), 1, changed),
+            ("older than the own writes", 30, (7, 10, 19), 1, rolled_back),
+        ] {
+            let known = FileState {
+                synced: stamp(7, 10, 20),
+                changing_until_ns: until * SECOND,
+                ..FileState::default()
+            };
+            let found = Found { stamp: stamp(size, written, change), access_time_ns: accessed * SECOND };
+            assert_eq!(found.compare(&known), expected, "{case}");
+        }
+    }
+}

@@ -1,0 +1,355 @@
+//! Syncs of files and directories, through the modules of their share and whatever `strict sync` says.
+//!
+//! They run in Samba's thread pool, all parts of one sync at the same time. A sync that no request waits for
+//! cannot run there: Samba panics if a tree connect ends before it. It uses copies of the descriptors, in a
+//! thread of its own ([`Detached`]).
+
+use std::cell::{Cell, OnceCell};
+use std::ffi::{CStr, CString, c_int};
+use std::rc::{Rc, Weak};
+use std::thread::{self, JoinHandle};
+use std::{mem, ptr};
+
+use super::unsynced::{self, Changes, Part};
+use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Name};
+use crate::abi::status::{self, Status};
+use crate::abi::tevent::{Events, Frame, Request};
+use crate::abi::vfs::{self, AioState, OpenHow};
+use crate::abi::{Opaque, errno};
+
+/// The result of a sync; an error is an `errno`.
+pub(super) type Synced = Result<(), c_int>;
+
+/// The state of an asynchronous operation of this module.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Outcome {
+    /// -1 after an error.
+    pub(super) result: isize,
+    pub(super) aio: AioState,
+}
+
+/// An asynchronous operation that ends after a sync.
+pub(super) struct Waiter {
+    request: Request,
+    /// The handle of the operation. Samba keeps it open as long as the request exists.
+    pub(super) fsp: Fsp,
+    /// Samba frees requests in progress when it loses the client.
+    exists: Weak<()>,
+}
+
+impl Waiter {
+    /// `request` has an [`Outcome`] as its state. `None` if there is not enough memory.
+    pub(super) fn new(request: Request, fsp: Fsp) -> Option<Self> {
+        let exists = Rc::new(());
+        let waiter = Self { request, fsp, exists: Rc::downgrade(&exists) };
+        request.keep(exists).map(|_| waiter)
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        self.exists.strong_count() > 0
+    }
+
+    pub(super) fn set_outcome(&self, outcome: Outcome) {
+        if self.exists() {
+            // SAFETY: the request exists, and has such a state.
+            unsafe { self.request.state::<Outcome>().write(outcome) };
+        }
+    }
+
+    /// Ends the operation, with an error if the sync has failed. Samba then answers its client.
+    pub(super) fn finish(self, synced: Synced) {
+        if let Err(error) = synced {
+            self.set_outcome(Outcome { result: -1, aio: AioState { error, duration_ns: 0 } });
+        }
+        if self.exists() {
+            self.request.done();
+        }
+    }
+}
+
+/// What one sync covers.
+#[derive(Default)]
+pub(super) struct Plan {
+    /// Handles of clients.
+    pub(super) handles: Vec<Fsp>,
+    /// Handles that were opened for this sync.
+    opened: Vec<Fsp>,
+    changes: Vec<Changes>,
+    /// Why something could not be opened.
+    error: Option<c_int>,
+}
+
+impl Plan {
+    /// Covers the file of a handle, and the entries that lead to it as far as they have changed.
+    pub(super) fn of_file(fsp: Fsp, other_directories: &[CString]) -> Self {
+        let (conn, path, mut plan) = (fsp.conn(), fsp.name().path(), Self::default());
+        plan.changes.extend(unsynced::changes(fsp.file_id(), Part::Inode));
+        let entry = unsynced::changes(fsp.file_id(), Part::Entry);
+        if fsp.has(Flag::Pathref) || entry.is_some() || !other_directories.is_empty() {
+            // SAFETY: the connection exists. Samba does this for each request, too.
+            unsafe { smbd::chdir_current_service(conn) };
+        }
+        let mut directories = other_directories.to_vec();
+        let (mut directory, name) = split(path);
+        match fsp.has(Flag::Pathref) {
+            true => plan.open(conn, &directory, &name),
+            false => plan.handles.push(fsp),
+        }
+        if let Some(entry) = entry {
+            plan.changes.push(entry);
+            directories.push(directory.clone());
+            // The directories on the way to a new entry may be new, too.
+            while directory.as_c_str() != CURRENT {
+                let entry = id_of(conn, &directory).and_then(|id| unsynced::changes(id, Part::Entry));
+                directory = split(&directory).0;
+                directories.extend(entry.is_some().then(|| directory.clone()));
+                plan.changes.extend(entry);
+            }
+        }
+        directories.sort();
+        directories.dedup();
+        directories.iter().for_each(|directory| plan.open(conn, directory, CURRENT));
+        plan
+    }
+
+    /// Adds a named stream of the file. One that cannot be synced through the modules is synced at once if it
+    /// is a file of its own. Otherwise it is an extended attribute, which is synced with its file.
+    pub(super) fn add_stream(&mut self, stream: Fsp) {
+        // `vfs_fruit` panics at a sync of it with `fruit:metadata = stream`.
+        const FINDER_INFO: &[u8] = b":AFP_AfpInfo";
+        let start = stream.name().stream().and_then(|name| name.to_bytes().get(..FINDER_INFO.len()));
+        if !start.is_some_and(|start| start.eq_ignore_ascii_case(FINDER_INFO)) && !needs_main_loop(stream) {
+            self.handles.push(stream);
+        } else if let Some(Err(error)) = stream.duplicate().map(|file| file.sync_all()) {
+            self.error = Some(error.raw_os_error().unwrap_or(libc::EIO));
+        }
+    }
+
+    /// Adds a file or directory. One that no longer exists needs no sync.
+    fn open(&mut self, conn: Conn, directory: &CStr, name: &CStr) {
+        match open(conn, directory, name) {
+            Ok(fsp) => self.opened.push(fsp),
+            Err(libc::ENOENT) => {}
+            Err(error) => self.error = Some(error),
+        }
+    }
+
+    /// Starts the sync as a request below `parent`, which Samba may free to cancel it. Otherwise `done` is
+    /// called from the loop, or at once if there is nothing to wait for.
+    pub(super) fn start(self, parent: Opaque, events: Events, done: impl FnOnce(Synced) + 'static) {
+        let all: Vec<_> = self.handles.iter().chain(&self.opened).copied().collect();
+        let request = Request::new(parent, 0_u8);
+        // A CLOSE waits for the sync. One that has begun waits for the operation that has caused the sync,
+        // and Samba panics if it finds more then.
+        for (fsp, request) in
+            self.handles.iter().filter(|fsp| !fsp.has(Flag::Closing)).zip(request.iter().cycle())
+        {
+            // SAFETY: both exist.
+            unsafe { smbd::aio_add_req_to_fsp(*fsp, *request) };
+        }
+        let job = Rc::new(Job { error: Cell::new(self.error), plan: self, request, done: Box::new(done) });
+        for fsp in all {
+            // SAFETY: the file is open.
+            let part = request.and_then(|request| unsafe {
+                vfs::smb_vfs_call_fsync_send(fsp.conn().top().next(), request.as_parent(), events, fsp)
+            });
+            let of_part = Rc::clone(&job);
+            if part.and_then(|part| part.then(move |part| of_part.part_has_ended(part))).is_none() {
+                job.error.set(Some(libc::ENOMEM));
+            }
+        }
+        job.finish_if_last();
+    }
+
+    /// Starts the sync in a thread. Gives the plan back unless the kernel knows all its files.
+    pub(super) fn detach(self) -> Result<Detached, Self> {
+        let files: Option<Vec<_>> =
+            self.handles.iter().chain(&self.opened).map(|fsp| fsp.duplicate()).collect();
+        let Some(files) = files.filter(|_| self.error.is_none()) else { return Err(self) };
+        let sync = move || {
+            let errors = files.iter().filter_map(|file| file.sync_all().err());
+            let mut errors = errors.map(|error| error.raw_os_error().unwrap_or(libc::EIO));
+            errors.find(|error| !is_unsupported(*error)).map_or(Ok(()), Err)
+        };
+        let Ok(thread) = without_signals(|| thread::Builder::new().spawn(sync)) else { return Err(self) };
+        self.opened.into_iter().for_each(close);
+        Ok(Detached { thread, changes: self.changes })
+    }
+
+    /// Syncs and waits. No other request of the client is handled meanwhile.
+    pub(super) fn run(self) -> Synced {
+        match self.handles.iter().chain(&self.opened).any(|fsp| needs_main_loop(*fsp)) {
+            true => self.detach().map_or_else(Self::abandon, Detached::wait),
+            false => self.run_in_separate_loop(),
+        }
+    }
+
+    fn abandon(self) -> Synced {
+        self.opened.into_iter().for_each(close);
+        Err(self.error.unwrap_or(libc::EIO))
+    }
+
+    fn run_in_separate_loop(self) -> Synced {
+        thread_local! {
+            static EVENTS: OnceCell<Option<Events>> = const { OnceCell::new() };
+        }
+        let events = EVENTS.with(|events| *events.get_or_init(Events::separate)).ok_or(libc::ENOMEM)?;
+        let result = Rc::new(Cell::new(None));
+        let set = Rc::clone(&result);
+        self.start(ptr::null_mut(), events, move |synced| set.set(Some(synced)));
+        while result.get().is_none() && events.run_once() {}
+        result.get().unwrap_or(Err(libc::EIO))
+    }
+}
+
+/// Whether a module of the share ends its operations only in the main loop.
+fn needs_main_loop(fsp: Fsp) -> bool {
+    fsp.conn().has_module(c"io_uring")
+}
+
+/// A sync in progress that needs nothing of Samba.
+pub(super) struct Detached {
+    thread: JoinHandle<Synced>,
+    changes: Vec<Changes>,
+}
+
+impl Detached {
+    pub(super) fn has_ended(&self) -> bool {
+        self.thread.is_finished()
+    }
+
+    pub(super) fn wait(self) -> Synced {
+        self.thread.join().unwrap_or(Err(libc::EIO))?;
+        self.changes.into_iter().for_each(Changes::are_synced);
+        Ok(())
+    }
+}
+
+/// Runs `spawn` so that a thread which it starts gets none of the signals that Samba waits for.
+fn without_signals<R>(spawn: impl FnOnce() -> R) -> R {
+    // SAFETY: all-zero bytes are a valid set, and both exist.
+    unsafe {
+        let (mut all, mut before) = (mem::zeroed(), mem::zeroed());
+        libc::sigfillset(&mut all);
+        libc::pthread_sigmask(libc::SIG_SETMASK, &all, &mut before);
+        let result = spawn();
+        libc::pthread_sigmask(libc::SIG_SETMASK, &before, ptr::null_mut());
+        result
+    }
+}
+
+/// A sync in progress. Each of its parts has a reference. If Samba cancels the sync, it is about to close all
+/// files, and so also those that were opened for it.
+struct Job {
+    plan: Plan,
+    /// The parent of the parts.
+    request: Option<Request>,
+    error: Cell<Option<c_int>>,
+    done: Box<dyn FnOnce(Synced)>,
+}
+
+impl Job {
+    fn part_has_ended(self: Rc<Self>, part: Request) {
+        let mut aio = AioState::default();
+        // SAFETY: the request has ended.
+        if unsafe { vfs::smb_vfs_call_fsync_recv(part, &mut aio) } != 0 && !is_unsupported(aio.error) {
+            self.error.set(Some(if aio.error == 0 { libc::EIO } else { aio.error }));
+        }
+        self.finish_if_last();
+    }
+
+    /// Gives up a reference, and ends the sync if that was the last one.
+    fn finish_if_last(self: Rc<Self>) {
+        let Some(Self { plan, request, error, done }) = Rc::into_inner(self) else { return };
+        if let Some(request) = request {
+            // SAFETY: all parts have ended.
+            unsafe { request.free() };
+        }
+        plan.opened.into_iter().for_each(close);
+        if error.get().is_none() {
+            plan.changes.into_iter().for_each(Changes::are_synced);
+        }
+        done(error.get().map_or(Ok(()), Err));
+    }
+}
+
+/// Whether a file system has no sync for such a file. Some have none for directories, whose changes are
+/// synchronous there.
+fn is_unsupported(error: c_int) -> bool {
+    [libc::EINVAL, libc::ENOTSUP].contains(&error)
+}
+
+/// The name of a directory in itself, and of the root of the share.
+pub(super) const CURRENT: &CStr = c".";
+
+/// The directory of a path below the root of a share, and the name in it.
+pub(super) fn split(path: &CStr) -> (CString, CString) {
+    let bytes = path.to_bytes();
+    let (directory, name) = match bytes.iter().rposition(|byte| *byte == b'/') {
+        Some(at) if at > 0 => (&bytes[..at], &bytes[at + 1..]),
+        _ => (CURRENT.to_bytes(), bytes),
+    };
+    (CString::new(directory).unwrap_or_default(), CString::new(name).unwrap_or_default())
+}
+
+fn id_of(conn: Conn, path: &CStr) -> Option<FileId> {
+    let frame = Frame::new();
+    conn.find(&frame, path).ok().map(|(_, fsp)| fsp.file_id())
+}
+
+/// Opens a name in a directory for a sync. A user may change what that user cannot read, so root tries next.
+pub(super) fn open(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int> {
+    open_as_user(conn, directory, name).or_else(|error| {
+        if error != libc::EACCES {
+            return Err(error);
+        }
+        // SAFETY: they take nothing, and are called as a pair.
+        unsafe {
+            smbd::become_root();
+            let opened = open_as_user(conn, directory, name);
+            smbd::unbecome_root();
+            opened
+        }
+    })
+}
+
+fn open_as_user(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int> {
+    let errno_of = |status: Status| match status {
+        status::OBJECT_NAME_NOT_FOUND | status::OBJECT_PATH_NOT_FOUND => libc::ENOENT,
+        status::ACCESS_DENIED => libc::EACCES,
+        _ => libc::EIO,
+    };
+    let frame = Frame::new();
+    let (directory_name, directory_fsp) = conn.find(&frame, directory).map_err(errno_of)?;
+    let (path, kind) = match name == CURRENT {
+        true => (Some(directory_name), libc::O_DIRECTORY),
+        false => {
+            let path = CString::new([directory.to_bytes(), b"/", name.to_bytes()].concat());
+            (Name::new(&frame, &path.unwrap_or_default()), libc::O_NOFOLLOW | libc::O_NONBLOCK)
+        }
+    };
+    let (path, name) = path.zip(Name::new(&frame, name)).ok_or(libc::ENOMEM)?;
+    let (how, mut fsp) = (OpenHow { flags: libc::O_RDONLY | kind, mode: 0, resolve: 0 }, None);
+    // SAFETY: all of them exist. The new handle is freed here unless it is returned.
+    unsafe {
+        status::checked(smbd::create_internal_fsp(conn, path, &mut fsp)).map_err(errno_of)?;
+        let fsp = fsp.ok_or(libc::ENOMEM)?;
+        let fd = vfs::smb_vfs_call_openat(conn.top().next(), directory_fsp, name, fsp, &how);
+        if fd == -1 {
+            let error = errno();
+            smbd::file_free(ptr::null_mut(), fsp);
+            return Err(error);
+        }
+        smbd::fsp_set_fd(fsp, fd);
+        Ok(fsp)
+    }
+}
+
+/// Closes a result of [`open`].
+pub(super) fn close(fsp: Fsp) {
+    // SAFETY: no other code has this handle.
+    unsafe {
+        smbd::fd_close(fsp);
+        smbd::file_free(ptr::null_mut(), fsp);
+    }
+}

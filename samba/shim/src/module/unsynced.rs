@@ -1,0 +1,141 @@
+//! Which files have changes that a process of this `smbd` has made and none has synced.
+//!
+//! A client may read such changes through a durable open of its own, and cache them. If a power cut undid
+//! them, its lease would come back over other data. So a file is synced when it gets a durable open, if it is
+//! listed here. Other files are not, and an open that only reads them pays nothing.
+//!
+//! The list is a table in memory that all processes of the instance share. Each slot has the time of the last
+//! change, and a tag of its file. A slot that two files need counts for all files until it expires. So a file
+//! may wrongly count as unsynced, which costs one sync.
+
+use std::ptr;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use frame::page::{key_hash, now_ns};
+
+use crate::abi::smbd::FileId;
+
+/// 2 MiB, of which only the used pages take memory. With 50 changed files a second, one other file in a
+/// thousand counts as unsynced.
+const SLOTS: usize = 1 << 18;
+
+/// After this time the kernel has written a change by itself: ten times the default of
+/// `vm.dirty_expire_centisecs`.
+const WRITTEN_BACK_WITHIN_US: u64 = 300_000_000;
+
+/// The low bits of a slot are the tag. The others are the time in microseconds, which wraps around.
+const TAG_BITS: u32 = 24;
+
+/// The tag of a slot that counts for all files.
+const ALL_FILES: u64 = 1;
+
+static TABLE: OnceLock<&[AtomicU64]> = OnceLock::new();
+
+/// What has changed of a file or directory.
+#[derive(Clone, Copy)]
+pub(super) enum Part {
+    /// Its data or metadata.
+    Inode,
+    /// Its entry in its directory.
+    Entry,
+}
+
+/// The changes of a file up to some moment.
+pub(super) struct Changes {
+    slot: Option<&'static AtomicU64>,
+    /// The value of the slot at that moment, if it was only about this file.
+    value: Option<u64>,
+}
+
+/// Creates the table, before the first fork. Without it, every file counts as unsynced.
+pub(super) fn start() {
+    let (access, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED | libc::MAP_ANONYMOUS);
+    // SAFETY: a new mapping, which is zero and is never unmapped.
+    unsafe {
+        let address = libc::mmap(ptr::null_mut(), SLOTS * size_of::<u64>(), access, flags, -1, 0);
+        if address != libc::MAP_FAILED {
+            let _ = TABLE.set(std::slice::from_raw_parts(address.cast(), SLOTS));
+        }
+    }
+}
+
+/// Notes a change.
+pub(super) fn note(file: FileId, part: Part) {
+    let Some((slot, tag)) = slot_of(file, part) else { return };
+    let _ = slot.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |before| {
+        let tag = if is_current(before) && tag_in(before) != tag { ALL_FILES } else { tag };
+        // Two changes in one microsecond must not have the same value.
+        let time = now_us() + u64::from(before >> TAG_BITS == (now_us() << TAG_BITS) >> TAG_BITS);
+        Some(time << TAG_BITS | tag)
+    });
+}
+
+/// The changes of a file that may not be synced. `None` if there are none.
+pub(super) fn changes(file: FileId, part: Part) -> Option<Changes> {
+    let Some((slot, tag)) = slot_of(file, part) else { return Some(Changes { slot: None, value: None }) };
+    let value = slot.load(Ordering::SeqCst);
+    let is_own = tag_in(value) == tag;
+    (is_current(value) && (is_own || tag_in(value) == ALL_FILES))
+        .then_some(Changes { slot: Some(slot), value: is_own.then_some(value) })
+}
+
+impl Changes {
+    /// Notes that they are synced. The file stays listed if it has changed since.
+    pub(super) fn are_synced(self) {
+        if let Some((slot, value)) = self.slot.zip(self.value) {
+            let _ = slot.compare_exchange(value, 0, Ordering::SeqCst, Ordering::SeqCst);
+        }
+    }
+}
+
+fn slot_of(file: FileId, part: Part) -> Option<(&'static AtomicU64, u64)> {
+    let hash = key_hash(&FileId { extension: file.extension ^ part as u64, ..file }.key());
+    let tag = tag_in(hash >> (u64::BITS - TAG_BITS)).max(ALL_FILES + 1);
+    Some((TABLE.get()?.get((hash ^ (hash >> 32)) as usize % SLOTS)?, tag))
+}
+
+fn tag_in(value: u64) -> u64 {
+    value & ((1 << TAG_BITS) - 1)
+}
+
+fn now_us() -> u64 {
+    now_ns() / 1000
+}
+
+/// Whether a slot is in use and has not expired. Its time may be one microsecond ahead.
+fn is_current(value: u64) -> bool {
+    let age_us = ((now_us() + 1) << TAG_BITS).wrapping_sub(value - tag_in(value)) >> TAG_BITS;
+    value != 0 && age_us < WRITTEN_BACK_WITHIN_US
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file(inode: u64) -> FileId {
+        FileId { device: 1, inode, extension: 0 }
+    }
+
+    #[test]
+    fn a_file_is_listed_from_a_change_until_a_sync_that_began_after_it() {
+        start();
+        let is_listed = |inode| changes(file(inode), Part::Inode).is_some();
+        assert!(!is_listed(1));
+        note(file(1), Part::Inode);
+        assert!(is_listed(1) && !is_listed(2) && changes(file(1), Part::Entry).is_none());
+
+        let synced = changes(file(1), Part::Inode).expect("listed");
+        note(file(1), Part::Inode);
+        synced.are_synced();
+        changes(file(1), Part::Inode).expect("changed during the sync").are_synced();
+        assert!(!is_listed(1));
+
+        let slot = |inode| slot_of(file(inode), Part::Inode).map(|(slot, _)| slot.as_ptr());
+        let other = (2..).find(|inode| slot(*inode) == slot(1)).expect("there are more files than slots");
+        note(file(1), Part::Inode);
+        note(file(other), Part::Inode);
+        changes(file(other), Part::Inode).expect("listed").are_synced();
+        assert!(is_listed(1), "the sync of another file with the same slot");
+    }
+}

@@ -1,0 +1,516 @@
+//! The functions of libtdb that this library interposes, by which it sees Samba's records. Each has the C
+//! signature and the contract of libtdb's function with the same name. The comments describe only the
+//! additions.
+
+#![expect(unsafe_code, reason = "these are C functions")]
+
+mod chain_locks;
+mod concern;
+mod messages;
+mod nt_status;
+mod own_opens;
+mod recent;
+
+use std::ffi::{CStr, c_char, c_int, c_void};
+
+use frame::page::IN_USE_RECORD_MAX;
+use frame::{Database, DatabaseFile, RecordKey, Reply, Request, TdbError};
+
+use self::concern::TdbWrite;
+use crate::abi::libtdb::{self, Context, Data, Parser};
+use crate::abi::{databases, keeping_errno};
+use crate::fence::instance;
+use crate::{connection, fence, module};
+
+/// The number of hash chains of a new database for which Samba gives none. It is the number that Samba gives
+/// for `locking.tdb`.
+///
+/// A process waits for the sidecar while it holds the lock of a record's chain. With libtdb's default of 131
+/// chains, which Samba 4.17 takes for three of the five databases, other clients would often wait for that
+/// lock.
+const HASH_SIZE: c_int = 10007;
+
+/// Records which database was opened. The first of the five makes this process part of an instance.
+///
+/// # Safety
+///
+/// As for libtdb's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn tdb_open_ex(
+    name: *const c_char,
+    hash_size: c_int,
+    tdb_flags: c_int,
+    open_flags: c_int,
+    mode: libc::mode_t,
+    log_ctx: *const c_void,
+    hash_fn: *const c_void,
+) -> *mut Context {
+    // SAFETY: the name of a database is a C string, or null for one in memory.
+    let path = (!name.is_null()).then(|| unsafe { CStr::from_ptr(name) }.to_bytes());
+    let file_name = path.and_then(|path| path.rsplit(|byte| *byte == b'/').next());
+    let file = file_name.and_then(DatabaseFile::from_name);
+    let hash_size = if hash_size == 0 && file.is_some() { HASH_SIZE } else { hash_size };
+    // SAFETY: passed through.
+    let context =
+        unsafe { libtdb::tdb_open_ex(name, hash_size, tdb_flags, open_flags, mode, log_ctx, hash_fn) };
+    keeping_errno(|| {
+        databases::forget(context);
+        if let Some(file) = file
+            && !context.is_null()
+            && instance::join(begin)
+        {
+            // Samba lets all users read some of these files. A user who can read a file can also lock it, and
+            // so stop every process that uses it.
+            // SAFETY: `name` is a C string.
+            unsafe { libc::chmod(name, 0o600) };
+            databases::remember(file, context);
+            module::start();
+        }
+    });
+    context
+}
+
+/// Initialises a process of an instance.
+extern "C" fn begin() {
+    chain_locks::begin();
+    own_opens::begin();
+    connection::begin();
+    fence::begin(connection::keep_connected);
+}
+
+/// Removes the database from the table.
+///
+/// # Safety
+///
+/// As for libtdb's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn tdb_close(tdb: *mut Context) -> c_int {
+    databases::forget(tdb);
+    // SAFETY: passed through.
+    unsafe { libtdb::tdb_close(tdb) }
+}
+
+/// Asks the sidecar first if the store concerns the cluster.
+///
+/// # Safety
+///
+/// As for libtdb's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn tdb_store(tdb: *mut Context, key: Data, dbuf: Data, flag: c_int) -> c_int {
+    // SAFETY: key and value are readable during the call.
+    if let Some(result) = unsafe { instead_of_store(tdb, key, &[dbuf]) } {
+        return result;
+    }
+    // SAFETY: passed through.
+    unsafe { libtdb::tdb_store(tdb, key, dbuf, flag) }
+}
+
+/// Asks the sidecar first if the store concerns the cluster. The value consists of several pieces.
+///
+/// # Safety
+///
+/// As for libtdb's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn tdb_storev(
+    tdb: *mut Context,
+    key: Data,
+    dbufs: *const Data,
+    num_dbufs: c_int,
+    flag: c_int,
+) -> c_int {
+    let pieces = match usize::try_from(num_dbufs) {
+        // SAFETY: the caller passes an array of this length.
+        Ok(count) if !dbufs.is_null() => unsafe { std::slice::from_raw_parts(dbufs, count) },
+        _ => &[],
+    };
+    // SAFETY: key and pieces are readable during the call.
+    if let Some(result) = unsafe { instead_of_store(tdb, key, pieces) } {
+        return result;
+    }
+    // SAFETY: passed through.
+    unsafe { libtdb::tdb_storev(tdb, key, dbufs, num_dbufs, flag) }
+}
+
+/// Asks the sidecar first if the delete concerns the cluster.
+///
+/// # Safety
+///
+/// As for libtdb's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn tdb_delete(tdb: *mut Context, key: Data) -> c_int {
+    // SAFETY: the key is readable during the call.
+    if let Some(result) = unsafe { instead_of_delete(tdb, key) } {
+        return result;
+    }
+    // SAFETY: passed through.
+    unsafe { libtdb::tdb_delete(tdb, key) }
+}
+
+/// Asks the sidecar first if this process may not read the record yet.
+///
+/// # Safety
+///
+/// As for libtdb's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn tdb_chainlock(tdb: *mut Context, key: Data) -> c_int {
+    // SAFETY: the key is readable during the call.
+    if unsafe { refuses_read(tdb, key) } {
+        return -1;
+    }
+    // SAFETY: passed through.
+    let result = unsafe { libtdb::tdb_chainlock(tdb, key) };
+    if result == 0 {
+        chain_locks::taken();
+    }
+    result
+}
+
+/// Counts the released lock.
+///
+/// # Safety
+///
+/// As for libtdb's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn tdb_chainunlock(tdb: *mut Context, key: Data) -> c_int {
+    // SAFETY: passed through.
+    let result = unsafe { libtdb::tdb_chainunlock(tdb, key) };
+    if result == 0 {
+        chain_locks::released();
+    }
+    result
+}
+
+/// Returns the error of the last call if it was refused here, because libtdb does not know it.
+///
+/// # Safety
+///
+/// As for libtdb's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn tdb_error(tdb: *mut Context) -> c_int {
+    match databases::database_of(tdb).and_then(databases::refused) {
+        Some(error) => error as c_int,
+        // SAFETY: passed through.
+        None => unsafe { libtdb::tdb_error(tdb) },
+    }
+}
+
+/// Returns a record for an id that this node must not use.
+///
+/// # Safety
+///
+/// As for libtdb's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn tdb_parse_record(
+    tdb: *mut Context,
+    key: Data,
+    parser: Parser,
+    private_data: *mut c_void,
+) -> c_int {
+    let database = databases::database_of(tdb);
+    if let Some(database) = database {
+        databases::set_refused(database, None);
+    }
+    if database != Some(Database::OpenGlobal) {
+        // SAFETY: passed through.
+        return unsafe { libtdb::tdb_parse_record(tdb, key, parser, private_data) };
+    }
+    // The result does not tell whether the record is missing or the parser has failed.
+    let mut watched = WatchedParser { parser, private_data, called: false };
+    // SAFETY: `watched` outlives the call, and `call_watched` expects it.
+    let result = unsafe { libtdb::tdb_parse_record(tdb, key, call_watched, (&raw mut watched).cast()) };
+    let mut copy = [0; IN_USE_RECORD_MAX];
+    if !watched.called
+        && result == -1
+        // SAFETY: the key is readable during the call.
+        && let Some(record) = concern::in_use_record(fence::page(), unsafe { key.as_slice() }, &mut copy)
+    {
+        // SAFETY: the parser gets the same as from libtdb: a key and a value that live during the call.
+        return unsafe { parser(key, Data::from_slice(record), private_data) };
+    }
+    result
+}
+
+/// Returns a record for an id that this node must not use.
+///
+/// # Safety
+///
+/// As for libtdb's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn tdb_fetch(tdb: *mut Context, key: Data) -> Data {
+    let database = databases::database_of(tdb);
+    if let Some(database) = database {
+        databases::set_refused(database, None);
+    }
+    // SAFETY: passed through.
+    let fetched = unsafe { libtdb::tdb_fetch(tdb, key) };
+    if database != Some(Database::OpenGlobal) || !fetched.dptr.is_null() {
+        return fetched;
+    }
+    let mut copy = [0; IN_USE_RECORD_MAX];
+    // SAFETY: the key is readable during the call.
+    let Some(record) = concern::in_use_record(fence::page(), unsafe { key.as_slice() }, &mut copy) else {
+        return fetched;
+    };
+    // SAFETY: the caller frees the value with free(), so it comes from malloc. It is written only if the
+    // allocation has succeeded, and does not overlap the copy.
+    unsafe {
+        let value = libc::malloc(record.len()).cast::<u8>();
+        if value.is_null() {
+            return fetched;
+        }
+        value.copy_from_nonoverlapping(record.as_ptr(), record.len());
+        Data { dptr: value, dsize: record.len() }
+    }
+}
+
+/// A caller's parser, with a flag whether libtdb has called it.
+struct WatchedParser {
+    parser: Parser,
+    private_data: *mut c_void,
+    called: bool,
+}
+
+unsafe extern "C" fn call_watched(key: Data, data: Data, watched: *mut c_void) -> c_int {
+    // SAFETY: `tdb_parse_record` above passes a `WatchedParser` that outlives the call.
+    let watched = unsafe { &mut *watched.cast::<WatchedParser>() };
+    watched.called = true;
+    // SAFETY: the arguments are libtdb's, and the pointer is the caller's.
+    unsafe { (watched.parser)(key, data, watched.private_data) }
+}
+
+/// Asks the sidecar if the store concerns the cluster. Returns the result for the caller if the store must
+/// not be made. CTDB's header is not part of the value, and a value that consists only of the header deletes
+/// the record.
+///
+/// # Safety
+///
+/// Key and pieces are readable.
+unsafe fn instead_of_store(tdb: *mut Context, key: Data, pieces: &[Data]) -> Option<c_int> {
+    let file = databases::file_of(tdb)?;
+    let (database, header_len) = (file.database, file.header_len());
+    let stored_len = pieces.iter().fold(0, |length: usize, piece| length.saturating_add(piece.dsize));
+    let value_len = stored_len.saturating_sub(header_len);
+    if file.is_clustered && value_len == 0 {
+        // SAFETY: promised by the caller.
+        return unsafe { instead_of_delete(tdb, key) };
+    }
+    // SAFETY: promised by the caller.
+    let key = unsafe { key.as_slice() };
+    recent::note(database, key);
+    if let Some(open) = concern::global_id(key).filter(|_| database == Database::OpenGlobal) {
+        own_opens::add(open);
+        module::open_is_stored(open);
+    }
+    instead_of(database, key, TdbWrite::Store { value_len }, |key| {
+        let mut value = copied(value_len)?;
+        let mut left_out = header_len;
+        for piece in pieces {
+            // SAFETY: promised by the caller.
+            let bytes = unsafe { piece.as_slice() };
+            let skipped = left_out.min(bytes.len());
+            left_out -= skipped;
+            value.extend_from_slice(bytes.get(skipped..).unwrap_or_default());
+        }
+        Some(match database {
+            Database::OpenGlobal => {
+                let module::NewOpen { tree_id, deletes_file, file_state } = module::new_open();
+                Request::StoreOpen { key, value, tree_id, deletes_file, file_state }
+            }
+            database => Request::Store { database, key, value },
+        })
+    })
+}
+
+/// The same for a delete.
+///
+/// # Safety
+///
+/// The key is readable.
+unsafe fn instead_of_delete(tdb: *mut Context, key: Data) -> Option<c_int> {
+    let database = databases::database_of(tdb)?;
+    // SAFETY: promised by the caller.
+    let key = unsafe { key.as_slice() };
+    instead_of(database, key, TdbWrite::Delete, |key| Some(Request::Delete { database, key }))
+}
+
+/// Asks the sidecar if the record concerns the cluster, and returns whether it must not be read. Never asks
+/// under a lock, because the answer may depend on a process that waits for this lock.
+///
+/// # Safety
+///
+/// The key is readable.
+unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
+    let Some(file) = databases::file_of(tdb) else { return false };
+    databases::set_refused(file.database, None);
+    // SAFETY: promised by the caller.
+    let key = unsafe { key.as_slice() };
+    if !concern::must_ask_before_read(fence::page(), file, key, own_opens::contain) || chain_locks::any() {
+        return false;
+    }
+    keeping_errno(|| {
+        let database = file.database;
+        let concerns_nobody = match database {
+            // The tree connect ends, or was admitted before.
+            Database::TconGlobal => is_there(database, key),
+            // Without CTDB, a missing record belongs to no open, such as that of a newly drawn id.
+            _ => !file.is_clustered && !is_there(database, key),
+        };
+        if concerns_nobody {
+            return false;
+        }
+        let error =
+            match copy_of(key).map(|key| connection::ask(&Request::Look { database, key }, Vec::new())) {
+                Some(Some(Reply::Proceed | Reply::Skip)) => return false,
+                Some(Some(Reply::Refuse { tdb_error })) => tdb_error,
+                Some(_) => TdbError::Io,
+                None => TdbError::Oom,
+            };
+        databases::set_refused(database, Some(error));
+        true
+    })
+}
+
+fn instead_of(
+    database: Database,
+    key: &[u8],
+    change: TdbWrite,
+    request: impl FnOnce(Vec<u8>) -> Option<Request>,
+) -> Option<c_int> {
+    const FAILED: c_int = -1;
+    const DONE: c_int = 0;
+
+    databases::set_refused(database, None);
+    if !concern::must_ask(fence::page(), database, key, change) || is_part_of_close(database, key) {
+        return None;
+    }
+    keeping_errno(|| {
+        let Some(request) = copy_of(key).and_then(request) else {
+            databases::set_refused(database, Some(TdbError::Oom));
+            return Some(FAILED);
+        };
+        let request = match relevant_change(request) {
+            Ok(Some(request)) => request,
+            Ok(None) => return None,
+            Err(error) => {
+                databases::set_refused(database, Some(error));
+                return Some(FAILED);
+            }
+        };
+        let expected = match (database, change) {
+            (Database::OpenGlobal, TdbWrite::Store { .. }) => {
+                connection::records_of(recent::keys()).unwrap_or_default()
+            }
+            _ => Vec::new(),
+        };
+        let error = match (connection::ask(&request, expected), database, change) {
+            (Some(Reply::Proceed), _, _) => return None,
+            (Some(Reply::Skip), _, _) => return Some(DONE),
+            // A tree connect that was never admitted may be deleted without an answer. If the delete failed,
+            // `smbd` would close the connection instead of sending its client an error.
+            (None, Database::TconGlobal, TdbWrite::Delete) => return None,
+            (Some(Reply::Refuse { tdb_error }), _, _) => tdb_error,
+            _ => TdbError::Io,
+        };
+        if database == Database::OpenGlobal {
+            module::open_is_refused();
+        }
+        databases::set_refused(database, Some(error));
+        Some(FAILED)
+    })
+}
+
+/// Whether the sidecar need not know of a change of this record, because it will learn that the open is
+/// closed.
+///
+/// To close an open, Samba changes the share modes up to three times, the lease, and the byte-range locks,
+/// and then deletes the record of the open. The sidecar has to know only of the last step, unless the file
+/// has other opens.
+fn is_part_of_close(database: Database, key: &[u8]) -> bool {
+    // Other nodes of a CTDB cluster use the same records.
+    if databases::context_of(database).is_some_and(|(_, file)| file.is_clustered) {
+        return false;
+    }
+    match database {
+        Database::Locking | Database::Brlock => module::closes_only_open(key),
+        // The share modes change first.
+        Database::Leases => recent::is_of_last_file(module::closes_only_open),
+        Database::OpenGlobal | Database::TconGlobal => false,
+    }
+}
+
+/// The part of a change that the sidecar has to know; `None` if nothing in it concerns opens. The cluster
+/// knows the stored value, because every store needs its consent. The exception is a store during a CLOSE
+/// that concerns no other open.
+///
+/// Two values of share modes often differ only in the processes that wait for the record or hold its lock. Of
+/// byte-range locks, only the added and removed ones matter, unless other nodes use the same record: then the
+/// stored value may not contain all locks that the cluster knows.
+fn relevant_change(request: Request) -> Result<Option<Request>, TdbError> {
+    let (database, key, new) = match &request {
+        Request::Store { database, key, value } => (*database, key, value.as_slice()),
+        Request::Delete { database, key } => (*database, key, [].as_slice()),
+        _ => return Ok(Some(request)),
+    };
+    let (Some(page), Some((_, file))) = (fence::page(), databases::context_of(database)) else {
+        return Ok(Some(request));
+    };
+    match (database, page.locking_prelude(), page.lock_len()) {
+        (Database::Locking, Some(prelude), _) => {
+            let is_known = stored(database, key).is_some_and(|stored| {
+                concern::describes_same_opens(prelude, stored.as_deref().unwrap_or_default(), new)
+            });
+            Ok((!is_known).then_some(request))
+        }
+        (Database::Brlock, _, Some(lock_len)) if !file.is_clustered => {
+            let stored = stored(database, key).ok_or(TdbError::Oom)?.unwrap_or_default();
+            let (stored_version, stored) = concern::version_and_locks(lock_len, &stored);
+            let (version, new) = concern::version_and_locks(lock_len, new);
+            let [released, taken] = concern::changed_locks(lock_len, stored, new);
+            if ![released, taken].iter().any(|locks| concern::may_track_locks(page, lock_len, locks)) {
+                return Ok(None);
+            }
+            let record = |version, locks: &[u8]| match locks {
+                [] => Ok(Vec::new()),
+                _ => joined(version, locks).ok_or(TdbError::Oom),
+            };
+            Ok(Some(Request::Locks {
+                key: copy_of(key).ok_or(TdbError::Oom)?,
+                released: record(stored_version, released)?,
+                taken: record(version, taken)?,
+            }))
+        }
+        _ => Ok(Some(request)),
+    }
+}
+
+/// The value of a record. The inner `None` means that there is no record, the outer one that it cannot be
+/// read.
+fn stored(database: Database, key: &[u8]) -> Option<Option<Vec<u8>>> {
+    let mut stored = connection::records_of(vec![RecordKey { database, key: copy_of(key)? }]).ok()?;
+    stored.pop().map(|record| record.value)
+}
+
+/// Whether the record exists. True if that cannot be found out.
+fn is_there(database: Database, key: &[u8]) -> bool {
+    stored(database, key) != Some(None)
+}
+
+/// A copy; `None` if there is not enough memory.
+fn copy_of(bytes: &[u8]) -> Option<Vec<u8>> {
+    joined(&[], bytes)
+}
+
+/// A copy of both; `None` if there is not enough memory.
+fn joined(beginning: &[u8], end: &[u8]) -> Option<Vec<u8>> {
+    let mut copy = copied(beginning.len() + end.len())?;
+    copy.extend_from_slice(beginning);
+    copy.extend_from_slice(end);
+    Some(copy)
+}
+
+/// An empty buffer for a copy; `None` if there is not enough memory.
+fn copied(length: usize) -> Option<Vec<u8>> {
+    let mut copy = Vec::new();
+    copy.try_reserve_exact(length).ok()?;
+    Some(copy)
+}

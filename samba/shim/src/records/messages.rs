@@ -1,0 +1,64 @@
+//! Reports requests to break an oplock or a lease, before one process of Samba sends them to another.
+//!
+//! A process that is about to change a file sends such a message to processes whose clients cache reads of
+//! it, and does not wait for them. If these processes die before they have passed the break on, their clients
+//! do not get it, and no record shows that it was due.
+//!
+//! Samba sends all messages through one function of another of its libraries. Its signature has not changed
+//! since 4.2.
+
+use std::ffi::c_void;
+
+use frame::Request;
+
+use super::{concern, copy_of};
+use crate::abi::smbd::{self, ServerId};
+use crate::abi::{keeping_errno, libtdb};
+use crate::{connection, fence};
+
+/// `MSG_SMB_BREAK_REQUEST` (Samba's `messaging.idl`).
+const BREAK_REQUEST: u32 = 0x0306;
+
+fn bytes_of(process: ServerId) -> [u8; 24] {
+    let mut bytes = [0; 24];
+    let (pid, rest) = bytes.split_at_mut(8);
+    let (task_id, rest) = rest.split_at_mut(4);
+    let (vnn, unique_id) = rest.split_at_mut(4);
+    pid.copy_from_slice(&process.pid.to_le_bytes());
+    task_id.copy_from_slice(&process.task_id.to_le_bytes());
+    vnn.copy_from_slice(&process.vnn.to_le_bytes());
+    unique_id.copy_from_slice(&process.unique_id.to_le_bytes());
+    bytes
+}
+
+/// Reports a break before the message is sent.
+///
+/// # Safety
+///
+/// As for Samba's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn messaging_send(
+    msg_ctx: *mut c_void,
+    server: ServerId,
+    msg_type: u32,
+    data: *const libtdb::Data,
+) -> u32 {
+    // SAFETY: a message is readable, or null. Talloc's blobs have the same layout as libtdb's.
+    if let Some(data) = unsafe { data.as_ref() }.filter(|_| msg_type == BREAK_REQUEST) {
+        // SAFETY: as above.
+        report_break(server, unsafe { data.as_slice() });
+    }
+    // SAFETY: passed through.
+    unsafe { smbd::messaging_send(msg_ctx, server, msg_type, data) }
+}
+
+fn report_break(receiver: ServerId, message: &[u8]) {
+    if !concern::must_report_break(fence::page(), message) {
+        return;
+    }
+    keeping_errno(|| {
+        let Some(message) = copy_of(message) else { return };
+        // The answer is ignored: `smbd` would change the file in any case.
+        let _ = connection::ask(&Request::Break { receiver: bytes_of(receiver), message }, Vec::new());
+    });
+}

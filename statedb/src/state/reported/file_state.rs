@@ -1,0 +1,172 @@
+//! What the cluster knows about the data behind an open, so that a handle comes back only with its data.
+//!
+//! An SMB server announces that it is about to change a file ([`FileChanging`]), and reports when the changes
+//! are on stable storage ([`FileSynced`]). One announcement covers all changes until a time that it names, so
+//! a WRITE needs no log entry of its own. The SMB server that gets a reclaim compares the file with the
+//! result ([`FileState`]).
+//!
+//! All times are those of the file system, in nanoseconds since 1970. They are never compared with cluster
+//! time.
+
+use crate::state::{
+    CloseReason, DurableFileId, FileKey, LeaseState, Open, OpenDescription, Outcome, Owner, State,
+};
+
+/// The metadata by which two states of a file are told apart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FileStamp {
+    /// `st_size`, in bytes.
+    pub size: u64,
+    /// `st_mtim`.
+    pub write_time_ns: i64,
+    /// `st_ctim`, which no program can set.
+    pub change_time_ns: i64,
+}
+
+/// The states of its file that the client of an open knows of.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FileState {
+    /// The newest state that is known to be on stable storage.
+    pub synced: FileStamp,
+    /// Changes up to this time are announced. 0 if there are none since `synced`.
+    pub changing_until_ns: i64,
+    /// Whether the client was told of changes that are not on stable storage.
+    pub is_dirty: bool,
+    /// Whether another client has changed the data, and this one still caches reads.
+    pub is_stale: bool,
+    /// The device number of the share's root, as the SMB server sees it. 0 if it is unknown.
+    pub root_device: u64,
+}
+
+/// A process of an SMB server is about to change a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileChanging {
+    /// The file.
+    pub file: FileKey,
+    /// The opens of the file that this process serves. There may be none.
+    pub opens: Vec<DurableFileId>,
+    /// The process announces again before it makes a change after this time.
+    pub until_ns: i64,
+    /// Whether the data change, and not only the metadata.
+    pub changes_data: bool,
+    /// Whether the process acknowledges changes before they are on stable storage.
+    pub is_dirty: bool,
+}
+
+/// All changes that a process has made to a file are on stable storage.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileSynced {
+    /// The file.
+    pub file: FileKey,
+    /// The opens of the file that this process serves.
+    pub opens: Vec<DurableFileId>,
+    /// The time in its last announcement. A later announcement of another process stays valid.
+    pub until_ns: i64,
+    /// The file as it is on stable storage.
+    pub synced: FileStamp,
+}
+
+impl FileState {
+    /// Why an open with this state cannot be reclaimed, whatever its file looks like.
+    pub(crate) fn loss(&self) -> Option<CloseReason> {
+        let stale = self.is_stale.then_some(CloseReason::FileChanged);
+        stale.or(self.is_dirty.then_some(CloseReason::Dirty))
+    }
+
+    /// This state for an open that is described anew. A client without read caching has no stale cache.
+    pub(super) fn kept_for(self, open: &OpenDescription) -> Self {
+        Self { is_stale: self.is_stale && open.oplock.caching().has_read_caching(), ..self }
+    }
+
+    fn changes_until(&mut self, until_ns: i64) {
+        self.changing_until_ns = self.changing_until_ns.max(until_ns);
+    }
+
+    fn is_synced(&mut self, report: &FileSynced) {
+        self.synced = report.synced;
+        if self.changing_until_ns <= report.until_ns {
+            self.changing_until_ns = 0;
+        }
+    }
+}
+
+/// How an open is related to a process that changes its file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Relation {
+    /// The process serves the open.
+    Own,
+    /// The process serves another open of its lease, so its client knows of the change.
+    SameLease,
+    /// The SMB server of the process has the open, and has decided whether to break its caching.
+    Known,
+    /// It is an orphan, or the open of a separate SMB server.
+    Unknown,
+}
+
+impl State {
+    pub(crate) fn file_changing(&mut self, owner: Owner, report: &FileChanging) -> Outcome {
+        for (id, relation) in self.relations(owner, report.file, &report.opens) {
+            let Some(Open { description, state, .. }) = self.opens.get(id) else { continue };
+            let (caching, is_connected) = (description.oplock.caching(), state.deadline().is_none());
+            let is_stale = report.changes_data
+                && caching.has_read_caching()
+                && matches!(relation, Relation::Known | Relation::Unknown);
+            if is_stale && !is_connected {
+                self.close_open(id, Some(CloseReason::FileChanged));
+                continue;
+            }
+            if is_stale && !description.file_state.is_some_and(|known| known.is_stale) {
+                self.note_caching(description.caching_after_reclaim(), LeaseState::NONE);
+            }
+            if is_stale || relation != Relation::Unknown {
+                self.edit_open(id, |open| {
+                    let known = open.file_state.get_or_insert_default();
+                    known.changes_until(report.until_ns);
+                    known.is_stale |= is_stale;
+                    known.is_dirty |= report.is_dirty && relation == Relation::Own;
+                });
+            }
+        }
+        self.edit_deleted_file(report.file, |known| match report.opens.is_empty() {
+            true => known.is_stale |= report.changes_data,
+            false => known.changes_until(report.until_ns),
+        });
+        Outcome::Updated
+    }
+
+    pub(crate) fn file_synced(&mut self, owner: Owner, report: &FileSynced) -> Outcome {
+        for (id, relation) in self.relations(owner, report.file, &report.opens) {
+            if relation != Relation::Unknown {
+                self.edit_open(id, |open| {
+                    let known = open.file_state.get_or_insert_default();
+                    known.is_synced(report);
+                    known.is_dirty &= relation != Relation::Own;
+                });
+            }
+        }
+        Outcome::Updated
+    }
+
+    /// The opens of a file, and their relations to the process of `owner` that serves `own`.
+    fn relations(
+        &self,
+        owner: Owner,
+        file: FileKey,
+        own: &[DurableFileId],
+    ) -> Vec<(DurableFileId, Relation)> {
+        let is_own = |open: &Open| {
+            open.connected_through() == Some(owner) && own.contains(&open.description.durable_file_id)
+        };
+        let own_opens = self.opens.of_file(file).filter(|open| is_own(open));
+        let own_leases: Vec<_> = own_opens.filter_map(|open| open.description.lease_id()).collect();
+        let relation = |open: &Open| match open.holder() {
+            _ if is_own(open) => Relation::Own,
+            _ if open.description.lease_id().is_some_and(|lease| own_leases.contains(&lease)) => {
+                Relation::SameLease
+            }
+            Some(holder) if holder == owner || self.has_records_of(owner, open) => Relation::Known,
+            _ => Relation::Unknown,
+        };
+        self.opens.of_file(file).map(|open| (open.description.durable_file_id, relation(open))).collect()
+    }
+}
