@@ -180,6 +180,47 @@ async fn a_pending_deletion_has_only_the_rights_of_its_user() {
     }
 }
 
+/// Only the forced user may delete the file, and only the user who logs on may enter the share.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
+    let Some(tools) = samba_or_skip().filter(|_| nix::unistd::Uid::effective().is_root()) else { return };
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start_with(mode, &tools, |options| {
+            options.with_share_option("force user", "root").with_share_option("invalid users", "root")
+        })
+        .await;
+        let client = scene.client().await;
+        let request = CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new("own") };
+        client.tree.create(request).await.unwrap().close().await.unwrap();
+        set_mode(&scene.path("own"), 0o700);
+        mark(&client, r"own\file").await;
+
+        scene.fail([&client]).await;
+
+        let _client = scene.again(&client).await;
+        eventually(&format!("{mode:?}: the deletion"), async || !scene.path("own/file").exists()).await;
+    }
+}
+
+/// Only an open that may really write keeps the file.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_open_does_not_cancel_a_pending_deletion() {
+    let Some(tools) = samba_or_skip() else { return };
+    let mut scene = Scene::start(Mode::Strict, &tools).await;
+    let (alice, bob) = (scene.client().await, scene.client().await);
+    alice.write("file", OLD).await;
+    let of_bob = bob.durable(reading("file")).await;
+    let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
+    alice.durable(CreateRequest { options, ..sharing("file") }).await;
+
+    scene.fail([&bob, &alice]).await;
+
+    let exclusive = CreateRequest { disposition: CreateDisposition::Create, ..CreateRequest::new("file") };
+    scene.client().await.tree.create(exclusive).await.unwrap_err();
+    scene.again(&bob).await.reclaim(&of_bob).await.unwrap().close().await.unwrap();
+    eventually("the deletion", async || !scene.path("file").exists()).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deletion_that_hangs_delays_no_other_handle() {
     let (Some(tools), Some(())) = (samba_or_skip(), private_mounts_or_skip()) else { return };

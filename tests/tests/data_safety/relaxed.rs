@@ -4,15 +4,12 @@ use std::{fs, time::Duration};
 
 use harness::{
     samba::{SHARE, samba_or_skip},
-    smb_client::{NtStatus, Opened},
+    smb_client::{CreateRequest, NtStatus, Opened},
     volume::FileSystem,
 };
 use tokio::time::sleep;
 
 use crate::scene::{Mode, NEW, OLD, Scene, close_reason, eventually, id_of};
-
-/// Longer than the background sync waits after the last change.
-const BACKGROUND_SYNC_WITHIN: Duration = Duration::from_secs(3);
 
 async fn scene(mode: Mode) -> Option<Scene> {
     let (tools, ext4) = (samba_or_skip()?, FileSystem::Ext4.or_skip()?);
@@ -80,7 +77,7 @@ async fn an_open_is_clean_after_a_flush_after_the_background_sync_and_after_a_di
 
 /// Linux reports a failed write-back once, so a second sync succeeds although the data is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disconnected_open_stays_dirty_while_its_file_cannot_be_synced() {
+async fn an_open_whose_file_cannot_be_synced_is_lost_with_its_connection() {
     let Some(mut scene) = scene(Mode::Relaxed).await else { return };
     let client = scene.client().await;
     client.write("file", OLD).await;
@@ -89,12 +86,26 @@ async fn a_disconnected_open_stays_dirty_while_its_file_cannot_be_synced() {
     scene.cluster.volume(SHARE).fail_device().unwrap();
     open.write(0, NEW).await.unwrap();
     scene.cluster.smbd(0).lose_client(client.tree.session()).await.unwrap();
-    sleep(BACKGROUND_SYNC_WITHIN).await;
-    assert!(is_dirty(&scene, &open));
+    eventually("the end of the open", async || scene.handles().is_empty()).await;
 
     scene.fail([&client]).await;
 
     assert_eq!(scene.again(&client).await.reclaim(&open).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
+}
+
+/// The grant of the second open says only of that one that it is dirty.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
+    let Some(scene) = scene(Mode::Relaxed).await else { return };
+    let (client, request) = (scene.client().await, CreateRequest::durable_v2_with_lease("file"));
+    let again = CreateRequest { lease: request.lease, ..CreateRequest::durable_v2_with_lease("file") };
+    let first = client.durable(request).await;
+    first.write(0, OLD).await.unwrap();
+    // Samba has set the write time by then, which is not synced.
+    sleep(Duration::from_millis(2300)).await;
+    let _second = client.durable(again).await;
+
+    make_dirty(&scene, &first).await;
 }
 
 /// The node is switched off as soon as it has no client.

@@ -1,9 +1,10 @@
 //! When `smbd` syncs, and what happens if a sync fails.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use harness::{
     cluster::ClusterOptions,
+    preload::Preload,
     samba::{SHARE, samba_or_skip},
     volume::FileSystem,
 };
@@ -64,5 +65,73 @@ async fn an_open_that_only_reads_causes_no_sync() {
             volume.flushes().unwrap() > before,
             "{mode:?}: the count does not show a sync of a clean file"
         );
+    }
+}
+
+/// Samba panics if a tree connect ends while one of its files has an operation in progress.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_can_leave_its_share_during_a_sync_in_the_background() {
+    let Some(tools) = samba_or_skip() else { return };
+    let slow_in_threads = "#define _GNU_SOURCE
+        #include <sys/syscall.h>
+        #include <unistd.h>
+        int fsync(int fd) { if (gettid() != getpid()) sleep(3); return syscall(SYS_fsync, fd); }";
+    let slow = Preload::compile(slow_in_threads).unwrap();
+    let scene = Scene::start_with(Mode::Relaxed, &tools, |mut options| {
+        options.smbd.env.push(slow.variable());
+        options
+    })
+    .await;
+    let client = scene.client().await;
+    client.open("file").await.write(0, NEW).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+
+    client.tree.disconnect().await.unwrap();
+
+    client.tree.session().echo().await.unwrap();
+}
+
+/// This module of Samba ends its syncs only in the main loop.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changes_are_synced_in_a_share_with_io_uring() {
+    let (Some(tools), Some(ext4)) = (samba_or_skip(), FileSystem::Ext4.or_skip()) else { return };
+    let with_io_uring = |options: ClusterOptions| {
+        options.with_volume(SHARE, ext4).with_share_option("vfs objects", "streams_xattr io_uring")
+    };
+    let mut scene = Scene::start_with(Mode::Strict, &tools, with_io_uring).await;
+    let client = scene.client().await;
+    let open = client.open("file").await;
+    open.write(0, NEW).await.unwrap();
+    client.write("file:stream", NEW).await;
+    open.set_end_of_file(3).await.unwrap();
+
+    scene.cut_power([&client]).await;
+
+    let open = scene.again(&client).await.reclaim(&open).await.unwrap();
+    assert_eq!(open.read(0, 100).await.unwrap(), NEW[..3]);
+}
+
+/// macOS writes this stream for almost every file. Samba panics at a sync of it with these options.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn finder_info_can_be_written_beside_a_durable_open() {
+    let Some(tools) = samba_or_skip() else { return };
+    let finder_info = [&b"AFP\0\0\0\x01\0"[..], &[0; 8], b"TEXTabcd", &[0; 36]].concat();
+    let modules = ["fruit streams_xattr", "fruit streams_depot"];
+    let scene = Scene::start_with(Mode::Strict, &tools, |mut options| {
+        for (share, modules) in modules.iter().enumerate() {
+            options.smbd.shares_apart.push(format!("mac{share}"));
+            options.smbd.more_lines +=
+                &format!("[mac{share}]\nvfs objects = {modules}\nfruit:metadata = stream\n");
+        }
+        options
+    })
+    .await;
+    for share in 0..modules.len() {
+        let client = scene.client_of(&format!("mac{share}")).await;
+        let open = client.open("file").await;
+        for stream in ["file:AFP_AfpInfo", "file:AFP_Resource", "file:other"] {
+            client.write(stream, &finder_info).await;
+        }
+        open.close().await.unwrap();
     }
 }
