@@ -158,6 +158,29 @@ fn crates_depend_on_each_other_in_one_direction() {
     assert_eq!(wrong_layers("[dependencies]\nnode.workspace = true", &["proto"]), ["node"]);
 }
 
+/// The layers of the preloaded library, from the top.
+const SHIM_LAYERS: [&str; 5] = ["records", "module", "connection", "fence", "abi"];
+
+/// The layers above its own that a file of the library names.
+fn layers_above(path: &str, text: &str) -> Vec<String> {
+    let layer = path.strip_prefix("samba/shim/src/").and_then(|path| path.split(['/', '.']).next());
+    let above = &SHIM_LAYERS[..SHIM_LAYERS.iter().position(|name| Some(*name) == layer).unwrap_or(0)];
+    let code = text.lines().filter(|line| !is_comment(line)).collect::<String>();
+    let roots = code.split("crate::").skip(1).flat_map(|rest| match rest.strip_prefix('{') {
+        Some(list) => list.split(';').next().unwrap_or(list).split(',').collect(),
+        None => vec![rest],
+    });
+    let names = roots.filter_map(|root| root.trim().split(|c: char| !c.is_alphabetic()).next());
+    names.filter(|name| above.contains(name)).map(str::to_owned).collect()
+}
+
+#[test]
+fn layers_of_the_library_use_only_those_below_them() {
+    assert_rule(&["rs"], layers_above);
+    let text = "use crate::{abi, module};\nfn f() { crate::records::g() }";
+    assert_eq!(layers_above("samba/shim/src/fence/instance.rs", text), ["module", "records"]);
+}
+
 const COLUMNS: usize = 110;
 
 /// Lines that are too wide. rustfmt breaks the lines of code; it leaves messages whole, so that a search
