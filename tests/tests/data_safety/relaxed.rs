@@ -35,6 +35,7 @@ async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
     let client = scene.client().await;
     client.write("clean", OLD).await;
     let (clean, dirty) = (client.open("clean").await, client.open("dirty").await);
+    eventually("a clean open", async || !is_dirty(&scene, &clean)).await;
     make_dirty(&scene, &dirty).await;
     assert!(!is_dirty(&scene, &clean));
     // The first change after a sync makes the open dirty again.

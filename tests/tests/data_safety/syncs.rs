@@ -68,15 +68,63 @@ async fn an_open_that_only_reads_causes_no_sync() {
     }
 }
 
+/// A library that delays the syncs of files by `smbd`, but not those of its databases.
+fn slow_syncs(delay: Duration) -> Preload {
+    let source = format!(
+        "#define _GNU_SOURCE
+        #include <sys/syscall.h>
+        #include <unistd.h>
+        int fsync(int fd) {{ if (gettid() != getpid()) usleep({}); return syscall(SYS_fsync, fd); }}",
+        delay.as_micros()
+    );
+    Preload::compile(&source).unwrap()
+}
+
+/// ext4 and XFS commit the directory of a file with the file, so no power cut here shows a missing sync of a
+/// directory. The audit log of the share does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn syncs_of_files_and_directories_go_through_the_modules_of_the_share() {
+    const WRITES: usize = 32;
+    let Some(tools) = samba_or_skip() else { return };
+    let slow = slow_syncs(Duration::from_millis(200));
+    let scene = Scene::start_with(Mode::Strict, &tools, |mut options| {
+        options.smbd.log_level = 1;
+        options.smbd.env.push(slow.variable());
+        options
+            .with_share_option("vfs objects", "full_audit")
+            .with_share_option("full_audit:success", "fsync_recv")
+            .with_share_option("full_audit:failure", "none")
+            .with_share_option("full_audit:syslog", "no")
+    })
+    .await;
+    for directory in ["from", "to"] {
+        fs::create_dir(scene.path(directory)).unwrap();
+        set_mode(&scene.path(directory), 0o777);
+    }
+    let log = scene.cluster.smbd(0).config_file().with_file_name("log");
+    let syncs = || {
+        let log = fs::read_to_string(&log).unwrap();
+        let of = |name| {
+            log.lines().filter(|line| line.contains("|fsync_recv|ok|") && line.ends_with(name)).count()
+        };
+        ["/file", "/from", "/to"].map(of)
+    };
+
+    let client = scene.client().await;
+    let open = client.open(r"from\file").await;
+    assert_eq!(syncs(), [1, 1, 0], "CREATE");
+    open.rename(r"to\file", false).await.unwrap();
+    assert_eq!(syncs(), [2, 2, 1], "rename");
+    open.write_pipelined(0, &[1; WRITES * 4096], 4096, 8).await.unwrap();
+    let [of_file, ..] = syncs();
+    assert!((WRITES / 8..=WRITES / 2).contains(&(of_file - 2)), "writes share syncs: {of_file}");
+}
+
 /// Samba panics if a tree connect ends while one of its files has an operation in progress.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_can_leave_its_share_during_a_sync_in_the_background() {
     let Some(tools) = samba_or_skip() else { return };
-    let slow_in_threads = "#define _GNU_SOURCE
-        #include <sys/syscall.h>
-        #include <unistd.h>
-        int fsync(int fd) { if (gettid() != getpid()) sleep(3); return syscall(SYS_fsync, fd); }";
-    let slow = Preload::compile(slow_in_threads).unwrap();
+    let slow = slow_syncs(Duration::from_secs(3));
     let scene = Scene::start_with(Mode::Relaxed, &tools, |mut options| {
         options.smbd.env.push(slow.variable());
         options
