@@ -429,13 +429,16 @@ fn take_error(file: FileId) -> Synced {
     files::with(file, |known| known.unreported_error.take()).flatten().map_or(Ok(()), Err)
 }
 
-/// Reports that a file had this state after so many changes, which are synced. Does nothing if it has changed
-/// since.
+/// Reports that a file had this state after so many changes, which are synced. Does nothing if a client has
+/// changed it since.
 fn report(file: FileId, changes: u64, synced: FileStamp) {
     let request = files::with(file, |known| {
         known.note_clock(synced);
-        (known.changes == changes && !known.has_failed).then(|| {
-            let until_ns = mem::take(&mut known.announced).until_ns;
+        (known.of_clients <= changes && !known.has_failed).then(|| {
+            // If Samba has set the write time since, the announcement of that stays valid.
+            known.announced.is_dirty = false;
+            let until_ns =
+                if known.changes == changes { mem::take(&mut known.announced).until_ns } else { 0 };
             Request::Synced { file: file.key(), opens: known.open_ids(), until_ns, synced }
         })
     });
@@ -535,9 +538,8 @@ impl File {
     fn note_change(&mut self, change: Change) {
         self.changes += 1;
         if change != Change::WriteTime {
-            self.of_clients = self.changes;
+            (self.of_clients, self.changed_at_ns) = (self.changes, now_ns());
         }
-        self.changed_at_ns = now_ns();
     }
 
     fn note_clock(&mut self, stamp: FileStamp) {

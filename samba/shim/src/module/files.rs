@@ -50,7 +50,7 @@ pub(super) struct File {
     pub(super) of_clients: u64,
     /// How many of them are synced.
     pub(super) synced: u64,
-    /// When the last change was made, on the clock of [`frame::page::now_ns`].
+    /// When a client has made the last one, on the clock of [`frame::page::now_ns`].
     pub(super) changed_at_ns: u64,
     /// The directories in which its entries have changed since the last sync, except that of its name.
     pub(super) directories: Vec<CString>,
@@ -97,7 +97,7 @@ pub(super) fn forget_if_unused(file: FileId) {
 pub(crate) fn closes_only_open(key: &[u8]) -> bool {
     let is_closed = |file: &mut File| match &file.opens[..] {
         [Open { fsp, is_disconnecting: false, .. }] => {
-            fsp.has(Flag::Closing) && !fsp.has(Flag::InitialDeleteOnClose)
+            fsp.has(Flag::Closing) && !fsp.has(Flag::InitialDeleteOnClose) && !fsp.has(Flag::DeleteOnClose)
         }
         _ => false,
     };
