@@ -200,7 +200,17 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
     let id = image.durable_file_id();
     let placed =
         ShareModeEntry { server_id: ServerId::DISCONNECTED, share_file_id: id.0, ..image.entry().clone() };
-    if record.share_modes().is_some_and(|share_modes| share_modes.entries.contains(&placed)) {
+    // After a recovery of CTDB, the record may be an older copy, from before the client has set the write
+    // time.
+    let write_time = |data: &ShareModeData| match data.changed_write_time {
+        NtTime(0) => image.data().changed_write_time,
+        set => set,
+    };
+    let is_current = |data: &ShareModeData| write_time(data) == data.changed_write_time;
+    if record
+        .share_modes()
+        .is_some_and(|modes| modes.entries.contains(&placed) && modes.data.iter().all(is_current))
+    {
         return Ok(false);
     }
     refuse_locked(record, image.file())?;
@@ -215,6 +225,7 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
         Some(data) if !share_modes.entries.is_empty() => ShareModeData {
             unique_content_epoch: epoch(&data),
             flags: combined_flags(data.flags, flags_of(image)),
+            changed_write_time: write_time(&data),
             ..data
         },
         // Remains of the orphan itself may be older than its image. The file may have been renamed since.

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use frame::Database;
 use samba::placing::{
-    Edit, EditError, EntryRemoval, Removed, Traces, place_byte_range_locks, place_lease, place_open_global,
-    remove_byte_range_locks, remove_entry, remove_lease_file, remove_open_global,
+    Edit, EditError, EntryRemoval, Removed, Traces, place_byte_range_locks, place_entry, place_lease,
+    place_open_global, remove_byte_range_locks, remove_entry, remove_lease_file, remove_open_global,
 };
 use samba::records::{BrlockEntry, LeaseRecord, LockingRecord, NtTime, OpenGlobal, ServerId, ShareModeData};
 use samba::{Layout, OpenImage};
@@ -349,4 +349,22 @@ fn remains_of_a_dead_process_are_replaced() {
         assert_eq!(removal, EntryRemoval { edit: Edit::Delete, unused_leases: lease_of(&image) });
         assert_eq!(remove_byte_range_locks(&situation.locks(&image), &[traces]), Edit::Delete);
     }
+}
+
+/// A recovery of CTDB may find the share modes from an earlier disconnect of the open.
+#[test]
+fn an_older_copy_of_the_share_modes_gets_the_write_time_that_the_client_has_set() {
+    let (layout, set) = (Layout::V4_17, NtTime(5));
+    let situation = Situation::load(layout, "batch_v2");
+    let (mut image, mut older) = (situation.image(), LockingRecord::decode(layout, &[]).unwrap());
+    assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(true));
+    let mut newer = locking(&situation);
+    newer.lock.as_mut().unwrap().share_modes.as_mut().unwrap().data.as_mut().unwrap().changed_write_time =
+        set;
+    image.update_locking(Some(&newer.encode(layout))).unwrap();
+
+    assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(true));
+
+    assert_eq!(older.share_modes().unwrap().data.as_ref().unwrap().changed_write_time, set);
+    assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(false));
 }
