@@ -167,6 +167,7 @@ struct ConnStart {
     cwd_fsp: Fsp,
     tcon_done: bool,
     vfs_handles: Handle,
+    session_info: Opaque,
 }
 
 /// A `struct connection_struct`: a tree connect, or a connection to a share that `smbd` has made for itself.
@@ -222,6 +223,11 @@ impl Conn {
             let share = self.get(|conn| conn.share_number).read();
             CStr::from_ptr(lp_parm_const_string(share, c"holdfast".as_ptr(), name.as_ptr(), c"".as_ptr()))
         }
+    }
+
+    /// The `struct auth_session_info` of its `force user`, if it has one.
+    pub(crate) fn forced_session(self) -> Option<Opaque> {
+        self.get(|conn| conn.force_user.then_some(conn.session_info))
     }
 
     /// Whether `vfs objects` names a module for the share.
@@ -487,6 +493,8 @@ real! {
     fn conn_wrap_connection(wrapped: Opaque) -> Option<Conn>, else None;
     fn set_conn_force_user_group(conn: Conn, share: c_int) -> Status, else INTERNAL_ERROR;
     fn become_user_without_service_by_session(conn: Conn, session: Opaque) -> bool, else false;
+    fn smbd_become_authenticated_pipe_user(session: Opaque) -> bool, else false;
+    fn smbd_unbecome_authenticated_pipe_user() -> bool, else false;
     fn unbecome_user_without_service() -> bool, else false;
 }
 

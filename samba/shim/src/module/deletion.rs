@@ -146,16 +146,25 @@ fn as_user_in_share(
         };
         let Some(conn) = conn else { return Ok(Deleted::NotMounted) };
         checked(smbd::set_conn_force_user_group(conn, share))?;
-        if !smbd::become_user_without_service_by_session(conn, session) {
+        // The owner of the open is the forced user then, whom the lists of the share need not admit.
+        let forced = conn.forced_session();
+        let is_user = match forced {
+            Some(session) => smbd::smbd_become_authenticated_pipe_user(session),
+            None => smbd::become_user_without_service_by_session(conn, session),
+        };
+        if !is_user {
             return Err(status::ACCESS_DENIED);
         }
         let result = action(conn);
-        smbd::unbecome_user_without_service();
+        match forced {
+            Some(_) => smbd::smbd_unbecome_authenticated_pipe_user(),
+            None => smbd::unbecome_user_without_service(),
+        };
         result
     }
 }
 
-/// A `struct auth_session_info` for the user who has logged on, before `force user` and `admin users` apply.
+/// A `struct auth_session_info` for the owner of the open, before `admin users` and `force group` apply.
 fn session_of(frame: &Frame, deletion: &Deletion) -> Result<Opaque, Status> {
     let (owner, mut sid, mut uid) = (c_string(&deletion.owner)?, Sid::default(), deletion.uid);
     let mut session = ptr::null_mut();
