@@ -218,11 +218,18 @@ impl Capture {
     /// stores would overwrite changes that the rightful process makes meanwhile.
     fn is_second_claim(&self, local: &LocalOpen, record: &OpenGlobal) -> Result<bool, Refused> {
         let is_first_claim = local.process.is_none() && process_of(record.holder()).is_some();
-        if is_first_claim || local.process == Some(UNKNOWN_PROCESS) {
+        if is_first_claim {
+            return Ok(false);
+        }
+        let known = OpenImage::decode(&local.description.image)?;
+        // After a restart of this sidecar, the image may be older than the last claim, unless its process
+        // lives.
+        let holder = process_of(known.open_global().holder());
+        if local.process == Some(UNKNOWN_PROCESS) && holder.is_none_or(super::processes::is_ending_or_killed)
+        {
             return Ok(false);
         }
         // Each claim gives the open a new volatile id.
-        let known = OpenImage::decode(&local.description.image)?;
         Ok(known.open_global().open_volatile_id != record.open_volatile_id)
     }
 

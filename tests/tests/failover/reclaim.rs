@@ -261,6 +261,27 @@ async fn a_reclaim_of_a_connected_open_is_refused_and_harmless() {
     }
 }
 
+/// The same if the attempt is the first thing that a restarted sidecar hears of the open.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reclaim_of_a_connected_open_is_harmless_during_a_restart_of_the_sidecar() {
+    let Some(tools) = samba_or_skip() else { return };
+    let options =
+        harness::cluster::ClusterOptions::with_samba(crate::PROGRAM, tools).with_time_for_sidecars();
+    let mut cluster = harness::cluster::Cluster::start(options).await.unwrap();
+    let owner = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
+    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    let (_second_session, second_share) = cluster.connect(&owner, 0).await.unwrap();
+
+    cluster.kill_sidecar(0).unwrap();
+    let request = open.reconnect_request();
+    let attempt = tokio::spawn(async move { second_share.create(request).await.map(drop) });
+    cluster.start_sidecar(0).unwrap();
+
+    assert_eq!(attempt.await.unwrap().unwrap_err().status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
+    assert_eq!(cluster.opens(0).await.unwrap().len(), 1);
+}
+
 /// The shim reports the opens, breaks, upgrades and closes of a real `smbd`. By the rules of the replicated
 /// state, these never contain two opens that exclude each other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
