@@ -91,7 +91,7 @@ pub(super) struct Changes {
     own: Unsynced,
     /// By the request in flight.
     in_flight: Unsynced,
-    /// When this open has last changed the file, unless it has flushed it since.
+    /// When this open was granted or has last changed the file, unless it has flushed it since.
     last: Option<Instant>,
 }
 
@@ -100,7 +100,10 @@ impl Changes {
     pub(super) fn new(storage: &Arc<Storage>, durable: bool, mut inherited: Unsynced) -> Self {
         inherited.forget_past_cuts();
         let (own, in_flight) = Default::default();
-        Self { storage: Arc::clone(storage), durable, inherited, own, in_flight, last: None }
+        // An open begins as dirty if `smbd` has not synced earlier changes itself, whatever the harness has
+        // done.
+        let last = Some(Instant::now());
+        Self { storage: Arc::clone(storage), durable, inherited, own, in_flight, last }
     }
 
     /// Notes a change before its request is sent.
