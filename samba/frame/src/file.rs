@@ -117,3 +117,10 @@ impl Deleted {
     pub const ALL: [Self; 6] =
         [Self::Done, Self::Missing, Self::Changed, Self::NotMounted, Self::InUse, Self::Failed];
 }
+
+/// The time of day, in nanoseconds since 1970.
+#[must_use]
+pub fn time_of_day_ns() -> i64 {
+    let since_1970 = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    i64::try_from(since_1970.as_nanos()).unwrap_or(i64::MAX)
+}

@@ -30,7 +30,7 @@ pub mod page;
 mod run_dir;
 mod tdb;
 
-pub use file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal};
+pub use file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, time_of_day_ns};
 pub use frame::{FrameBuffer, FrameError, Record, RecordKey, Reply, Request};
 pub use page::{
     BoundService, LeaseWriter, Limits, NodeSlot, PageError, PageLease, PageReader, PageWriter, Prelude,

@@ -74,7 +74,7 @@ impl Capture {
             return Reply::Proceed;
         };
         let away = self.claims().get(&id).map_or(0, |claim| claim.away.0);
-        let lost_at_ns = file_state::time_of_day_ns().saturating_sub_unsigned(away.saturating_mul(1_000_000));
+        let lost_at_ns = frame::time_of_day_ns().saturating_sub_unsigned(away.saturating_mul(1_000_000));
         Reply::Compare { known: file_state::for_smbd(known, lost_at_ns) }
     }
 
@@ -106,7 +106,7 @@ impl Capture {
         };
         let (file, share, path) = (local.description.file, &local.description.share, &local.description.path);
         let Some(reason) = self.reason_to_close(&local, tree_id, refusal, connection).await? else {
-            info!(durable_file_id = %open, %share, %path, "a request does not match the open that it wants to reclaim; keeping the open");
+            info!(durable_file_id = %open, %share, %path, "a durable reconnect does not match its open (share, name, ClientGuid or lease key); keeping the open");
             return Ok(());
         };
         let in_order = opens.lock_file(file).await;

@@ -66,9 +66,3 @@ pub(in crate::smb) fn for_smbd(state: Option<FileState>, lost_at_ns: i64) -> fra
         root_device: state.root_device,
     }
 }
-
-/// The time of day, in nanoseconds since 1970.
-pub(in crate::smb) fn time_of_day_ns() -> i64 {
-    let since_1970 = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-    i64::try_from(since_1970.as_nanos()).unwrap_or(i64::MAX)
-}

@@ -110,7 +110,7 @@ impl Deletions {
         let mut changes = self.opens.raft.state_changes();
         loop {
             for file in self.refresh() {
-                error!(%file, "a process of smbd has died while it deleted a file for a dead one; the file may stay");
+                error!(%file, "smbd-deleter has died during a pending delete-on-close; if the file still exists, delete it by hand");
                 let _ = self.opens.proposer.propose(Request::FileDeleted(file)).await;
             }
             sleep(POLL_INTERVAL).await;
@@ -189,7 +189,7 @@ impl Deletions {
             }
         };
         if timeout(CLIENT_WAITS_MAX, finished).await.is_err() {
-            warn!(%share, "letting a client in before smbd has deleted all files for a dead one; it cannot open them");
+            warn!(%share, "admitting a tree connect with delete-on-close still pending in the share; those files give STATUS_DELETE_PENDING");
         }
     }
 
@@ -250,16 +250,18 @@ impl Deletions {
             return Ok(());
         };
         match result {
-            Deleted::Done => info!(%file, %share, %path, "smbd has deleted a file for a dead one"),
+            Deleted::Done => {
+                info!(%file, %share, %path, "completed the delete-on-close of a dead smbd process")
+            }
             Deleted::Missing => debug!(%file, %share, %path, "a file to be deleted no longer exists"),
             Deleted::Changed => {
-                info!(%file, %share, %path, "keeping a file that a dead smbd should have deleted: it was saved afterwards")
+                info!(%file, %share, %path, "cancelled the delete-on-close of a dead smbd process: the file was changed afterwards")
             }
             Deleted::NotMounted => {
-                error!(%file, %share, %path, "a file that a dead smbd should have deleted stays: its storage is not mounted here, or has another device number than on the dead node");
+                error!(%file, %share, %path, "cannot complete the delete-on-close of a dead smbd process: the share's storage is not mounted here, or has another device number; delete the file by hand");
             }
             Deleted::InUse | Deleted::Failed => {
-                error!(%file, %share, %path, status = format!("{status:#010x}"), "smbd cannot delete a file for a dead one; the file stays");
+                error!(%file, %share, %path, status = format!("{status:#010x}"), "cannot complete the delete-on-close of a dead smbd process: Samba has refused with this NTSTATUS; delete the file by hand");
             }
         }
         let (log_id, _) = self.opens.proposer.propose(Request::FileDeleted(file)).await?;
@@ -304,7 +306,7 @@ fn describe(file: FileKey, pending: &DeletePending) -> Result<Deletion, Deleted>
         directory: image.cookie().service_path.clone().into(),
         path: pending.path.as_bytes().into(),
         file: file_key(file),
-        state: file_state::for_smbd(pending.file_state, file_state::time_of_day_ns()),
+        state: file_state::for_smbd(pending.file_state, frame::time_of_day_ns()),
         owner: image.open_global().open_owner.to_string().into(),
         uid: image.entry().uid,
     })

@@ -25,10 +25,10 @@ use std::ptr;
 use std::time::Duration;
 
 use frame::page::now_ns;
-use frame::{FileStamp, FileState, Reply, Request};
+use frame::{FileStamp, FileState, Reply, Request, time_of_day_ns};
 
 use super::files::{self, Announced, File, Open};
-use super::stamp::{Found, time_of_day_ns};
+use super::stamp::Found;
 use super::sync::{Plan, Synced, Waiter};
 use super::tree_connect::Protected;
 use super::unsynced::{self, Part};

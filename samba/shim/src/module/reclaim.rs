@@ -18,9 +18,9 @@
 use std::cell::Cell;
 use std::ffi::{CString, c_int};
 
-use frame::{FileState, Refusal, Reply, Request};
+use frame::{FileState, Refusal, Reply, Request, time_of_day_ns};
 
-use super::stamp::{Found, time_of_day_ns};
+use super::stamp::Found;
 use super::{create_file, durability, moved_file, response, tree_connect};
 use crate::abi::cookie::{self, Cookie, NDR_INVALID};
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Stat};

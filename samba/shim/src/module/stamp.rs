@@ -6,8 +6,6 @@
 //! has synced them. So any other change time comes from somebody else, or from an older state. Neither the
 //! gate, nor the name of a share, nor a path has a part in this.
 
-use std::time::SystemTime;
-
 use frame::{FileStamp, FileState, Refusal};
 
 use crate::abi::smbd::{Fsp, Stat};
@@ -22,12 +20,6 @@ const SET_TOGETHER_WITHIN_NS: u64 = 10_000_000;
 pub(super) struct Found {
     pub(super) stamp: FileStamp,
     access_time_ns: i64,
-}
-
-/// The time of day, in nanoseconds since 1970.
-pub(super) fn time_of_day_ns() -> i64 {
-    let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since_1970.as_nanos()).unwrap_or(i64::MAX)
 }
 
 fn nanoseconds(seconds: i64, nanoseconds: i64) -> i64 {
