@@ -1,6 +1,6 @@
 //! When `smbd` syncs, and what happens if a sync fails.
 
-use std::{fs, time::Duration};
+use std::{fs, os::unix::fs::MetadataExt, time::Duration};
 
 use harness::{
     cluster::ClusterOptions,
@@ -9,7 +9,7 @@ use harness::{
     volume::FileSystem,
 };
 
-use crate::scene::{Mode, NEW, OLD, Scene, reading, set_mode};
+use crate::scene::{LONG_AGO, Mode, NEW, OLD, Scene, eventually, reading, set_mode};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sync_that_fails_is_an_error_for_the_client() {
@@ -182,4 +182,66 @@ async fn finder_info_can_be_written_beside_a_durable_open() {
         }
         open.close().await.unwrap();
     }
+}
+
+/// A library that lets a write of [`NEW`] reach its file after a second, and never end.
+const LATE_WRITE: &str = r#"
+    #include <string.h>
+    #include <sys/syscall.h>
+    #include <unistd.h>
+    ssize_t pwrite64(int fd, const void *data, size_t len, long offset) {
+        int is_late = len == 12 && memcmp(data, "new contents", len) == 0;
+        if (is_late) sleep(1);
+        ssize_t written = syscall(SYS_pwrite64, fd, data, len, offset);
+        if (is_late) sleep(60);
+        return written;
+    }
+    ssize_t pwrite(int fd, const void *data, size_t len, long offset) __attribute__((alias("pwrite64")));"#;
+
+/// The write takes longer than one announcement reaches.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
+    let Some(tools) = samba_or_skip() else { return };
+    let late = Preload::compile(LATE_WRITE).unwrap();
+    let mut scene = Scene::start_with(Mode::Strict, &tools, |mut options| {
+        options.smbd.env.push(late.variable());
+        options
+    })
+    .await;
+    let client = scene.client().await;
+    client.write("file", OLD).await;
+    let open = client.open("file").await;
+    let is_written = async || fs::read(scene.path("file")).unwrap() == NEW;
+    tokio::select! {
+        answer = open.write(0, NEW) => panic!("the write has ended: {answer:?}"),
+        () = eventually("the write", is_written) => {}
+    }
+
+    scene.fail([&client]).await;
+
+    scene.again(&client).await.reclaim(&open).await.unwrap();
+}
+
+/// Samba sets a sticky write time once more when it loses the client. No client is told of that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clean_open_with_a_sticky_write_time_stays_clean_while_it_is_disconnected() {
+    let Some(tools) = samba_or_skip() else { return };
+    let slow = slow_syncs(Duration::from_secs(2));
+    let mut scene = Scene::start_with(Mode::Relaxed, &tools, |mut options| {
+        options.smbd.env.push(slow.variable());
+        options
+    })
+    .await;
+    let client = scene.client().await;
+    let open = client.open("file").await;
+    open.set_last_write_time(LONG_AGO).await.unwrap();
+    open.write(0, NEW).await.unwrap();
+    open.flush().await.unwrap();
+    client.tree.session().drop_connection().await;
+    let has_sticky_time = async || scene.path("file").metadata().unwrap().mtime() == i64::from(LONG_AGO);
+    eventually("the sticky write time", has_sticky_time).await;
+
+    scene.fail([&client]).await;
+
+    scene.again(&client).await.reclaim(&open).await.unwrap();
 }

@@ -8,7 +8,7 @@ use std::ffi::c_int;
 
 use super::durability::{self, Change};
 use super::sync::{Outcome, Waiter};
-use super::tree_connect;
+use super::{files, tree_connect};
 use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
 use crate::abi::status::{INTERNAL_ERROR, Status};
 use crate::abi::tevent::{Events, Request};
@@ -104,8 +104,8 @@ fn change_entry(directory: Fsp, name: Name, operation: impl FnOnce() -> c_int) -
 }
 
 unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_int {
-    // A write time that a client sets is sticky by now.
-    let is_of_samba = !fsp.has(Flag::WriteTimeForced)
+    // A write time that a client sets is sticky by now. Samba sets it again when it loses that client.
+    let is_of_samba = (!fsp.has(Flag::WriteTimeForced) || files::is_disconnecting(fsp))
         && [times.atime, times.create_time].iter().all(|time| time.tv_nsec == TIME_OMITTED);
     let change = if is_of_samba { Change::WriteTime } else { Change::Metadata };
     // SAFETY: passed through.

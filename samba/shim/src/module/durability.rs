@@ -48,7 +48,8 @@ const CHANGED_WITHIN_NS: i64 = ANNOUNCED_FOR_NS / 2;
 /// A file is synced and reported when it has not changed for this long.
 const IDLE_AFTER_NS: u64 = 1_000_000_000;
 
-/// How often idle files are looked for, as long as there are changed ones.
+/// How often idle files are looked for, as long as there are changed ones. Less than [`CHANGED_WITHIN_NS`],
+/// so that the announcement of a slow write is renewed in time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many files are synced in the background at the same time. Each takes a thread.
@@ -196,12 +197,16 @@ impl Drop for Forgets {
 pub(super) fn before_change(file: FileId, change: Change) {
     unsynced::note(file, Part::Inode);
     announce(file, change, CHANGED_WITHIN_NS);
+    // The first announcement has expired if it has waited for an election. Otherwise this does nothing.
+    announce(file, change, CHANGED_WITHIN_NS);
 }
 
 /// The same for an asynchronous write.
 pub(super) fn before_write(file: FileId, change: Change) {
     before_change(file, change);
-    files::with(file, |known| known.writing += 1);
+    if files::with(file, |known| known.writing += 1).is_some() {
+        poll_later();
+    }
 }
 
 /// Notes a change that was made, or has failed halfway. The next response waits for its sync.
@@ -435,21 +440,16 @@ fn report(file: FileId, changes: u64, synced: FileStamp) {
     let request = files::with(file, |known| {
         known.note_clock(synced);
         (known.of_clients <= changes && !known.has_failed).then(|| {
-            // If Samba has set the write time since, the announcement of that stays valid.
             known.announced.is_dirty = false;
-            let until_ns =
-                if known.changes == changes { mem::take(&mut known.announced).until_ns } else { 0 };
+            // The announcement stays valid for a write in flight, and for a write time that Samba has set since.
+            let is_at_rest = known.changes == changes && known.writing == 0;
+            let until_ns = if is_at_rest { mem::take(&mut known.announced).until_ns } else { 0 };
             Request::Synced { file: file.key(), opens: known.open_ids(), until_ns, synced }
         })
     });
     if let Some(Some(request)) = request {
         // If the cluster does not record it, the opens stay dirty there, which is safe.
         connection::ask(&request, Vec::new());
-        // A write may still reach the file, also after its client is lost. No client knows of it yet.
-        if files::with(file, |known| known.writing > 0) == Some(true) {
-            announce(file, Change::WriteTime, 0);
-            poll_later();
-        }
     }
 }
 
@@ -515,11 +515,17 @@ fn poll() {
     });
     let is_settling =
         |file| files::with(file, |known| known.background.as_ref().map(|(sync, ..)| !sync.has_ended()));
-    let is_idle = |known: &mut File| !known.is_syncing && now_ns() - known.changed_at_ns >= IDLE_AFTER_NS;
+    let is_idle = |known: &mut File| {
+        known.writing == 0 && !known.is_syncing && now_ns() - known.changed_at_ns >= IDLE_AFTER_NS
+    };
     let mut settling = changed.iter().filter(|file| is_settling(**file) == Some(Some(true))).count();
     for &file in &changed {
         // Writes still wait if Samba has cancelled the sync before theirs.
         sync_waiting(file);
+        if files::with(file, |known| known.writing > 0) == Some(true) {
+            // A write in flight may reach the file at any time. No client knows of it yet.
+            announce(file, Change::WriteTime, CHANGED_WITHIN_NS);
+        }
         match is_settling(file).flatten() {
             Some(false) => end_background_sync(file),
             None if settling < BACKGROUND_SYNCS_MAX && files::with(file, is_idle) == Some(true) => {

@@ -105,6 +105,12 @@ pub(crate) fn closes_only_open(key: &[u8]) -> bool {
         && fence::page().is_some_and(|page| !page.may_share_file(key))
 }
 
+/// Whether the client of a handle is lost, and Samba is about to keep the open for it.
+pub(super) fn is_disconnecting(fsp: Fsp) -> bool {
+    with(fsp.file_id(), |known| known.opens.iter().any(|open| open.fsp == fsp && open.is_disconnecting))
+        == Some(true)
+}
+
 impl File {
     pub(super) fn open_ids(&self) -> Vec<u32> {
         self.opens.iter().map(|open| open.id).collect()
