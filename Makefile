@@ -14,7 +14,7 @@ test:
 FUZZ_SECONDS ?= 60
 
 fuzz:
-	fuzz/run $(FUZZ_SECONDS)
+	tests/fuzz/run $(FUZZ_SECONDS)
 
 # Plants bugs in a copy of the sources, and checks that the tests catch them. BUGS="one another" names some.
 planted-bugs:

@@ -23,7 +23,7 @@ groups:
           runbook: docs/runbook.md#holdfastnotmeasured
 
       - alert: HoldfastNodeSilent
-        expr: max by (node) (holdfast_peer_heard) == 0
+        expr: max by (node) (holdfast_peer_up) == 0
         for: 1m
         labels: { severity: critical }
         annotations:

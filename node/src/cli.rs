@@ -1,10 +1,11 @@
 //! The command line: `holdfast run`, and the commands of operators.
 //!
 //! Each verb has a module with its arguments and its output. This file has only their list and the exit
-//! codes. A verb reaches a node by [`crate::connect`]. The node answers the calls of `ops.proto` in
+//! codes. A verb reaches a node by [`crate::cli::connect`]. The node answers the calls of `ops.proto` in
 //! `rpc/ops.rs`.
 
 mod config;
+pub mod connect;
 mod dfs;
 mod doctor;
 mod events;
@@ -34,7 +35,7 @@ use clap_complete::Shell;
 use statedb::ClusterVersion;
 
 use self::findings::NeedsAttention;
-use crate::error_chain::chain;
+use crate::support::error_chain::chain;
 use crate::{daemon, telemetry};
 
 /// The exit codes, after the help of every command.

@@ -12,8 +12,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use statedb::{Limits, Millis, ShareName};
 
-use crate::dfs::config::DfsConfig;
-use crate::public_addresses::{self, PublicAddressConfig};
+use crate::steering::dfs::config::DfsConfig;
+use crate::steering::public_addresses::{self, PublicAddressConfig};
 use crate::telemetry::{self, LogFormat};
 
 /// Samba's persistent ids are divided into this many slots, so that two nodes never draw the same id. The
@@ -60,7 +60,7 @@ pub struct ClusterConfig {
     /// The name of the cluster, 1 to 64 bytes.
     pub name: String,
     /// Every node of the cluster.
-    pub nodes: Vec<Member>,
+    pub nodes: Vec<Peer>,
     /// The addresses to which clients connect, and which Holdfast moves between the nodes. Empty if something
     /// else moves them.
     #[serde(default)]
@@ -76,7 +76,7 @@ pub struct ClusterConfig {
 /// One node of the cluster.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-pub struct Member {
+pub struct Peer {
     /// Its id, 1 or more. An id is never given to another machine.
     pub id: u64,
     /// Where its peers and operators reach it: `host:port`.
@@ -84,7 +84,8 @@ pub struct Member {
 }
 
 /// Times in milliseconds. With the defaults, a client can reclaim its handle within a second of a node's
-/// death. These are the first times of a new cluster. Those in effect are in [`crate::settings::Times`].
+/// death. These are the first times of a new cluster. Those in effect are in
+/// [`crate::cluster::settings::Times`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Timing {
@@ -139,7 +140,7 @@ pub struct NodeConfig {
     /// not wait for the disk while all nodes work. Without it, every grant waits until a majority of the
     /// nodes has synced it.
     pub memory_dir: Option<PathBuf>,
-    /// The directory with the certificates of this node. See [`crate::tls`].
+    /// The directory with the certificates of this node. See [`crate::cluster::net::tls`].
     #[serde(default = "default_tls")]
     pub tls: PathBuf,
     /// Whether the address is used in plain text, without certificates. Only possible if all nodes run on one
@@ -152,7 +153,7 @@ pub struct NodeConfig {
     /// A unix socket through which an SMB server on this machine can reach the sidecar. Its owner and its
     /// group may use it.
     pub handle_socket: Option<PathBuf>,
-    /// The directory with the hooks of this node. See [`crate::hooks`].
+    /// The directory with the hooks of this node. See [`crate::smbd::hooks`].
     #[serde(default = "default_hooks_dir")]
     pub hooks_dir: PathBuf,
     /// Where to serve health and metrics over HTTP. By default they are not served.
@@ -541,7 +542,7 @@ impl Config {
 
     /// This node's entry among the cluster's.
     #[must_use]
-    pub fn member(&self) -> Option<&Member> {
+    pub fn member(&self) -> Option<&Peer> {
         self.cluster.nodes.iter().find(|member| member.id == self.node.id)
     }
 }

@@ -19,33 +19,39 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
 use tracing::{debug, info, warn};
 
-use crate::access::{CertificateName, Role};
+use crate::api::failovers;
+use crate::api::http;
+use crate::api::metrics::exposition::Sources;
+use crate::api::readiness::Readiness;
+use crate::api::rpc;
+use crate::api::rpc::attach::AttachPoint;
+use crate::api::rpc::events::EventService;
+use crate::api::rpc::handles::HandleService;
+use crate::api::rpc::listen::{self, Sorted};
+use crate::api::rpc::ops::OpsService;
+use crate::api::rpc::report::Reporter;
+use crate::cluster::leader_tasks;
+use crate::cluster::liveness;
+use crate::cluster::net::access::{CertificateName, Role};
+use crate::cluster::net::tls::Tls;
+use crate::cluster::net::transport::Transport;
+use crate::cluster::raft::{Answers, LogLimits, RaftNode, RaftNodeConfig};
+use crate::cluster::service_lease::ServiceLease;
 use crate::config::{Config, is_loopback};
-use crate::hooks::Hooks;
-use crate::idle_clients::IdleClients;
-use crate::lease::ServiceLease;
-use crate::metrics::exposition::Sources;
-use crate::public_addresses::{self, OwnAddresses};
-use crate::raft::{Answers, LogLimits, RaftNode, RaftNodeConfig};
-use crate::readiness::Readiness;
-use crate::rpc::attach::AttachPoint;
-use crate::rpc::events::EventService;
-use crate::rpc::handles::HandleService;
-use crate::rpc::listen::{self, Sorted};
-use crate::rpc::ops::OpsService;
-use crate::rpc::report::Reporter;
-use crate::smb::problems::Problems;
-use crate::smb::processes::Processes;
-use crate::smb::service::SmbService;
-use crate::tls::Tls;
-use crate::transport::Transport;
-use crate::{dfs, failovers, http, liveness, os, rpc, upkeep};
+use crate::smbd::hooks::Hooks;
+use crate::smbd::problems::Problems;
+use crate::smbd::processes::Processes;
+use crate::smbd::service::SmbService;
+use crate::steering::dfs;
+use crate::steering::idle_clients::IdleClients;
+use crate::steering::public_addresses::{self, OwnAddresses};
+use crate::support::os;
 
 /// How long this node's own address may take to answer. This process itself gives the answer.
-const ANSWERS_ITSELF_WITHIN: Duration = Duration::from_secs(2);
+const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long open connections may take to end when this process shuts down.
-const SHUTDOWN_WITHIN: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// File mode of the lease page beside the unix socket for SMB servers. The users of the socket may read the
 /// page.
@@ -68,7 +74,7 @@ pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()>
     // As a task, so that a panic becomes an error.
     let result = runtime.block_on(runtime.spawn(run_until_stopped(Arc::new(config), newest_version)));
     // A thread that is still blocked must not delay the end of this process.
-    runtime.shutdown_timeout(SHUTDOWN_WITHIN);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result?
 }
 
@@ -194,11 +200,11 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
         idle_clients: Arc::clone(&idle_clients),
     };
     let mut serving = JoinSet::new();
-    let Sorted { calls, lanes, beats } =
+    let Sorted { calls, peer_streams, beats } =
         listen::sorted(listener, transport.clone()).context("cannot start the listener thread")?;
     raft.liveness().serve(beats);
-    let serve_lanes = Arc::clone(&raft).serve_lanes(lanes);
-    tokio::spawn(stop.clone().run_until_cancelled_owned(serve_lanes));
+    let serve_peer_streams = Arc::clone(&raft).serve_peer_streams(peer_streams);
+    tokio::spawn(stop.clone().run_until_cancelled_owned(serve_peer_streams));
     let peers = raft.server(answers);
     let handles = HandleService::server(Arc::clone(&raft), point.clone());
     let events = EventService::server(Arc::clone(&raft), point.clone());
@@ -237,8 +243,8 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
     }
     let node = NodeId(config.node.id);
     tokio::spawn(failovers::report(Arc::clone(&raft), node, stop.clone()));
-    tokio::spawn(upkeep::run(Arc::clone(&raft), stop.clone()));
-    tokio::spawn(upkeep::hand_over_while_drained(Arc::clone(&raft), stop.clone()));
+    tokio::spawn(leader_tasks::run(Arc::clone(&raft), stop.clone()));
+    tokio::spawn(leader_tasks::hand_over_while_drained(Arc::clone(&raft), stop.clone()));
     let hooks = Arc::new(Hooks::new(config.node.hooks_dir.clone(), &config.node.data_dir, Arc::clone(&raft)));
     tokio::spawn(Arc::clone(&hooks).follow_nodes(stop.clone()));
     tokio::spawn(Arc::clone(&own_addresses).run(stop.clone()));
@@ -277,7 +283,7 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
     }
     raft.shutdown().await;
     let served = async { while serving.join_next().await.is_some() {} };
-    if tokio::time::timeout(SHUTDOWN_WITHIN, served).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, served).await.is_err() {
         warn!("closing connections that are still open");
     }
     ended.map(drop)
@@ -420,8 +426,8 @@ async fn require_to_be_alone(
 ) -> anyhow::Result<()> {
     let address = &config.member().context("the configuration does not name its own node")?.address;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?
-        .connect_timeout(ANSWERS_ITSELF_WITHIN)
-        .timeout(ANSWERS_ITSELF_WITHIN);
+        .connect_timeout(SELF_CHECK_TIMEOUT)
+        .timeout(SELF_CHECK_TIMEOUT);
     let status = async {
         let mut client = OpsClient::new(transport.channel(&endpoint, address, None));
         anyhow::Ok(client.status(StatusRequest::default()).await?.into_inner())

@@ -3,7 +3,7 @@
 //! ```text
 //!  world ── every millisecond ──► network ► each node ► clients ► checks
 //!    │                                        │
-//!    └─ faults                                └─ the real RaftNode, leases, heartbeats, lanes, stores
+//!    └─ faults                                └─ the real RaftNode, leases, heartbeats, peer streams, stores
 //! ```
 //!
 //! One seed determines the cluster, what its clients do, and what goes wrong: links that are cut (also in one
@@ -28,9 +28,9 @@
 //! # What is simulated
 //!
 //! The nodes run the code of `holdfast run` from the stores to the SMB server's requests, with the default
-//! times. [`crate::os`] gives them connections, threads and the log. Functions of libc are replaced for their
-//! clocks and random numbers (`os.rs`). Each node has a tokio runtime of its own, whose time only passes when
-//! the world says so. A second of a cluster takes about a second of processor time.
+//! times. [`crate::support::os`] gives them connections, threads and the log. Functions of libc are replaced
+//! for their clocks and random numbers (`os.rs`). Each node has a tokio runtime of its own, whose time only
+//! passes when the world says so. A second of a cluster takes about a second of processor time.
 //!
 //! # What a seed reproduces
 //!

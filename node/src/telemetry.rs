@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 
-use crate::audit;
-use crate::raft::NOISY_TARGETS_FILTER;
+use crate::cluster::net::audit;
+use crate::cluster::raft::NOISY_TARGETS_FILTER;
 
-pub use crate::error_chain::chain;
+pub use crate::support::error_chain::chain;
 
 /// The form of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]

@@ -53,7 +53,7 @@ fn ask<R>(
 }
 
 /// The result of the client's first request, for the number of its node, if these bytes are the reply.
-fn first_answer(bytes: Vec<u8>) -> Result<u32, CtdbError> {
+fn first_response(bytes: Vec<u8>) -> Result<u32, CtdbError> {
     let server = move |mut stream: UnixStream| {
         stream.write_all(&bytes).expect("the client reads");
         wait_for_the_end(&mut stream);
@@ -69,12 +69,12 @@ fn wait_for_the_end(stream: &mut UnixStream) {
 
 #[test]
 fn correct_reply_is_accepted() {
-    assert_eq!(first_answer(reply(1, 7, b"")).unwrap(), 7);
+    assert_eq!(first_response(reply(1, 7, b"")).unwrap(), 7);
     // ctdbd rounds lengths up.
-    assert_eq!(first_answer(packet(REPLY_CONTROL, 1, &words(&[7, 0, 0, 0]))).unwrap(), 7);
+    assert_eq!(first_response(packet(REPLY_CONTROL, 1, &words(&[7, 0, 0, 0]))).unwrap(), 7);
     // Messages and late replies are ignored.
     let bytes = [packet(REQ_MESSAGE, 0, b"hello"), reply(9, 8, b""), reply(1, 7, b"")].concat();
-    assert_eq!(first_answer(bytes).unwrap(), 7);
+    assert_eq!(first_response(bytes).unwrap(), 7);
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn nonsense_is_an_error() {
         ("a message that is not there", packet(REPLY_CONTROL, 1, &words(&[0, 4, u32::MAX, 0]))),
     ];
     for (what, bytes) in nonsense {
-        let answer = first_answer(bytes);
+        let answer = first_response(bytes);
         assert!(matches!(answer, Err(CtdbError::Packet(_))), "{what}: {answer:?}");
     }
 }

@@ -71,7 +71,7 @@ pub use open::{
 };
 pub use open_table::{CopiedOpens, OpenCounts, Slot};
 pub use oplock::{Lease, LeaseEpoch, LeaseState, LeaseVersion, Oplock, OplockLevel, OplockState};
-pub use outcome::{DurableAnswer, Opened, OpenedHow, Outcome};
+pub use outcome::{DurableResponse, Opened, OpenedHow, Outcome};
 pub use public_address::PublicAddress;
 pub use rejection::Rejection;
 pub use reported::file_state::{FileChanging, FileStamp, FileState, FileSynced};

@@ -37,7 +37,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 const MACHINE_SID: &str = "S-1-5-21-1-2-3";
 
 /// Time limit for each operation of smbd.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
 
 /// The access that a Windows client asks for to read and write.
@@ -199,7 +199,7 @@ impl Scene {
         let other = self.client(10).connect(self.smbd.address()).await?;
         let share = self.share(&other).await?;
         let waiting = tokio::spawn(async move { share.create(plain("wanted.txt")).await });
-        breaks.next(PATIENCE).await.ok_or("the lease is not broken")?;
+        breaks.next(TIMEOUT).await.ok_or("the lease is not broken")?;
         // The waiting smbd stores the record once more after it has sent the break.
         time::sleep(Duration::from_secs(1)).await;
         out.write(
@@ -283,7 +283,7 @@ impl Scene {
             }
             Ok(())
         };
-        time::timeout(PATIENCE, is_empty).await.map_err(|_| format!("{database} still has records"))?
+        time::timeout(TIMEOUT, is_empty).await.map_err(|_| format!("{database} still has records"))?
     }
 
     /// Creates the file of a request, so that the shim can be told to report the stores of its records.

@@ -20,7 +20,7 @@ use harness::{
 use statedb::{EventKind, Instance};
 
 /// Time limit for the whole program. It waits for a quorum if there is none.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Two SMB servers, and two clients that open the same file.
 #[derive(Debug, Parser)]
@@ -34,7 +34,7 @@ struct Arguments {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments = Arguments::parse();
-    tokio::time::timeout(PATIENCE, play(arguments)).await?
+    tokio::time::timeout(TIMEOUT, play(arguments)).await?
 }
 
 async fn play(Arguments { first, second }: Arguments) -> Result<(), Box<dyn Error>> {

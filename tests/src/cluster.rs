@@ -17,10 +17,9 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use node::{
-    access::{CertificateName, Role},
-    pki::Authority,
-};
+use node::cluster::net::access::CertificateName;
+use node::cluster::net::access::Role;
+use node::cluster::net::pki::Authority;
 use proto::pb::ops::v1::{
     DrainNodeRequest, Failover, FailoversRequest, HandlesRequest, StatusRequest, StatusResponse,
     TransferLeadershipRequest, UndrainNodeRequest, ops_client::OpsClient,
@@ -64,7 +63,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time limit for a sidecar to end after SIGTERM.
-const SIDECAR_ENDS_WITHIN: Duration = Duration::from_secs(10);
+const SIDECAR_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Pause between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -878,7 +877,7 @@ impl Cluster {
     pub async fn install(&mut self, node: usize, release: Release) -> Result<(), ClusterError> {
         self.nodes[node].release = release;
         if let Some(mut sidecar) = self.nodes[node].sidecar.take() {
-            sidecar.terminate(SIDECAR_ENDS_WITHIN).await?;
+            sidecar.terminate(SIDECAR_EXIT_TIMEOUT).await?;
         }
         self.start_sidecar(node)
     }

@@ -37,7 +37,7 @@ const OPENS_OF_ONE_MACHINE: usize = 1000;
 const PIPELINED: usize = 512;
 
 /// Time limit for any answer. A longer wait counts as no answer.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long a server stays attached after a step before its lease counts as kept: longer than any lease here.
 const STAY: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ pub enum ManyOpensError {
         source: SmbServerError,
     },
     /// An operation timed out.
-    #[error("{what} took longer than {PATIENCE:?}")]
+    #[error("{what} took longer than {TIMEOUT:?}")]
     TimedOut {
         /// The operation.
         what: &'static str,
@@ -338,5 +338,5 @@ fn cannot(what: &'static str) -> impl Fn(SmbServerError) -> ManyOpensError {
 }
 
 async fn within<T>(what: &'static str, work: impl Future<Output = T>) -> Result<T, ManyOpensError> {
-    time::timeout(PATIENCE, work).await.map_err(|_| ManyOpensError::TimedOut { what })
+    time::timeout(TIMEOUT, work).await.map_err(|_| ManyOpensError::TimedOut { what })
 }

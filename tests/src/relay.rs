@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     /// Time limit for data that should arrive.
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
     /// If nothing arrives within this time, nothing is expected to arrive.
     const SILENCE: Duration = Duration::from_millis(200);
@@ -312,12 +312,12 @@ mod tests {
             socket.bind((from, 0).into()).unwrap();
         }
         let near = socket.connect(address).await.unwrap();
-        let (far, _) = time::timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+        let (far, _) = time::timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
         (near, far)
     }
 
     async fn receive(stream: &mut TcpStream) -> u8 {
-        time::timeout(PATIENCE, stream.read_u8()).await.expect("it arrives").unwrap()
+        time::timeout(TIMEOUT, stream.read_u8()).await.expect("it arrives").unwrap()
     }
 
     async fn assert_silent_until_mended(
@@ -380,7 +380,7 @@ mod tests {
         near.write_u8(1).await.unwrap();
         assert_eq!(receive(&mut far).await, 1);
         near.shutdown().await.unwrap();
-        let end = time::timeout(PATIENCE, far.read_u8()).await.expect("the close arrives");
+        let end = time::timeout(TIMEOUT, far.read_u8()).await.expect("the close arrives");
         assert_eq!(end.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }
 }

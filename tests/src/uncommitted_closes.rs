@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Time limit for a restarted sidecar to find out which opens of its `smbd` are closed.
-const KNOWN_WITHIN: Duration = Duration::from_secs(30);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Pause between two looks at the opens.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
@@ -41,7 +41,7 @@ pub async fn check(mut cluster: Cluster) {
             sleep(LOOK_INTERVAL).await;
         }
     };
-    timeout(KNOWN_WITHIN, is_closed).await.expect("the next sidecar closes the open");
+    timeout(PROPAGATION_TIMEOUT, is_closed).await.expect("the next sidecar closes the open");
     // The sidecar serves `smbd` again.
     share.create(request(with_sidecar)).await.unwrap().close().await.unwrap();
 

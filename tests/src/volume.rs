@@ -29,7 +29,7 @@ use crate::{
 const LEN: u64 = 1 << 30;
 
 /// Time limit for all processes to stop using a file system.
-const RELEASED_WITHIN: Duration = Duration::from_secs(10);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A type of file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -199,7 +199,7 @@ impl Volume {
         fs::remove_dir(at)?;
         fs::create_dir(at)?;
         // While the old file system exists, it has the device for itself, and a mount would return it again.
-        let deadline = Instant::now() + RELEASED_WITHIN;
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
         while let Err(error) = File::options().read(true).custom_flags(libc::O_EXCL).open(&self.device) {
             if Instant::now() >= deadline {
                 return Err(io::Error::other(format!("{} is still in use: {error}", at.display())));

@@ -28,7 +28,7 @@ const UNLOCK: LockElement = LockElement::unlock(10, 5);
 
 /// Time limit for [`until_durable`]: how long the traces of a dead process may prevent a durable open. Under
 /// CTDB, most of it is the recovery.
-const DURABLE_WITHIN: Duration = Duration::from_secs(60);
+const DURABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Pause between two attempts.
 const DURABLE_INTERVAL: Duration = Duration::from_millis(50);
@@ -145,7 +145,7 @@ pub async fn reclaim(share: &Tree, open: &Opened) -> Result<Opened, ReclaimError
 /// Opens a file repeatedly until the open is durable with a batch oplock. The traces of a dead process may
 /// prevent that for a while. The error is the last obstacle.
 pub async fn until_durable(share: &Tree, path: &str) -> Result<Opened, String> {
-    let deadline = Instant::now() + DURABLE_WITHIN;
+    let deadline = Instant::now() + DURABLE_TIMEOUT;
     loop {
         let has_contradicting_open = match share.create(CreateRequest::durable_v2_with_batch(path)).await {
             Ok(open) if open.is_durable() => return Ok(open),

@@ -8,12 +8,14 @@ use std::{
 };
 
 use harness::cluster::{Cluster, ClusterOptions, node_id};
-use node::{
-    config::Config,
-    connect::Target,
-    pki::Authority,
-    tls::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE},
-};
+use node::cli::connect::Target;
+use node::cluster::net::pki::Authority;
+use node::cluster::net::tls;
+use node::cluster::net::tls::CA_FILE;
+use node::cluster::net::tls::CERTIFICATE_FILE;
+use node::cluster::net::tls::KEY_FILE;
+use node::cluster::net::tls::REVOKED_FILE;
+use node::config::Config;
 use proto::pb::{
     handles::v1::{AttachRequest, handle_service_client::HandleServiceClient},
     ops::v1::{ChangeSettingsRequest, Setting, StatusRequest, StatusResponse, ops_client::OpsClient},
@@ -42,7 +44,7 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Means "it hangs".
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a node logs when it uses changed certificates.
 const READ_AGAIN: &str = "the certificates were read again";
@@ -150,10 +152,10 @@ async fn each_role_has_its_rights(cluster: &Cluster) {
     let mut events = server.attach(attach).await.unwrap().into_inner();
     assert!(events.message().await.unwrap().is_some(), "it is attached");
 
-    // A lane between nodes.
-    let mut lane = open(cluster, Some(&viewer)).await;
-    lane.write_all(b"HOLDFAST").await.unwrap();
-    lane.read_u8().await.expect_err("it is closed");
+    // A peer stream between nodes.
+    let mut peer_stream = open(cluster, Some(&viewer)).await;
+    peer_stream.write_all(b"HOLDFAST").await.unwrap();
+    peer_stream.read_u8().await.expect_err("it is closed");
 }
 
 async fn a_node_speaks_only_for_itself(cluster: &Cluster) {
@@ -224,7 +226,7 @@ async fn revoke(cluster: &mut Cluster, nodes: &[usize]) {
                 time::sleep(Duration::from_millis(50)).await;
             }
         };
-        time::timeout(PATIENCE, read_again).await.expect("the node reads the list");
+        time::timeout(TIMEOUT, read_again).await.expect("the node reads the list");
     }
 }
 
@@ -239,10 +241,10 @@ async fn a_certificate_is_replaced_and_the_old_one_revoked(cluster: &mut Cluster
 
     cluster.wait_for_log(0, "the certificate of the other end was revoked").await.unwrap();
     for node in 0..cluster.len() {
-        let all_are_heard = |status: &StatusResponse| {
-            status.leader.is_some() && status.nodes.iter().all(|node| node.is_heard)
+        let all_are_reachable = |status: &StatusResponse| {
+            status.leader.is_some() && status.nodes.iter().all(|node| node.is_reachable)
         };
-        cluster.wait_until("every node heard again", node, all_are_heard).await.unwrap();
+        cluster.wait_until("every node heard again", node, all_are_reachable).await.unwrap();
     }
     let refusal = refusal(cluster, Some(&former)).await;
     assert!(refusal.contains("CertificateRevoked"), "{refusal}");
@@ -253,7 +255,7 @@ async fn a_node_with_a_revoked_certificate_is_excluded(cluster: &mut Cluster) {
     revoke(cluster, &[0, 1]).await;
     let is_excluded = |status: &StatusResponse| {
         status.leader.is_some_and(|leader| leader != 3)
-            && status.nodes.iter().all(|node| node.is_heard == (node.node_id != 3))
+            && status.nodes.iter().all(|node| node.is_reachable == (node.node_id != 3))
     };
     for node in [0, 1] {
         cluster.wait_until("node 3 excluded", node, is_excluded).await.unwrap();

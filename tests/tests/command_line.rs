@@ -290,7 +290,7 @@ async fn every_command_answers_its_question() {
     // It may have been the leader.
     let is_replaced = |status: &StatusResponse| {
         let dead = &status.nodes[2];
-        status.leader.is_some_and(|leader| leader != 3) && !dead.is_heard && !dead.up
+        status.leader.is_some_and(|leader| leader != 3) && !dead.is_reachable && !dead.up
     };
     cluster.wait_until("node 3 is silent, and another node leads", 0, is_replaced).await.unwrap();
     let status = printed(&operator.ask(&cluster, 0, "status", &[]), 3);

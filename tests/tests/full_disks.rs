@@ -19,7 +19,7 @@ use tokio::time;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
 
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The size of each disk, in MiB. The files of a new node and the entries of these tests need less.
 const DISK_MEBIBYTES: u32 = 64;
@@ -46,7 +46,7 @@ async fn open_until_refused(
     let mut granted = Vec::new();
     loop {
         let create = machine.durable_create(&format!("file {} of node {node}", granted.len()), RWH);
-        let answer = time::timeout(PATIENCE, server.create(create.clone(), || {})).await;
+        let answer = time::timeout(TIMEOUT, server.create(create.clone(), || {})).await;
         match answer.expect("a CREATE is answered, or the lease ends") {
             Ok(answer) => granted.push((create, answer.opened.durable_file_id)),
             Err(SmbServerError::Stopped | SmbServerError::AnswerLost) => return granted,
@@ -106,7 +106,7 @@ async fn fill_all_disks(options: ClusterOptions) {
         disks.push(disk);
     }
     cluster.start_all().await.unwrap();
-    let servers = time::timeout(PATIENCE, cluster.attach_servers()).await.expect("in time").unwrap();
+    let servers = time::timeout(TIMEOUT, cluster.attach_servers()).await.expect("in time").unwrap();
     let machine = SimulatedClient::new();
 
     let opening = servers.iter().enumerate().map(|(node, server)| open_until_refused(server, &machine, node));
@@ -130,7 +130,7 @@ async fn fill_all_disks(options: ClusterOptions) {
         reclaim(sidecar, &machine, granted)
     });
     tokio::select! {
-        all = time::timeout(PATIENCE, join_all(reclaims)) => drop(all.expect("the cluster recovers")),
+        all = time::timeout(TIMEOUT, join_all(reclaims)) => drop(all.expect("the cluster recovers")),
         () = restart_sidecars(&mut cluster) => {}
     }
 }

@@ -42,7 +42,7 @@ const SHARE: &str = "projects";
 const CONFIGURATIONS: [&str; 2] = ["/etc/samba/smb.conf", "/etc/holdfast/holdfast.toml"];
 
 /// Means "it hangs".
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A copy of this machine. It ends with this value.
 struct Machine {
@@ -138,12 +138,12 @@ impl Machine {
 /// Waits for a value.
 #[track_caller]
 fn until<T>(what: &str, mut value: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(value) = value() {
             return value;
         }
-        assert!(Instant::now() < deadline, "after {PATIENCE:?} it is still not so that {what}");
+        assert!(Instant::now() < deadline, "after {TIMEOUT:?} it is still not so that {what}");
         thread::sleep(Duration::from_millis(50));
     }
 }
@@ -282,7 +282,7 @@ fn samba_and_tools_or_skip() -> Option<SambaTools> {
 }
 
 async fn connect(client: &Client, address: &str) -> (Session, Tree) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let connected = async {
             let session = client.connect(format!("{address}:445").parse().unwrap()).await?;

@@ -32,7 +32,7 @@ const MACHINE: &str = "HOLDFAST_LINUX_CLIENT";
 const DEFAULT_MACHINE: &str = "/var/cache/holdfast/linux-client";
 
 /// The limit for the boot and for each step. The boot takes seconds, and a step takes a fraction of one.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The number of lines that `tests/linux/init` writes, and the line after which it is idle.
 const LINES: usize = 60;
@@ -74,9 +74,9 @@ impl Machine {
     }
 
     /// Waits until the client writes this message.
-    async fn says(&mut self, wanted: &str, patience: Duration) {
+    async fn says(&mut self, wanted: &str, timeout: Duration) {
         let mut said = Vec::new();
-        let found = timeout(patience, async {
+        let found = tokio::time::timeout(timeout, async {
             while let Ok(Some(line)) = self.console.next_line().await {
                 said.push(line);
                 let line = said.last().map(|line| line.trim_end()).unwrap_or_default();
@@ -105,7 +105,7 @@ async fn the_kernels_client_keeps_its_handles() {
         let arguments =
             format!("share={SHARE} port={port} user={user} password={password} idle={}", idle.as_secs());
         let mut client = Machine::start(&machine, &arguments);
-        client.says(&format!("client: wrote {IDLE_AFTER}"), PATIENCE).await;
+        client.says(&format!("client: wrote {IDLE_AFTER}"), TIMEOUT).await;
         tokio::time::sleep(idle).await;
 
         // Newer versions break the handle caching of a file that is unlinked. Then its open is not kept for
@@ -114,10 +114,10 @@ async fn the_kernels_client_keeps_its_handles() {
         let before = handles(&cluster, 1).await;
         assert_eq!(before.len(), if keeps_unlinked { 2 } else { 1 }, "Samba {version}: {before:?}");
         cluster.kill(0).unwrap();
-        client.says(&format!("client: wrote {}", IDLE_AFTER + 20), PATIENCE).await;
+        client.says(&format!("client: wrote {}", IDLE_AFTER + 20), TIMEOUT).await;
         let after = handles(&cluster, 1).await;
         assert!(before.is_subset(&after), "Samba {version}: {before:?} became {after:?}");
-        client.says("client: done", PATIENCE).await;
+        client.says("client: done", TIMEOUT).await;
 
         let written = fs::read_to_string(cluster.site().share_dir().join("log")).unwrap();
         let expected: String = (1..=LINES).map(|line| format!("line {line}\n")).collect();

@@ -17,7 +17,7 @@ use tokio::{sync::Mutex, time};
 const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
 
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Several service leases: a server that is still attached after that has had its lease extended.
 const SEVERAL_LEASES: Duration = Duration::from_secs(3);
@@ -28,7 +28,7 @@ static ALONE: Mutex<()> = Mutex::const_new(());
 /// A cluster, with a server beside each sidecar.
 async fn start(options: ClusterOptions) -> (Cluster, Vec<SmbServer>) {
     let cluster = Cluster::start(options).await.unwrap();
-    let servers = time::timeout(PATIENCE, cluster.attach_servers()).await;
+    let servers = time::timeout(TIMEOUT, cluster.attach_servers()).await;
     (cluster, servers.expect("they are attached in time").unwrap())
 }
 
@@ -40,7 +40,7 @@ async fn assert_keeps_its_lease(server: &SmbServer, node: usize) {
 /// Opens a file at a server, and checks that the open is durable.
 async fn assert_grants(server: &SmbServer, path: &str) {
     let create = SimulatedClient::new().durable_create(path, RWH);
-    let granted = time::timeout(PATIENCE, server.create(create, || {})).await;
+    let granted = time::timeout(TIMEOUT, server.create(create, || {})).await;
     let granted = granted.expect("a CREATE is answered in time").unwrap();
     assert!(granted.opened.durable.is_some(), "{granted:?}");
 }

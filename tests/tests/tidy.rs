@@ -91,7 +91,7 @@ const FORBIDDEN: [Forbidden; 5] = [
     },
     // The store knows nothing of opens.
     Forbidden { below: "statedb/src/store", except: "nothing", words: &["crate::state", "OpenDescription"] },
-    Forbidden { below: "", except: "node/src/raft", words: &["openraft::"] },
+    Forbidden { below: "", except: "node/src/cluster/raft", words: &["openraft::"] },
     // Nothing is left to be done later.
     Forbidden { below: "", except: "nothing", words: &["todo!(", "unimplemented!(", "dbg!("] },
 ];
@@ -119,13 +119,13 @@ fn code_contains_no_words_that_are_forbidden_there() {
 /// The crates, each with all that it may depend on. `None`: anything.
 const LAYERS: [(&str, Option<&[&str]>); 9] = [
     ("statedb", Some(&[])),
-    ("raft-model", Some(&[])),
+    ("tests/raft-model", Some(&[])),
     ("samba/frame", Some(&[])),
     // Whatever smbd preloads must not surprise it.
     ("samba/shim", Some(&["frame"])),
     ("samba", Some(&["frame", "statedb"])),
     ("proto", Some(&["statedb"])),
-    ("fuzz", Some(&["frame", "proto", "samba", "statedb"])),
+    ("tests/fuzz", Some(&["frame", "proto", "samba", "statedb"])),
     ("node", Some(&["frame", "proto", "samba", "statedb"])),
     ("tests", None),
 ];
@@ -337,7 +337,7 @@ fn wrong_command(command: &str) -> Option<String> {
         ["cargo", "run" | "test", ..] => {
             let kinds = [("--example", "examples"), ("--test", "tests")];
             let (name, folder) = kinds.iter().find_map(|(option, folder)| Some((after(option)?, folder)))?;
-            let members = ["statedb", "proto", "samba", "samba/shim", "node", "tests", "fuzz"]
+            let members = ["statedb", "proto", "samba", "samba/shim", "node", "tests", "tests/fuzz"]
                 .map(|member| root().join(member));
             let is_there = |member: &PathBuf| {
                 let target = member.join(folder).join(name);
@@ -431,7 +431,7 @@ fn unknown_metrics(text: &str, source: &str) -> BTreeSet<String> {
 #[test]
 fn alerts_and_dashboards_fit_the_metrics_and_the_runbook() {
     let read = |path: &str| fs::read_to_string(root().join(path)).unwrap();
-    let source = read("node/src/metrics/exposition.rs");
+    let source = read("node/src/api/metrics/exposition.rs");
     let rules = read("deploy/monitoring/prometheus-alerts.yml");
     assert!(rules.contains("- alert: "));
     assert_eq!(alerts_without_entry(&rules, &read("docs/runbook.md")), [""; 0]);

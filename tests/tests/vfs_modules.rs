@@ -23,7 +23,7 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
 
 /// Much longer than a client waits for its share after the verdict, and shorter than the 15 s after which a
 /// tree connect is refused.
-const LET_IN_WITHIN: Duration = Duration::from_secs(10);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 const TIME_MACHINE: &str = "time machine";
 
@@ -174,7 +174,7 @@ async fn reclaim_all(session: &Session, smbd: &Smbd, opens: &[Opens]) {
         let asked_at = Instant::now();
         let tree = session.tree_connect(&smbd.share_called(share)).await;
         let tree = tree.unwrap_or_else(|refusal| panic!("{share}: {refusal}"));
-        assert!(asked_at.elapsed() < LET_IN_WITHIN, "{share}: let in after {:?}", asked_at.elapsed());
+        assert!(asked_at.elapsed() < ADMISSION_TIMEOUT, "{share}: let in after {:?}", asked_at.elapsed());
         let kept = reclaim(&tree, kept).await.unwrap_or_else(|lost| panic!("{share}: {lost:?}"));
         kept.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
         assert_eq!(kept.read(0x10_0000, 7).await.unwrap(), b"written", "{share}");

@@ -10,9 +10,9 @@ use serde_json::json;
 
 use super::output::{Output, Rows, json_lines, print, printable};
 use super::query::Query;
+use crate::cli::connect::ask;
 use crate::config::Config as NodeConfig;
-use crate::connect::ask;
-use crate::error_chain::chain;
+use crate::support::error_chain::chain;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Config {

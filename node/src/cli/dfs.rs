@@ -16,8 +16,8 @@ use super::output::{Output, Rows, json_lines, print, printable};
 use super::query::Query;
 use super::status;
 use crate::config::Config;
-use crate::dfs::order::{self, Services, Target};
-use crate::dfs::{Link, Namespace, links};
+use crate::steering::dfs::order::{self, Services, Target};
+use crate::steering::dfs::{Link, Namespace, links};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Dfs {

@@ -12,7 +12,7 @@ use super::query::Query;
 use super::samba_check::SHIM;
 use super::status::{self, failures_left};
 use crate::config::Config;
-use crate::error_chain::chain;
+use crate::support::error_chain::chain;
 
 #[derive(Debug, Args)]
 pub(super) struct Doctor {

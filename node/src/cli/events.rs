@@ -14,7 +14,7 @@ use super::output::{
     terminal_width,
 };
 use super::query::Query;
-use crate::connect::ask;
+use crate::cli::connect::ask;
 
 /// Which events to show.
 #[derive(Debug, Args)]

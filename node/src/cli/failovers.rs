@@ -12,7 +12,7 @@ use statedb::{DurableFileId, Subject};
 use super::handles::close_reason;
 use super::output::{Output, Rows, json_lines, local_time, number_of_handles, print, printable, rfc3339};
 use super::query::Query;
-use crate::connect::{Connection, ask};
+use crate::cli::connect::{Connection, ask};
 
 /// More handles are only shown with `--all`. The first ones are lost, or had the least time left.
 pub(super) const HANDLES_MAX: usize = 10;

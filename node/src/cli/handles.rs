@@ -20,8 +20,8 @@ use super::output::{
     Output, Reader, Rows, json_lines, length, local_time, number_of_handles, print, printable, rfc3339,
 };
 use super::query::Query;
+use crate::cli::connect::{Connection, Target, ask};
 use crate::config::Config;
-use crate::connect::{Connection, Target, ask};
 
 /// `holdfast handles` with or without a verb.
 #[derive(Debug, Args)]

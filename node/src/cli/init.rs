@@ -18,10 +18,10 @@ use super::findings::{Findings, Verdict, text};
 use super::output::print;
 use super::pki::VALID_FOR;
 use super::samba_check::{RUNNING_SMBD, SHIM};
-use crate::access::{CertificateName, Role};
+use crate::cluster::net::access::{CertificateName, Role};
+use crate::cluster::net::pki::Authority;
 use crate::config::{Config, Problems, is_host_and_port};
-use crate::idle_clients::own_addresses;
-use crate::pki::Authority;
+use crate::steering::idle_clients::own_addresses;
 
 /// The sample configuration.
 const SAMPLE: &str = include_str!("../../../deploy/holdfast.toml");

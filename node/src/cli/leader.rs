@@ -7,7 +7,7 @@ use tonic::Code;
 
 use super::output::{Output, json_lines, print};
 use super::query::Query;
-use crate::connect::ask;
+use crate::cli::connect::ask;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Leader {

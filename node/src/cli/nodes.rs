@@ -17,20 +17,20 @@ use super::handles::user_names;
 use super::output::{Output, Reader, Rows, json_lines, number_of_handles, print, printable};
 use super::query::Query;
 use super::status;
-use crate::connect::{Connection, Target, ask};
+use crate::cli::connect::{Connection, Target, ask};
 
 /// How often the progress of a drain is read.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often the handles that are not durable are counted. The node reads all records of its smbd for that.
-const WAIT_EVERY: Duration = Duration::from_secs(2);
+const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// After this time without another reclaim, the command ends. A client that is idle may come much later, and
 /// some handles are never reclaimed: their clients were lost before they knew of them.
 const QUIET_FOR: Duration = Duration::from_secs(5);
 
 /// How long the hooks may take on a node without clients: one minute for `draining`, and 12 s for `released`.
-const HOOKS_RUN_WITHIN: Duration = Duration::from_secs(90);
+const HOOKS_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The end of a drain in the middle.
 const NO_LONGER_DRAINED: &str = "is not drained any more: a hook has failed, its clients could go nowhere, or an operator has undrained it; see `holdfast events`";
@@ -157,7 +157,7 @@ async fn all_handles_are_durable(node: &Connection, id: u64, output: Output) -> 
             ))?;
             shown = left;
         }
-        tokio::time::sleep(WAIT_EVERY).await;
+        tokio::time::sleep(WAIT_POLL_INTERVAL).await;
     }
 }
 
@@ -219,7 +219,7 @@ async fn follow(node: &Connection, id: u64, drain: u64, output: Output) -> anyho
             }
             (shown, changed_at) = (progress, Instant::now());
         }
-        if !hooks_have_run && emptied_at.elapsed() >= HOOKS_RUN_WITHIN {
+        if !hooks_have_run && emptied_at.elapsed() >= HOOKS_TIMEOUT {
             bail!(
                 "node {id} has no clients any more, but a hook fails and is repeated; see `holdfast events`"
             );
@@ -228,7 +228,7 @@ async fn follow(node: &Connection, id: u64, drain: u64, output: Output) -> anyho
         if is_empty && hooks_have_run && is_over {
             return Ok(moved);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -244,7 +244,7 @@ fn hooks_have_run(status: &StatusResponse, id: u64, drain: u64) -> bool {
     let node = status.nodes.iter().find(|node| node.node_id == id);
     node.is_none_or(|node| match &node.report {
         Some(report) => report.emptied_for.is_none_or(|emptied_for| emptied_for == drain),
-        None => !node.is_heard,
+        None => !node.is_reachable,
     })
 }
 

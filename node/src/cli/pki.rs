@@ -8,9 +8,9 @@ use clap::{Args, Subcommand};
 use time::OffsetDateTime;
 
 use super::output::{Rows, print};
-use crate::access::CertificateName;
-use crate::pki::{Authority, DAY, Issued};
-use crate::tls::REVOKED_FILE;
+use crate::cluster::net::access::CertificateName;
+use crate::cluster::net::pki::{Authority, DAY, Issued};
+use crate::cluster::net::tls::REVOKED_FILE;
 
 /// How long certificates are valid by default, in days.
 const VALID_FOR_DAYS: u32 = 730;

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::output::Output;
-use crate::connect::Target;
+use crate::cli::connect::Target;
 
 /// The node to query, and the format of its answer.
 #[derive(Debug, Args)]

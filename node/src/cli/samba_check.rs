@@ -24,8 +24,8 @@ use serde::{Deserialize, Serialize};
 use super::findings::{Finding, Findings, NeedsAttention, Verdict, text};
 use super::output::{Output, print};
 use crate::config::{ClusterConfig, Config, SambaConfig};
-use crate::dfs;
-use crate::smb::unprotected::Flaw;
+use crate::smbd::unprotected::Flaw;
+use crate::steering::dfs;
 use crate::telemetry::chain;
 
 /// Where the library that smbd preloads is installed.
@@ -35,7 +35,7 @@ pub(super) const SHIM: &str = "/usr/lib/holdfast/libholdfast_tdb.so";
 pub(super) const RUNNING_SMBD: &str = "running smbd";
 
 /// How long ctdbd may take to answer. It needs no other node for these answers.
-const CTDBD_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const CTDBD_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Samba {
@@ -280,7 +280,7 @@ impl Findings {
             return true;
         };
         let socket = &clustering.ctdbd_socket;
-        let asked = Connection::open(socket, CTDBD_ANSWERS_WITHIN)
+        let asked = Connection::open(socket, CTDBD_TIMEOUT)
             .and_then(|mut ctdbd| Ok((ctdbd.pnn(), ctdbd.cluster_lock()?, ctdbd.bans_are_allowed()?)));
         let (pnn, lock, bans_are_allowed) = match asked {
             Ok(answer) => answer,

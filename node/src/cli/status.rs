@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::findings::NeedsAttention;
 use super::output::{Output, Rows, bytes, json_lines, length, number_of_handles, print, printable};
 use super::query::Query;
-use crate::connect::{Connection, ask};
+use crate::cli::connect::{Connection, ask};
 
 /// More shares are listed only by `holdfast shares`: there may be one for each user.
 const SHARES_MAX: usize = 20;
@@ -135,7 +135,7 @@ impl Sidecar {
     fn of(node: &NodeStatus) -> Self {
         match &node.report {
             _ if node.refused_because.is_some() => Self::Refuses,
-            _ if !node.is_heard => Self::Silent,
+            _ if !node.is_reachable => Self::Silent,
             Some(report) if report.recovering.is_some() => Self::Recovers,
             Some(_) => Self::Answers,
             None => Self::Hangs,

@@ -24,9 +24,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::output::print;
 use super::{failovers, handles, status};
-use crate::connect::{Connection, Target, ask};
-use crate::error_chain::chain;
-use crate::http::{self, Answer, content, text};
+use crate::api::http::{self, Answer, content, text};
+use crate::cli::connect::{Connection, Target, ask};
+use crate::support::error_chain::chain;
 
 const HTML: &str = include_str!("ui.html");
 

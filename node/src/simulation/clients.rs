@@ -28,7 +28,7 @@ const IDLE_MS: u32 = 150;
 const CONNECT_AGAIN_MS: u32 = 20;
 
 /// A client that may lose its open gives it up after one of so many refused reclaims.
-const GIVE_UP_EVERY: u64 = 64;
+const GIVE_UP_INTERVAL: u64 = 64;
 
 /// What was promised and is not true.
 pub(super) type Violation = String;
@@ -212,7 +212,7 @@ impl Client {
             }
             // If the cluster has forgotten the end of its session, the open stays connected.
             (What::Reclaim, Outcome::Rejected(Rejection::OpenConnected { .. }), _)
-                if may_lose_open && asked.number.is_multiple_of(GIVE_UP_EVERY) =>
+                if may_lose_open && asked.number.is_multiple_of(GIVE_UP_INTERVAL) =>
             {
                 (self.connection, self.open) = (None, None);
             }

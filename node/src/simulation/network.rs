@@ -22,9 +22,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
 use super::os::Machine;
-use crate::os::real;
-use crate::rpc::listen::Listener;
-use crate::transport::Stream;
+use crate::api::rpc::listen::Listener;
+use crate::cluster::net::transport::Stream;
+use crate::support::os::real;
 
 /// The port of every node.
 const PORT: u16 = 4400;
@@ -40,7 +40,7 @@ const CONNECT_AGAIN_AFTER: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(11);
 
 /// How often that limit is checked. To read it takes a system call.
-const SILENCE_CHECKED_EVERY_MS: u64 = 50;
+const SILENCE_CHECK_INTERVAL_MS: u64 = 50;
 
 /// The address of a node.
 pub(super) fn address(node: u64) -> SocketAddr {
@@ -199,7 +199,7 @@ impl State {
         let is_cut = self.link(end.node, other.node).is_cut || self.link(other.node, end.node).is_cut;
         if is_cut {
             let silent_ms = self.now_ms - end.reached_at_ms;
-            if silent_ms.is_multiple_of(SILENCE_CHECKED_EVERY_MS) && silent_ms >= end.silence_max_ms() {
+            if silent_ms.is_multiple_of(SILENCE_CHECK_INTERVAL_MS) && silent_ms >= end.silence_max_ms() {
                 end.end(Some(io::ErrorKind::TimedOut), woken);
             }
         } else if !other.is_open && end.coming.is_empty() {

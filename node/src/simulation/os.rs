@@ -1,4 +1,4 @@
-//! The simulated operating system: what [`crate::os`] gives to a simulated node, and its clocks.
+//! The simulated operating system: what [`crate::support::os`] gives to a simulated node, and its clocks.
 //!
 //! A thread simulates if it has called [`simulate`]. All other threads of this process get the real things,
 //! so that the other unit tests work as ever.
@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 
 use super::network::Network;
 pub(crate) use super::network::{StdTcpStream, TcpStream};
-use crate::os::real;
+use crate::support::os::real;
 
 thread_local! {
     /// What the clocks of this thread show. `None` if it does not simulate.

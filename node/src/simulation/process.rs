@@ -15,13 +15,14 @@ use tracing::info_span;
 use super::network;
 use super::os::Machine;
 use super::smb_server::{self, Answer, Ask, Serving};
+use crate::api::rpc::listen::{self, Sorted};
+use crate::cluster::leader_tasks;
+use crate::cluster::liveness;
+use crate::cluster::net::transport::Transport;
+use crate::cluster::raft::{LogLimits, NoPeerRequests, RaftNode, RaftNodeConfig};
+use crate::cluster::service_lease::ServiceLease;
 use crate::config::Timing;
-use crate::error_chain::chain;
-use crate::lease::ServiceLease;
-use crate::raft::{LogLimits, NoAnswers, RaftNode, RaftNodeConfig};
-use crate::rpc::listen::{self, Sorted};
-use crate::transport::Transport;
-use crate::{liveness, upkeep};
+use crate::support::error_chain::chain;
 
 /// What is the same on all nodes of a cluster.
 #[derive(Clone, Copy, Debug)]
@@ -171,14 +172,14 @@ async fn run(
             return;
         }
     };
-    let (Sorted { calls, lanes, beats }, sort) = listen::sort_all(listener, Transport::PlainText);
+    let (Sorted { calls, peer_streams, beats }, sort) = listen::sort_all(listener, Transport::PlainText);
     tokio::spawn(sort);
     raft.liveness().serve(beats);
-    tokio::spawn(Arc::clone(&raft).serve_lanes(lanes));
-    let server = listen::server().add_service(raft.server(NoAnswers));
+    tokio::spawn(Arc::clone(&raft).serve_peer_streams(peer_streams));
+    let server = listen::server().add_service(raft.server(NoPeerRequests));
     tokio::spawn(server.serve_with_incoming(listen::calls(calls)));
     let stop = CancellationToken::new();
-    tokio::spawn(upkeep::run(Arc::clone(&raft), stop.clone()));
+    tokio::spawn(leader_tasks::run(Arc::clone(&raft), stop.clone()));
     tokio::spawn(liveness::lead(Arc::clone(&raft), stop));
     tokio::spawn(smb_server::run(Arc::clone(&raft), lease, Arc::clone(&shared), asked));
     let _ = shared.raft.set(Arc::clone(&raft));

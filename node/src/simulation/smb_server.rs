@@ -11,10 +11,10 @@ use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::process::Shared;
-use crate::lease::{LeaseInstant, ServiceLease};
-use crate::proposer::RequestError;
-use crate::raft::RaftNode;
-use crate::rpc::attach::{AttachPoint, AttachStream, Attached};
+use crate::api::rpc::attach::{AttachPoint, AttachStream, Attached};
+use crate::cluster::proposer::RequestError;
+use crate::cluster::raft::RaftNode;
+use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
 
 /// The pause between two attempts to attach.
 const ATTACH_AGAIN_AFTER: Duration = Duration::from_millis(20);

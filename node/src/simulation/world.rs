@@ -18,10 +18,10 @@ use super::faults::{Fault, Later};
 use super::network::Network;
 use super::os::{Disk, Machine};
 use super::process::{Process, Setup};
-use crate::raft::{LogLimits, StateDigest};
+use crate::cluster::raft::{LogLimits, StateDigest};
 
 /// How long a cluster without faults may take until all nodes serve, and all clients have what they want.
-const SETTLED_WITHIN_MS: u64 = 30_000;
+const SETTLE_TIMEOUT_MS: u64 = 30_000;
 
 /// How much longer it may take if a disk is lost after a power failure. The others may know of entries that
 /// only this disk had, and wait a minute for them.
@@ -57,7 +57,7 @@ const SYNC_MAX_MS: [u64; 3] = [3, 20, 60];
 
 /// The states are compared at every fourth log index. To compute a digest takes longer than to apply an
 /// entry.
-const COMPARE_EVERY: u64 = 4;
+const COMPARE_INTERVAL: u64 = 4;
 
 /// How many milliseconds the clocks of a machine count in a second. Two clocks drift apart by at most 36 ms
 /// in `node_down_after`, and `clock_skew_max` allows 50 ms.
@@ -233,7 +233,7 @@ impl World {
             repairs: BTreeMap::new(),
             digests: BTreeMap::new(),
             majority_has_forgotten: false,
-            settled_within_ms: SETTLED_WITHIN_MS,
+            settled_within_ms: SETTLE_TIMEOUT_MS,
             events: Vec::new(),
             trace: 0,
             dir,
@@ -374,7 +374,7 @@ impl World {
                 self.clients.check(state).map_err(|violation| format!("node {id}: {violation}"))?;
                 let applied = state.applied().map(|applied| applied.index);
                 let is_new = applied != node.seen && is_comparable;
-                let compared = applied.filter(|index| is_new && index % COMPARE_EVERY == 0);
+                let compared = applied.filter(|index| is_new && index % COMPARE_INTERVAL == 0);
                 let digest = compared.map(|index| {
                     state.check_invariants();
                     StateDigest::of(index, &state.snapshot())
@@ -391,17 +391,17 @@ impl World {
             {
                 return Err(format!("node {id} has another state than others after entry {index}"));
             }
-            if node.forgot_at_ms.is_some_and(|at_ms| at_ms + Node::REBUILT_WITHIN_MS < self.now_ms)
+            if node.forgot_at_ms.is_some_and(|at_ms| at_ms + Node::REBUILD_TIMEOUT_MS < self.now_ms)
                 && !is_recovering
             {
                 node.forgot_at_ms = None;
             }
         }
-        let takes_part = |node: &Node| {
+        let participates = |node: &Node| {
             let raft = node.process.as_ref().and_then(Process::raft);
             node.seen.filter(|_| raft.is_some_and(|raft| raft.recovery().is_none()))
         };
-        let applied: BTreeSet<_> = self.nodes.values().map(takes_part).collect();
+        let applied: BTreeSet<_> = self.nodes.values().map(participates).collect();
         if applied.len() == 1 && !applied.contains(&None) {
             self.majority_has_forgotten = false;
         }
@@ -455,7 +455,7 @@ impl World {
     fn majority_may_have_forgotten(&mut self) {
         let nodes = || self.nodes.values();
         if nodes().any(|node| node.forgot_at_ms.is_some()) && nodes().any(|node| node.machine.boot > 1) {
-            self.settled_within_ms = SETTLED_WITHIN_MS + LOST_ENTRIES_AWAITED_MS;
+            self.settled_within_ms = SETTLE_TIMEOUT_MS + LOST_ENTRIES_AWAITED_MS;
         }
         // Without directories in memory, only synced entries are acknowledged. But only the memory of a
         // leader shows that a damaged log has lost its end.
@@ -527,7 +527,7 @@ impl World {
 impl Node {
     /// How long a node takes at most to notice that its directory is an old copy, while all nodes are
     /// connected.
-    const REBUILT_WITHIN_MS: u64 = 10_000;
+    const REBUILD_TIMEOUT_MS: u64 = 10_000;
 
     /// Ends its process. Stores that are dropped write everything, unlike those of a killed process. So the
     /// stored state is reset to the moment before, and the log loses a part of what was not synced.

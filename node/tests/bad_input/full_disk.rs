@@ -17,7 +17,7 @@ use crate::smbd::Smbd;
 const ENTRIES_MAX: usize = 100_000;
 
 /// A node with a full disk must report it and end within this time.
-const ENDS_WITHIN: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Makes entries until the node accepts no more. Returns the shares of the acknowledged entries.
 fn fill_log(site: &Site, name_len: usize) -> BTreeSet<String> {
@@ -68,7 +68,7 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
     let began = Instant::now();
     let acknowledged = fill_log(&site, 64);
     assert_says_full(&site, &sidecar.wait_for_end(), "No space left on device");
-    assert!(began.elapsed() < ENDS_WITHIN, "it took {:?}", began.elapsed());
+    assert!(began.elapsed() < EXIT_TIMEOUT, "it took {:?}", began.elapsed());
 
     // The disk is still full, so the node reports it at the start.
     let sidecar = run();

@@ -18,7 +18,7 @@ use crate::smbd::{INSTANCE, Smbd, encoded, hello, store};
 const STRANGER_RUN_DIR: &str = "HOLDFAST_TEST_STRANGER_RUN_DIR";
 
 /// A correct process must be served within this time, even if many other connections are silent.
-const WELCOME_WITHIN: Duration = Duration::from_secs(20);
+const WELCOME_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Asserts that a connection is closed without an answer.
 #[track_caller]
@@ -345,7 +345,7 @@ fn silent_connections_do_not_block_others() {
     }
     assert_serves(&mut sidecar, &site);
     let waited = began.elapsed();
-    assert!(waited < WELCOME_WITHIN, "served after {waited:?}");
+    assert!(waited < WELCOME_TIMEOUT, "served after {waited:?}");
     assert_eq!(site.status()["role"], "leader");
     // The sidecar has closed the first ones, or soon will.
     assert_closed(&mut silent[0], "silence");

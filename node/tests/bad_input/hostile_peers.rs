@@ -13,9 +13,9 @@ use proto::pb::storage::v1 as storage;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::sidecar::{PATIENCE, Sidecar, Site, assert_says, wait_until};
+use crate::sidecar::{Sidecar, Site, TIMEOUT, assert_says, wait_until};
 
-/// The first bytes of a lane. Repeated here, so that a change of the protocol is noticed.
+/// The first bytes of a peer stream. Repeated here, so that a change of the protocol is noticed.
 const PREFACE: &[u8; 8] = b"HOLDFAST";
 
 /// The only running node of a cluster of three. It believes that the cluster is formed, and takes part.
@@ -49,7 +49,7 @@ impl Lonely {
 
     fn connect(&self) -> TcpStream {
         let stream = TcpStream::connect(self.site.address()).expect("it listens");
-        stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         stream
     }
 
@@ -57,14 +57,14 @@ impl Lonely {
         RaftClient::new(self.site.connect().await)
     }
 
-    /// Opens a lane as node 2 would.
-    fn lane(&self, purpose: pb::Lane) -> Lane {
-        let mut lane = Lane(self.connect());
-        lane.send(PREFACE);
-        lane.say(&pb::Hello { envelope: Some(self.envelope()), lane: purpose.into() });
-        let answer = lane.hear::<pb::HelloAnswer>().expect("an answer");
+    /// Opens a peer stream as node 2 would.
+    fn peer_stream(&self, purpose: pb::PeerStream) -> PeerStream {
+        let mut peer_stream = PeerStream(self.connect());
+        peer_stream.send(PREFACE);
+        peer_stream.say(&pb::Hello { envelope: Some(self.envelope()), peer_stream: purpose.into() });
+        let answer = peer_stream.hear::<pb::HelloResponse>().expect("an answer");
         assert_eq!(answer.refused_because, None);
-        lane
+        peer_stream
     }
 
     /// The envelope of a message from node 2.
@@ -81,9 +81,9 @@ impl Lonely {
 }
 
 /// A connection for frames.
-struct Lane(TcpStream);
+struct PeerStream(TcpStream);
 
-impl Lane {
+impl PeerStream {
     fn send(&mut self, bytes: &[u8]) {
         // Fails if the node has closed the connection.
         let _ = self.0.write_all(bytes);
@@ -183,7 +183,7 @@ async fn errors_for_invalid_messages_name_the_field() {
     let node = Lonely::start();
     let mut peer = node.peer().await;
     let envelope = Some(node.envelope());
-    let mut proposals = node.lane(pb::Lane::Proposals);
+    let mut proposals = node.peer_stream(pb::PeerStream::Proposals);
     let short =
         storage::RegisterNode { node_id: 2, instance: vec![1, 2, 3], ..storage::RegisterNode::default() };
     let short = storage::Command { command: Some(storage::command::Command::RegisterNode(short)) };
@@ -210,8 +210,8 @@ async fn errors_for_invalid_messages_name_the_field() {
     let headless = peer.install_snapshot(tokio_stream::iter([records])).await;
     assert_refused(headless, Code::InvalidArgument, &["head"]);
 
-    // Without a vote. The sender must be faulty, so the node closes the lane without an answer.
-    let mut entries = node.lane(pb::Lane::Entries);
+    // Without a vote. The sender must be faulty, so the node closes the peer stream without an answer.
+    let mut entries = node.peer_stream(pb::PeerStream::Entries);
     entries.say(&pb::AppendRequest::default());
     assert_eq!(entries.hear::<pb::AppendResponse>(), None);
     node.assert_well();
@@ -228,16 +228,16 @@ async fn a_term_that_no_cluster_can_have_reached_is_refused() {
     let request = pb::VoteRequest { envelope: Some(node.envelope()), vote: vote(false), last_log_id: None };
     let expected = ["VoteRequest.vote", "term 18446744073709551615"];
     assert_refused(peer.vote(request).await, Code::InvalidArgument, &expected);
-    let mut lane = node.lane(pb::Lane::Entries);
-    lane.say(&pb::AppendRequest { vote: vote(true), ..pb::AppendRequest::default() });
-    assert_eq!(lane.hear::<pb::AppendResponse>(), None);
+    let mut peer_stream = node.peer_stream(pb::PeerStream::Entries);
+    peer_stream.say(&pb::AppendRequest { vote: vote(true), ..pb::AppendRequest::default() });
+    assert_eq!(peer_stream.hear::<pb::AppendResponse>(), None);
     node.sidecar.wait_for_log("AppendRequest.vote: term 18446744073709551615 is too large");
     assert!(term() < 1000, "it has come to term {}", term());
 
     // The same message with a term that a cluster can have reached is accepted.
     let sound = pb::Vote { term: 1_000_000, voted_for: 2, committed: true };
-    let mut lane = node.lane(pb::Lane::Entries);
-    lane.say(&pb::AppendRequest { vote: Some(sound), ..pb::AppendRequest::default() });
+    let mut peer_stream = node.peer_stream(pb::PeerStream::Entries);
+    peer_stream.say(&pb::AppendRequest { vote: Some(sound), ..pb::AppendRequest::default() });
     wait_until(|| term() == 1_000_000, || format!("it has come to term {}", term()));
     node.assert_well();
 }
@@ -309,9 +309,9 @@ fn invalid_sequences_of_entries_are_refused() {
     ];
     let mut node = Lonely::start();
     for (what, request) in broken {
-        let mut lane = node.lane(pb::Lane::Entries);
-        lane.say(&request);
-        assert_eq!(lane.hear::<pb::AppendResponse>(), None, "{what} is acknowledged");
+        let mut peer_stream = node.peer_stream(pb::PeerStream::Entries);
+        peer_stream.say(&request);
+        assert_eq!(peer_stream.hear::<pb::AppendResponse>(), None, "{what} is acknowledged");
         node.sidecar.assert_lives();
     }
     node.assert_well();
@@ -323,7 +323,7 @@ async fn invalid_snapshots_are_refused() {
     let mut node = Lonely::start();
     let mut peer = node.peer().await;
     let voters = storage::VoterSet { node_ids: vec![1, 2, 3] };
-    let member = |node_id| storage::Member { node_id, address: "127.0.0.1:1".to_owned() };
+    let member = |node_id| storage::Peer { node_id, address: "127.0.0.1:1".to_owned() };
     let members = [1, 2, 3].map(member).to_vec();
     let membership = storage::Membership { configs: vec![voters], members };
     let head = |index| {
@@ -380,11 +380,11 @@ async fn invalid_snapshots_are_refused() {
 }
 
 #[test]
-fn lanes_of_strangers_are_refused_with_the_reason() {
+fn peer_streams_of_strangers_are_refused_with_the_reason() {
     let node = Lonely::start();
     let sound = node.envelope();
-    let entries = pb::Lane::Entries.into();
-    for (envelope, lane, expected) in [
+    let entries = pb::PeerStream::Entries.into();
+    for (envelope, peer_stream, expected) in [
         (None, entries, &["envelope"][..]),
         (
             Some(pb::Envelope { cluster: sound.cluster ^ 1, ..sound }),
@@ -397,21 +397,21 @@ fn lanes_of_strangers_are_refused_with_the_reason() {
             entries,
             &["from node 9 to node 1", "is an id used twice?"],
         ),
-        (Some(sound), 0, &["lane", "is unknown"]),
-        (Some(sound), 77, &["lane", "is unknown"]),
+        (Some(sound), 0, &["peer_stream", "is unknown"]),
+        (Some(sound), 77, &["peer_stream", "is unknown"]),
     ] {
-        let mut stranger = Lane(node.connect());
+        let mut stranger = PeerStream(node.connect());
         stranger.send(PREFACE);
-        stranger.say(&pb::Hello { envelope, lane });
-        let answer = stranger.hear::<pb::HelloAnswer>().expect("an answer");
+        stranger.say(&pb::Hello { envelope, peer_stream });
+        let answer = stranger.hear::<pb::HelloResponse>().expect("an answer");
         assert_says(&answer.refused_because.expect("it is refused"), expected);
-        assert_eq!(stranger.hear::<pb::HelloAnswer>(), None, "the lane is closed");
+        assert_eq!(stranger.hear::<pb::HelloResponse>(), None, "the peer stream is closed");
     }
     node.assert_well();
 }
 
 #[test]
-fn an_invalid_frame_only_ends_its_lane() {
+fn an_invalid_frame_only_ends_its_peer_stream() {
     let node = Lonely::start();
     let length = |length: u32| length.to_le_bytes().to_vec();
     for (what, bytes) in [
@@ -421,22 +421,22 @@ fn an_invalid_frame_only_ends_its_lane() {
         ("a field longer than its frame", [length(2), vec![0x12, 0x7f]].concat()),
     ] {
         // Sent instead of the hello, and after it.
-        let mut hello = Lane(node.connect());
+        let mut hello = PeerStream(node.connect());
         hello.send(PREFACE);
         hello.send(&bytes);
-        assert_eq!(hello.hear::<pb::HelloAnswer>(), None, "{what}");
-        for purpose in [pb::Lane::Entries, pb::Lane::Proposals] {
-            let mut lane = node.lane(purpose);
-            lane.send(&bytes);
-            assert_eq!(lane.hear::<pb::ProposeResponse>(), None, "{what} on {purpose:?}");
+        assert_eq!(hello.hear::<pb::HelloResponse>(), None, "{what}");
+        for purpose in [pb::PeerStream::Entries, pb::PeerStream::Proposals] {
+            let mut peer_stream = node.peer_stream(purpose);
+            peer_stream.send(&bytes);
+            assert_eq!(peer_stream.hear::<pb::ProposeResponse>(), None, "{what} on {purpose:?}");
         }
     }
     // A wrong preface, and an incomplete one.
-    let mut other = Lane(node.connect());
+    let mut other = PeerStream(node.connect());
     other.send(b"HTTP/1.1");
-    assert_eq!(other.hear::<pb::HelloAnswer>(), None);
-    drop(node.lane(pb::Lane::Entries));
-    let mut cut_off = node.lane(pb::Lane::Proposals);
+    assert_eq!(other.hear::<pb::HelloResponse>(), None);
+    drop(node.peer_stream(pb::PeerStream::Entries));
+    let mut cut_off = node.peer_stream(pb::PeerStream::Proposals);
     cut_off.send(&length(1000));
     drop(cut_off);
     node.assert_well();
@@ -450,12 +450,12 @@ fn a_message_above_the_limit_is_refused_before_memory_is_reserved() {
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a peak");
         peak.trim().trim_end_matches(" kB").parse().expect("a number")
     };
-    let mut lane = node.lane(pb::Lane::Proposals);
+    let mut peer_stream = node.peer_stream(pb::PeerStream::Proposals);
     let before = peak_kib();
     let long = vec![0; 64 * 1024 * 1024];
-    lane.send(&u32::try_from(long.len()).expect("it fits").to_le_bytes());
-    lane.send(&long);
-    assert_eq!(lane.hear::<pb::ProposeResponse>(), None);
+    peer_stream.send(&u32::try_from(long.len()).expect("it fits").to_le_bytes());
+    peer_stream.send(&long);
+    assert_eq!(peer_stream.hear::<pb::ProposeResponse>(), None);
     let taken = peak_kib() - before;
     assert!(taken < long.len() as u64 / 1024 / 2, "it took {taken} KiB");
     node.assert_well();

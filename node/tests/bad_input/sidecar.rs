@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
 /// After this time a test hangs. Longer than any step takes on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause between two checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -182,7 +182,7 @@ impl Site {
     /// A gRPC connection to this node.
     pub(crate) async fn connect(&self) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address())).expect("an address");
-        endpoint.timeout(PATIENCE).connect().await.expect("it listens")
+        endpoint.timeout(TIMEOUT).connect().await.expect("it listens")
     }
 
     /// The output of `holdfast status` for this node.
@@ -293,7 +293,7 @@ impl Sidecar {
     /// Waits until it ends by itself.
     #[track_caller]
     pub(crate) fn wait_for_end(mut self) -> Ended {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let status = loop {
             match self.child.try_wait().expect("it is our child") {
                 Some(status) => break status,
@@ -348,9 +348,9 @@ impl Drop for Sidecar {
 /// Waits until a condition is true.
 #[track_caller]
 pub(crate) fn wait_until(mut is_true: impl FnMut() -> bool, otherwise: impl FnOnce() -> String) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !is_true() {
-        assert!(Instant::now() < deadline, "after {PATIENCE:?}: {}", otherwise());
+        assert!(Instant::now() < deadline, "after {TIMEOUT:?}: {}", otherwise());
         thread::sleep(POLL_INTERVAL);
     }
 }

@@ -8,7 +8,7 @@ use frame::{Database, FrameBuffer, Record, Reply, Request};
 use samba::Layout;
 use samba::records::{NtTime, ServerId, TconGlobal};
 
-use crate::sidecar::PATIENCE;
+use crate::sidecar::TIMEOUT;
 
 /// The instance of `smbd` to which all processes in these tests belong.
 pub(crate) const INSTANCE: [u8; 16] = *b"one smbd, tested";
@@ -39,8 +39,8 @@ impl Smbd {
     /// Connects, and sends nothing.
     pub(crate) fn connect(run_dir: &Path) -> io::Result<Self> {
         let stream = UnixStream::connect(run_dir.join(frame::SOCKET_FILE))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         Ok(Self { stream, received: FrameBuffer::new(), request_id: 0 })
     }
 

@@ -1,10 +1,10 @@
 //! Conversions of `Outcome` and `Rejection`.
 
-use statedb::{DurableAnswer, Opened, Outcome, Rejection};
+use statedb::{DurableResponse, Opened, Outcome, Rejection};
 
 use super::field::*;
 use crate::pb::smb::v1 as pb;
-use pb::durable_answer::Context;
+use pb::durable_response::Context;
 use pb::outcome::Outcome as PbOutcome;
 use pb::rejection::Rejection as PbRejection;
 
@@ -27,9 +27,9 @@ oneofs! {
             Resilient = pb::Resilient { ; timeout = timeout_ms }
             SessionEnded = pb::SessionEnded { disconnected, closed }
     }
-    DurableAnswer = Context {
+    DurableResponse = Context {
         empty: V1;
-        message: V2 = pb::DurableAnswerV2 { persistent; timeout = timeout_ms }
+        message: V2 = pb::DurableResponseV2 { persistent; timeout = timeout_ms }
     }
     Rejection = PbRejection {
         empty:
@@ -69,7 +69,7 @@ oneofs! {
     }
 }
 oneof_messages! {
-    DurableAnswer = pb::DurableAnswer { context }
+    DurableResponse = pb::DurableResponse { context }
     Rejection = pb::Rejection { rejection }
 }
 messages! {

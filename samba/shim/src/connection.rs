@@ -56,7 +56,7 @@ const REFUSAL_COUNTS_FOR_NS: u64 = 1_000_000_000;
 const SLEEP_MAX_MS: c_int = 1000;
 
 /// The length of the longest answer to a hello: a refusal with its error.
-const HELLO_ANSWER_LEN_MAX: usize = HEADER_LEN + 1;
+const HELLO_RESPONSE_LEN_MAX: usize = HEADER_LEN + 1;
 
 /// The minimum number of the connection's descriptor. When a process dies, the kernel closes its descriptors
 /// from the highest number to the lowest. `smbd` gets its client's socket first, with a low number. So the
@@ -327,7 +327,7 @@ impl Connection {
             return true;
         }
         if !self.welcomed {
-            match self.hello_answer() {
+            match self.hello_response() {
                 Some(Reply::Fence) => fence::end_process(),
                 Some(Reply::Welcome) => self.welcome(),
                 Some(Reply::Refuse { tdb_error }) => {
@@ -346,13 +346,13 @@ impl Connection {
     }
 
     /// Reads the answer to the hello, if it is complete. A malformed answer counts as a refusal.
-    fn hello_answer(&self) -> Option<Reply> {
+    fn hello_response(&self) -> Option<Reply> {
         const NONSENSE: Reply = Reply::Refuse { tdb_error: TdbError::Io };
 
-        let mut answer = [0_u8; HELLO_ANSWER_LEN_MAX];
+        let mut answer = [0_u8; HELLO_RESPONSE_LEN_MAX];
         self.receive_whole(answer.get_mut(..HEADER_LEN)?, libc::MSG_PEEK)?;
         let len = answer.first_chunk().map_or(0, |len| u32::from_le_bytes(*len) as usize);
-        if !(HEADER_LEN..=HELLO_ANSWER_LEN_MAX).contains(&len) {
+        if !(HEADER_LEN..=HELLO_RESPONSE_LEN_MAX).contains(&len) {
             return Some(NONSENSE);
         }
         // The answer is removed from the socket. Otherwise the end of this process would reset the

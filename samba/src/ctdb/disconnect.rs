@@ -14,7 +14,7 @@ use crate::process::{self, CommandError};
 const SS: &str = "ss";
 
 /// The limit for one call of it.
-const CLOSED_WITHIN: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Closes the connections between the ctdbd of this node, which listens at `own`, and the one at `other`.
 /// Each then takes the other for dead. They connect again as soon as both respond.
@@ -30,5 +30,5 @@ pub fn close_connections(own: SocketAddr, other: SocketAddr) -> Result<(), Comma
         other.port(),
     );
     let arguments = ["--kill", "--tcp", "--numeric"].into_iter().chain(filter.split(' '));
-    process::output(OsStr::new(SS), &arguments.map(OsStr::new).collect::<Vec<_>>(), CLOSED_WITHIN).map(drop)
+    process::output(OsStr::new(SS), &arguments.map(OsStr::new).collect::<Vec<_>>(), CLOSE_TIMEOUT).map(drop)
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::connection::{Connection, CtdbError};
 
 /// Within this time, all nodes hear that a recovery has begun. CTDB tells them at the same moment.
-const ALL_NODES_KNOW_WITHIN: Duration = Duration::from_millis(20);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The state of this node's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl Connection {
         for other in others.into_iter().filter(|node| node.is_active()) {
             match self.generation(other.pnn) {
                 Ok(Some(theirs)) if theirs != generation => {
-                    thread::sleep(ALL_NODES_KNOW_WITHIN);
+                    thread::sleep(PROPAGATION_TIMEOUT);
                     let is_same = self.generation(own)? == Some(generation);
                     return Ok(if is_same { Membership::Stale } else { Membership::Undecided });
                 }

@@ -102,7 +102,7 @@ pub struct Opened {
     /// SMB2_LEASE_FLAG_BREAK_IN_PROGRESS.
     pub is_lease_breaking: bool,
     /// The durability context in the response, if any.
-    pub durable: Option<DurableAnswer>,
+    pub durable: Option<DurableResponse>,
 }
 
 /// How a client got its open.
@@ -118,7 +118,7 @@ pub enum OpenedHow {
 
 /// A durability context in a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DurableAnswer {
+pub enum DurableResponse {
     /// SMB2_CREATE_DURABLE_HANDLE_RESPONSE (MS-SMB2 2.2.14.2.3).
     V1,
     /// SMB2_CREATE_DURABLE_HANDLE_RESPONSE_V2 (MS-SMB2 2.2.14.2.12).
@@ -184,11 +184,11 @@ impl fmt::Display for Opened {
         }
         match durable {
             None => Ok(()),
-            Some(DurableAnswer::V1) => f.write_str(" durable=v1"),
-            Some(DurableAnswer::V2 { timeout, persistent: false }) => {
+            Some(DurableResponse::V1) => f.write_str(" durable=v1"),
+            Some(DurableResponse::V2 { timeout, persistent: false }) => {
                 write!(f, " durable=v2 timeout={timeout}")
             }
-            Some(DurableAnswer::V2 { timeout, persistent: true }) => {
+            Some(DurableResponse::V2 { timeout, persistent: true }) => {
                 write!(f, " durable=persistent timeout={timeout}")
             }
         }
@@ -273,11 +273,11 @@ mod tests {
             version: LeaseVersion::V2,
             parent: None,
         });
-        let v2 = |persistent| Some(DurableAnswer::V2 { timeout: Millis(60_000), persistent });
+        let v2 = |persistent| Some(DurableResponse::V2 { timeout: Millis(60_000), persistent });
         for (opened, line) in [
             (opened(OpenedHow::Created, Oplock::None, None), "opened open=7 action=created oplock=none"),
             (
-                opened(OpenedHow::Created, Oplock::Batch, Some(DurableAnswer::V1)),
+                opened(OpenedHow::Created, Oplock::Batch, Some(DurableResponse::V1)),
                 "opened open=7 action=created oplock=batch durable=v1",
             ),
             (

@@ -33,7 +33,7 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(90);
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Time limit for `ctdbd` to report its recovery state.
-const CTDB_ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+const CTDB_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often CTDB's recovery is polled.
 const WATCH_INTERVAL: Duration = Duration::from_millis(10);
@@ -242,7 +242,7 @@ type CtdbRecovery = u32;
 /// The newest recovery of this `ctdbd`; `None` while one is in progress. `ctdb status` is up to a second
 /// slower, because it looks for the leader first.
 fn newest_recovery(socket: &Path) -> Option<CtdbRecovery> {
-    let mut ctdbd = Connection::open(socket, CTDB_ANSWERS_WITHIN).ok()?;
+    let mut ctdbd = Connection::open(socket, CTDB_TIMEOUT).ok()?;
     let own = ctdbd.pnn();
     let newest = ctdbd.generation(own).ok()?;
     newest.filter(|_| ctdbd.is_recovering().is_ok_and(|is_recovering| !is_recovering))

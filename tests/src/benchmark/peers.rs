@@ -42,7 +42,7 @@ const NODES: usize = 3;
 const VALUE_LEN: usize = 300;
 
 /// How long etcd may take until it has a leader.
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long clients work before their requests count: Holdfast waits for the disks until all nodes have taken
 /// part for two seconds.
@@ -159,7 +159,7 @@ impl Peers {
             }
         };
         let silent = |_| tonic::Status::deadline_exceeded("it has no leader");
-        time::timeout(READY_WITHIN, answers).await.map_err(silent)?;
+        time::timeout(READY_TIMEOUT, answers).await.map_err(silent)?;
         let holdfast =
             Cluster::start(ClusterOptions { disks, ..ClusterOptions::without_samba(program) }).await?;
         let servers = holdfast.attach_servers().await?;

@@ -66,16 +66,16 @@ const ALL_TIMEOUT: Duration = Duration::from_secs(180);
 const LOOK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Time limit for the removal of a file that is to be deleted.
-const DELETED_WITHIN: Duration = Duration::from_secs(10);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long clients stay on a paused node before they are told to leave it.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long clients work before they are moved to one node.
 const WORK_BEFORE_MOVE: Duration = Duration::from_secs(1);
 
 /// Time limit for a node to stop serving after a pause.
-const FENCED_WITHIN: Duration = Duration::from_secs(10);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Claims that one client has in flight while it claims opens that are held.
 const PIPELINED: usize = 8;
@@ -386,7 +386,7 @@ impl Chaos {
         let mut injected = self.inject(round, victims).await?;
         match round.fault {
             Fault::Pause => {
-                time::sleep(PATIENCE).await;
+                time::sleep(TIMEOUT).await;
                 self.shared.set_suspects(victims);
             }
             Fault::SidecarForAMoment => self.cluster.start_sidecar(victims[0])?,
@@ -564,7 +564,7 @@ impl Chaos {
             KnownFile::empty(path, Presence::Must, history)
         }));
         files.iter_mut().for_each(KnownFile::allow_for_power_cuts);
-        let deadline = Instant::now() + DELETED_WITHIN;
+        let deadline = Instant::now() + DELETE_TIMEOUT;
         let look =
             |last| files::check(&folders, &files, &self.shared.oracle, last).map_err(failed(site.dir()));
         while look(Instant::now() >= deadline)? {
@@ -598,7 +598,7 @@ impl Chaos {
         if round.fault == Fault::Pause {
             self.cluster.resume(victims[0]);
             self.shared.set_suspects(&[]);
-            let deadline = Instant::now() + FENCED_WITHIN;
+            let deadline = Instant::now() + FENCE_TIMEOUT;
             while TcpStream::connect(self.shared.nodes[victims[0]]).await.is_ok() {
                 if Instant::now() >= deadline {
                     let what = format!("node {} still serves after its pause", victims[0]);

@@ -21,7 +21,7 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How soon after a failed request the client knows that its connection is lost.
-const KNOWN_WITHIN: Duration = Duration::from_millis(100);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A client machine with one connection.
 pub(super) struct Machine {
@@ -137,6 +137,6 @@ impl Machine {
 
     /// Whether the last request failed because the connection was lost.
     async fn was_cut_off(&self) -> bool {
-        time::timeout(KNOWN_WITHIN, self.session.ended()).await.is_ok()
+        time::timeout(PROPAGATION_TIMEOUT, self.session.ended()).await.is_ok()
     }
 }

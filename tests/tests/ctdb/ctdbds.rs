@@ -20,7 +20,7 @@ use samba::{
 use tempfile::TempDir;
 
 /// The limit for a cluster to start or to recover, which takes a few seconds on an idle machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Pause between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -82,9 +82,9 @@ impl Ctdbds {
     pub(crate) fn connect(&self, node: usize) -> Connection {
         let started = Instant::now();
         loop {
-            match Connection::open(&self.socket(node), PATIENCE) {
+            match Connection::open(&self.socket(node), TIMEOUT) {
                 Ok(connection) => return connection,
-                Err(error) => assert!(started.elapsed() < PATIENCE, "{error:?}\n{}", self.nodes[node].log()),
+                Err(error) => assert!(started.elapsed() < TIMEOUT, "{error:?}\n{}", self.nodes[node].log()),
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -108,7 +108,7 @@ impl Ctdbds {
     pub(crate) fn wait_until(&self, what: &str, is_so: impl Fn(&Self) -> bool) {
         let started = Instant::now();
         while !is_so(self) {
-            assert!(started.elapsed() < PATIENCE, "not in time: {what}\n{}", self.nodes[0].log());
+            assert!(started.elapsed() < TIMEOUT, "not in time: {what}\n{}", self.nodes[0].log());
             thread::sleep(POLL_INTERVAL);
         }
     }

@@ -13,7 +13,7 @@ use tokio::time;
 use crate::PROGRAM;
 
 /// Time limit for `ctdb enable`, which is repeated after 10 s.
-const ENABLED_WITHIN: Duration = Duration::from_secs(60);
+const ENABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// CTDB moves the addresses away from the drained node, and takes it into account again afterwards. The
 /// client reclaims its opens at another node, and at the first one when that is drained. `ctdb enable` is
@@ -51,6 +51,6 @@ async fn a_client_has_its_opens_back_when_its_node_is_drained() {
                 time::sleep(Duration::from_millis(100)).await;
             }
         };
-        time::timeout(ENABLED_WITHIN, is_enabled).await.expect("CTDB gives the node no addresses again");
+        time::timeout(ENABLE_TIMEOUT, is_enabled).await.expect("CTDB gives the node no addresses again");
     }
 }

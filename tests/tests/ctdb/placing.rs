@@ -20,7 +20,7 @@ use samba::{
 };
 use statedb::ShareAccess;
 
-use crate::ctdbds::{Ctdbds, PATIENCE, this_process};
+use crate::ctdbds::{Ctdbds, TIMEOUT, this_process};
 
 /// A cluster with an `smbd` beside node 1, which has created the databases.
 struct Cluster {
@@ -51,7 +51,7 @@ impl Cluster {
     }
 
     fn databases(&self, node: usize) -> LocalDatabases {
-        self.try_databases(node, PATIENCE).expect("the cluster runs")
+        self.try_databases(node, TIMEOUT).expect("the cluster runs")
     }
 
     fn try_databases(&self, node: usize, timeout: Duration) -> Result<LocalDatabases, StoreError> {
@@ -70,7 +70,7 @@ impl Cluster {
 
     fn record(&self, node: usize, database: Database, key: &[u8]) -> Option<Vec<u8>> {
         let (mut connection, mut database) = self.database(node, database);
-        database.fetch(&mut connection, key, Instant::now() + PATIENCE).expect("it can be fetched")
+        database.fetch(&mut connection, key, Instant::now() + TIMEOUT).expect("it can be fetched")
     }
 
     /// The records that an open shares with others.
@@ -86,9 +86,7 @@ impl Cluster {
     fn store(&self, node: usize, database: Database, key: &[u8], value: &[u8]) {
         let (mut connection, mut database) = self.database(node, database);
         let mut decide = |_: Option<&[u8]>| Edit::Store(value.to_vec());
-        database
-            .edit(&mut connection, key, Instant::now() + PATIENCE, &mut decide)
-            .expect("it can be stored");
+        database.edit(&mut connection, key, Instant::now() + TIMEOUT, &mut decide).expect("it can be stored");
     }
 }
 
@@ -283,14 +281,14 @@ fn without_a_cluster_one_orphan_fails_and_the_rest_are_not_tried(
     cluster: &mut Cluster,
     images: &[OpenImage],
 ) {
-    const TIMEOUT: Duration = Duration::from_secs(5);
-    let mut databases = cluster.try_databases(0, TIMEOUT).expect("the cluster runs");
+    const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
+    let mut databases = cluster.try_databases(0, SHORT_TIMEOUT).expect("the cluster runs");
     cluster.ctdbds.kill(0);
     let results = databases.place(&images.iter().map(orphan).collect::<Vec<_>>());
     let (not_tried, tried): (Vec<_>, Vec<_>) =
         results.iter().partition(|result| matches!(result, Err(PlaceError::NotTried)));
     assert!(matches!(tried[..], [Err(PlaceError::Store(StoreError::Ctdb(_)))]), "{tried:?}");
     assert_eq!(not_tried.len() + 1, images.len());
-    let error = cluster.try_databases(0, TIMEOUT).err();
+    let error = cluster.try_databases(0, SHORT_TIMEOUT).err();
     assert!(matches!(error, Some(StoreError::Ctdb(CtdbError::Connect { .. }))), "{error:?}");
 }

@@ -11,7 +11,7 @@ use samba::{
     tdb::Tdb,
 };
 
-use crate::ctdbds::{Ctdbds, PATIENCE, this_process};
+use crate::ctdbds::{Ctdbds, TIMEOUT, this_process};
 
 const DATABASE: &str = "records.tdb";
 
@@ -19,7 +19,7 @@ const DATABASE: &str = "records.tdb";
 type Node = (Connection, ClusterDatabase);
 
 fn deadline() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TIMEOUT
 }
 
 /// Stores a record and returns what it was before.
@@ -81,7 +81,7 @@ fn what_ctdbd_does_not_know_is_an_error(ctdbds: &Ctdbds) {
 
 fn databases_that_no_smbd_has_attached_are_not_made(ctdbds: &Ctdbds, tools: &SambaTools) {
     let location = Location::Clustered { socket: ctdbds.socket(0) };
-    let error = LocalDatabases::open(&Tdb::load().unwrap(), &location, tools.layout(), PATIENCE).err();
+    let error = LocalDatabases::open(&Tdb::load().unwrap(), &location, tools.layout(), TIMEOUT).err();
     assert!(matches!(error, Some(StoreError::Ctdb(CtdbError::NoSuchDatabase { .. }))), "{error:?}");
 }
 

@@ -12,7 +12,7 @@ use harness::{
 use tokio::time::{sleep, timeout};
 
 use crate::scene::{
-    Mode, NEW, OLD, PATIENCE, Scene, Visitor, assert_none, eventually, reading, set_mode, sharing,
+    Mode, NEW, OLD, Scene, TIMEOUT, Visitor, assert_none, eventually, reading, set_mode, sharing,
 };
 
 /// How long a test waits for a deletion that must not happen.
@@ -243,7 +243,7 @@ async fn a_deletion_that_hangs_delays_no_other_handle() {
         let delays = [Duration::ZERO, Duration::from_secs(if mode == Mode::Plain { 0 } else { 4 })];
         let reclaims = clients.iter().zip(&opens).zip(delays).map(async |((client, open), delay)| {
             sleep(delay).await;
-            let reclaimed = timeout(PATIENCE, async { scene.again(client).await.reclaim(open).await }).await;
+            let reclaimed = timeout(TIMEOUT, async { scene.again(client).await.reclaim(open).await }).await;
             (!matches!(reclaimed, Ok(Ok(_)))).then(|| format!("{}: {reclaimed:?}", open.path()))
         });
         let delayed: Vec<_> = join_all(reclaims).await.into_iter().flatten().collect();

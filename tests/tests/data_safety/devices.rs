@@ -68,7 +68,7 @@ async fn files_on_other_devices_than_the_root_of_their_share_keep_their_handles(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_bind_mounts_of_a_share_delay_no_tree_connect() {
-    const ENTERED_WITHIN: Duration = Duration::from_secs(2);
+    const ENTER_TIMEOUT: Duration = Duration::from_secs(2);
     let (Some(tools), Some(())) = (samba_or_skip(), private_mounts_or_skip()) else { return };
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode, &tools).await;
@@ -84,7 +84,7 @@ async fn a_thousand_bind_mounts_of_a_share_delay_no_tree_connect() {
 
         let started = Instant::now();
         let client = scene.client().await;
-        assert!(started.elapsed() < ENTERED_WITHIN, "{mode:?}: {:?}", started.elapsed());
+        assert!(started.elapsed() < ENTER_TIMEOUT, "{mode:?}: {:?}", started.elapsed());
         let open = client.open("file").await;
         scene.fail([&client]).await;
         scene.again(&client).await.reclaim(&open).await.unwrap();

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
 
 /// Much longer than a failover takes on a busy machine, and shorter than the timeouts of SMB.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(12);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The contents of a file before and after a change. The size is the same.
 pub(crate) const OLD: &[u8] = b"old contents";
@@ -82,7 +82,7 @@ impl Scene {
 
     pub(crate) async fn client_of(&self, share: &str) -> Visitor {
         // Less than the 35 s for which a CREATE waits for an open that is left over.
-        let request_timeout = 2 * PATIENCE;
+        let request_timeout = 2 * TIMEOUT;
         self.enter(Client { request_timeout, ..Client::new(self.cluster.credentials()) }, share).await
     }
 
@@ -218,9 +218,9 @@ pub(crate) fn set_mode(path: &Path, mode: u32) {
 
 /// Waits until a condition holds.
 pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds().await {
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
+        assert!(Instant::now() < deadline, "not within {TIMEOUT:?}: {what}");
         sleep(Duration::from_millis(50)).await;
     }
 }

@@ -28,7 +28,7 @@ use crate::{PROGRAM, cluster};
 
 /// Much longer than smbd takes for a CREATE without a break, and much less than the 35 s that it waits for
 /// one.
-const CREATE_WITHIN: Duration = Duration::from_secs(3);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// DOS attributes as smbd stores them (`xattr_DOSATTRIB` version 5): an archive that was created in 2022.
 const DOS_ATTRIBUTES: [u8; 24] =
@@ -334,7 +334,7 @@ async fn open_after_a_refusal(site: &SambaSite, smbd: &Smbd) -> Option<Opened> {
     assert_refused(&share, &open).await;
     let (_session, share) = enter(&other, smbd).await;
     let opened = share.create(CreateRequest::durable_v2_with_batch("grown"));
-    tokio::time::timeout(CREATE_WITHIN, opened).await.ok().map(Result::unwrap)
+    tokio::time::timeout(CREATE_TIMEOUT, opened).await.ok().map(Result::unwrap)
 }
 
 async fn assert_refused(share: &Tree, open: &Opened) {
@@ -389,7 +389,7 @@ async fn a_file_can_be_opened_after_a_refused_reclaim() {
         let (_session, share) = cluster.connect(&other, 1).await.unwrap();
         let opened = share.create(CreateRequest::durable_v2_with_batch("replaced"));
         let open =
-            tokio::time::timeout(CREATE_WITHIN, opened).await.expect("the CREATE has to wait").unwrap();
+            tokio::time::timeout(CREATE_TIMEOUT, opened).await.expect("the CREATE has to wait").unwrap();
         assert!(open.is_durable(), "something is left of the open that was refused: {open:?}");
     }
 }

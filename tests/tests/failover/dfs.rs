@@ -25,7 +25,7 @@ use super::PROGRAM;
 const SMB_PORT: u16 = 445;
 
 /// Means "it hangs".
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Three nodes that serve a namespace, each with links of its own.
 struct Site {
@@ -71,7 +71,7 @@ impl Site {
     fn wait_for_link(&self, of: usize, to: usize) {
         let link = self.cluster.smbd(of).config_file().with_file_name("dfs").join(SHARE);
         let expected = format!(r"msdfs:{}\{SHARE},", self.host(to));
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let text = fs::read_link(&link).map(|text| text.display().to_string()).unwrap_or_default();
             if text.starts_with(&expected) {

@@ -16,7 +16,7 @@ use harness::{
     smb_client::{Client, CreateRequest, LockElement, NtStatus, Opened, SmbError},
     workload::{ClientWithOpens, reclaim},
 };
-use node::smb::tree_connects::gate::HELD_MAX;
+use node::smbd::tree_connects::gate::HELD_MAX;
 use proto::pb::ops::v1::DrainNodeRequest;
 use serde_json::Value;
 use statedb::ClusterVersion;
@@ -25,7 +25,7 @@ use tokio::time;
 use crate::reclaim::fill_and_lose;
 
 /// Time limit for hooks, which are repeated after 10 s if they fail.
-const HOOKS_RUN_WITHIN: Duration = Duration::from_secs(60);
+const HOOKS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `holdfast nodes VERB NODE` on another node, and returns its output.
 fn nodes(cluster: &Cluster, on: usize, verb: &str, node: usize) -> Command {
@@ -113,7 +113,7 @@ async fn hooks_have_run(cluster: &Cluster, node: usize, events: &[&str]) {
             time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let ran = time::timeout(HOOKS_RUN_WITHIN, have_run).await;
+    let ran = time::timeout(HOOKS_TIMEOUT, have_run).await;
     assert!(ran.is_ok(), "not {events:?}, but {:?}", hooks_of(cluster, node));
 }
 
@@ -231,7 +231,7 @@ async fn the_late_failure_of_a_hook_does_not_end_the_next_drain() {
 
     // The other checks are made again after a search for opens that are not durable.
     cluster.kill(1).unwrap();
-    cluster.wait_until("node 1 is silent", 0, |status| !status.nodes[1].is_heard).await.unwrap();
+    cluster.wait_until("node 1 is silent", 0, |status| !status.nodes[1].is_reachable).await.unwrap();
     let request = DrainNodeRequest { node_id: node_id(0), opens_are_checked: true, ..Default::default() };
     let checked = cluster.operator(0).await.unwrap().drain_node(request).await.unwrap().into_inner();
     assert!(checked.drain.is_none() && !checked.warnings.is_empty(), "{checked:?}");

@@ -18,7 +18,7 @@ use tokio::time;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
 
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The share whose storage hangs.
 const SHARE_THAT_HANGS: &str = "hanging";
@@ -56,7 +56,7 @@ async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_i
     assert!(!creating.is_finished(), "the storage does not hang");
     storage.thaw().unwrap();
 
-    time::timeout(PATIENCE, creating).await.expect("the client is answered").unwrap().unwrap();
+    time::timeout(TIMEOUT, creating).await.expect("the client is answered").unwrap().unwrap();
     session.echo().await.unwrap();
 }
 
@@ -86,14 +86,14 @@ async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
             }
         }
     };
-    let reclaimed = time::timeout(PATIENCE, reclaim).await.expect("the service counts as up").unwrap();
+    let reclaimed = time::timeout(TIMEOUT, reclaim).await.expect("the service counts as up").unwrap();
     assert_eq!(reclaimed.file_id().persistent, open.file_id().persistent);
     assert!(!creating.is_finished() && kill(Pid::from_raw(stuck), None).is_ok(), "nothing hangs");
     // Another node may declare the service down first.
     cluster.wait_for_log(0, &format!("stuck=[{stuck}]")).await.unwrap();
 
     storage.thaw().unwrap();
-    time::timeout(PATIENCE, creating).await.expect("the process has ended").unwrap().unwrap_err();
+    time::timeout(TIMEOUT, creating).await.expect("the process has ended").unwrap().unwrap_err();
 }
 
 /// If anything is missing, no client is served without protection. The shim prevents it if it can, otherwise
@@ -132,7 +132,7 @@ async fn an_smbd_that_cannot_be_protected_serves_no_client() {
                 time::sleep(Duration::from_millis(50)).await;
             }
         };
-        time::timeout(PATIENCE, ended).await.unwrap_or_else(|_| panic!("it serves {reported:?}"));
+        time::timeout(TIMEOUT, ended).await.unwrap_or_else(|_| panic!("it serves {reported:?}"));
         let told = warnings(&cluster).await;
         assert!(told.contains(reported), "{reported:?} is not in {told}");
     }

@@ -20,7 +20,7 @@ use harness::{
 const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
 
 /// Much longer than any step takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Shares that contain `files/x/data`, and the path from their root to its files.
 const WAYS: [(&str, &str); 5] =
@@ -61,7 +61,7 @@ async fn cluster() -> Option<Cluster> {
 
 /// Connects to a share, as soon as `smbd` knows it.
 async fn enter(cluster: &Cluster, session: &Session, node: usize, share: &str) -> Result<Tree, SmbError> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match session.tree_connect(&cluster.smbd(node).share_called(share)).await {
             Err(refusal)

@@ -21,7 +21,7 @@ use nix::unistd::{Uid, User};
 use crate::PROGRAM;
 
 /// Much longer than any step takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client connects to all of them on one connection.
 const SHARES: [&str; 8] = ["homes", "user", "machine", "linked", "direct", "included", "personal", "data"];
@@ -102,7 +102,7 @@ fn shares() -> Vec<&'static str> {
 
 /// Connects to a share, as soon as `smbd` knows it.
 async fn enter(session: &Session, smbd: &Smbd, share: &str) -> Tree {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match session.tree_connect(&smbd.share_called(share)).await {
             Ok(tree) => return tree,
@@ -268,7 +268,7 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
         cluster.smbd(node).configure("[wrong]\ndurable handles = yes\n").unwrap();
         reload(&tools, cluster.smbd(node));
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !cluster.status(0).await.unwrap().warnings.is_empty() {
         assert!(Instant::now() < deadline, "it is still reported");
         tokio::time::sleep(Duration::from_millis(100)).await;

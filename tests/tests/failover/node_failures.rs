@@ -13,7 +13,7 @@ use proto::pb::ops::v1::{Failover, FailoverStep, FailoverStepKind, StatusRespons
 use crate::{PROGRAM, cluster};
 
 /// How long a client's connection may last after its node's service lease has ended.
-const FENCED_WITHIN: Duration = Duration::from_secs(5);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 async fn cluster_whose_sidecars_may_restart() -> Option<Cluster> {
     let options = ClusterOptions::with_samba(PROGRAM, samba_or_skip()?).with_time_for_sidecars();
@@ -170,7 +170,7 @@ async fn a_paused_node_wakes_up_fenced() {
     cluster.resume(0);
 
     stale.write(0, b"never!").await.unwrap_err();
-    tokio::time::timeout(FENCED_WITHIN, stale_session.ended()).await.expect("the paused smbd still serves");
+    tokio::time::timeout(FENCE_TIMEOUT, stale_session.ended()).await.expect("the paused smbd still serves");
     assert_eq!(std::fs::read(cluster.site().share_dir().join("file")).unwrap(), b"before");
 }
 
@@ -209,7 +209,7 @@ async fn an_smbd_does_not_outlive_its_sidecar_for_long() {
 
     cluster.kill_sidecar(0).unwrap();
 
-    tokio::time::timeout(FENCED_WITHIN, session.ended()).await.expect("smbd serves without its sidecar");
+    tokio::time::timeout(FENCE_TIMEOUT, session.ended()).await.expect("smbd serves without its sidecar");
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     let status = cluster.status(1).await.unwrap();
     assert!(status.nodes.iter().any(|node| node.node_id == node_id(0) && !node.up), "{:?}", status.nodes);

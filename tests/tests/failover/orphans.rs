@@ -33,7 +33,7 @@ const AT_ONCE: Duration = Duration::from_secs(10);
 const TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The limit for the cluster to declare a node down.
-const FOUND_DEAD_WITHIN: Duration = Duration::from_secs(20);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn cluster(tools: SambaTools) -> Cluster {
     Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap()
@@ -75,7 +75,7 @@ async fn disconnected(cluster: &Cluster, node: usize, open: &Opened) -> (Instant
         {
             return (Instant::now(), durable_open_scavenger_timeout);
         }
-        assert!(asked_at.elapsed() < FOUND_DEAD_WITHIN, "not disconnected: {opens:?}");
+        assert!(asked_at.elapsed() < DETECTION_TIMEOUT, "not disconnected: {opens:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -204,7 +204,7 @@ async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
     let mut opens = TdbFile::open(&Tdb::load().unwrap(), &path, ChangeCount::None).unwrap();
     let key = opens.records().unwrap().remove(0).key;
 
-    let locked = opens.lock_chain(&key, FOUND_DEAD_WITHIN).unwrap();
+    let locked = opens.lock_chain(&key, DETECTION_TIMEOUT).unwrap();
     cluster.wait_for_log(1, COMPLAINT).await.unwrap();
     drop(locked);
 
@@ -377,7 +377,7 @@ async fn a_deleted_file_leaves_no_lock_for_a_new_one_with_its_inode() {
 
     let (_session, others_share) = cluster.connect(&other, 0).await.unwrap();
     cluster.smbd(0).kill_child(session.client_address()).await.unwrap();
-    let deadline = Instant::now() + FOUND_DEAD_WITHIN;
+    let deadline = Instant::now() + DETECTION_TIMEOUT;
     while directory.join("marked").exists() {
         assert!(Instant::now() < deadline, "it is not deleted");
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -405,12 +405,12 @@ async fn an_orphan_that_cannot_be_placed_does_not_block_its_share() {
     let path = cluster.smbd(1).lock_dir().join(Database::OpenGlobal.file_name());
     let mut opens = TdbFile::open(&Tdb::load().unwrap(), &path, ChangeCount::None).unwrap();
     let key = samba::records::open_global_key(DurableFileId(lost.file_id().persistent));
-    let _locked = opens.lock_chain(&key, FOUND_DEAD_WITHIN).unwrap();
+    let _locked = opens.lock_chain(&key, DETECTION_TIMEOUT).unwrap();
 
     cluster.kill(0).unwrap();
     let killed_at = Instant::now();
     let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
-    assert!(killed_at.elapsed() < REFUSED_BY_THEN + FOUND_DEAD_WITHIN);
+    assert!(killed_at.elapsed() < REFUSED_BY_THEN + DETECTION_TIMEOUT);
     reclaim(&share, &kept).await.unwrap();
     let left = cluster.opens(2).await.unwrap();
     assert!(left.iter().all(|open| open.description.durable_file_id.0 != lost.file_id().persistent));

@@ -12,7 +12,7 @@ use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, Settin
 use crate::PROGRAM;
 
 /// Time limit for operations that take seconds.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Pause between two polls, and between two writes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -53,7 +53,7 @@ async fn change(cluster: &Cluster, at: usize, values: &[(&str, u64)]) {
         response.earlier_times_apply,
         "the earlier times have to count until all promises made with them have expired"
     );
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while response.earlier_times_apply {
         assert!(Instant::now() < deadline, "the change is not settled: {response:?}");
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -150,7 +150,7 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
     share.create(reconnect).await.unwrap();
     let reclaimed_at = Instant::now();
     let written_at =
-        tokio::time::timeout(PATIENCE, writing).await.expect("the old owner still writes").unwrap();
+        tokio::time::timeout(TIMEOUT, writing).await.expect("the old owner still writes").unwrap();
     assert!(written_at < reclaimed_at, "the old owner wrote {:?} later", written_at - reclaimed_at);
     let log = cluster.sidecar_log(2);
     assert!(log.contains("smbd was ended by its fence: no majority was reached for"), "{log}");

@@ -14,7 +14,7 @@ use crate::PROGRAM;
 const SYNC: Duration = Duration::from_millis(200);
 
 /// Far longer than it takes on a busy machine until entries are acknowledged before they are synced.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// If a power failure could undo the break, the reader would reclaim a stale cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -35,7 +35,7 @@ async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close
     };
 
     // The file has another open, so the CLOSE begins with a change that smbd has to report.
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let began = Instant::now();
         cache().await.close().await.unwrap();

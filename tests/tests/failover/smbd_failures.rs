@@ -22,7 +22,7 @@ use statedb::Open;
 use crate::{PROGRAM, cluster};
 
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The `smbd` process that serves a session.
 fn process_of(smbd: &Smbd, session: &Session) -> Pid {
@@ -189,7 +189,7 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
     std::fs::write(script.path(), "sleep 300").unwrap();
     let share_0 = cluster.share(0);
     let entering = tokio::spawn(async move { stuck.tree_connect(&share_0).await.map(drop) });
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !cluster.smbd(0).processes().iter().any(|&process| runs(process, "sleep")) {
         assert!(Instant::now() < deadline, "the script does not run");
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -205,7 +205,7 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
     let (_session, share) = loop {
         match cluster.connect(&client, 1).await {
             Ok(entered) => break entered,
-            Err(refusal) => assert!(Instant::now() < deadline + PATIENCE, "no tree connect: {refusal}"),
+            Err(refusal) => assert!(Instant::now() < deadline + TIMEOUT, "no tree connect: {refusal}"),
         }
     };
     reclaim(&share, &open).await.unwrap();
@@ -264,7 +264,7 @@ async fn the_logs_of_smbd_may_be_rotated_and_its_configuration_be_read_again() {
     for process in [Pid::from_raw(cluster.smbd(0).pid().unwrap()), process_of(cluster.smbd(0), &session)] {
         std::fs::rename(&log, log.with_extension("old")).unwrap();
         kill(process, Signal::SIGHUP).unwrap();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !log.exists() {
             assert!(Instant::now() < deadline, "process {process} has not begun a new log");
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -393,7 +393,7 @@ impl Footprint {
     /// gets new files, and `smbd` starts helpers when it first needs them.
     async fn until_as_before(self, cluster: &Cluster, node: usize) {
         const MORE: usize = 10;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let now = Self::of(cluster, node);
             if now.zombies == 0
@@ -443,7 +443,7 @@ async fn hundreds_of_processes_of_several_users_leave_nothing_behind_but_their_o
     stream::iter(away).for_each_concurrent(AT_A_TIME, |client| client.session.drop_connection()).await;
     alone.until_as_before(&cluster, 0).await;
     let left: BTreeSet<(u64, bool)> = away.iter().map(|client| (client.id(), true)).collect();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let opens = cluster.opens(0).await.unwrap();
         let of = |open: &Open| (open.description.durable_file_id.0, open.deadline().is_some());

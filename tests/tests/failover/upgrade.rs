@@ -18,7 +18,7 @@ use proto::pb::ops::v1::StatusResponse;
 use crate::PROGRAM;
 
 /// How long a sidecar may take until it refuses to run.
-const REFUSES_WITHIN: Duration = Duration::from_secs(30);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// After this time without a majority, a client that always works has a request that waits.
 const REQUEST_WAITS_AFTER: Duration = Duration::from_millis(100);
@@ -83,7 +83,7 @@ async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(REFUSES_WITHIN, refused).await.expect("it must not take part");
+    tokio::time::timeout(REFUSAL_TIMEOUT, refused).await.expect("it must not take part");
     let log = cluster.sidecar_log(2);
     let reason = format!("the release of Holdfast on node {} is too old", node_id(2));
     assert!(log.contains(&reason), "{log}");

@@ -17,7 +17,7 @@ use tokio::time;
 use crate::PROGRAM;
 
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The range that the client locks.
 const RANGE: ByteRangeLock = ByteRangeLock { offset: 0, length: 10, exclusive: true };
@@ -49,12 +49,14 @@ impl Site {
 
 /// Attaches new servers, which the cluster does not know yet.
 async fn attach_all(cluster: &Cluster) -> Vec<SmbServer> {
-    time::timeout(PATIENCE, cluster.attach_servers()).await.expect("they are attached in time").unwrap()
+    time::timeout(WAIT_TIMEOUT, cluster.attach_servers()).await.expect("they are attached in time").unwrap()
 }
 
 async fn open(server: &SmbServer, create: &Create) -> Result<Granted, SmbServerError> {
     let waits = || panic!("this CREATE has to wait: {create:?}");
-    time::timeout(PATIENCE, server.create(create.clone(), waits)).await.expect("a CREATE is answered in time")
+    time::timeout(WAIT_TIMEOUT, server.create(create.clone(), waits))
+        .await
+        .expect("a CREATE is answered in time")
 }
 
 fn lock(open: DurableFileId) -> Lock {

@@ -27,7 +27,7 @@ use tokio::{runtime::Runtime, task::JoinHandle, time};
 use crate::PROGRAM;
 
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the cluster waits for an acknowledgement: long enough for a client that sends one.
 const BREAK_TIMEOUT_MS: u64 = 5_000;
@@ -101,7 +101,7 @@ fn on_quiet_site(test: impl AsyncFnOnce(&Site)) {
 }
 
 async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("{what}: took longer than {PATIENCE:?}"))
+    time::timeout(TIMEOUT, future).await.unwrap_or_else(|_| panic!("{what}: took longer than {TIMEOUT:?}"))
 }
 
 /// Sends a CREATE that must not wait for a break.

@@ -19,7 +19,7 @@ use tonic_health::pb::{
 use crate::PROGRAM;
 
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a GET to a node, as a program on the same machine does.
 async fn get(cluster: &Cluster, node: usize, path: &str) -> (u16, String) {
@@ -34,11 +34,11 @@ async fn until_metric(cluster: &Cluster, node: usize, series: &str, expected: f6
             time::sleep(Duration::from_millis(50)).await;
         }
     };
-    time::timeout(PATIENCE, reached).await.unwrap_or_else(|_| panic!("{series} is never {expected}"));
+    time::timeout(TIMEOUT, reached).await.unwrap_or_else(|_| panic!("{series} is never {expected}"));
 }
 
 async fn opened(server: &SmbServer, create: &Create) -> DurableFileId {
-    let granted = time::timeout(PATIENCE, server.create(create.clone(), || {})).await;
+    let granted = time::timeout(TIMEOUT, server.create(create.clone(), || {})).await;
     granted.expect("a CREATE is answered in time").unwrap().opened.durable_file_id
 }
 
@@ -51,7 +51,7 @@ async fn grpc_health(cluster: &Cluster, node: usize) -> ServingStatus {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM).patient()).await.unwrap();
-    let servers = time::timeout(PATIENCE, cluster.attach_servers()).await.unwrap().unwrap();
+    let servers = time::timeout(TIMEOUT, cluster.attach_servers()).await.unwrap().unwrap();
     let leader = cluster.leader().await.unwrap();
     // The leader survives at first, so that its metrics cover the whole test.
     let (dead, survivor) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -71,7 +71,7 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
             time::sleep(Duration::from_millis(100)).await;
         }
     };
-    time::timeout(PATIENCE, is_serving).await.unwrap();
+    time::timeout(TIMEOUT, is_serving).await.unwrap();
     until_metric(&cluster, leader, r#"holdfast_opens{durability="durable-v2",state="connected"}"#, 3.0).await;
     for (method, host, refusal) in [("POST", "localhost", 405), ("GET", "holdfast.example", 421)] {
         let answer = net::http(cluster.http_address(leader), method, "/metrics", host).await.unwrap();
@@ -126,5 +126,5 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
             time::sleep(Duration::from_millis(50)).await;
         }
     };
-    time::timeout(PATIENCE, not_serving).await.expect("gRPC clients learn of it");
+    time::timeout(TIMEOUT, not_serving).await.expect("gRPC clients learn of it");
 }

@@ -26,7 +26,7 @@ use tokio::{
 };
 
 use crate::{
-    FaithfulClient, PATIENCE, PROGRAM, at_all_addresses, connect, on_machines,
+    FaithfulClient, PROGRAM, TIMEOUT, at_all_addresses, connect, on_machines,
     public_addresses::node_with_address, share_at, started_by, until,
 };
 
@@ -39,7 +39,7 @@ const TIMING: [(&str, u64); 4] = [
 ];
 
 /// How soon the client notices that its address has moved. Without Holdfast it notices nothing in this time.
-const NOTICED_WITHIN: Duration = Duration::from_secs(8);
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[test]
 fn an_idle_client_has_its_handle_back_when_its_address_has_moved() {
@@ -52,7 +52,7 @@ async fn lose_the_server_of_an_idle_client(samba: SambaTools, machines: &[Arc<Ma
     let (nodes, stranger) = (&machines[..3], &machines[3]);
     let options = ClusterOptions::with_samba(PROGRAM, samba).on(nodes);
     let options = ClusterOptions { smbd: at_all_addresses(), timing: TIMING.to_vec(), ..options };
-    let log = "info,node::idle_clients=debug".to_owned();
+    let log = "info,node::steering::idle_clients=debug".to_owned();
     let mut cluster = Cluster::start(ClusterOptions { log, ..options }).await.unwrap();
     cluster.install(2, started_by(WITHOUT_RAW_PACKETS, cluster.site().dir())).await.unwrap();
 
@@ -69,10 +69,10 @@ async fn lose_the_server_of_an_idle_client(samba: SambaTools, machines: &[Arc<Ma
     cluster.kill(0).unwrap();
     // The control.
     stranger.add_address(address);
-    assert!(timeout(NOTICED_WITHIN, session.ended()).await.is_err(), "something else has told the client");
+    assert!(timeout(NOTICE_TIMEOUT, session.ended()).await.is_err(), "something else has told the client");
     stranger.remove_address(address);
     nodes[1].add_address(address);
-    let noticed = timeout(NOTICED_WITHIN, session.ended()).await;
+    let noticed = timeout(NOTICE_TIMEOUT, session.ended()).await;
     assert!(noticed.is_ok(), "the client has noticed nothing:\n{}", cluster.sidecar_log(1));
 
     let (_session, share) = connect(&client, address, SHARE).await.unwrap();
@@ -176,7 +176,7 @@ impl Site {
 
     /// Waits until the cluster has no handles of the idle clients any more.
     async fn until_expired(&self) {
-        let expired = timeout(PATIENCE, async {
+        let expired = timeout(TIMEOUT, async {
             let is_idle = |open: &Open| open.description.path.to_string().contains("document");
             while self.cluster.opens(self.cluster.len() - 1).await.unwrap().iter().any(is_idle) {
                 sleep(Duration::from_millis(100)).await;

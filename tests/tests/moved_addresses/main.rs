@@ -28,10 +28,10 @@ use tokio::{
 const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
 
 /// Longer than a sidecar takes to tell the others of a new client.
-const LISTED_WITHIN: Duration = Duration::from_secs(3);
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Means "it hangs".
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a test on so many machines, or skips it.
 fn on_machines(count: u8, test: impl AsyncFnOnce(&[Arc<Machine>])) {
@@ -71,7 +71,7 @@ impl FaithfulClient {
     /// Waits until the client, which sends nothing, notices that its server is gone. Then it reclaims its
     /// handle.
     async fn follow(&mut self, cluster: &Cluster) {
-        let noticed = timeout(PATIENCE, self.session.ended()).await;
+        let noticed = timeout(TIMEOUT, self.session.ended()).await;
         assert!(noticed.is_ok(), "the client has noticed nothing:\n{}", cluster.sidecar_log(1));
         let (session, tree) = connect(&self.client, self.address, self.share).await.unwrap();
         self.open = reclaim(&tree, &self.open).await.unwrap();
@@ -80,12 +80,12 @@ impl FaithfulClient {
 }
 
 async fn until(what: &str, mut is_true: impl FnMut() -> bool) {
-    let waited = timeout(PATIENCE, async {
+    let waited = timeout(TIMEOUT, async {
         while !is_true() {
             sleep(Duration::from_millis(50)).await;
         }
     });
-    waited.await.unwrap_or_else(|_| panic!("after {PATIENCE:?} it is still not so that {what}"));
+    waited.await.unwrap_or_else(|_| panic!("after {TIMEOUT:?} it is still not so that {what}"));
 }
 
 /// A `holdfast` that is started by this command.

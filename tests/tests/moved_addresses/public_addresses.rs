@@ -20,7 +20,7 @@ use statedb::ClusterVersion;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    FaithfulClient, LISTED_WITHIN, PATIENCE, PROGRAM, at_all_addresses, connect, on_machines, started_by,
+    FaithfulClient, LIST_TIMEOUT, PROGRAM, TIMEOUT, at_all_addresses, connect, on_machines, started_by,
     until, write_program,
 };
 
@@ -59,7 +59,7 @@ async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
     let mut client =
         FaithfulClient::new(client, address, SHARE, CreateRequest::durable_v2_with_lease("document")).await;
     // Until the other nodes know this client.
-    sleep(LISTED_WITHIN).await;
+    sleep(LIST_TIMEOUT).await;
 
     // Before maintenance.
     cluster.drain(preferred).await.unwrap();
@@ -68,7 +68,7 @@ async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
     assert!(machines[other].has_address(address) && !machines[preferred].has_address(address));
 
     // After it.
-    sleep(LISTED_WITHIN).await;
+    sleep(LIST_TIMEOUT).await;
     cluster.undrain(preferred).await.unwrap();
     cluster.drain(other).await.unwrap();
     client.follow(&cluster).await;
@@ -76,7 +76,7 @@ async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
     assert!(machines[preferred].has_address(address) && !machines[other].has_address(address));
 
     // Its sidecar and its smbd still run, and have to end their service themselves.
-    sleep(LISTED_WITHIN).await;
+    sleep(LIST_TIMEOUT).await;
     cluster.undrain(other).await.unwrap();
     machines[preferred].unplug();
     client.follow(&cluster).await;
@@ -94,7 +94,7 @@ async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
     assert!(last != preferred && machines[last].has_address(address));
 
     // When the processes of a node are killed, only its kernel can remove the address.
-    sleep(LISTED_WITHIN).await;
+    sleep(LIST_TIMEOUT).await;
     machines[last].unplug();
     cluster.kill(last).unwrap();
     client.follow(&cluster).await;
@@ -105,7 +105,7 @@ async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
 const PLANS: &str = "plans";
 
 /// Longer than a restarted sidecar takes to have its address again, if it had lost it.
-const RESTARTED_WITHIN: Duration = Duration::from_secs(5);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Two nodes serve a share each, at an IPv4 address and at an IPv6 address.
 #[test]
@@ -139,7 +139,7 @@ async fn use_two_file_servers(samba: SambaTools, machines: &[Arc<Machine>]) {
     // An address stays when its sidecar is restarted.
     cluster.install(one, Release::Current).await.unwrap();
     let restarted = Instant::now();
-    while restarted.elapsed() < RESTARTED_WITHIN {
+    while restarted.elapsed() < RESTART_TIMEOUT {
         assert!(machines[one].has_address(ipv4), "it was away after {:?}", restarted.elapsed());
         sleep(Duration::from_millis(100)).await;
     }
@@ -152,7 +152,7 @@ async fn use_two_file_servers(samba: SambaTools, machines: &[Arc<Machine>]) {
     until("the next machine has the address", || machines[next].has_address(ipv6)).await;
     assert!(machines[other].has_address(ipv6), "only one machine answers");
     let FaithfulClient { client, open, .. } = at_other;
-    let connected = timeout(PATIENCE, async {
+    let connected = timeout(TIMEOUT, async {
         loop {
             // The other machine refuses the connection.
             match connect(&client, ipv6, PLANS).await {

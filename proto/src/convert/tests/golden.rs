@@ -7,8 +7,8 @@ use prost::Message;
 use statedb::{
     AccessMask, AppInstance, AppInstanceVersion, Arbiter, Break, BreakTarget, ByteRangeLock, ChangeSettings,
     Client, ClientGuid, CloseReason, ClusterVersion, Command, Create, CreateAction, CreateContexts,
-    CreateGuid, CreateOptions, DeletePending, DeleteState, Dialect, Directory, Durability, DurableAnswer,
-    DurableFileId, DurableReconnectV2, DurableRequestV2, FileChanging, FileKey, FileStamp, FileState,
+    CreateGuid, CreateOptions, DeletePending, DeleteState, Dialect, Directory, Durability, DurableFileId,
+    DurableReconnectV2, DurableRequestV2, DurableResponse, FileChanging, FileKey, FileStamp, FileState,
     FileSynced, HookReport, ImageDigest, Incarnation, Instance, Lease, LeaseEpoch, LeaseId, LeaseKey,
     LeaseState, LeaseVersion, Limits, Lock, LockElement, LockKind, LockSequence, LocksChange, LogId, Millis,
     Node, NodeId, NodeState, Note, Observation, ObservationKind, Open, OpenDescription, OpenState, Opened,
@@ -339,7 +339,7 @@ fn outcomes() -> Named<Outcome> {
             durable,
         })
     };
-    let v2 = DurableAnswer::V2 { timeout: Millis(70), persistent: true };
+    let v2 = DurableResponse::V2 { timeout: Millis(70), persistent: true };
     vec![
         ("registered", Outcome::Registered { incarnation: Incarnation(2), first_sequence: 4096 }),
         ("node-down", Outcome::NodeDown { disconnected: vec![OPEN], closed: vec![OTHER_OPEN] }),
@@ -354,7 +354,7 @@ fn outcomes() -> Named<Outcome> {
         ("rejected-fenced", Outcome::Rejected(fenced())),
         ("expired-breaks", Outcome::Expired { closed: vec![OPEN], breaks_ended: 71 }),
         ("opened", opened(None)),
-        ("opened-v1", opened(Some(DurableAnswer::V1))),
+        ("opened-v1", opened(Some(DurableResponse::V1))),
         ("opened-v2", opened(Some(v2))),
         ("break-pending", Outcome::BreakPending),
         ("delete-first", Outcome::DeleteFirst { file: FILE }),

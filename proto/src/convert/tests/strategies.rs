@@ -8,15 +8,15 @@ use proptest::sample::select;
 use statedb::{
     AccessMask, AppInstance, AppInstanceVersion, Arbiter, Break, BreakTarget, ByteRangeLock, ChangeSettings,
     Client, ClientGuid, CloseReason, ClusterVersion, Command, Create, CreateAction, CreateContexts,
-    CreateGuid, CreateOptions, DeletePending, DeleteState, Dialect, Directory, Durability, DurableAnswer,
-    DurableFileId, DurableReconnectV2, DurableRequestV2, Event, EventKind, FileChanging, FileKey, FileStamp,
-    FileState, FileSynced, HookReport, ImageDigest, Incarnation, Instance, Lease, LeaseEpoch, LeaseId,
-    LeaseKey, LeaseState, LeaseVersion, Limits, Lock, LockElement, LockKind, LockSequence, LocksChange,
-    LogId, Millis, Node, NodeId, NodeState, Note, Observation, ObservationKind, Open, OpenDescription,
-    OpenState, Opened, OpenedHow, Operation, Oplock, OplockLevel, OplockState, Origin, Outcome, Owner,
-    PublicAddress, Reclaim, Record, Rejection, Request, ServingNode, SessionId, Settings, SettingsChange,
-    Share, ShareAccess, ShareName, Sid, Silence, Subject, Timestamp, Timing, Update, WaitingAction,
-    WaitingRequest,
+    CreateGuid, CreateOptions, DeletePending, DeleteState, Dialect, Directory, Durability, DurableFileId,
+    DurableReconnectV2, DurableRequestV2, DurableResponse, Event, EventKind, FileChanging, FileKey,
+    FileStamp, FileState, FileSynced, HookReport, ImageDigest, Incarnation, Instance, Lease, LeaseEpoch,
+    LeaseId, LeaseKey, LeaseState, LeaseVersion, Limits, Lock, LockElement, LockKind, LockSequence,
+    LocksChange, LogId, Millis, Node, NodeId, NodeState, Note, Observation, ObservationKind, Open,
+    OpenDescription, OpenState, Opened, OpenedHow, Operation, Oplock, OplockLevel, OplockState, Origin,
+    Outcome, Owner, PublicAddress, Reclaim, Record, Rejection, Request, ServingNode, SessionId, Settings,
+    SettingsChange, Share, ShareAccess, ShareName, Sid, Silence, Subject, Timestamp, Timing, Update,
+    WaitingAction, WaitingRequest,
 };
 
 pub(super) const ARBITERS: [Arbiter; 3] = [Arbiter::Cluster, Arbiter::SmbServer, Arbiter::SmbCluster];
@@ -569,8 +569,8 @@ prop_compose! {
         durable in option::of(option::of((millis(), any::<bool>()))),
     ) -> Opened {
         let durable = durable.map(|v2| match v2 {
-            None => DurableAnswer::V1,
-            Some((timeout, persistent)) => DurableAnswer::V2 { timeout, persistent },
+            None => DurableResponse::V1,
+            Some((timeout, persistent)) => DurableResponse::V2 { timeout, persistent },
         });
         Opened { durable_file_id, how, create_action, oplock, is_lease_breaking, durable }
     }

@@ -441,7 +441,8 @@ fn report(file: FileId, changes: u64, synced: FileStamp) {
         known.note_clock(synced);
         (known.of_clients <= changes && !known.has_failed).then(|| {
             known.announced.is_dirty = false;
-            // The announcement stays valid for a write in flight, and for a write time that Samba has set since.
+            // The announcement stays valid for a write in flight, and for a write time that Samba has set
+            // since.
             let is_at_rest = known.changes == changes && known.writing == 0;
             let until_ns = if is_at_rest { mem::take(&mut known.announced).until_ns } else { 0 };
             Request::Synced { file: file.key(), opens: known.open_ids(), until_ns, synced }

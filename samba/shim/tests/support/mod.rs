@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use frame::{BoundService, Database, FrameBuffer, Limits, PageWriter, Reply, Request};
 
 /// Time limit for every wait: longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How often the programs check the fence.
 pub(crate) const FENCE_TICK: Duration = Duration::from_millis(20);
@@ -80,7 +80,7 @@ impl Rig {
 
     /// Waits for the result of a call, and extends the lease meanwhile.
     pub(crate) fn answer_while_leased(&mut self, program: &mut Program, lease: Duration) -> String {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             self.sidecar.extend_lease(lease);
             if let Some(answer) = program.answer_so_far() {
@@ -207,7 +207,7 @@ impl FakeSidecar {
 
     /// The next request of any process.
     pub(crate) fn next(&self) -> Asked {
-        self.asked.recv_timeout(PATIENCE).expect("a request arrives")
+        self.asked.recv_timeout(TIMEOUT).expect("a request arrives")
     }
 
     /// The next hello and its connection, without an answer.
@@ -338,7 +338,7 @@ impl Program {
 
     /// Waits for the result of a call.
     pub(crate) fn answer(&mut self) -> String {
-        self.output.recv_timeout(PATIENCE).expect("the program answers")
+        self.output.recv_timeout(TIMEOUT).expect("the program answers")
     }
 
     /// The result of a call, if it has arrived.
@@ -354,7 +354,7 @@ impl Program {
 
     /// Waits until it has ended, and returns the signal.
     pub(crate) fn ended_by(&mut self) -> Option<i32> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = self.child.try_wait().expect("our child") {
                 return status.signal();

@@ -6,7 +6,7 @@
 //! because others have to wait for its client anyway. Share access and desired access do not matter.
 
 use crate::state::{
-    AccessMask, Create, Durability, DurableAnswer, Lease, LeaseState, Limits, Millis, Oplock,
+    AccessMask, Create, Durability, DurableResponse, Lease, LeaseState, Limits, Millis, Oplock,
 };
 
 /// `Open.DurableOpenTimeout` of a v1 open, which is not sent to the client. The value of Windows 7 and Samba
@@ -35,7 +35,7 @@ pub(crate) struct GrantedDurability {
     /// How long the open outlives its connection; zero if it does not.
     pub(crate) timeout: Millis,
     /// The durability context in the response.
-    pub(crate) answer: Option<DurableAnswer>,
+    pub(crate) answer: Option<DurableResponse>,
     /// `Open.IsReplayEligible`. Also for opens that are not durable: a client that sends a CreateGuid may
     /// have to repeat its CREATE, whatever was granted.
     pub(crate) is_replay_eligible: bool,
@@ -60,13 +60,13 @@ pub(crate) fn grant(create: &Create, granted: Oplock, limits: &Limits) -> Grante
 
 /// The durability context in the response to a client that is told it may cache `answered`. A replay may be
 /// told less than the open has. Durability that depends on handle caching is then left out.
-pub(crate) fn answer(durability: Durability, timeout: Millis, answered: Oplock) -> Option<DurableAnswer> {
+pub(crate) fn answer(durability: Durability, timeout: Millis, answered: Oplock) -> Option<DurableResponse> {
     match durability {
-        Durability::Persistent => Some(DurableAnswer::V2 { timeout, persistent: true }),
+        Durability::Persistent => Some(DurableResponse::V2 { timeout, persistent: true }),
         Durability::DurableV2 if answered.has_handle_caching() => {
-            Some(DurableAnswer::V2 { timeout, persistent: false })
+            Some(DurableResponse::V2 { timeout, persistent: false })
         }
-        Durability::DurableV1 if answered.has_handle_caching() => Some(DurableAnswer::V1),
+        Durability::DurableV1 if answered.has_handle_caching() => Some(DurableResponse::V1),
         Durability::DurableV1 | Durability::DurableV2 | Durability::Resilient | Durability::NotDurable => {
             None
         }
@@ -157,7 +157,7 @@ mod tests {
         for requested in every_oplock() {
             for oplock in every_oplock() {
                 let expected = if has_h(requested) && has_h(oplock) {
-                    (Durability::DurableV1, Millis(960_000), Some(DurableAnswer::V1))
+                    (Durability::DurableV1, Millis(960_000), Some(DurableResponse::V1))
                 } else {
                     (Durability::NotDurable, Millis(0), None)
                 };
@@ -172,7 +172,7 @@ mod tests {
     /// row 2.3.4: the granted caching decides.
     #[test]
     fn v2_is_granted_where_handle_caching_was_granted() {
-        let answer = DurableAnswer::V2 { timeout: Millis(60_000), persistent: false };
+        let answer = DurableResponse::V2 { timeout: Millis(60_000), persistent: false };
         for requested in every_oplock() {
             for oplock in every_oplock() {
                 let expected = if has_h(oplock) {
@@ -278,7 +278,7 @@ mod tests {
                 let granted = granted(&create, oplock);
                 assert_eq!(granted.durability, expected, "{oplock}, combination {combination}");
                 let is_answered_as_persistent =
-                    matches!(granted.answer, Some(DurableAnswer::V2 { persistent: true, .. }));
+                    matches!(granted.answer, Some(DurableResponse::V2 { persistent: true, .. }));
                 assert_eq!(is_answered_as_persistent, combination == 7, "{oplock} {combination}");
             }
         }
@@ -311,8 +311,8 @@ mod tests {
                 let granted = granted(&create, Oplock::Batch);
                 assert_eq!(granted.timeout, Millis(expected), "{contexts:?} {ca_timeout:?}");
                 let answered = match granted.answer {
-                    Some(DurableAnswer::V2 { timeout, .. }) => timeout,
-                    Some(DurableAnswer::V1) => Millis(expected),
+                    Some(DurableResponse::V2 { timeout, .. }) => timeout,
+                    Some(DurableResponse::V1) => Millis(expected),
                     None => panic!("not durable: {contexts:?}"),
                 };
                 assert_eq!(answered, granted.timeout, "the client is told what is kept");
@@ -324,9 +324,9 @@ mod tests {
     fn no_open_is_promised_more_than_the_cluster_keeps() {
         let limits = Limits { durable_open_timeout_max: Millis(10_000), ..Limits::DEFAULT };
         for (contexts, expected) in [
-            (DHNQ, DurableAnswer::V1),
-            (dh2q(60_000, false), DurableAnswer::V2 { timeout: Millis(10_000), persistent: false }),
-            (dh2q(60_000, true), DurableAnswer::V2 { timeout: Millis(10_000), persistent: true }),
+            (DHNQ, DurableResponse::V1),
+            (dh2q(60_000, false), DurableResponse::V2 { timeout: Millis(10_000), persistent: false }),
+            (dh2q(60_000, true), DurableResponse::V2 { timeout: Millis(10_000), persistent: true }),
         ] {
             let mut create = create_with(Oplock::Batch, contexts);
             create.share.continuously_available = true;
@@ -397,10 +397,10 @@ mod tests {
     fn durability_is_answered_with_the_oplock_level_that_it_needs() {
         let timeout = Millis(60_000);
         for oplock in every_oplock() {
-            let v2 = |persistent| Some(DurableAnswer::V2 { timeout, persistent });
+            let v2 = |persistent| Some(DurableResponse::V2 { timeout, persistent });
             for (durability, expected) in [
                 (Durability::NotDurable, None),
-                (Durability::DurableV1, has_h(oplock).then_some(DurableAnswer::V1)),
+                (Durability::DurableV1, has_h(oplock).then_some(DurableResponse::V1)),
                 (Durability::DurableV2, v2(false).filter(|_| has_h(oplock))),
                 (Durability::Resilient, None),
                 (Durability::Persistent, v2(true)),

@@ -121,7 +121,7 @@ mod tests {
         CREATE_GUID, ID, SESSION, connected, create_with, dh2q, disconnected, every_oplock, lease,
     };
     use crate::state::{
-        CreateAction, CreateOptions, DurableAnswer, Lease, LeaseKey, LeaseState, Millis, SessionId,
+        CreateAction, CreateOptions, DurableResponse, Lease, LeaseKey, LeaseState, Millis, SessionId,
         ShareAccess, ShareName, Sid,
     };
 
@@ -253,7 +253,7 @@ mod tests {
                 let open = connected(held, Durability::DurableV2, SESSION).description;
                 let answer = answer_again(&open, &replayed(requested));
                 let durable = (expected == Batch)
-                    .then_some(DurableAnswer::V2 { timeout: open.durable_open_timeout, persistent: false });
+                    .then_some(DurableResponse::V2 { timeout: open.durable_open_timeout, persistent: false });
                 assert_eq!((answer.oplock, answer.durable), (expected, durable), "{held}, asked {requested}");
             }
         }

@@ -1,0 +1,628 @@
+//! What has happened after each death of an SMB service, and after each drain of a node: the history of
+//! failovers.
+//!
+//! Every node derives it from the committed log, so all nodes have the same one. Only the surviving nodes
+//! know what they do in the databases of their own SMB servers. They report it in log entries
+//! ([`Observation`]).
+//!
+//! The history is in memory, and nothing is decided by it. A restart of this process forgets it, except for
+//! the newest entries of the log, which are applied again.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use statedb::{
+    CloseReason, Command, DurableFileId, Loss, Millis, NodeId, Observation, ObservationKind, Owner, Silence,
+    Subject, Transition, TransitionKind,
+};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+
+use crate::cluster::raft::{AppliedEntry, RaftNode};
+
+/// How many failovers are kept: those of some months, if every node is updated once a week.
+const FAILOVERS_MAX: usize = 128;
+
+/// How many opens are kept of each failover. With their names, those of all failovers take some megabytes.
+const OPENS_MAX: usize = 256;
+
+/// Why the clients of an SMB service had to go to other nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    /// The leader did not hear its node any more.
+    Silent,
+    /// Its own sidecar has seen that its processes have ended.
+    Ended,
+    /// Its node has started another one.
+    Replaced,
+    /// An operator has drained its node.
+    Drained,
+}
+
+/// A step of a failover, in the usual order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StepKind {
+    /// The leader heard the node for the last time.
+    LastHeard,
+    /// Another node has become the leader.
+    NewLeader,
+    /// The SMB service was declared down.
+    DeclaredDown,
+    /// An operator has drained its node.
+    Drained,
+    /// The newest of its opens that other nodes can have: it has become an orphan, or its client was
+    /// disconnected. Or the protocol does not keep it, and it was closed.
+    Orphaned,
+    /// A surviving node has placed orphans in the databases of its SMB server.
+    Placed,
+    /// That node has let the first client in.
+    Admitted,
+    /// The first open was reclaimed.
+    FirstReclaimed,
+    /// The newest reclaim.
+    LastReclaimed,
+    /// The newest orphan whose time was up.
+    Expired,
+}
+
+/// A step of a failover, and when it was done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// What was done.
+    pub kind: StepKind,
+    /// The time of day in ms since 1970 (UTC), by the clock of the leader.
+    pub unix_ms: u64,
+    /// The node that has done it, if that was one node.
+    pub node: Option<NodeId>,
+    /// How many opens it has concerned. 0 if it is not about opens.
+    pub opens: u64,
+}
+
+/// The opens of an SMB service that has lost its clients, by what has become of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OpensOfDead {
+    /// They wait for their clients.
+    pub waiting: u64,
+    /// Their clients have reclaimed them.
+    pub reclaimed: u64,
+    /// Their clients did not reclaim them in time.
+    pub expired: u64,
+    /// They were closed before that: another client wanted the file, no node could place them, or an operator
+    /// has closed them.
+    pub taken: u64,
+    /// They were dirty, or their reclaim was refused ([`CloseReason::is_refusal`]).
+    pub refused: u64,
+    /// They were closed at once: the protocol does not keep them.
+    pub not_kept: u64,
+}
+
+impl OpensOfDead {
+    /// The number of opens with this transition.
+    fn of(&mut self, kind: &TransitionKind) -> &mut u64 {
+        match kind {
+            TransitionKind::Orphaned { .. }
+            | TransitionKind::Disconnected { .. }
+            | TransitionKind::Claimed => &mut self.waiting,
+            TransitionKind::Closed { reason: Some(reason), .. } if reason.is_refusal() => &mut self.refused,
+            TransitionKind::Reclaimed { .. } => &mut self.reclaimed,
+            TransitionKind::Closed { loss: Loss::SmbService(_), .. } => &mut self.not_kept,
+            TransitionKind::Closed { reason: Some(CloseReason::Expired), .. } => &mut self.expired,
+            TransitionKind::Closed { .. } => &mut self.taken,
+        }
+    }
+
+    fn all(&self) -> u64 {
+        let Self { waiting, reclaimed, expired, taken, refused, not_kept } = self;
+        waiting + reclaimed + expired + taken + refused + not_kept
+    }
+}
+
+/// What has become of an orphan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FormerOrphan {
+    /// Its id.
+    pub open: DurableFileId,
+    /// Its share, path, user and client.
+    pub subject: Subject,
+    /// When it was reclaimed or closed, in ms since 1970 (UTC).
+    pub unix_ms: u64,
+    /// What has become of it.
+    pub end: OrphanEnd,
+}
+
+/// How an open ceases to be an orphan. In the order in which an operator wants to know them: what was lost,
+/// and then what was nearly lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OrphanEnd {
+    /// It was closed.
+    Closed(Option<CloseReason>),
+    /// Its client has reclaimed it through this node.
+    Reclaimed {
+        /// The node.
+        node: NodeId,
+        /// The time that the client had left.
+        margin: Millis,
+    },
+}
+
+impl OrphanEnd {
+    /// The time that the client had left. `None` if the open was closed.
+    fn margin(&self) -> Option<Millis> {
+        match self {
+            Self::Closed(_) => None,
+            Self::Reclaimed { margin, .. } => Some(*margin),
+        }
+    }
+}
+
+/// What has happened after an SMB service has lost its clients.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failover {
+    /// Its id: the log index of the verdict or of the drain, which is the same on every node.
+    pub id: u64,
+    /// The SMB service.
+    pub died: Owner,
+    /// Why it has lost its clients.
+    pub cause: Cause,
+    /// The steps, in the order in which they were noted.
+    steps: Vec<Step>,
+    /// What has become of its opens.
+    pub opens: OpensOfDead,
+    /// The orphans that were closed, and then those that were reclaimed, the shortest margin first. At most
+    /// [`OPENS_MAX`].
+    former_orphans: BTreeMap<(Option<Millis>, DurableFileId), FormerOrphan>,
+    /// The shortest time that a client had left when it reclaimed its open.
+    pub smallest_margin: Option<Millis>,
+    /// Whether this node has missed a part of the log, so that steps and opens may be missing.
+    pub is_incomplete: bool,
+}
+
+impl Failover {
+    /// The steps by their time.
+    #[must_use]
+    pub fn steps(&self) -> Vec<Step> {
+        let mut steps = self.steps.clone();
+        steps.sort_by_key(|step| (step.unix_ms, step.kind));
+        steps
+    }
+
+    /// What has become of the orphans: first those that were closed, then those that were reclaimed, the
+    /// shortest margin first. At most some hundred.
+    pub fn former_orphans(&self) -> impl Iterator<Item = &FormerOrphan> {
+        self.former_orphans.values()
+    }
+
+    fn without_opens(&self) -> Self {
+        Self { steps: self.steps.clone(), former_orphans: BTreeMap::new(), ..*self }
+    }
+
+    /// How long after the first step the last step of this kind was done. `None` if there is none.
+    #[must_use]
+    pub fn reached_after(&self, kind: StepKind) -> Option<Millis> {
+        let began = self.steps.iter().map(|step| step.unix_ms).min()?;
+        let reached = self.steps.iter().filter(|step| step.kind == kind).map(|step| step.unix_ms).max()?;
+        Some(Millis(reached - began))
+    }
+
+    /// Notes a step, with the number of its opens by now. If it was noted before, the newer time counts.
+    fn note(&mut self, kind: StepKind, unix_ms: u64, node: Option<NodeId>, opens: u64) {
+        let step = Step { kind, unix_ms, node, opens };
+        match self.steps.iter_mut().find(|known| (known.kind, known.node) == (kind, node)) {
+            Some(known) => *known = step,
+            None => self.steps.push(step),
+        }
+    }
+
+    fn note_transition(&mut self, transition: &Transition, unix_ms: u64) {
+        let kind = &transition.kind;
+        *self.opens.of(kind) += 1;
+        let end = match *kind {
+            TransitionKind::Orphaned { .. }
+            | TransitionKind::Disconnected { .. }
+            | TransitionKind::Claimed
+            | TransitionKind::Closed { loss: Loss::SmbService(_), reason: None } => {
+                return self.note(StepKind::Orphaned, unix_ms, None, self.opens.all());
+            }
+            TransitionKind::Closed { loss: Loss::SmbService(_), reason } => {
+                self.note(StepKind::Orphaned, unix_ms, None, self.opens.all());
+                OrphanEnd::Closed(reason)
+            }
+            TransitionKind::Reclaimed { by, left } => {
+                if self.opens.reclaimed == 1 {
+                    self.note(StepKind::FirstReclaimed, unix_ms, Some(by.node), 1);
+                }
+                let last = (StepKind::LastReclaimed, Some(by.node));
+                let before = self.steps.iter().find(|step| (step.kind, step.node) == last);
+                let through_node = before.map_or(0, |step| step.opens) + 1;
+                self.note(StepKind::LastReclaimed, unix_ms, Some(by.node), through_node);
+                self.smallest_margin = Some(self.smallest_margin.map_or(left, |margin| margin.min(left)));
+                OrphanEnd::Reclaimed { node: by.node, margin: left }
+            }
+            TransitionKind::Closed { reason, .. } => {
+                if reason == Some(CloseReason::Expired) {
+                    self.note(StepKind::Expired, unix_ms, None, self.opens.expired);
+                }
+                OrphanEnd::Closed(reason)
+            }
+        };
+        if !matches!(kind, TransitionKind::Closed { loss: Loss::SmbService(_), .. }) {
+            self.opens.waiting = self.opens.waiting.saturating_sub(1);
+        }
+        let Transition { open, subject, .. } = transition;
+        let former = FormerOrphan { open: *open, subject: subject.clone(), unix_ms, end };
+        self.former_orphans.insert((end.margin(), *open), former);
+        if self.former_orphans.len() > OPENS_MAX {
+            self.former_orphans.pop_last();
+        }
+    }
+}
+
+/// What has happened in all failovers since this process started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FailoverCounts {
+    /// The SMB services that have lost their clients, by the cause.
+    pub deaths: BTreeMap<Cause, u64>,
+    /// What has become of their opens. Those that still wait are not counted.
+    pub opens: OpensOfDead,
+}
+
+/// The newest failovers.
+#[derive(Debug, Default)]
+pub struct FailoverHistory {
+    kept: Mutex<Kept>,
+    /// Wakes [`report`] when there are observations of this node.
+    has_observed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Kept {
+    /// By id, which is also the order in which they began.
+    failovers: BTreeMap<u64, Failover>,
+    /// The orphans of dead SMB services. Former orphans are kept until the next failover, because this node
+    /// may notice later that it has placed them.
+    orphans: HashMap<DurableFileId, Orphan>,
+    counts: FailoverCounts,
+    /// What this node has done, by failover.
+    here: BTreeMap<u64, Here>,
+    /// Observations that are not in the log yet.
+    unreported: Vec<(u64, ObservationKind)>,
+}
+
+#[derive(Debug)]
+struct Orphan {
+    failover: u64,
+    is_waiting: bool,
+}
+
+/// What this node has done for the orphans of one failover.
+#[derive(Debug, Default)]
+struct Here {
+    placed: u64,
+    reported: u64,
+    has_admitted: bool,
+}
+
+impl FailoverHistory {
+    /// Notes applied entries, in order. `are_new` is false for entries that were applied before a restart of
+    /// this process.
+    pub fn apply(&self, entries: &[AppliedEntry], are_new: bool) {
+        let is_observation = |entry: &AppliedEntry| matches!(entry.command(), Command::Observe(_));
+        let is_relevant = |entry: &&AppliedEntry| {
+            entry.lost_clients.is_some() || !entry.transitions.is_empty() || is_observation(entry)
+        };
+        let mut entries = entries.iter().filter(is_relevant).peekable();
+        if entries.peek().is_none() {
+            return;
+        }
+        let mut kept = self.kept();
+        for entry in entries {
+            let unix_ms = entry.unix_ms;
+            if let Some(died) = entry.lost_clients {
+                let (cause, silence) = match entry.command() {
+                    Command::NodeDown { silence: Some(silence), .. } => (Cause::Silent, Some(*silence)),
+                    Command::NodeDown { silence: None, .. } => (Cause::Ended, None),
+                    Command::DrainNode { .. } => (Cause::Drained, None),
+                    _ => (Cause::Replaced, None),
+                };
+                kept.begin(entry.log_id.index, died, unix_ms, cause, silence);
+                *kept.counts.deaths.entry(cause).or_default() += u64::from(are_new);
+            }
+            for transition in &entry.transitions {
+                kept.note_transition(transition, unix_ms, are_new);
+            }
+            if let Command::Observe(observation) = entry.command() {
+                kept.note_observation(observation, unix_ms);
+            }
+        }
+    }
+
+    /// Notes that the state was replaced by a snapshot. What has happened until then is unknown.
+    pub fn replaced(&self) {
+        let mut kept = self.kept();
+        kept.orphans.clear();
+        for failover in kept.failovers.values_mut() {
+            let knows_opens = failover.steps.iter().any(|step| step.kind == StepKind::Orphaned);
+            if failover.opens.waiting > 0 || !knows_opens {
+                failover.opens.waiting = 0;
+                failover.is_incomplete = true;
+            }
+        }
+    }
+
+    /// Notes that this node has placed orphans.
+    pub fn placed(&self, orphans: impl IntoIterator<Item = DurableFileId>) {
+        let mut kept = self.kept();
+        for orphan in orphans {
+            // Others have become orphans because their share has moved.
+            if let Some(failover) = kept.orphans.get(&orphan).map(|orphan| orphan.failover) {
+                kept.here.entry(failover).or_default().placed += 1;
+            }
+        }
+    }
+
+    /// Reports the placed orphans to the other nodes. To be called when none is left to place.
+    pub fn all_placed(&self) {
+        let mut kept = self.kept();
+        let Kept { here, unreported, .. } = &mut *kept;
+        for (failover, here) in here.iter_mut().filter(|(_, here)| here.placed > here.reported) {
+            here.reported = here.placed;
+            unreported.push((*failover, ObservationKind::Placed { orphans: here.placed }));
+            self.has_observed.notify_one();
+        }
+    }
+
+    /// Notes that this node has let a client in.
+    pub fn admitted(&self) {
+        let mut kept = self.kept();
+        let Kept { here, unreported, .. } = &mut *kept;
+        for (failover, here) in here.iter_mut().filter(|(_, here)| !here.has_admitted) {
+            here.has_admitted = true;
+            unreported.push((*failover, ObservationKind::Admitted));
+            self.has_observed.notify_one();
+        }
+    }
+
+    /// The newest failovers, at most `limit`, the newest first. Without their former orphans: there can be
+    /// thousands, and no entry is applied while they are copied.
+    #[must_use]
+    pub fn list(&self, limit: usize) -> Vec<Failover> {
+        self.kept().failovers.values().rev().take(limit).map(Failover::without_opens).collect()
+    }
+
+    /// The failover with this id, if it is kept.
+    #[must_use]
+    pub fn get(&self, id: u64) -> Option<Failover> {
+        self.kept().failovers.get(&id).cloned()
+    }
+
+    /// What has happened since this process started.
+    #[must_use]
+    pub fn counts(&self) -> FailoverCounts {
+        self.kept().counts.clone()
+    }
+
+    fn take_unreported(&self) -> Vec<(u64, ObservationKind)> {
+        std::mem::take(&mut self.kept().unreported)
+    }
+
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        // The history is only shown to people.
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Kept {
+    fn begin(&mut self, id: u64, died: Owner, unix_ms: u64, cause: Cause, silence: Option<Silence>) {
+        self.orphans.retain(|_, orphan| orphan.is_waiting);
+        let opens = OpensOfDead::default();
+        let mut failover = Failover {
+            id,
+            died,
+            cause,
+            steps: Vec::new(),
+            opens,
+            former_orphans: BTreeMap::new(),
+            smallest_margin: None,
+            is_incomplete: false,
+        };
+        if let Some(Silence { lasted, leader, led_for }) = silence {
+            failover.note(StepKind::LastHeard, unix_ms.saturating_sub(lasted.0), None, 0);
+            if led_for < lasted {
+                failover.note(StepKind::NewLeader, unix_ms.saturating_sub(led_for.0), Some(leader), 0);
+            }
+        }
+        let beginning = if cause == Cause::Drained { StepKind::Drained } else { StepKind::DeclaredDown };
+        failover.note(beginning, unix_ms, None, 0);
+        self.failovers.insert(id, failover);
+        if self.failovers.len() > FAILOVERS_MAX
+            && let Some((dropped, _)) = self.failovers.pop_first()
+        {
+            self.here.remove(&dropped);
+        }
+    }
+
+    fn note_transition(&mut self, transition: &Transition, unix_ms: u64, is_new: bool) {
+        let Transition { open, kind, .. } = transition;
+        let (id, was_waiting) = match kind {
+            TransitionKind::Orphaned { from }
+            | TransitionKind::Disconnected { from }
+            | TransitionKind::Closed { loss: Loss::SmbService(from), .. } => {
+                let mut newest_first = self.failovers.values().rev();
+                (newest_first.find(|failover| failover.died == *from).map(|failover| failover.id), false)
+            }
+            // The open waits until its reclaim is granted.
+            TransitionKind::Claimed => return,
+            TransitionKind::Reclaimed { .. } | TransitionKind::Closed { .. } => {
+                let orphan = self.orphans.get_mut(open).filter(|orphan| orphan.is_waiting);
+                let id = orphan.map(|orphan| {
+                    orphan.is_waiting = false;
+                    orphan.failover
+                });
+                (id, true)
+            }
+        };
+        let Some(failover) = id.and_then(|id| self.failovers.get_mut(&id)) else { return };
+        failover.note_transition(transition, unix_ms);
+        if let TransitionKind::Orphaned { .. } | TransitionKind::Disconnected { .. } = kind {
+            let orphan = Orphan { failover: failover.id, is_waiting: true };
+            // A drained node can die before its open has moved. Then the open belongs to that failover.
+            if let Some(before) = self.orphans.insert(*open, orphan).filter(|before| before.is_waiting)
+                && let Some(failover) = self.failovers.get_mut(&before.failover)
+            {
+                failover.opens.waiting = failover.opens.waiting.saturating_sub(1);
+            }
+            return;
+        }
+        if is_new {
+            *self.counts.opens.of(kind) += 1;
+        }
+        if is_new && was_waiting && failover.opens.waiting == 0 {
+            info!(
+                failover = failover.id, node_id = %failover.died.node, opens = ?failover.opens,
+                smallest_margin = ?failover.smallest_margin,
+                "no open of this failover waits for its client any more"
+            );
+        }
+    }
+
+    fn note_observation(&mut self, Observation { failover, node, kind }: &Observation, unix_ms: u64) {
+        let Some(failover) = self.failovers.get_mut(failover) else { return };
+        match kind {
+            ObservationKind::Placed { orphans } => {
+                failover.note(StepKind::Placed, unix_ms, Some(*node), *orphans)
+            }
+            ObservationKind::Admitted => failover.note(StepKind::Admitted, unix_ms, Some(*node), 0),
+        }
+    }
+}
+
+/// Puts the observations of this node into the log, until `stop` is cancelled.
+pub async fn report(raft: Arc<RaftNode>, node: NodeId, stop: CancellationToken) {
+    while stop.run_until_cancelled(raft.failovers().has_observed.notified()).await.is_some() {
+        for (failover, kind) in raft.failovers().take_unreported() {
+            let observation = Command::Observe(Observation { failover, node, kind });
+            if raft.propose_until_answered(observation).await.is_none() {
+                return debug!("this node ends before it has reported all that it has done in a failover");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use statedb::{Incarnation, fixtures};
+
+    use super::*;
+
+    const DEAD: Owner = Owner { node: NodeId(1), incarnation: Incarnation(4) };
+    const SURVIVOR: Owner = Owner { node: NodeId(2), incarnation: Incarnation(1) };
+
+    /// Notes a transition at a time.
+    fn note(history: &FailoverHistory, open: u64, unix_ms: u64, kind: TransitionKind) {
+        let subject = Subject::from(&fixtures::description(open));
+        let transition = Transition { open: DurableFileId(open), kind, subject };
+        history.kept().note_transition(&transition, unix_ms, true);
+    }
+
+    fn reclaimed(left: u64) -> TransitionKind {
+        TransitionKind::Reclaimed { by: SURVIVOR, left: Millis(left) }
+    }
+
+    fn closed(reason: Option<CloseReason>, loss: Loss) -> TransitionKind {
+        TransitionKind::Closed { reason, loss }
+    }
+
+    #[test]
+    fn a_failover_is_known_from_the_last_sign_of_life_to_the_last_handle() {
+        let history = FailoverHistory::default();
+        let silence = Silence { lasted: Millis(600), leader: NodeId(2), led_for: Millis(300) };
+        history.kept().begin(7, DEAD, 10_000, Cause::Silent, Some(silence));
+        (1..=3).for_each(|open| note(&history, open, 10_005, TransitionKind::Orphaned { from: DEAD }));
+        note(&history, 4, 10_006, closed(None, Loss::SmbService(DEAD)));
+
+        // The first client is back before this node has noted that its orphan is placed.
+        note(&history, 1, 11_000, reclaimed(59_000));
+        history.placed([1, 2, 3, 99].map(DurableFileId));
+        history.all_placed();
+        history.all_placed();
+        history.admitted();
+        history.admitted();
+        let unreported = history.take_unreported();
+        assert_eq!(unreported, [(7, ObservationKind::Placed { orphans: 3 }), (7, ObservationKind::Admitted)]);
+        for (failover, kind) in unreported {
+            let observation = Observation { failover, node: SURVIVOR.node, kind };
+            history.kept().note_observation(&observation, 10_900);
+        }
+        note(&history, 2, 13_000, reclaimed(57_000));
+        // These were never orphans of this failover, or not any more.
+        note(&history, 99, 13_500, reclaimed(1));
+        note(&history, 1, 13_500, closed(None, Loss::Nothing));
+
+        let failover = history.get(7).expect("it is kept");
+        let steps: Vec<_> = failover
+            .steps()
+            .iter()
+            .map(|step| (step.unix_ms, step.kind, step.node.map(|node| node.0), step.opens))
+            .collect();
+        assert_eq!(
+            steps,
+            [
+                (9_400, StepKind::LastHeard, None, 0),
+                (9_700, StepKind::NewLeader, Some(2), 0),
+                (10_000, StepKind::DeclaredDown, None, 0),
+                (10_006, StepKind::Orphaned, None, 4),
+                (10_900, StepKind::Placed, Some(2), 3),
+                (10_900, StepKind::Admitted, Some(2), 0),
+                (11_000, StepKind::FirstReclaimed, Some(2), 1),
+                (13_000, StepKind::LastReclaimed, Some(2), 2),
+            ]
+        );
+        let opens = OpensOfDead { waiting: 1, reclaimed: 2, not_kept: 1, ..OpensOfDead::default() };
+        assert_eq!((failover.opens, failover.smallest_margin), (opens, Some(Millis(57_000))));
+        assert_eq!(failover.reached_after(StepKind::LastReclaimed), Some(Millis(3_600)));
+        assert_eq!(failover.reached_after(StepKind::Expired), None);
+
+        note(&history, 3, 70_000, closed(Some(CloseReason::Expired), Loss::Client));
+        let failover = history.get(7).expect("it is kept");
+        let ends: Vec<_> = failover.former_orphans().map(|former| (former.open.0, former.end)).collect();
+        let back = |margin| OrphanEnd::Reclaimed { node: SURVIVOR.node, margin: Millis(margin) };
+        let lost = OrphanEnd::Closed(Some(CloseReason::Expired));
+        assert_eq!(ends, [(3, lost), (2, back(57_000)), (1, back(59_000))]);
+    }
+
+    #[test]
+    fn an_open_of_a_drained_node_that_dies_belongs_to_the_death() {
+        let history = FailoverHistory::default();
+        let waiting = |id| history.get(id).map(|failover| failover.opens.waiting);
+        history.kept().begin(7, DEAD, 10_000, Cause::Drained, None);
+        (1..=2).for_each(|open| note(&history, open, 10_005, TransitionKind::Disconnected { from: DEAD }));
+        note(&history, 1, 10_100, reclaimed(59_900));
+        assert_eq!(waiting(7), Some(1));
+        history.kept().begin(9, DEAD, 10_200, Cause::Ended, None);
+        note(&history, 2, 10_200, TransitionKind::Orphaned { from: DEAD });
+        assert_eq!((waiting(7), waiting(9)), (Some(0), Some(1)));
+        let drain = history.get(7).expect("it is kept");
+        assert_eq!(drain.reached_after(StepKind::Drained), Some(Millis(0)));
+        assert_eq!((drain.opens.reclaimed, drain.opens.expired), (1, 0));
+    }
+
+    #[test]
+    fn a_snapshot_leaves_a_gap() {
+        let history = FailoverHistory::default();
+        history.kept().begin(7, DEAD, 10_000, Cause::Ended, None);
+        note(&history, 1, 10_005, TransitionKind::Orphaned { from: DEAD });
+        history.replaced();
+        let failover = history.get(7).expect("it is kept");
+        assert!(failover.is_incomplete && failover.opens.waiting == 0);
+    }
+
+    #[test]
+    fn the_oldest_failovers_are_forgotten() {
+        let history = FailoverHistory::default();
+        let all = FAILOVERS_MAX as u64 + 3;
+        (0..all).for_each(|id| history.kept().begin(id, DEAD, id, Cause::Ended, None));
+        let ids: Vec<_> = history.list(usize::MAX).iter().map(|failover| failover.id).collect();
+        assert!(ids.into_iter().eq((3..all).rev()), "the newest come first");
+    }
+}

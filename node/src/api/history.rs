@@ -1,0 +1,171 @@
+//! What events do not say about single opens. It answers why a handle is gone.
+//!
+//! - Closed opens. Most closes are no events: a busy cluster has thousands in a second.
+//! - Clients of this node that wanted an open back. `smbd` refuses most claims itself, before the cluster
+//!   hears of them.
+//!
+//! Both are kept in memory, and forgotten at a restart.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
+
+use statedb::{CloseReason, DurableFileId, Open, Subject, TransitionKind};
+
+use crate::cluster::raft::AppliedEntry;
+
+/// How many entries of each kind are kept. With their names, they take some megabytes.
+const KEPT_MAX: usize = 16_384;
+
+/// A client of this node has asked for an open.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Asked {
+    /// The open.
+    pub open: DurableFileId,
+    /// The address of the client.
+    pub client_address: Arc<str>,
+    /// What `smbd` finds.
+    pub found: Found,
+    /// When, in ms since 1970 (UTC).
+    pub unix_ms: u64,
+}
+
+/// What `smbd` finds when a client asks for an open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Found {
+    /// There is no such open.
+    Nothing,
+    /// Its client is still connected.
+    Connected,
+    /// It can be reclaimed. `smbd` still compares the user, the lease and the file.
+    Reclaimable,
+}
+
+impl From<Option<&Open>> for Found {
+    fn from(open: Option<&Open>) -> Self {
+        match open {
+            None => Self::Nothing,
+            Some(open) if open.deadline().is_some() => Self::Reclaimable,
+            Some(_) => Self::Connected,
+        }
+    }
+}
+
+/// An open that was closed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Closed {
+    /// The open.
+    pub open: DurableFileId,
+    /// Why. `None` if its client has closed it, or if the protocol does not keep it after a loss.
+    pub reason: Option<CloseReason>,
+    /// What else an operator wants to know of it.
+    pub subject: Subject,
+    /// When, in ms since 1970 (UTC).
+    pub unix_ms: u64,
+}
+
+/// The history of single opens.
+#[derive(Debug, Default)]
+pub struct History(Mutex<Kept>);
+
+#[derive(Debug, Default)]
+struct Kept {
+    closed: VecDeque<Closed>,
+    asked: VecDeque<Asked>,
+}
+
+impl History {
+    /// Adds the opens that these entries have closed.
+    pub(crate) fn apply(&self, entries: &[AppliedEntry]) {
+        let closed = entries.iter().flat_map(|entry| {
+            entry.transitions.iter().filter_map(|transition| match transition.kind {
+                TransitionKind::Closed { reason, .. } => Some(Closed {
+                    open: transition.open,
+                    reason,
+                    subject: transition.subject.clone(),
+                    unix_ms: entry.unix_ms,
+                }),
+                TransitionKind::Orphaned { .. }
+                | TransitionKind::Disconnected { .. }
+                | TransitionKind::Claimed
+                | TransitionKind::Reclaimed { .. } => None,
+            })
+        });
+        self.closed(closed);
+    }
+
+    fn closed(&self, closed: impl Iterator<Item = Closed>) {
+        let mut closed = closed.peekable();
+        if closed.peek().is_none() {
+            return;
+        }
+        let mut kept = self.kept();
+        kept.closed.extend(closed);
+        let surplus = kept.closed.len().saturating_sub(KEPT_MAX);
+        kept.closed.drain(..surplus);
+    }
+
+    /// Notes that a client of this node asks for an open.
+    pub(crate) fn asked(&self, open: DurableFileId, client_address: &Arc<str>, found: Found) {
+        let asked = Asked { open, client_address: Arc::clone(client_address), found, unix_ms: unix_ms() };
+        let mut kept = self.kept();
+        if kept.asked.len() >= KEPT_MAX {
+            kept.asked.pop_front();
+        }
+        kept.asked.push_back(asked);
+    }
+
+    /// How an open was closed last. `None` if that is not known, or not any more.
+    #[must_use]
+    pub fn close_of(&self, open: DurableFileId) -> Option<Closed> {
+        self.kept().closed.iter().rev().find(|closed| closed.open == open).cloned()
+    }
+
+    /// The clients of this node that have asked for an open, in order.
+    #[must_use]
+    pub fn asked_for(&self, open: DurableFileId) -> Vec<Asked> {
+        self.kept().asked.iter().filter(|asked| asked.open == open).cloned().collect()
+    }
+
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The time of day, in ms since 1970 (UTC). 0 if the clock is set to an earlier time.
+pub(crate) fn unix_ms() -> u64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    since.ok().and_then(|since| u64::try_from(since.as_millis()).ok()).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use statedb::fixtures;
+
+    use super::*;
+
+    fn closed(open: u64) -> Closed {
+        let subject = Subject::from(&fixtures::description(open));
+        Closed { open: DurableFileId(open), reason: None, subject, unix_ms: open }
+    }
+
+    #[test]
+    fn only_the_newest_entries_are_kept() {
+        let history = History::default();
+        let all = KEPT_MAX as u64 + 10;
+        history.closed((0..all).map(closed));
+        assert_eq!(history.close_of(DurableFileId(9)), None);
+        assert_eq!(history.close_of(DurableFileId(10)), Some(closed(10)));
+        history.closed([Closed { unix_ms: all, ..closed(10) }].into_iter());
+        assert_eq!(history.close_of(DurableFileId(10)).map(|closed| closed.unix_ms), Some(all));
+
+        let client = "192.0.2.7".into();
+        (0..all).for_each(|open| history.asked(DurableFileId(open), &client, Found::Nothing));
+        assert_eq!(history.asked_for(DurableFileId(9)), []);
+        history.asked(DurableFileId(11), &client, Found::Reclaimable);
+        let found: Vec<_> = history.asked_for(DurableFileId(11)).iter().map(|asked| asked.found).collect();
+        assert_eq!(found, [Found::Nothing, Found::Reclaimable]);
+        let kept = history.kept();
+        assert_eq!((kept.closed.len(), kept.asked.len()), (KEPT_MAX, KEPT_MAX));
+    }
+}

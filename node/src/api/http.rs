@@ -1,0 +1,192 @@
+//! Answers over HTTP: health and metrics of a node here, and the page of `holdfast ui` in `cli/ui.rs`.
+//! Nothing can be changed by them.
+//!
+//! | path | answer of a node |
+//! |---|---|
+//! | `/livez` | 200 as long as this process works |
+//! | `/readyz` | 200 if this node can protect handles; 503 and the reasons if not |
+//! | `/metrics` | everything that is counted and measured, for Prometheus |
+//!
+//! The answers of a node have no names of users, files or shares, so that other machines may ask, too. A web
+//! page in a browser on this machine could still try to read them: it lets its own host name point to
+//! 127.0.0.1. So a loopback address only answers requests that name it.
+
+use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use crate::api::metrics::exposition::{self, Sources};
+use crate::api::readiness::Readiness;
+use crate::cluster::net::connection_limits::ConnectionLimits;
+
+/// How long the header of the next request may take. An idle connection is closed after this time.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a connection may last, so that a client that reads nothing does not keep its place.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The pause after a failed attempt to accept a connection.
+const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+const TEXT: &str = "text/plain; charset=utf-8";
+
+/// An answer that is sent as a whole.
+pub type Answer = Response<Full<Bytes>>;
+
+/// Listens at the address of `[node] http`.
+///
+/// # Errors
+///
+/// If the address cannot be used.
+pub async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    let listener = TcpListener::bind(address).await;
+    listener.with_context(|| format!("cannot listen on {address}, the address of [node] http"))
+}
+
+/// What is served at an address.
+pub trait Site: Send + Sync + 'static {
+    /// The answer to a GET or HEAD.
+    fn answer(&self, uri: &Uri) -> impl Future<Output = Answer> + Send;
+}
+
+/// Health and metrics of this node.
+#[derive(Debug)]
+pub struct Monitoring {
+    /// Whether this node can protect handles.
+    pub readiness: Readiness,
+    /// The values of the metrics.
+    pub sources: Sources,
+}
+
+/// Serves the requests of all connections until `stop` is cancelled.
+pub async fn serve(listener: TcpListener, site: impl Site, stop: CancellationToken) {
+    let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
+    let (site, limits) = (Arc::new(site), ConnectionLimits::default());
+    let accept = async {
+        loop {
+            let (stream, remote) = match listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    debug!(%error, "cannot accept an HTTP connection");
+                    tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
+                    continue;
+                }
+            };
+            let (site, stop, permit) = (Arc::clone(&site), stop.clone(), limits.admit(remote.ip()));
+            tokio::spawn(async move {
+                tokio::select! {
+                    _ = tokio::time::timeout(CONNECTION_TIMEOUT, converse(stream, site, is_loopback)) => {}
+                    () = permit.lost() => debug!(%remote, "closing an HTTP connection to make room for another"),
+                    () = stop.cancelled() => {}
+                }
+            });
+        }
+    };
+    let _ = stop.run_until_cancelled(accept).await;
+}
+
+async fn converse(stream: TcpStream, site: Arc<impl Site>, is_loopback: bool) {
+    let site = &site;
+    let answer = service_fn(|request| async move {
+        Ok::<_, Infallible>(match refusal(&request, is_loopback) {
+            Some(refusal) => refusal,
+            None => site.answer(request.uri()).await,
+        })
+    });
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    if let Err(error) = builder.serve_connection(TokioIo::new(stream), answer).await {
+        debug!(%error, "an HTTP connection has failed");
+    }
+}
+
+/// Refuses a request that changes something, or that a foreign web page may have sent.
+fn refusal(request: &Request<Incoming>, is_loopback: bool) -> Option<Answer> {
+    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        return Some(text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are allowed\n"));
+    }
+    if is_loopback && !names_loopback(request.headers()) {
+        let refusal = "ask for 127.0.0.1, [::1] or localhost: any other Host is refused here\n";
+        return Some(text(StatusCode::MISDIRECTED_REQUEST, refusal));
+    }
+    None
+}
+
+/// Whether the `Host` of a request is a loopback address or `localhost`, with any port.
+fn names_loopback(headers: &HeaderMap) -> bool {
+    let Some(host) = headers.get(HOST).and_then(|host| host.to_str().ok()) else { return false };
+    let host = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
+    host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
+}
+
+impl Site for Monitoring {
+    async fn answer(&self, uri: &Uri) -> Answer {
+        match uri.path() {
+            "/livez" => text(StatusCode::OK, "ok\n"),
+            "/readyz" => match self.readiness.obstacles() {
+                obstacles if obstacles.is_empty() => text(StatusCode::OK, "ok\n"),
+                obstacles => text(StatusCode::SERVICE_UNAVAILABLE, obstacles.join("\n") + "\n"),
+            },
+            "/metrics" => content(StatusCode::OK, exposition::CONTENT_TYPE, self.sources.text().await),
+            _ => text(StatusCode::NOT_FOUND, "try /livez, /readyz or /metrics\n"),
+        }
+    }
+}
+
+pub(crate) fn text(status: StatusCode, text: impl Into<Bytes>) -> Answer {
+    content(status, TEXT, text)
+}
+
+pub(crate) fn content(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Answer {
+    let mut answer = Response::new(Full::new(body.into()));
+    *answer.status_mut() = status;
+    let headers = answer.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    answer
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_of_loopback_pass() {
+        let passes = |host: &'static str| {
+            let host = [(HOST, HeaderValue::from_static(host))];
+            names_loopback(&host.into_iter().collect())
+        };
+        for host in ["127.0.0.1:9400", "127.0.0.9", "localhost:9400", "LocalHost", "[::1]:9400", "[::1]"] {
+            assert!(passes(host), "{host}");
+        }
+        for host in [
+            "evil.example",
+            "evil.example:9400",
+            "127.0.0.1.evil.example",
+            "localhost.evil.example:1",
+            "",
+            ":",
+        ] {
+            assert!(!passes(host), "{host}");
+        }
+        assert!(!names_loopback(&HeaderMap::new()), "a request without a Host");
+    }
+}

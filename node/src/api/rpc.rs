@@ -1,0 +1,36 @@
+//! The gRPC services of this node: decode, delegate, encode. The service for Raft is in
+//! [`crate::cluster::raft`].
+
+pub mod attach;
+mod authorize;
+mod delayed_reclaim;
+mod drain;
+pub mod events;
+mod failovers;
+pub mod handles;
+mod health;
+pub mod listen;
+mod listing;
+pub mod ops;
+pub mod report;
+
+#[cfg(test)]
+mod tests;
+
+use tonic_reflection::server::Builder;
+use tonic_reflection::server::v1::{ServerReflection, ServerReflectionServer};
+
+/// The longest request of an operator, a viewer or a tool, in bytes. The longest part is the path of a file.
+pub(crate) const REQUEST_LEN_MAX: usize = 16 * 1024;
+
+/// Describes all services to tools such as `grpcurl`.
+///
+/// # Panics
+///
+/// Never: the descriptions are part of this program.
+#[must_use]
+pub fn reflection() -> ServerReflectionServer<impl ServerReflection> {
+    let described = Builder::configure().register_encoded_file_descriptor_set(proto::FILE_DESCRIPTOR_SET);
+    let server = described.build_v1().expect("the descriptions are complete");
+    server.max_decoding_message_size(REQUEST_LEN_MAX)
+}

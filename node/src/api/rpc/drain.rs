@@ -1,0 +1,129 @@
+//! The checks before a node is drained.
+
+use proto::pb::ops::v1 as pb;
+
+use super::health::{can_serve, participates};
+
+/// What an operator has to know before the drain of a node.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Checks {
+    /// See `DrainNodeResponse.warnings`.
+    pub(super) warnings: Vec<String>,
+    /// The nodes that can serve its clients.
+    pub(super) targets: Vec<u64>,
+}
+
+impl Checks {
+    /// Judges the nodes as the answering node sees them.
+    pub(super) fn of(nodes: &[pb::NodeStatus], drained: u64) -> Self {
+        let mut warnings = Vec::new();
+        let others: Vec<_> =
+            nodes.iter().filter(|node| node.node_id != drained && participates(node)).collect();
+        let majority = nodes.len() / 2 + 1;
+        if others.len() < majority {
+            warnings.push(format!(
+                "if node {drained} is stopped, no majority is left: only {} of {} nodes work without it; start the others first",
+                others.len(),
+                nodes.len()
+            ));
+        }
+        let report = nodes.iter().find(|node| node.node_id == drained).and_then(|node| node.report.as_ref());
+        match report.map(|report| (report.has_samba, &report.opens_not_kept)) {
+            None => warnings.push(format!("node {drained} does not answer")),
+            Some((true, None)) => {
+                warnings.push(format!("node {drained} cannot tell which of its handles are not durable"));
+            }
+            Some((_, Some(opens))) if opens.number > 0 => {
+                warnings.push(format!(
+                    "{} of its handles are not durable: their clients lose them",
+                    opens.number
+                ));
+            }
+            Some(_) => {}
+        }
+        let problems = |node: &pb::NodeStatus| node.report.clone().unwrap_or_default().problems;
+        let (sound, faulty): (Vec<_>, Vec<_>) =
+            others.into_iter().filter(|node| can_serve(node)).partition(|node| problems(node).is_empty());
+        for node in faulty {
+            let problems = problems(node).into_iter();
+            warnings.extend(problems.map(|problem| format!("node {}: {problem}", node.node_id)));
+        }
+        if sound.is_empty() {
+            warnings.push("no other node can serve its clients, which would lose their handles".to_owned());
+        } else if !sound.iter().any(|node| node.up) {
+            warnings.push(
+                "no other node has a running SMB service: the clients wait until one is started".to_owned(),
+            );
+        }
+        Self { warnings, targets: sound.iter().map(|node| node.node_id).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(node_id: u64) -> pb::NodeStatus {
+        let opens_not_kept = Some(pb::OpensNotKept::default());
+        let report = Some(pb::NodeReport { has_samba: true, opens_not_kept, ..pb::NodeReport::default() });
+        pb::NodeStatus { node_id, is_reachable: true, incarnation: 1, up: true, report, ..Default::default() }
+    }
+
+    fn voter(node_id: u64) -> pb::NodeStatus {
+        pb::NodeStatus { incarnation: 0, up: false, report: Some(pb::NodeReport::default()), ..node(node_id) }
+    }
+
+    /// The warnings before node 1 is drained, and the nodes for its clients.
+    fn check(others: [pb::NodeStatus; 2]) -> (Vec<String>, Vec<u64>) {
+        let [second, third] = others;
+        let Checks { warnings, targets } = Checks::of(&[node(1), second, third], 1);
+        (warnings, targets)
+    }
+
+    #[test]
+    fn nothing_speaks_against_a_drain_if_the_others_can_do_without_the_node() {
+        assert_eq!(check([node(2), node(3)]), (Vec::new(), vec![2, 3]));
+        assert_eq!(check([node(2), voter(3)]), (Vec::new(), vec![2]));
+    }
+
+    #[test]
+    fn handles_that_would_be_lost_speak_against_a_drain() {
+        for (report, warning) in [
+            (None, "does not answer"),
+            (Some(None), "cannot tell"),
+            (Some(Some(pb::OpensNotKept { number: 3, some: Vec::new() })), "3 of its handles"),
+        ] {
+            let report = report.map(|opens_not_kept| pb::NodeReport {
+                has_samba: true,
+                opens_not_kept,
+                ..pb::NodeReport::default()
+            });
+            let Checks { warnings, .. } =
+                Checks::of(&[pb::NodeStatus { report, ..node(1) }, node(2), node(3)], 1);
+            assert!(warnings.len() == 1 && warnings[0].contains(warning), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn each_reason_against_a_drain_is_named() {
+        let silent = pb::NodeStatus { is_reachable: false, report: None, ..node(3) };
+        let drained = pb::NodeStatus { drain: Some(9), ..node(2) };
+        let standby = pb::NodeStatus { up: false, ..node(2) };
+        let problems = vec!["smbd runs alone".to_owned()];
+        let faulty =
+            pb::NodeStatus { report: Some(pb::NodeReport { problems, ..Default::default() }), ..node(2) };
+        for (others, warnings, targets) in [
+            ([node(2), silent], &["no majority is left: only 1 of 3"][..], vec![2]),
+            ([drained, voter(3)], &["no other node can serve"], vec![]),
+            ([standby, voter(3)], &["no other node has a running SMB service"], vec![2]),
+            ([faulty.clone(), voter(3)], &["node 2: smbd runs alone", "no other node can serve"], vec![]),
+            ([faulty, node(3)], &["node 2: smbd runs alone"], vec![3]),
+        ] {
+            let (found, serving) = check(others);
+            assert_eq!((found.len(), serving), (warnings.len(), targets), "{found:?}");
+            for (found, expected) in found.iter().zip(warnings) {
+                assert!(found.contains(expected), "{found:?}");
+            }
+        }
+    }
+}

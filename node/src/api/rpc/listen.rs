@@ -1,0 +1,582 @@
+//! The sockets of the gRPC services: the port of the node, and unix sockets for callers on this machine.
+//! Peers also open peer streams to the port. The first byte distinguishes them from gRPC.
+//!
+//! All sockets have the same services. What a caller may do depends on its role: see
+//! [`access`](crate::cluster::net::access).
+//!
+//! A new connection that sends nothing is closed after some seconds. Later, a connection that does not answer
+//! a ping is closed.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures::{Stream, StreamExt, stream};
+use nix::sys::stat::{Mode, fchmod};
+use nix::unistd::Group;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::Sleep;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Server;
+use tonic::transport::server::Connected;
+use tower::layer::util::{Identity, Stack};
+use tracing::{debug, error, warn};
+
+use super::authorize::Authorize;
+use crate::cluster::net::access::{Caller, Role};
+use crate::cluster::net::audit;
+use crate::cluster::net::connection_limits::{ConnectionLimits, Permit};
+use crate::cluster::net::transport::{self, Arrival, Transport};
+use crate::cluster::raft::peer_stream::{HEARTBEATS_PREFACE, PREFACE};
+use crate::support::error_chain::chain;
+use crate::support::os;
+
+/// The pause after a failed attempt to accept a connection.
+const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// How long the handshake of a new connection may take, and its first byte after that. A stranger's place is
+/// free again after this time.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The length in bytes of the preface of an HTTP/2 connection (RFC 9113, 3.4).
+const PREFACE_LEN: usize = 24;
+
+/// How long the preface may take.
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often an idle connection is pinged.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long the answer to a ping may take. Long enough for a machine that is busy or swapping.
+const PONG_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How many unread bytes a stream may have before its sender has to wait. The longest messages take a few
+/// round trips.
+const STREAM_WINDOW: u32 = 128 * 1024;
+
+/// The same limit for all streams of a connection together. h2 closes a connection that has too many small
+/// unread frames: it adds up by how many bytes each of them is shorter than 256, and allows half of this
+/// window. The smallest message has 5 bytes. So a stream's window full of them adds up to 51 times that
+/// window. With this value, the sender has to wait before the connection would be closed.
+const CONNECTION_WINDOW: u32 = 128 * STREAM_WINDOW;
+
+/// How many connections of each kind may wait to be served. Further ones wait in their tasks.
+const SORTED_MAX: usize = 128;
+
+/// How many connections may wait to be accepted.
+const BACKLOG: i32 = 128;
+
+/// File mode of a unix socket: the user that runs this process and its group may use it.
+const SOCKET_MODE: u32 = 0o660;
+
+/// How many requests may be in progress on one connection: as many as an SMB server may have in the cluster,
+/// and as many again that wait for breaks.
+const STREAMS_MAX: u32 = 8192;
+
+/// The builder of a gRPC server. It refuses what a caller may not do, limits how much senders may send ahead,
+/// and closes dead connections.
+#[must_use]
+pub fn server() -> Server<Stack<Authorize, Identity>> {
+    Server::builder()
+        .max_concurrent_streams(STREAMS_MAX)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .http2_keepalive_interval(Some(PING_INTERVAL))
+        .http2_keepalive_timeout(Some(PONG_TIMEOUT))
+        .layer(Authorize)
+}
+
+/// How many connections a unix socket may have. Further ones wait. Each takes a file descriptor, of which
+/// this process needs some for its peers.
+const AT_SOCKET_MAX: usize = 256;
+
+/// The connections to a unix socket, for a gRPC server. Its callers have this role. Never ends.
+pub fn incoming(
+    listener: UnixListener,
+    role: Role,
+) -> impl Stream<Item = io::Result<Connection<UnixStream>>> {
+    let limits = Arc::new(Semaphore::new(AT_SOCKET_MAX));
+    accepted(listener).then(move |stream| {
+        let limits = Arc::clone(&limits);
+        async move {
+            let stream = stream?;
+            let credentials = stream.peer_cred()?;
+            let process = credentials.pid().and_then(|process| u32::try_from(process).ok());
+            // The kernel returns 0 for a process in a PID namespace that this process cannot see.
+            let process = process.filter(|process| *process != 0);
+            let caller = Caller::at_unix_socket(role, credentials.uid(), process);
+            let permit = match Arc::clone(&limits).try_acquire_owned() {
+                Ok(permit) => permit,
+                Err(_) => {
+                    warn!(%caller, "a connection to a unix socket waits: it already has {AT_SOCKET_MAX}");
+                    limits.acquire_owned().await.map_err(io::Error::other)?
+                }
+            };
+            Ok(Connection { _place: Some(permit), ..Connection::new(stream, caller) })
+        }
+    })
+}
+
+/// The connections to the port of a node, sorted by purpose.
+#[derive(Debug)]
+pub struct Sorted {
+    /// gRPC connections. [`calls`] prepares them for a gRPC server.
+    pub calls: mpsc::Receiver<Arrival>,
+    /// Peer streams of peers, for entries and proposals.
+    pub peer_streams: mpsc::Receiver<Arrival>,
+    /// Peer streams of peers, for heartbeats.
+    pub beats: mpsc::Receiver<Arrival>,
+}
+
+/// Prepares connections for a gRPC server.
+pub fn calls(
+    sorted: mpsc::Receiver<Arrival>,
+) -> impl Stream<Item = io::Result<Connection<transport::Stream>>> {
+    ReceiverStream::new(sorted).map(|(stream, caller)| Ok(Connection::new(stream.resume()?, caller)))
+}
+
+/// Accepts connections to the port of a node until [`Sorted::calls`] is dropped. Uses a separate thread, so
+/// that a peer can always open a new peer stream for its heartbeats, even if this node is busy.
+///
+/// # Errors
+///
+/// If the thread cannot be started.
+pub fn sorted(listener: std::net::TcpListener, transport: Transport) -> io::Result<Sorted> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let listener = {
+        let _runtime = runtime.enter();
+        TcpListener::from_std(listener)?
+    };
+    let (sorted, accept) = sort_all(listener, transport);
+    std::thread::Builder::new().name("listener".to_owned()).spawn(move || runtime.block_on(accept))?;
+    Ok(sorted)
+}
+
+/// The queues of [`sorted`], and the task that fills them from `listener`.
+pub(crate) fn sort_all<L: Listener<Stream: Into<os::TcpStream> + Send>>(
+    listener: L,
+    transport: Transport,
+) -> (Sorted, impl Future<Output = ()> + Send) {
+    let (calls_opened, calls) = mpsc::channel(SORTED_MAX);
+    let (peer_streams_opened, peer_streams) = mpsc::channel(SORTED_MAX);
+    let (heartbeat_streams_opened, beats) = mpsc::channel(SORTED_MAX);
+    let accept = async move {
+        let queues = Queues {
+            calls: calls_opened,
+            peer_streams: peer_streams_opened,
+            beats: heartbeat_streams_opened,
+        };
+        let limits = ConnectionLimits::default();
+        let mut accepted = std::pin::pin!(accepted(listener));
+        loop {
+            let stream = tokio::select! {
+                stream = accepted.next() => stream,
+                () = queues.calls.closed() => return,
+            };
+            // A connection that is already broken has no address.
+            let Some(Ok(stream)) = stream else { continue };
+            let stream: os::TcpStream = stream.into();
+            let Ok(remote) = stream.peer_addr() else { continue };
+            let permit = limits.admit(remote.ip());
+            let (transport, queues) = (transport.clone(), queues.clone());
+            tokio::spawn(async move {
+                if let Err(error) = sort(stream, permit, &transport, queues).await
+                    && !has_left(&error)
+                {
+                    audit::refused_connection(remote.ip().to_canonical(), &chain(&error));
+                }
+            });
+        }
+    };
+    (Sorted { calls, peer_streams, beats }, accept)
+}
+
+/// The queue for each kind of connection.
+#[derive(Clone)]
+struct Queues {
+    calls: mpsc::Sender<Arrival>,
+    peer_streams: mpsc::Sender<Arrival>,
+    beats: mpsc::Sender<Arrival>,
+}
+
+/// Identifies the caller of a connection, waits for its first byte, and puts it into the right queue.
+async fn sort(
+    stream: os::TcpStream,
+    permit: Permit,
+    transport: &Transport,
+    queues: Queues,
+) -> io::Result<()> {
+    let (stream, caller) = tokio::select! {
+        accepted = within_handshake(transport.accept(stream)) => accepted?,
+        () = permit.lost() => {
+            return Err(io::Error::other("too many connections of strangers are open, and this was the oldest"));
+        }
+    };
+    let permit = permit.keep(caller.is_node()).map_err(io::Error::other)?;
+    let mut stream = stream.at(permit);
+    let Some(first) = within_handshake(stream.first_byte()).await? else { return Ok(()) };
+    let queue = match first {
+        byte if byte == PREFACE[0] || byte == HEARTBEATS_PREFACE[0] => {
+            if !caller.may_open_peer_streams() {
+                return Err(io::Error::other(format!(
+                    "{caller} has opened a connection that is only for nodes"
+                )));
+            }
+            if byte == PREFACE[0] { queues.peer_streams } else { queues.beats }
+        }
+        _ => queues.calls,
+    };
+    // Fails if this node is shutting down.
+    let _ = queue.send((stream.park()?, caller)).await;
+    Ok(())
+}
+
+/// Whether the other end has closed the connection itself, as a port scan does.
+fn has_left(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+}
+
+async fn within_handshake<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, step).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
+}
+
+/// The connections that a listener accepts. Never ends.
+///
+/// Without file descriptors, tonic itself would retry at once and log nothing.
+fn accepted<L: Listener>(listener: L) -> impl Stream<Item = io::Result<L::Stream>> {
+    stream::unfold(listener, |listener| async {
+        loop {
+            match listener.accept().await {
+                Ok(stream) => return Some((stream, listener)),
+                Err(error) => {
+                    error!(%error, "cannot accept a connection of {}", L::OF_WHOM);
+                    tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
+                }
+            }
+        }
+    })
+}
+
+/// A listening socket.
+pub trait Listener: Send + Sync {
+    /// The kind of callers, for the log.
+    const OF_WHOM: &'static str;
+    /// The accepted connection.
+    type Stream;
+    /// Waits for the next connection. The inner error only concerns that connection.
+    fn accept(&self) -> impl Future<Output = io::Result<io::Result<Self::Stream>>> + Send;
+}
+
+impl Listener for TcpListener {
+    const OF_WHOM: &'static str = "a peer or an operator";
+    type Stream = TcpStream;
+
+    async fn accept(&self) -> io::Result<io::Result<TcpStream>> {
+        let (stream, _) = Self::accept(self).await?;
+        // Without this option, a small message may wait up to 40 ms.
+        Ok(stream.set_nodelay(true).map(|()| stream))
+    }
+}
+
+impl Listener for UnixListener {
+    const OF_WHOM: &'static str = "an SMB server";
+    type Stream = UnixStream;
+
+    async fn accept(&self) -> io::Result<io::Result<UnixStream>> {
+        let (stream, _) = Self::accept(self).await?;
+        Ok(Ok(stream))
+    }
+}
+
+/// A gRPC connection. It ends if the preface takes too long.
+#[derive(Debug)]
+pub struct Connection<S> {
+    stream: S,
+    /// `None` when the preface has been received.
+    silence: Option<Silence>,
+    caller: Caller,
+    /// At a unix socket. A connection to the port has a [`Permit`].
+    _place: Option<OwnedSemaphorePermit>,
+}
+
+#[derive(Debug)]
+struct Silence {
+    ends: Pin<Box<Sleep>>,
+    bytes_missing: usize,
+}
+
+impl<S> Connection<S> {
+    fn new(stream: S, caller: Caller) -> Self {
+        let ends = Box::pin(tokio::time::sleep(PREFACE_TIMEOUT));
+        let silence = Some(Silence { ends, bytes_missing: PREFACE_LEN });
+        Self { stream, silence, caller, _place: None }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if let Some(silence) = &mut this.silence
+            && silence.ends.as_mut().poll(cx).is_ready()
+        {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+        let read = buf.filled().len() - before;
+        this.silence.take_if(|silence| {
+            silence.bytes_missing = silence.bytes_missing.saturating_sub(read);
+            silence.bytes_missing == 0
+        });
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write(cx, buf)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+}
+
+impl<S> Connected for Connection<S> {
+    type ConnectInfo = Caller;
+
+    fn connect_info(&self) -> Caller {
+        self.caller.clone()
+    }
+}
+
+/// The group that may use the socket for operators, in addition to root.
+const OPERATORS: &str = "holdfast";
+
+/// Why this process cannot listen on a unix socket.
+#[derive(Debug, thiserror::Error)]
+pub enum SocketError {
+    /// Another process listens on it.
+    #[error(
+        "another process listens on {path}: is another holdfast running? Set a different [node] {setting}"
+    )]
+    InUse {
+        /// The setting with the path.
+        setting: &'static str,
+        /// The path.
+        path: PathBuf,
+    },
+    /// The path is another kind of file.
+    #[error("{path} exists and is not a socket: move it away, or choose another [node] {setting}")]
+    NoSocket {
+        /// The setting with the path.
+        setting: &'static str,
+        /// The path.
+        path: PathBuf,
+    },
+    /// A system call failed.
+    #[error("cannot {operation} {path}")]
+    System {
+        /// What was attempted.
+        operation: &'static str,
+        /// The path.
+        path: PathBuf,
+        /// Why it failed.
+        source: io::Error,
+    },
+}
+
+/// Listens on the unix socket for operators, which root and the group `holdfast` may use. Creates its
+/// directory if necessary.
+///
+/// # Errors
+///
+/// See [`at_socket`].
+pub fn for_operators(path: &Path) -> Result<UnixListener, SocketError> {
+    let failed = |operation| {
+        let path = path.to_owned();
+        move |source| SocketError::System { operation, path, source }
+    };
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir).map_err(failed("create the directory of"))?;
+    }
+    let listener = at_socket("operator_socket", path)?;
+    match Group::from_name(OPERATORS) {
+        Ok(Some(group)) => {
+            // An ordinary user can only give the socket to a group of its own.
+            if let Err(error) = std::os::unix::fs::chown(path, None, Some(group.gid.as_raw())) {
+                warn!(%error, path = %path.display(), "the group {OPERATORS} cannot use the socket for operators");
+            }
+        }
+        Ok(None) | Err(_) => {
+            debug!("there is no group {OPERATORS}, so only root can use the socket for operators")
+        }
+    }
+    Ok(listener)
+}
+
+/// Listens on a unix socket that the user of this process and its group may use. A socket left by an earlier
+/// run is replaced. `setting` is the setting with the path.
+///
+/// # Errors
+///
+/// If another process listens on it, or if the socket cannot be created.
+pub fn at_socket(setting: &'static str, path: &Path) -> Result<UnixListener, SocketError> {
+    let failed = |operation| {
+        let path = path.to_owned();
+        move |source| SocketError::System { operation, path, source }
+    };
+    remove_stale(setting, path)?;
+    let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)
+        .map_err(failed("create a socket at"))?;
+    // Set before the socket has a name, so that no other user can connect in between.
+    let mode = Mode::from_bits_truncate(SOCKET_MODE);
+    fchmod(socket.as_fd(), mode).map_err(|error| failed("create a socket at")(error.into()))?;
+    let address = socket2::SockAddr::unix(path).map_err(failed("create a socket at"))?;
+    socket.bind(&address).map_err(failed("create a socket at"))?;
+    // The umask may have removed permissions.
+    std::fs::set_permissions(path, PermissionsExt::from_mode(SOCKET_MODE))
+        .map_err(failed("set the permissions of"))?;
+    socket.listen(BACKLOG).map_err(failed("listen on"))?;
+    socket.set_nonblocking(true).map_err(failed("listen on"))?;
+    UnixListener::from_std(socket.into()).map_err(failed("listen on"))
+}
+
+/// Removes a socket on which no process listens.
+fn remove_stale(setting: &'static str, path: &Path) -> Result<(), SocketError> {
+    let failed = |operation, source| SocketError::System { operation, path: path.to_owned(), source };
+    match std::fs::symlink_metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(failed("inspect", error)),
+        Ok(found) if !found.file_type().is_socket() => {
+            return Err(SocketError::NoSocket { setting, path: path.to_owned() });
+        }
+        Ok(_) => {}
+    }
+    match std::os::unix::net::UnixStream::connect(path) {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            std::fs::remove_file(path).map_err(|error| failed("remove", error))
+        }
+        Err(error) => Err(failed("connect to", error)),
+        Ok(_) => Err(SocketError::InUse { setting, path: path.to_owned() }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_owner_and_the_group_may_use_the_socket() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("handles.sock");
+        let _listener = at_socket("handle_socket", &path).expect("it is free");
+        assert_eq!(path.metadata().expect("it is there").mode() & 0o777, 0o660);
+    }
+
+    #[tokio::test]
+    async fn a_stale_socket_is_replaced_and_a_socket_in_use_is_not() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("handles.sock");
+        drop(at_socket("handle_socket", &path).expect("it is free"));
+        assert!(path.exists(), "it is left behind");
+        let living = at_socket("handle_socket", &path).expect("the socket is stale");
+        let error = at_socket("handle_socket", &path).expect_err("the socket is in use");
+        assert!(matches!(error, SocketError::InUse { .. }), "{error}");
+        assert!(UnixStream::connect(&path).await.is_ok(), "the first is still there");
+        drop(living);
+    }
+
+    #[tokio::test]
+    async fn another_kind_of_file_is_not_removed() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("precious");
+        std::fs::write(&path, "data").expect("a file");
+        let error = at_socket("handle_socket", &path).expect_err("it is in the way");
+        assert!(matches!(error, SocketError::NoSocket { .. }), "{error}");
+        assert_eq!(std::fs::read(&path).expect("it is there"), b"data");
+        let error = at_socket("handle_socket", &path.join("below")).expect_err("no directory");
+        assert!(matches!(error, SocketError::System { .. }), "{error}");
+    }
+
+    #[tokio::test]
+    async fn peer_streams_and_grpc_are_distinguished_without_losing_a_byte() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+        listener.set_nonblocking(true).expect("a socket");
+        let address = listener.local_addr().expect("an address");
+        let Sorted { calls, mut peer_streams, mut beats } =
+            sorted(listener, Transport::PlainText).expect("a thread");
+        let mut calls = std::pin::pin!(super::calls(calls));
+        let mut silent = TcpStream::connect(address).await.expect("it listens");
+        let mut caller = TcpStream::connect(address).await.expect("it listens");
+        for (preface, peer_streams) in [(PREFACE, &mut peer_streams), (HEARTBEATS_PREFACE, &mut beats)] {
+            let mut peer = TcpStream::connect(address).await.expect("it listens");
+            peer.write_all(&preface).await.expect("sent");
+            let (peer_stream, _) = peer_streams.recv().await.expect("a peer stream");
+            let mut begins = [0; PREFACE.len()];
+            peer_stream.resume().expect("open").read_exact(&mut begins).await.expect("bytes");
+            assert_eq!(begins, preface);
+        }
+
+        caller.write_all(b"PRI").await.expect("sent");
+        let mut call = calls.next().await.expect("a call").expect("it is open");
+        let mut beginning = [0; 3];
+        call.read_exact(&mut beginning).await.expect("bytes");
+        assert_eq!(&beginning, b"PRI");
+
+        // A silent connection does not delay others, and is sorted when its first byte arrives.
+        silent.write_all(b"H").await.expect("sent");
+        peer_streams.recv().await.expect("a peer stream");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_without_a_preface_is_closed() {
+        let (mut client, server) = duplex(1024);
+        let mut connection = Connection::new(server, Caller::at_unix_socket(Role::SmbServer, 0, None));
+        client.write_all(&[0; PREFACE_LEN - 1]).await.expect("the connection is open");
+        let mut read = [0; 1024];
+        assert_eq!(connection.read(&mut read).await.expect("bytes"), PREFACE_LEN - 1);
+        let error = connection.read(&mut read).await.expect_err("nothing more comes");
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_may_be_idle_after_its_preface() {
+        let (mut client, server) = duplex(1024);
+        let mut connection = Connection::new(server, Caller::at_unix_socket(Role::SmbServer, 0, None));
+        client.write_all(&[0; PREFACE_LEN]).await.expect("the connection is open");
+        let mut read = [0; 1024];
+        assert_eq!(connection.read(&mut read).await.expect("bytes"), PREFACE_LEN);
+        tokio::time::sleep(10 * PREFACE_TIMEOUT).await;
+        client.write_all(b"more").await.expect("the connection is open");
+        assert_eq!(connection.read(&mut read).await.expect("bytes"), 4);
+    }
+}

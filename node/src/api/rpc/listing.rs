@@ -1,0 +1,179 @@
+//! Lists opens in parts.
+//!
+//! There can be a million opens. So another thread first searches a copy of the state. Then the opens are
+//! read a few hundred at a time, when the caller has read the previous ones. Each open is shown as it is at
+//! that moment. Opens that were closed meanwhile are left out. New opens may be missing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+use proto::pb::ops::v1 as pb;
+use proto::pb::smb::v1 as smb;
+use statedb::{DurableFileId, Open, ShareName, State};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::timeout;
+use tonic::Status;
+use tracing::debug;
+
+use crate::cluster::raft::RaftNode;
+
+/// How many opens one message has. Most take 400 bytes. Reading them takes a fraction of a millisecond, in
+/// which commands wait.
+const OPENS_PER_MESSAGE: usize = 256;
+
+/// A message with this many bytes gets no more opens. gRPC clients accept 4 MiB, and an open with the most
+/// byte-range locks takes 1 MiB.
+const MESSAGE_LEN_ENOUGH: usize = 1024 * 1024;
+
+/// How many listings can run at the same time. Each takes 8 bytes for each open that it has found.
+const LISTINGS_MAX: usize = 16;
+
+/// How many of them can be of viewers, so that an operator can always list the opens.
+const LISTINGS_OF_VIEWERS_MAX: usize = 12;
+
+/// How long a caller may take to read a message. After that, its listing ends with an error.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The messages of a listing.
+pub(super) type Messages = mpsc::Receiver<Result<pb::HandlesResponse, Status>>;
+
+/// Starts listings, and limits their number.
+#[derive(Clone, Debug)]
+pub(super) struct Listings {
+    raft: Arc<RaftNode>,
+    read_within: Duration,
+    room: Arc<Semaphore>,
+    room_of_viewers: Arc<Semaphore>,
+}
+
+/// Which opens to list.
+#[derive(Debug)]
+struct Filter {
+    share: Option<ShareName>,
+    node_id: Option<u64>,
+    is_disconnected: Option<bool>,
+    after: Option<DurableFileId>,
+    /// In lower case.
+    path: Option<String>,
+    durable_owner: Option<String>,
+    client_address: Option<String>,
+}
+
+impl Filter {
+    fn is_meant(&self, open: &Open) -> bool {
+        let description = &open.description;
+        self.after.is_none_or(|after| description.durable_file_id > after)
+            && self.share.as_ref().is_none_or(|share| description.share == *share)
+            && self.node_id.is_none_or(|node| open.holder().is_some_and(|holder| holder.node.0 == node))
+            && self.is_disconnected.is_none_or(|disconnected| open.deadline().is_some() == disconnected)
+            && self.path.as_ref().is_none_or(|path| description.path.to_lowercase().contains(path))
+            && self.durable_owner.as_ref().is_none_or(|user| *description.durable_owner.0 == **user)
+            && self.client_address.as_ref().is_none_or(|client| *description.client_address == **client)
+    }
+}
+
+impl Listings {
+    pub(super) fn new(raft: Arc<RaftNode>, read_within: Duration) -> Self {
+        let [room, room_of_viewers] =
+            [LISTINGS_MAX, LISTINGS_OF_VIEWERS_MAX].map(|max| Arc::new(Semaphore::new(max)));
+        Self { raft, read_within, room, room_of_viewers }
+    }
+
+    /// Starts a listing.
+    ///
+    /// # Errors
+    ///
+    /// If too many listings are running.
+    pub(super) fn begin(&self, is_viewer: bool, request: pb::HandlesRequest) -> Result<Messages, Status> {
+        let place_in = |room: &Arc<Semaphore>| {
+            Arc::clone(room).try_acquire_owned().map_err(|_| {
+                Status::resource_exhausted("too many listings are already running: try again later")
+            })
+        };
+        let room = (place_in(&self.room)?, is_viewer.then(|| place_in(&self.room_of_viewers)).transpose()?);
+        let filter = Filter {
+            share: request.share.as_deref().map(ShareName::new),
+            node_id: request.node_id,
+            is_disconnected: request.disconnected,
+            after: request.after.map(DurableFileId),
+            path: request.path.map(|path| path.to_lowercase()),
+            durable_owner: request.durable_owner,
+            client_address: request.client_address,
+        };
+        let only = request.durable_file_id.map(DurableFileId);
+        let limit = match request.limit {
+            0 => usize::MAX,
+            limit => usize::try_from(limit).unwrap_or(usize::MAX),
+        };
+        let (messages, receiver) = mpsc::channel(1);
+        tokio::spawn(list(Arc::clone(&self.raft), filter, (only, limit), self.read_within, messages, room));
+        Ok(receiver)
+    }
+}
+
+async fn list(
+    raft: Arc<RaftNode>,
+    filter: Filter,
+    (only, limit): (Option<DurableFileId>, usize),
+    read_within: Duration,
+    messages: mpsc::Sender<Result<pb::HandlesResponse, Status>>,
+    room: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
+) {
+    let (ids, filter) = match only {
+        Some(id) => (vec![id], filter),
+        None => {
+            let opens = raft.read(State::copy_opens);
+            let find = move || {
+                let found = opens.iter().filter(|open| filter.is_meant(open));
+                let mut ids: Vec<_> = found.map(|open| open.description.durable_file_id).collect();
+                ids.sort_unstable();
+                ids.truncate(limit);
+                (ids, filter)
+            };
+            let Ok(found) = tokio::task::spawn_blocking(find).await else { return };
+            found
+        }
+    };
+    let mut is_complete = true;
+    let mut left = ids.iter();
+    while !left.as_slice().is_empty() {
+        let (now, opens) = raft.read(|state| {
+            let (mut opens, mut len) = (Vec::new(), 0);
+            for id in left.by_ref().take(OPENS_PER_MESSAGE) {
+                let Some(open) = state.open(*id).filter(|open| filter.is_meant(open)) else { continue };
+                let open = smb::Open::from(&without_image(open));
+                len += open.encoded_len();
+                opens.push(open);
+                if len >= MESSAGE_LEN_ENOUGH {
+                    break;
+                }
+            }
+            (state.now(), opens)
+        });
+        let message = pb::HandlesResponse { opens, now_ms: now.0, unix_origin_ms: raft.unix_origin_ms() };
+        match timeout(read_within, messages.send(Ok(message))).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => return,
+            Err(_) => {
+                is_complete = false;
+                break;
+            }
+        }
+    }
+    if !is_complete {
+        debug!("ending a listing that is not read");
+        drop((room, ids));
+        // Without an error, the listing would look complete.
+        let why = format!("the listing is incomplete: it was not read for {read_within:?}");
+        // The caller may have gone.
+        let _ = messages.send(Err(Status::aborted(why))).await;
+    }
+}
+
+/// A copy of an open without its image, which is the largest part.
+pub(super) fn without_image(open: &Open) -> Open {
+    let mut open = open.clone();
+    open.description.image = Arc::default();
+    open
+}

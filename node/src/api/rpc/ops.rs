@@ -1,0 +1,494 @@
+//! The service for operators: the state of the cluster as this node sees it, and its settings.
+//!
+//! Answers come from this node's copy of the state, which may be behind the leader's. The status has the
+//! newest applied entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use proto::pb::events::v1 as events;
+use proto::pb::ops::v1 as pb;
+use proto::pb::ops::v1::ops_server::{Ops, OpsServer};
+use statedb::{
+    ChangeSettings, ClusterVersion, Command, DurableFileId, Millis, Node, NodeId, NodeState, Outcome, Owner,
+    Rejection, Settings, State,
+};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use super::REQUEST_LEN_MAX;
+use super::drain::Checks;
+use super::failovers::with_opens;
+use super::health::Health;
+use super::listing::{Listings, READ_TIMEOUT, without_image};
+use super::report::Reporter;
+use crate::api::history::Found;
+use crate::cluster::liveness::PeerStatus;
+use crate::cluster::net::access::Caller;
+use crate::cluster::net::audit::Changed;
+use crate::cluster::raft::{HandOverError, RaftNode, report_within};
+use crate::cluster::settings::Values;
+use crate::config::Config;
+use crate::steering::public_addresses::config::key;
+
+/// How long the reports of the nodes are given to further callers. To ask all nodes for each call would let a
+/// caller with many calls keep all of them busy.
+const REPORTS_LAST: Duration = Duration::from_millis(200);
+
+/// How many events and attempts are returned to explain an open. Any client can add some for any open.
+const EXPLAINED_MAX: usize = 100;
+
+/// The service for operators.
+#[derive(Clone, Debug)]
+pub struct OpsService {
+    config: Arc<Config>,
+    raft: Arc<RaftNode>,
+    reporter: Reporter,
+    process_nonce: u64,
+    listings: Listings,
+    newest_reports: Arc<Mutex<Option<Reports>>>,
+}
+
+/// The reports of all nodes that have answered.
+#[derive(Clone, Debug)]
+struct Reports {
+    complete_at: Instant,
+    of_nodes: BTreeMap<NodeId, pb::NodeReport>,
+}
+
+impl OpsService {
+    /// `process_nonce` is a random number of this process.
+    #[must_use]
+    pub fn new(config: Arc<Config>, raft: Arc<RaftNode>, reporter: Reporter, process_nonce: u64) -> Self {
+        let listings = Listings::new(Arc::clone(&raft), READ_TIMEOUT);
+        Self { config, raft, reporter, process_nonce, listings, newest_reports: Arc::default() }
+    }
+
+    /// To be added to a gRPC server.
+    #[must_use]
+    pub fn server(self) -> OpsServer<Self> {
+        OpsServer::new(self).max_decoding_message_size(REQUEST_LEN_MAX)
+    }
+
+    fn node_status(
+        &self,
+        state: &State,
+        peers: &[PeerStatus],
+        mut reports: BTreeMap<NodeId, pb::NodeReport>,
+    ) -> Vec<pb::NodeStatus> {
+        let status = |member: &crate::config::Peer| {
+            let id = NodeId(member.id);
+            let node = state.node(id);
+            let down_since_ms = match node.map(|node| node.state) {
+                Some(NodeState::Down { since }) => Some(since.0),
+                Some(NodeState::Up) | None => None,
+            };
+            // `None` for this node itself, which is not one of its peers.
+            let peer = peers.iter().find(|peer| peer.node == id);
+            let sync = peer.map_or(self.raft.sync_time(), |peer| peer.sync);
+            pb::NodeStatus {
+                node_id: member.id,
+                address: member.address.clone(),
+                incarnation: node.map_or(0, |node| node.incarnation.0),
+                up: node.is_some_and(|node| node.state == NodeState::Up),
+                down_since_ms,
+                opens: node.map_or(0, |node| connected_through(state, id, node) as u64),
+                is_reachable: peer.is_none_or(|peer| peer.is_reachable),
+                silent_for_ms: peer
+                    .map_or(Some(0), |peer| peer.silent_for.map(|silent| Millis::from(silent).0)),
+                sync_us: u64::try_from(sync.as_micros()).unwrap_or(u64::MAX),
+                refused_because: peer.and_then(|peer| peer.refused_because.clone()),
+                report: reports.remove(&id),
+                reclaimed: self.raft.measured().reclaims.reclaimed_through(id),
+                drain: node.and_then(|node| node.drained_at),
+                public_addresses: self.addresses_at(state, Some(id)),
+            }
+        };
+        self.config.cluster.nodes.iter().map(status).collect()
+    }
+
+    /// The public addresses of a node, or those that no node has.
+    fn addresses_at(&self, state: &State, node: Option<NodeId>) -> Vec<String> {
+        let configured = self.config.cluster.public_addresses.iter().map(|address| key(&address.address));
+        let there = configured.filter(|address| state.address_owner(address).map(|owner| owner.node) == node);
+        there.map(|address| address.to_string()).collect()
+    }
+
+    /// The reports of all nodes that answer, not older than [`REPORTS_LAST`].
+    async fn reports(&self) -> BTreeMap<NodeId, pb::NodeReport> {
+        let mut newest = self.newest_reports.lock().await;
+        let recent = newest.as_ref().filter(|newest| newest.complete_at.elapsed() < REPORTS_LAST);
+        if let Some(reports) = recent {
+            let mut reports = reports.of_nodes.clone();
+            // What this node knows of itself takes no system call.
+            if let Some(own) = reports.get_mut(&NodeId(self.config.node.id)) {
+                let (disk_bytes, disk_free_bytes) = (own.disk_bytes, own.disk_free_bytes);
+                *own = pb::NodeReport { disk_bytes, disk_free_bytes, ..self.reporter.without_disk() };
+            }
+            return reports;
+        }
+        let of_nodes = self.new_reports(None).await;
+        *newest = Some(Reports { complete_at: Instant::now(), of_nodes: of_nodes.clone() });
+        of_nodes
+    }
+
+    /// Asks all nodes about themselves. Only the report of `with_opens_not_kept` has the opens that are not
+    /// durable.
+    async fn new_reports(&self, with_opens_not_kept: Option<NodeId>) -> BTreeMap<NodeId, pb::NodeReport> {
+        let here = NodeId(self.config.node.id);
+        let own_opens = with_opens_not_kept == Some(here);
+        let own = timeout(report_within(own_opens), self.reporter.report(own_opens));
+        let (own, mut reports) = tokio::join!(own, self.raft.reports(with_opens_not_kept));
+        // A disk that hangs is no reason to say nothing of this node.
+        reports.insert(here, own.unwrap_or_else(|_| self.reporter.without_disk()));
+        reports
+    }
+
+    /// Notes that need no action.
+    fn notes(&self, state: &State) -> Vec<String> {
+        let Some(settings) = state.settings() else { return Vec::new() };
+        let here = Values::of_file(&self.config.cluster);
+        let difference = here.difference_from(Values::of_cluster(settings));
+        let difference = difference.map(|difference| {
+            format!(
+                "the configuration file of node {} has other settings than the cluster, which have no effect: {difference}",
+                self.config.node.id
+            )
+        });
+        let earlier = settings.earlier.map(|_| {
+            "the times were changed: for some seconds the earlier ones also apply, until every promise made with them has expired"
+                .to_owned()
+        });
+        let drained = state.nodes().filter(|(_, node)| node.drained_at.is_some()).map(|(id, _)| {
+            format!("node {id} is drained: it gets no clients until `holdfast nodes undrain {id}`")
+        });
+        difference.into_iter().chain(earlier).chain(drained).collect()
+    }
+
+    /// Which nodes the cluster waits for while it is upgraded. `None` if no upgrade is in progress.
+    fn upgrade_in_progress(&self, reports: &BTreeMap<NodeId, pb::NodeReport>) -> Option<String> {
+        let nodes = self.raft.nodes_to_upgrade().into_iter().map(|node| match reports.get(&node) {
+            Some(report) => format!("node {node} still has version {}", report.version),
+            None => format!("node {node} does not answer"),
+        });
+        let nodes: Vec<_> = nodes.collect();
+        (!nodes.is_empty()).then(|| {
+            format!(
+                "an upgrade is in progress: {}; what is new takes effect when every node has the new version",
+                nodes.join(", ")
+            )
+        })
+    }
+
+    /// Proposes to drain a node or to end that, and waits until this node has applied it.
+    async fn propose_drain(&self, command: Command) -> Result<(), Status> {
+        if self.raft.times().version() < ClusterVersion::DRAINS_NODES {
+            return Err(Status::failed_precondition(
+                "a node of the cluster has an older release, which cannot drain nodes: finish the upgrade first",
+            ));
+        }
+        let proposed = self.raft.propose(command).await;
+        let (log_id, outcome) = proposed.map_err(|error| Status::unavailable(error.to_string()))?;
+        self.raft.applied_through(log_id.index).await;
+        match outcome {
+            Outcome::Updated => Ok(()),
+            Outcome::Rejected(rejection @ Rejection::NodeNotFound(_)) => {
+                Err(Status::not_found(rejection.to_string()))
+            }
+            Outcome::Rejected(Rejection::NodeDrained(other)) => Err(Status::failed_precondition(format!(
+                "no other node may have clients, so those of this one could go nowhere: `holdfast nodes undrain {other}` first"
+            ))),
+            other => Err(Status::internal(other.to_string())),
+        }
+    }
+
+    fn settings(&self) -> Option<Settings> {
+        self.raft.read(|state| state.settings().copied())
+    }
+}
+
+/// The newest of some entries, in order.
+fn newest<T>(mut entries: Vec<T>) -> impl Iterator<Item = T> {
+    let surplus = entries.len().saturating_sub(EXPLAINED_MAX);
+    entries.drain(..surplus);
+    entries.into_iter()
+}
+
+fn no_settings() -> Status {
+    Status::unavailable("the cluster has no settings yet: no leader has been elected")
+}
+
+fn settings_response(settings: &Settings) -> Response<pb::SettingsResponse> {
+    let named = Values::of_cluster(settings).named().into_iter();
+    let settings_of_cluster = named.map(|(name, value)| pb::Setting { name: name.to_owned(), value });
+    Response::new(pb::SettingsResponse {
+        settings: settings_of_cluster.collect(),
+        earlier_times_apply: settings.earlier.is_some(),
+    })
+}
+
+#[tonic::async_trait]
+impl Ops for OpsService {
+    async fn status(
+        &self,
+        request: Request<pb::StatusRequest>,
+    ) -> Result<Response<pb::StatusResponse>, Status> {
+        let reports = match request.into_inner().with_reports {
+            true => self.reports().await,
+            false => [(NodeId(self.config.node.id), self.reporter.without_disk())].into(),
+        };
+        let upgrade = self.upgrade_in_progress(&reports);
+        let raft = self.raft.status();
+        let liveness = self.raft.liveness();
+        let (peers, has_quorum) = (liveness.peers(), liveness.has_quorum());
+        let quorum_age_ms = self.raft.last_quorum_acked().map(|acked| Millis::from(acked.elapsed()).0);
+        let troubles = self.raft.events().troubles();
+        let disk_sync_max = self.raft.times().now().disk_sync_max();
+        let mut response = self.raft.read(|state| pb::StatusResponse {
+            node_id: self.config.node.id,
+            version: env!("HOLDFAST_VERSION").to_owned(),
+            role: raft.role.to_owned(),
+            term: raft.term,
+            // A leader without a majority is not reported.
+            leader: raft.leader.filter(|_| has_quorum).map(|node| node.0),
+            last_log_index: raft.last_log_index,
+            applied_index: state.applied().map(|log_id| log_id.index),
+            now_ms: state.now().0,
+            quorum_age_ms,
+            opens: state.opens_len() as u64,
+            disconnected_opens: state.disconnected_len() as u64,
+            nodes: self.node_status(state, &peers, reports),
+            shares: state
+                .shares()
+                .map(|(share, serving)| pb::ShareStatus {
+                    share: share.to_string(),
+                    owner: Some(serving.owner.into()),
+                    opens: state.opens_in_share(share) as u64,
+                })
+                .collect(),
+            // Set below: all that needs no look at the state is done without its lock.
+            warnings: Vec::new(),
+            is_protected: false,
+            more_may_fail: 0,
+            process_nonce: self.process_nonce,
+            waiting_requests: state.waiting_requests().len() as u64,
+            breaks_in_progress: state.breaks().len() as u64,
+            deletes_pending: state.deletes_pending().len() as u64,
+            contradictions: troubles.contradictions,
+            conflicts_refused: troubles.conflicts_refused,
+            next_event: state.next_event(),
+            has_quorum,
+            notes: self.notes(state),
+            cluster_version: self.raft.times().version().0,
+        });
+        response.notes.extend(upgrade);
+        let health = Health::of(&response.nodes, has_quorum, disk_sync_max);
+        response.is_protected = health.is_protected;
+        response.more_may_fail = health.more_may_fail;
+        response.warnings = health.warnings;
+        let free = self.raft.read(|state| self.addresses_at(state, None));
+        if !free.is_empty() && response.nodes.iter().any(|node| node.up && node.drain.is_none()) {
+            response.warnings.push(format!(
+                "clients cannot connect to {}: no node has taken this public address",
+                free.join(", ")
+            ));
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn settings(
+        &self,
+        _: Request<pb::SettingsRequest>,
+    ) -> Result<Response<pb::SettingsResponse>, Status> {
+        Ok(settings_response(&self.settings().ok_or_else(no_settings)?))
+    }
+
+    async fn change_settings(
+        &self,
+        request: Request<pb::ChangeSettingsRequest>,
+    ) -> Result<Response<pb::SettingsResponse>, Status> {
+        let wanted = request.into_inner().settings;
+        loop {
+            let before = self.settings().ok_or_else(no_settings)?;
+            let changed = wanted.iter().map(|setting| (setting.name.as_str(), setting.value));
+            let values = Values::of_cluster(&before).with(changed);
+            let values = values.map_err(|problems| Status::invalid_argument(problems.to_string()))?;
+            let change = ChangeSettings { after: Some(before.changed_at), change: values.into() };
+            let proposed = self.raft.propose(Command::ChangeSettings(Box::new(change))).await;
+            let (log_id, outcome) = proposed.map_err(|error| Status::unavailable(error.to_string()))?;
+            // Waits, so that the next read of the settings has this change, or the one that came before it.
+            self.raft.applied_through(log_id.index).await;
+            match outcome {
+                Outcome::SettingsChanged => {
+                    let mut response = settings_response(&self.settings().ok_or_else(no_settings)?);
+                    let changed = wanted.iter().map(|pb::Setting { name, value }| format!("{name}={value}"));
+                    let changed = Changed(changed.collect::<Vec<_>>().join(" "));
+                    response.extensions_mut().insert(changed);
+                    return Ok(response);
+                }
+                Outcome::Rejected(Rejection::SettingsOutdated) => {}
+                other => return Err(Status::internal(other.to_string())),
+            }
+        }
+    }
+
+    async fn transfer_leadership(
+        &self,
+        request: Request<pb::TransferLeadershipRequest>,
+    ) -> Result<Response<pb::TransferLeadershipResponse>, Status> {
+        let to = request.into_inner().node_id.map(NodeId);
+        let transferred = self.raft.transfer_leadership(to).await;
+        let (before, leader) = transferred.map_err(|error| match error {
+            HandOverError::NoLeader | HandOverError::NotElected => Status::unavailable(error.to_string()),
+            error => Status::failed_precondition(error.to_string()),
+        })?;
+        let mut response =
+            Response::new(pb::TransferLeadershipResponse { before: before.0, leader: leader.0 });
+        response.extensions_mut().insert(Changed(format!("leader={leader}")));
+        Ok(response)
+    }
+
+    async fn drain_node(
+        &self,
+        request: Request<pb::DrainNodeRequest>,
+    ) -> Result<Response<pb::DrainNodeResponse>, Status> {
+        let pb::DrainNodeRequest { node_id, dry_run, force, opens_are_checked } = request.into_inner();
+        let id = NodeId(node_id);
+        // On a busy node it takes seconds to find the opens that are not durable. Nobody who forces a drain
+        // waits for that.
+        let looks_for_opens = !force && !opens_are_checked;
+        let mut reports =
+            if looks_for_opens { self.new_reports(Some(id)).await } else { self.reports().await };
+        let opens_not_kept = reports.get(&id).and_then(|report| report.opens_not_kept.clone());
+        if let Some(report) = reports.get_mut(&id).filter(|_| !looks_for_opens) {
+            report.opens_not_kept.get_or_insert_default();
+        }
+        let peers = self.raft.liveness().peers();
+        let answer = self.raft.read(|state| {
+            let node =
+                state.node(id).ok_or_else(|| Status::not_found(Rejection::NodeNotFound(id).to_string()))?;
+            let shares = state.shares().filter(|(_, serving)| serving.owner.node == id);
+            let Checks { warnings, targets } = Checks::of(&self.node_status(state, &peers, reports), node_id);
+            Ok::<_, Status>(pb::DrainNodeResponse {
+                warnings,
+                drain: node.drained_at,
+                opens: connected_through(state, id, node) as u64,
+                shares: shares.map(|(share, _)| share.to_string()).collect(),
+                targets,
+                opens_not_kept,
+            })
+        })?;
+        if dry_run || answer.drain.is_some() || !(force || answer.warnings.is_empty()) {
+            return Ok(Response::new(answer));
+        }
+        self.propose_drain(Command::DrainNode { node: id }).await?;
+        let drain = self.raft.read(|state| state.node(id).and_then(|node| node.drained_at));
+        let mut response = Response::new(pb::DrainNodeResponse { drain, ..answer });
+        response.extensions_mut().insert(Changed(format!("node_id={id} drained=true")));
+        Ok(response)
+    }
+
+    async fn undrain_node(
+        &self,
+        request: Request<pb::UndrainNodeRequest>,
+    ) -> Result<Response<pb::UndrainNodeResponse>, Status> {
+        let id = NodeId(request.into_inner().node_id);
+        if self.raft.read(|state| state.node(id).is_none()) {
+            return Err(Status::not_found(Rejection::NodeNotFound(id).to_string()));
+        }
+        self.propose_drain(Command::UndrainNode { node: id }).await?;
+        let mut response = Response::new(pb::UndrainNodeResponse {});
+        response.extensions_mut().insert(Changed(format!("node_id={id} drained=false")));
+        Ok(response)
+    }
+
+    async fn explain_handle(
+        &self,
+        request: Request<pb::ExplainHandleRequest>,
+    ) -> Result<Response<pb::ExplainHandleResponse>, Status> {
+        let id = DurableFileId(request.into_inner().durable_file_id);
+        let (now, open) = self.raft.read(|state| (state.now(), state.open(id).map(without_image)));
+        let events = newest(self.raft.events().find(|event| event.kind.is_about(id)));
+        let attempts = newest(self.raft.history().asked_for(id)).map(|asked| pb::ReclaimAttempt {
+            unix_ms: asked.unix_ms,
+            client_address: asked.client_address.to_string(),
+            found: match asked.found {
+                Found::Nothing => pb::Found::Nothing,
+                Found::Connected => pb::Found::Connected,
+                Found::Reclaimable => pb::Found::Reclaimable,
+            }
+            .into(),
+        });
+        let closed = self.raft.history().close_of(id).filter(|_| open.is_none());
+        Ok(Response::new(pb::ExplainHandleResponse {
+            open: open.map(Into::into),
+            now_ms: now.0,
+            unix_origin_ms: self.raft.unix_origin_ms(),
+            events: events.map(|dated| (&*dated).into()).collect(),
+            attempts: attempts.collect(),
+            closed: closed.map(|closed| pb::ClosedHandle {
+                reason: closed.reason.map_or(0, |reason| events::CloseReason::from(reason).into()),
+                unix_ms: closed.unix_ms,
+                subject: Some((&closed.subject).into()),
+            }),
+        }))
+    }
+
+    async fn close_handle(
+        &self,
+        request: Request<pb::CloseHandleRequest>,
+    ) -> Result<Response<pb::CloseHandleResponse>, Status> {
+        let open = DurableFileId(request.into_inner().durable_file_id);
+        let proposed = self.raft.propose(Command::CloseOpen { open }).await;
+        let (log_id, outcome) = proposed.map_err(|error| Status::unavailable(error.to_string()))?;
+        // Waits, so that a list of the opens does not contain it any more.
+        self.raft.applied_through(log_id.index).await;
+        match outcome {
+            Outcome::Closed => {
+                let mut response = Response::new(pb::CloseHandleResponse {});
+                response.extensions_mut().insert(Changed(format!("durable_file_id={open}")));
+                Ok(response)
+            }
+            Outcome::Rejected(rejection @ Rejection::OpenNotFound(_)) => {
+                Err(Status::not_found(rejection.to_string()))
+            }
+            Outcome::Rejected(rejection @ Rejection::OpenConnected { .. }) => {
+                Err(Status::failed_precondition(rejection.to_string()))
+            }
+            other => Err(Status::internal(other.to_string())),
+        }
+    }
+
+    async fn failovers(
+        &self,
+        request: Request<pb::FailoversRequest>,
+    ) -> Result<Response<pb::FailoversResponse>, Status> {
+        let history = self.raft.failovers();
+        let failovers = match request.into_inner().id {
+            Some(id) => history.get(id).iter().map(with_opens).collect(),
+            None => history.list(usize::MAX).iter().map(Into::into).collect(),
+        };
+        Ok(Response::new(pb::FailoversResponse { failovers }))
+    }
+
+    type HandlesStream = ReceiverStream<Result<pb::HandlesResponse, Status>>;
+
+    async fn handles(
+        &self,
+        request: Request<pb::HandlesRequest>,
+    ) -> Result<Response<Self::HandlesStream>, Status> {
+        let is_viewer = request.extensions().get().is_some_and(Caller::is_viewer);
+        Ok(Response::new(ReceiverStream::new(self.listings.begin(is_viewer, request.into_inner())?)))
+    }
+}
+
+/// How many opens have clients that are connected through a node. Includes opens of its dead incarnations
+/// that are not orphans yet.
+fn connected_through(state: &State, id: NodeId, node: &Node) -> usize {
+    let incarnations = node.dead_incarnations.keys().chain([&node.incarnation]).collect::<BTreeSet<_>>();
+    let held = incarnations.into_iter().map(|incarnation| Owner { node: id, incarnation: *incarnation });
+    held.map(|owner| state.open_counts(owner).connected).sum()
+}

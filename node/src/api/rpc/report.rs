@@ -1,0 +1,152 @@
+//! What this node says about itself: to its own operators, and to the other nodes for theirs.
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use nix::sys::statvfs::statvfs;
+use proto::pb::ops::v1::{self as ops, Bucket, Durations, NodeReport, OpensNotKept};
+use samba::databases::OpenNotKept;
+use statedb::NodeId;
+use tokio::sync::Semaphore;
+
+use crate::api::metrics::Histogram;
+use crate::cluster::net::transport::Transport;
+use crate::cluster::raft::RaftNode;
+use crate::config::Config;
+use crate::smbd::problems::Problems;
+use crate::smbd::service::SmbService;
+use crate::steering::idle_clients::IdleClients;
+use crate::steering::public_addresses::{self, OwnAddresses};
+
+/// An upgrade of the cluster that takes longer is reported, because it was probably forgotten.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How many opens are named that are not durable. An operator reads them.
+const OPENS_NOT_KEPT_MAX: usize = 100;
+
+/// Opens that are not durable are searched by one task at a time, which goes on when nobody waits for it any
+/// more. So storage that hangs takes one thread, and not one for each question.
+static ONE_SEARCH_AT_A_TIME: Semaphore = Semaphore::const_new(1);
+
+/// Reports on this node. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Reporter {
+    config: Arc<Config>,
+    raft: Arc<RaftNode>,
+    transport: Transport,
+    problems: Arc<Problems>,
+    idle_clients: Arc<IdleClients>,
+    /// Set when the service for the Samba beside this node has started.
+    smb_service: Arc<OnceLock<Arc<SmbService>>>,
+    own_addresses: Arc<OwnAddresses>,
+    started_at: Instant,
+}
+
+impl Reporter {
+    /// `problems` has the problems of the `smbd` beside this node, and `smb_service` is set when the service
+    /// for that `smbd` has started.
+    #[must_use]
+    pub fn new(
+        config: Arc<Config>,
+        raft: Arc<RaftNode>,
+        transport: Transport,
+        problems: Arc<Problems>,
+        idle_clients: Arc<IdleClients>,
+        smb_service: Arc<OnceLock<Arc<SmbService>>>,
+        own_addresses: Arc<OwnAddresses>,
+    ) -> Self {
+        let started_at = Instant::now();
+        Self { config, raft, transport, problems, idle_clients, smb_service, own_addresses, started_at }
+    }
+
+    /// The report without the space on the disk, which takes no system call.
+    pub(super) fn without_disk(&self) -> NodeReport {
+        NodeReport {
+            version: env!("HOLDFAST_VERSION").to_owned(),
+            role: self.raft.status().role.to_owned(),
+            applied_index: self.raft.applied().borrow().map(|applied| applied.index),
+            has_samba: self.config.samba.is_some(),
+            disk_bytes: 0,
+            disk_free_bytes: 0,
+            problems: self.problems.list().into_iter().chain(self.raft.contradicting_states()).collect(),
+            warnings: self.warnings(),
+            relaxed_shares: self
+                .smb_service
+                .get()
+                .map(|service| service.relaxed_shares())
+                .unwrap_or_default(),
+            recovering: self.raft.recovery().map(|recovery| recovery.to_string()),
+            commit: Some(self.raft.measured().commit.into()),
+            opens_not_kept: None,
+            public_addresses: public_addresses::config::text(&self.config.cluster.public_addresses),
+            emptied_for: self.smb_service.get().map(|service| service.emptied_for()),
+        }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = match &self.transport {
+            Transport::Tls(tls) => tls.warnings(),
+            Transport::PlainText => Vec::new(),
+        };
+        warnings.extend(self.idle_clients.obstacle());
+        warnings.extend(self.problems.dfs_problems());
+        warnings.extend(self.own_addresses.obstacle());
+        let old = self.raft.nodes_to_upgrade();
+        let is_new = !old.is_empty() && !old.contains(&NodeId(self.config.node.id));
+        if is_new && self.started_at.elapsed() >= UPGRADE_TIMEOUT {
+            let old = old.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            warnings.push(format!(
+                "this node has had its new release for a day, and the cluster still waits for node {old}: finish the upgrade there"
+            ));
+        }
+        warnings
+    }
+
+    /// The whole report. It only has the opens that are not durable if they are asked for.
+    pub async fn report(&self, with_opens_not_kept: bool) -> NodeReport {
+        let opens_not_kept = match self.smb_service.get().filter(|_| with_opens_not_kept) {
+            Some(service) => {
+                let (service, search) = (Arc::clone(service), ONE_SEARCH_AT_A_TIME.acquire().await);
+                let found = tokio::spawn(async move {
+                    let _search = search;
+                    service.opens_not_kept().await
+                });
+                found.await.ok().flatten().map(|opens| opens_to_pb(&opens))
+            }
+            None => None,
+        };
+        let data_dir = self.config.node.data_dir.clone();
+        // On another thread, because a disk that hangs would block all tasks.
+        let space = tokio::task::spawn_blocking(move || disk_space(&data_dir)).await;
+        let (disk_bytes, disk_free_bytes) = space.ok().flatten().unwrap_or_default();
+        NodeReport { disk_bytes, disk_free_bytes, opens_not_kept, ..self.without_disk() }
+    }
+}
+
+fn opens_to_pb(opens: &[OpenNotKept]) -> OpensNotKept {
+    let open = |open: &OpenNotKept| ops::OpenNotKept {
+        user: open.user.clone(),
+        path: open.path.to_string_lossy().into_owned(),
+    };
+    let some = opens.iter().take(OPENS_NOT_KEPT_MAX).map(open).collect();
+    OpensNotKept { number: opens.len() as u64, some }
+}
+
+/// The size and the free space of the file system with a directory, in bytes.
+#[expect(clippy::useless_conversion, reason = "the types differ between platforms")]
+fn disk_space(directory: &Path) -> Option<(u64, u64)> {
+    let statistics = statvfs(directory).ok()?;
+    let bytes = |blocks| u64::from(blocks) * u64::from(statistics.fragment_size());
+    Some((bytes(statistics.blocks()), bytes(statistics.blocks_available())))
+}
+
+impl From<&Histogram> for Durations {
+    fn from(histogram: &Histogram) -> Self {
+        let bucket = |(bound, count): (f64, u64)| {
+            let bound = Duration::try_from_secs_f64(bound).ok();
+            Bucket { up_to_us: bound.and_then(|bound| u64::try_from(bound.as_micros()).ok()), count }
+        };
+        Self { buckets: histogram.buckets().into_iter().map(bucket).collect() }
+    }
+}

@@ -1,0 +1,173 @@
+//! How a command reaches a node: by the unix socket of its machine, or by its address.
+
+use std::error::Error;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use proto::pb::events::v1::event_service_client::EventServiceClient;
+use proto::pb::ops::v1::ops_client::OpsClient;
+use tokio::time::sleep;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+
+use crate::cluster::net::tls::Tls;
+use crate::cluster::net::transport::Transport;
+use crate::config::{Config, is_host_and_port, is_loopback};
+use crate::support::error_chain::chain;
+
+/// How long a command waits for a node that does not answer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a command waits for a sidecar of this machine that is being restarted, and how often it tries.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
+const TRY_AGAIN_AFTER: Duration = Duration::from_millis(50);
+
+/// The node to query.
+#[derive(Clone, Debug, Args)]
+pub struct Target {
+    /// The node to query, as host:port. Without this option, the sidecar on this machine is queried.
+    #[arg(long, value_name = "HOST:PORT", env = "HOLDFAST_ADDRESS", conflicts_with = "config")]
+    pub address: Option<String>,
+    /// The directory with the certificate of an operator or viewer, for --address.
+    #[arg(long, value_name = "DIR", env = "HOLDFAST_TLS")]
+    pub tls: Option<PathBuf>,
+    /// The configuration of this node, whose own sidecar is queried.
+    #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
+    pub config: PathBuf,
+}
+
+/// A connection to a node.
+#[derive(Clone, Debug)]
+pub struct Connection {
+    /// Its address, as host:port, or its unix socket.
+    pub address: String,
+    /// For other services than those below.
+    pub channel: Channel,
+}
+
+impl Target {
+    /// Connects to the node.
+    ///
+    /// # Errors
+    ///
+    /// If the command line and the configuration name no node, if it cannot be reached, or if the certificate
+    /// cannot be used.
+    pub async fn connect(&self) -> anyhow::Result<Connection> {
+        match &self.address {
+            Some(address) => connect_to_address(address, self.tls.as_deref()).await,
+            None => {
+                let config = Config::load(&self.config)
+                    .context("cannot tell which node to query; give --address HOST:PORT or --config FILE")?;
+                connect_to_socket(&config.node.operator_socket).await
+            }
+        }
+    }
+}
+
+async fn connect_to_socket(path: &Path) -> anyhow::Result<Connection> {
+    let address = path.display().to_string();
+    let endpoint = endpoint(format!("unix:{address}"))?;
+    let asked_at = Instant::now();
+    let connected = loop {
+        let connected = endpoint.connect().await;
+        // The socket stays when a sidecar ends, until the next one listens.
+        let waits = connected.as_ref().is_err_and(is_refused) && asked_at.elapsed() < RESTART_TIMEOUT;
+        if !waits {
+            break connected;
+        }
+        sleep(TRY_AGAIN_AFTER).await;
+    };
+    let channel = connected.with_context(|| {
+        format!(
+            "cannot connect to the sidecar of this machine at {address}; is `holdfast run` running, and are you root or in the group holdfast?"
+        )
+    })?;
+    Ok(Connection { address, channel })
+}
+
+fn is_refused(error: &tonic::transport::Error) -> bool {
+    let causes = std::iter::successors(error.source(), |error: &&(dyn Error + 'static)| (*error).source());
+    let mut causes = causes.filter_map(|error| error.downcast_ref::<io::Error>());
+    causes.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+async fn connect_to_address(address: &str, tls: Option<&Path>) -> anyhow::Result<Connection> {
+    ensure!(is_host_and_port(address), "{address:?} is not host:port");
+    let transport = match tls {
+        Some(dir) => Transport::Tls(Arc::new(Tls::load(dir)?)),
+        None => {
+            ensure!(
+                is_loopback(address),
+                "{address} needs a certificate: give --tls DIR, with a directory that `holdfast pki issue operator-NAME` has made"
+            );
+            Transport::PlainText
+        }
+    };
+    let connector = transport.connector(address, None);
+    let connected = endpoint(format!("http://{address}"))?.connect_with_connector(connector).await;
+    let channel = connected.with_context(|| {
+        format!("cannot connect to a sidecar at {address}; is `holdfast run` running there?")
+    })?;
+    Ok(Connection { address: address.to_owned(), channel })
+}
+
+fn endpoint(uri: String) -> anyhow::Result<Endpoint> {
+    Ok(Endpoint::from_shared(uri)?.connect_timeout(RESPONSE_TIMEOUT).timeout(RESPONSE_TIMEOUT))
+}
+
+impl Connection {
+    /// The service for operators.
+    #[must_use]
+    pub fn ops(&self) -> OpsClient<Channel> {
+        OpsClient::new(self.channel.clone())
+    }
+
+    /// The service for events.
+    #[must_use]
+    pub fn events(&self) -> EventServiceClient<Channel> {
+        EventServiceClient::new(self.channel.clone())
+    }
+
+    /// Describes a failed call: no answer, a refusal, or an error.
+    #[must_use]
+    pub fn failure(&self, status: &Status) -> anyhow::Error {
+        let address = &self.address;
+        match status.code() {
+            Code::Cancelled | Code::DeadlineExceeded => {
+                anyhow::anyhow!("no answer from {address} within {RESPONSE_TIMEOUT:?}")
+            }
+            Code::PermissionDenied => anyhow::anyhow!("{address} refuses: {}", status.message()),
+            // If the node refuses the certificate, the cause says why.
+            code => {
+                let cause = std::error::Error::source(status).map(|cause| format!(": {}", chain(cause)));
+                let cause = cause.unwrap_or_default();
+                anyhow::anyhow!("{address} answered with an error: {code}: {}{cause}", status.message())
+            }
+        }
+    }
+
+    /// Waits for the next part of an answer that has several. The time limit applies to each part.
+    ///
+    /// # Errors
+    ///
+    /// If the node reports an error, or sends nothing for too long.
+    pub async fn next<T>(&self, parts: &mut tonic::Streaming<T>) -> anyhow::Result<Option<T>> {
+        let next = tokio::time::timeout(RESPONSE_TIMEOUT, parts.message()).await;
+        next.unwrap_or_else(|_| Err(Status::deadline_exceeded("the answer stopped before its end")))
+            .map_err(|status| self.failure(&status))
+    }
+}
+
+/// Runs the future of a command on a runtime of its own.
+///
+/// # Errors
+///
+/// Those of the question.
+pub fn ask<T>(question: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(question)
+}

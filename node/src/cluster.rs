@@ -1,0 +1,11 @@
+//! Raft, liveness and the network between the nodes. Nothing here knows Samba.
+
+pub mod events;
+pub mod leader_tasks;
+pub mod liveness;
+pub mod net;
+pub mod proposer;
+pub mod raft;
+pub mod registration;
+pub mod service_lease;
+pub mod settings;

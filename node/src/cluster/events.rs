@@ -1,0 +1,390 @@
+//! The newest events of the cluster, kept in memory for the listeners of this node.
+//!
+//! Every replica gives the same events the same numbers (see [`statedb::Event`]). So a listener can continue
+//! at another node without missing or repeating an event. If events that it has not read were dropped, it
+//! gets [`Missed`], and must read the current state instead.
+//!
+//! # What must stay true
+//!
+//! - `first ≤ number of each kept event < next`, without gaps.
+//! - An event is added only after its log entry is applied to the state that can be read.
+//! - A slow listener delays nothing else: events that it does not read in time are dropped.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use proto::pb::events::v1 as pb;
+use statedb::{Event, EventKind};
+use tokio::sync::watch;
+use tracing::{error, warn};
+
+/// How many events are kept: those of one minute at a thousand breaks a second. After a longer absence, a
+/// listener reads the state instead.
+const EVENTS_MAX: usize = 65_536;
+
+/// How many bytes the kept events may take together. Only events with the path of a file to delete are long:
+/// at most 64 KiB.
+const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+/// How many events one read returns at most.
+const READ_MAX: usize = 256;
+
+/// The newest events.
+#[derive(Debug)]
+pub struct EventRing {
+    kept: Mutex<Kept>,
+    /// The number of the next event. Listeners wait for it to change.
+    next: watch::Sender<u64>,
+}
+
+#[derive(Debug)]
+struct Kept {
+    /// The number of the first event in `events`, and of the next one if there is none.
+    first: u64,
+    events: VecDeque<Arc<DatedEvent>>,
+    bytes: usize,
+    troubles: AnomalyCounts,
+}
+
+/// An event and the time of day.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DatedEvent {
+    /// The event.
+    pub event: Event,
+    /// When it happened, in ms since 1970 (UTC).
+    pub unix_ms: u64,
+}
+
+impl From<&DatedEvent> for pb::Event {
+    fn from(dated: &DatedEvent) -> Self {
+        Self { unix_ms: dated.unix_ms, ..(&dated.event).into() }
+    }
+}
+
+/// Counts of events that should never happen, since this process started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AnomalyCounts {
+    /// [`EventKind::ConflictRefused`].
+    pub conflicts_refused: u64,
+    /// [`EventKind::Contradiction`].
+    pub contradictions: u64,
+}
+
+/// The requested events are not kept here, or no longer. Their results are in the state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("events before {first} are not kept here: read the state instead")]
+pub struct Missed {
+    /// The first event that is kept.
+    pub first: u64,
+}
+
+impl EventRing {
+    /// An empty ring. `next` is the number of the next event of the state.
+    #[must_use]
+    pub fn new(next: u64) -> Self {
+        let kept =
+            Kept { first: next, events: VecDeque::new(), bytes: 0, troubles: AnomalyCounts::default() };
+        Self { kept: Mutex::new(kept), next: watch::Sender::new(next) }
+    }
+
+    /// Adds events in order. The state that they describe must already be readable. `unix_origin_ms` is the
+    /// time of day at cluster time 0.
+    ///
+    /// # Panics
+    ///
+    /// If the numbers of the events have a gap. A replica that numbers events differently from its peers must
+    /// not report them.
+    pub fn push(&self, events: Vec<Event>, unix_origin_ms: u64) {
+        self.kept().troubles.note_all(&events);
+        self.replay(events, unix_origin_ms);
+    }
+
+    /// Adds events that were added before this process was restarted. Those that should never happen are not
+    /// reported again.
+    ///
+    /// # Panics
+    ///
+    /// As [`Self::push`].
+    pub fn replay(&self, events: Vec<Event>, unix_origin_ms: u64) {
+        if events.is_empty() {
+            return;
+        }
+        let mut kept = self.kept();
+        for event in events {
+            assert_eq!(event.sequence, kept.next(), "events follow each other");
+            kept.bytes += bytes(&event);
+            let unix_ms = unix_origin_ms + event.at.0;
+            kept.events.push_back(Arc::new(DatedEvent { event, unix_ms }));
+        }
+        kept.drop_oldest();
+        self.next.send_replace(kept.next());
+    }
+
+    /// Drops all events, after the state was replaced by a snapshot. The events before the snapshot are
+    /// unknown here.
+    pub fn restart(&self, next: u64) {
+        let mut kept = self.kept();
+        (kept.first, kept.bytes) = (next, 0);
+        kept.events.clear();
+        self.next.send_replace(next);
+    }
+
+    /// Listens from event number `position` on. The number may be in the future, because this node may be
+    /// behind the node that reported it.
+    #[must_use]
+    pub fn subscribe(self: &Arc<Self>, position: u64) -> Subscription {
+        Subscription { ring: Arc::clone(self), next: self.next.subscribe(), position }
+    }
+
+    /// The counts of events that should never happen.
+    #[must_use]
+    pub fn troubles(&self) -> AnomalyCounts {
+        self.kept().troubles
+    }
+
+    /// The kept events for which `is_wanted` returns true, in order. The thread that applies entries waits
+    /// meanwhile, less than a millisecond.
+    pub fn find(&self, is_wanted: impl Fn(&Event) -> bool) -> Vec<Arc<DatedEvent>> {
+        self.kept().events.iter().filter(|dated| is_wanted(&dated.event)).cloned().collect()
+    }
+
+    fn read(&self, position: u64) -> Result<Vec<Arc<DatedEvent>>, Missed> {
+        let kept = self.kept();
+        let first = kept.first;
+        let skip = position.checked_sub(first).ok_or(Missed { first })?;
+        let skip = usize::try_from(skip).unwrap_or(usize::MAX);
+        Ok(kept.events.iter().skip(skip).take(READ_MAX).cloned().collect())
+    }
+
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        // The only panic under this lock ends the node, and the events kept before it are valid.
+        self.kept.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+}
+
+impl Kept {
+    fn next(&self) -> u64 {
+        self.first + self.events.len() as u64
+    }
+
+    fn drop_oldest(&mut self) {
+        while self.events.len() > EVENTS_MAX || self.bytes > EVENT_BYTES_MAX {
+            let Some(dropped) = self.events.pop_front() else { return };
+            self.first += 1;
+            self.bytes -= bytes(&dropped.event);
+        }
+    }
+}
+
+impl AnomalyCounts {
+    fn note_all(&mut self, events: &[Event]) {
+        events.iter().for_each(|event| self.note(event));
+    }
+
+    /// Counts an event that should never happen, and logs it.
+    fn note(&mut self, event: &Event) {
+        match event.kind {
+            EventKind::ConflictRefused { .. } => {
+                self.conflicts_refused += 1;
+                warn!(
+                    %event,
+                    "an open was refused because it conflicts with an open of another SMB server: are the files of this share also reached through another share?"
+                );
+            }
+            EventKind::Contradiction { .. } => {
+                self.contradictions += 1;
+                error!(
+                    %event,
+                    "an SMB server has granted an open that conflicts with another open of the file; with CTDB, check that its cluster is not split. Between separate servers, an open whose client is disconnected is closed"
+                );
+            }
+            _ => {}
+        }
+    }
+}
+
+fn bytes(event: &Event) -> usize {
+    let names = match &event.kind {
+        EventKind::DeleteFile { share, path, .. } => share.as_str().len() + path.len(),
+        _ => 0,
+    };
+    // The names of the subject may be shared with an open that still exists.
+    let of_subject =
+        event.subject.as_ref().map_or(0, |subject| subject.share.as_str().len() + subject.path.len());
+    size_of::<DatedEvent>() + names + of_subject
+}
+
+/// A listener and its position.
+#[derive(Debug)]
+pub struct Subscription {
+    ring: Arc<EventRing>,
+    next: watch::Receiver<u64>,
+    position: u64,
+}
+
+impl Subscription {
+    /// The number of the next event to read.
+    #[must_use]
+    pub fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// Continues at another event. After [`Missed`], that is the next event of the state that was read
+    /// instead.
+    pub fn continue_at(&mut self, position: u64) {
+        self.position = position;
+    }
+
+    /// Waits for events and returns at least one, in order. Cancel safe: no event is lost if the future is
+    /// dropped.
+    ///
+    /// # Errors
+    ///
+    /// If events that this listener has not read were dropped. Its position does not change.
+    pub async fn read(&mut self) -> Result<Vec<Arc<DatedEvent>>, Missed> {
+        let position = self.position;
+        // This cannot fail: the sender lives in `self.ring`.
+        let _ = self.next.wait_for(|next| *next > position).await;
+        let events = self.ring.read(position)?;
+        self.position += events.len() as u64;
+        Ok(events)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use statedb::{DurableFileId, FileKey, SessionId, ShareName, Timestamp};
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// Means "it hangs".
+    const TIMEOUT: Duration = Duration::from_secs(30);
+
+    fn event(sequence: u64) -> Event {
+        let kind = EventKind::SessionReplaced { session: SessionId(sequence) };
+        Event { sequence, to: None, kind, at: Timestamp(sequence), subject: None }
+    }
+
+    fn events(numbers: std::ops::Range<u64>) -> Vec<Event> {
+        numbers.map(event).collect()
+    }
+
+    fn ring(next: u64) -> Arc<EventRing> {
+        Arc::new(EventRing::new(next))
+    }
+
+    fn numbers(events: &[Arc<DatedEvent>]) -> Vec<u64> {
+        events.iter().map(|dated| dated.event.sequence).collect()
+    }
+
+    async fn read(subscription: &mut Subscription) -> Result<Vec<u64>, Missed> {
+        let read = timeout(TIMEOUT, subscription.read()).await.expect("it does not hang");
+        read.map(|events| numbers(&events))
+    }
+
+    #[tokio::test]
+    async fn a_listener_reads_each_event_from_its_position_once() {
+        let ring = ring(100);
+        ring.push(events(100..103), 0);
+        let mut subscription = ring.subscribe(101);
+        assert_eq!(read(&mut subscription).await, Ok(vec![101, 102]));
+        ring.push(events(103..104), 0);
+        assert_eq!(read(&mut subscription).await, Ok(vec![103]));
+        assert_eq!(subscription.position(), 104);
+    }
+
+    #[tokio::test]
+    async fn a_listener_is_woken_only_by_events_that_it_can_read() {
+        let ring = ring(0);
+        let mut subscription = ring.subscribe(2);
+        let reading = tokio::spawn(async move { read(&mut subscription).await });
+        // Events before its position do not end the wait.
+        ring.push(events(0..2), 0);
+        tokio::task::yield_now().await;
+        assert!(!reading.is_finished());
+        ring.push(events(2..4), 0);
+        assert_eq!(reading.await.expect("it does not panic"), Ok(vec![2, 3]));
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_wait_loses_no_event() {
+        let ring = ring(0);
+        let mut subscription = ring.subscribe(0);
+        assert!(timeout(Duration::from_millis(1), subscription.read()).await.is_err());
+        ring.push(events(0..1), 0);
+        assert_eq!(read(&mut subscription).await, Ok(vec![0]));
+    }
+
+    #[tokio::test]
+    async fn the_oldest_events_are_dropped_and_a_late_listener_gets_an_error() {
+        let ring = ring(0);
+        let all = EVENTS_MAX as u64 + 10;
+        ring.push(events(0..all), 0);
+        let mut late = ring.subscribe(9);
+        assert_eq!(read(&mut late).await, Err(Missed { first: 10 }));
+        assert_eq!(late.position(), 9, "its position does not change");
+        late.continue_at(10);
+        let mut seen = Vec::new();
+        while seen.len() < EVENTS_MAX {
+            let more = read(&mut late).await.expect("these are kept");
+            assert!(more.len() <= READ_MAX);
+            seen.extend(more);
+        }
+        assert!(seen.into_iter().eq(10..all));
+    }
+
+    #[tokio::test]
+    async fn long_events_are_bounded_in_bytes() {
+        let ring = ring(0);
+        let path: Arc<str> = "p".repeat(64 * 1024).into();
+        let share = ShareName::new("data");
+        let delete = |sequence| {
+            let file = FileKey { device: 1, inode: sequence, extid: 0 };
+            let kind = EventKind::DeleteFile { file, share: share.clone(), path: Arc::clone(&path) };
+            Event { sequence, to: None, kind, at: Timestamp(0), subject: None }
+        };
+        let all = 2 * (EVENT_BYTES_MAX / path.len()) as u64;
+        ring.push((0..all).map(delete).collect(), 0);
+        let kept = ring.kept();
+        assert!(kept.bytes <= EVENT_BYTES_MAX && kept.first > 0);
+        assert_eq!(
+            (kept.next(), kept.bytes),
+            (all, kept.events.iter().map(|dated| bytes(&dated.event)).sum())
+        );
+    }
+
+    #[tokio::test]
+    async fn after_a_snapshot_only_listeners_behind_it_get_an_error() {
+        let ring = ring(0);
+        ring.push(events(0..5), 0);
+        let (mut behind, mut ahead) = (ring.subscribe(3), ring.subscribe(20));
+        let waiting = tokio::spawn({
+            let mut subscription = ring.subscribe(5);
+            async move { read(&mut subscription).await }
+        });
+        tokio::task::yield_now().await;
+        ring.restart(20);
+        assert_eq!(read(&mut behind).await, Err(Missed { first: 20 }));
+        assert_eq!(waiting.await.expect("it does not panic"), Err(Missed { first: 20 }), "it is woken");
+        ring.push(events(20..21), 0);
+        assert_eq!(read(&mut ahead).await, Ok(vec![20]), "it has read the earlier events at another node");
+    }
+
+    #[test]
+    fn troubles_are_counted() {
+        let ring = ring(0);
+        let (open, with) = (DurableFileId(1), DurableFileId(2));
+        let kinds = [
+            EventKind::ConflictRefused { open, with, holder: None },
+            EventKind::Contradiction { open, with },
+            EventKind::SessionReplaced { session: SessionId(1) },
+            EventKind::Contradiction { open, with },
+        ];
+        let event = |(sequence, kind)| Event { sequence, to: None, kind, at: Timestamp(0), subject: None };
+        ring.push((0..).zip(kinds).map(event).collect(), 0);
+        assert_eq!(ring.troubles(), AnomalyCounts { conflicts_refused: 1, contradictions: 2 });
+    }
+}

@@ -1,0 +1,528 @@
+//! Which nodes are alive, which one leads, and how long the SMB service beside this node may serve.
+//!
+//! A separate thread, the *liveness thread*, does this. Many times a second it exchanges a short message, a
+//! *heartbeat*, with every other node. A storm of tree connects, the death of a node with many opens, or a
+//! slow disk may delay commits, but not heartbeats.
+//!
+//! ```text
+//!  liveness thread                                    other threads
+//!  ───────────────                                    ─────────────
+//!  heartbeats ◄──► peers                              verdicts::lead   declares silent nodes down
+//!    │  the leader lease       (table)                raft             votes only while no leader lease runs
+//!    │  service leases         (ServiceLease ► page ► smbd)
+//!    └─ elections: who stands, and when               openraft         holds the election
+//! ```
+//!
+//! # The two leases
+//!
+//! - The **leader lease**: a follower that accepts a heartbeat of its leader votes for no other node for
+//!   `leader_lease_ms`. So no other node can lead while a majority has accepted a heartbeat within that time.
+//! - The **service lease**: the leader tells each SMB service how long ago a majority last accepted a
+//!   heartbeat of the leader. The service may serve until `self_fence_after_ms` after that moment
+//!   ([`crate::cluster::service_lease`]).
+//!
+//! # What must stay true
+//!
+//! - No other thread holds a lock that this thread takes for more than a few instructions. The lock of the
+//!   replicated state may be held for longer, so this thread never reads the state.
+//! - A node votes, also for itself, only if `Liveness::may_vote` allows it. openraft's own leases and
+//!   election timers are switched off.
+//! - If the rest of the sidecar hangs, its heartbeats stop, too, and the other nodes take over
+//!   (`STUCK_AFTER`).
+
+mod detector;
+mod heartbeats;
+mod table;
+mod verdicts;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use proto::pb::raft::v1 as pb;
+use statedb::{ClusterVersion, NodeId, Owner};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, error, info, warn};
+
+use self::table::{PeerState, StepAside, Table};
+use self::verdicts::{Answer, Verdicts};
+use crate::api::metrics::Histogram;
+use crate::cluster::net::transport::{Arrival, Transport};
+use crate::cluster::raft::identity::Identity;
+use crate::cluster::raft::{RaftNode, StateDigest};
+use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
+use crate::cluster::settings::CurrentTimes;
+use crate::support::os;
+
+pub use self::verdicts::lead;
+
+/// If the other threads of this process make no progress for this time, the process counts as hung, and its
+/// heartbeats stop. Longer than any single step of their work, and shorter than the timeout of any client.
+const STUCK_AFTER: Duration = Duration::from_secs(3);
+
+/// The state of a peer as this node sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerStatus {
+    /// The peer.
+    pub node: NodeId,
+    /// Whether it was heard within the last few heartbeats.
+    pub is_reachable: bool,
+    /// Whether it has last said that it may have forgotten votes or entries, and does not take part yet.
+    pub is_recovering: bool,
+    /// How long ago it was last heard. `None` if it was never heard since this process started.
+    pub silent_for: Option<Duration>,
+    /// The longest recent sync of the log on its disk.
+    pub sync: Duration,
+    /// The newest digest of its replicated state. `None` if it has computed none since it was started.
+    pub state_digest: Option<StateDigest>,
+    /// The newest cluster version that it supports.
+    pub newest_version: ClusterVersion,
+    /// Why it refuses this node, for example because their configurations differ. `None` if it does not.
+    pub refused_because: Option<String>,
+}
+
+/// The liveness thread. It ends when this is dropped.
+#[derive(Debug)]
+pub struct Liveness {
+    shared: Arc<Shared>,
+    /// Runs tasks on the thread.
+    runtime: Handle,
+}
+
+impl Drop for Liveness {
+    fn drop(&mut self) {
+        self.shared.stop.cancel();
+    }
+}
+
+/// A question of another node's SMB service that is forwarded to the leader.
+#[derive(Debug)]
+struct Forwarded {
+    service: Owner,
+    answer: tokio::sync::oneshot::Sender<Answer>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    identity: Identity,
+    times: CurrentTimes,
+    lease: Arc<ServiceLease>,
+    table: Mutex<Table>,
+    verdicts: Verdicts,
+    /// Set when Raft has loaded its stores. Until then this node neither votes nor follows a leader.
+    raft: OnceLock<Weak<RaftNode>>,
+    /// When the other threads of this process last made progress, in nanoseconds of [`LeaseInstant`].
+    moved_at: AtomicU64,
+    is_stuck: AtomicBool,
+    /// Until when this node has stepped aside as the leader, in nanoseconds of [`LeaseInstant`].
+    aside_until: AtomicU64,
+    /// Starts the next round at once.
+    wake: Notify,
+    /// Makes the peer streams send a heartbeat to every peer.
+    beat: watch::Sender<()>,
+    /// Forwards questions to each peer.
+    forwards: BTreeMap<u64, mpsc::Sender<Forwarded>>,
+    /// When the leader last answered the SMB service beside this node.
+    answered_at: Mutex<Option<LeaseInstant>>,
+    /// How long each peer takes to answer a heartbeat.
+    round_trips: BTreeMap<u64, Histogram>,
+    stop: CancellationToken,
+}
+
+impl Liveness {
+    /// Starts the thread, which extends the service lease from now on. `addresses` has all nodes by id. The
+    /// thread takes part in elections after [`Self::participate`].
+    ///
+    /// # Errors
+    ///
+    /// If the thread cannot be started.
+    pub(crate) fn start(
+        identity: Identity,
+        transport: &Transport,
+        addresses: &BTreeMap<u64, String>,
+        times: CurrentTimes,
+        lease: Arc<ServiceLease>,
+    ) -> io::Result<Self> {
+        let mut forwards = BTreeMap::new();
+        let mut links = Vec::new();
+        for (peer, address) in addresses.iter().filter(|(id, _)| identity.peers.contains(id)) {
+            let (forward, forwarded) = mpsc::channel(heartbeats::FORWARDS_MAX);
+            forwards.insert(*peer, forward);
+            links.push((transport.clone(), *peer, address.clone(), forwarded));
+        }
+        let peers = identity.peers.iter().copied();
+        let table = Table::new(identity.id, peers, times.now());
+        let round_trips = identity.peers.iter().map(|peer| (*peer, Histogram::of_latencies())).collect();
+        let shared = Arc::new(Shared {
+            identity,
+            times,
+            lease,
+            table: Mutex::new(table),
+            verdicts: Verdicts::default(),
+            raft: OnceLock::new(),
+            moved_at: AtomicU64::new(0),
+            is_stuck: AtomicBool::new(false),
+            aside_until: AtomicU64::new(0),
+            wake: Notify::new(),
+            beat: watch::Sender::new(()),
+            forwards,
+            answered_at: Mutex::new(None),
+            round_trips,
+            stop: CancellationToken::new(),
+        });
+        let thread = Arc::clone(&shared);
+        let runtime = os::spawn_thread("liveness", raise_priority, async move {
+            for (transport, peer, address, forwarded) in links {
+                tokio::spawn(heartbeats::speak(Arc::clone(&thread), transport, peer, address, forwarded));
+            }
+            thread.run().await;
+        })?;
+        Ok(Self { shared, runtime })
+    }
+
+    /// Lets this node vote, follow leaders and stand for election. To be called once.
+    pub(crate) fn participate(&self, raft: &Arc<RaftNode>) {
+        self.moved();
+        // It is set only here.
+        let _ = self.shared.raft.set(Arc::downgrade(raft));
+        self.shared.wake.notify_one();
+    }
+
+    /// Answers the heartbeats of peers on the peer streams that they have opened.
+    pub fn serve(&self, mut peer_streams: mpsc::Receiver<Arrival>) {
+        let shared = Arc::clone(&self.shared);
+        self.runtime.spawn(async move {
+            while let Some((stream, caller)) = peer_streams.recv().await {
+                // A connection that is already broken is dropped.
+                if let Ok(stream) = stream.resume() {
+                    tokio::spawn(heartbeats::listen(Arc::clone(&shared), stream, caller));
+                }
+            }
+        });
+    }
+
+    /// Notes that the other threads of this process make progress. To be called several times within
+    /// [`STUCK_AFTER`].
+    pub(crate) fn moved(&self) {
+        let now = LeaseInstant::now();
+        self.shared.moved_at.store(now.as_ns(), Ordering::Relaxed);
+    }
+
+    /// Whether this leader has stepped aside, so that another node is elected. It must not add to its log
+    /// then: nodes with a shorter log are not elected.
+    pub(crate) fn is_aside(&self) -> bool {
+        let until = LeaseInstant::from_ns(self.shared.aside_until.load(Ordering::Relaxed));
+        !until.left().is_zero()
+    }
+
+    /// Starts the next round at once, because the leader or the SMB service may have changed.
+    pub(crate) fn look(&self) {
+        self.shared.wake.notify_one();
+    }
+
+    /// Whether this node may vote in a term, also for itself. It may not while a leader lease runs. If it
+    /// may, it follows no leader of an earlier term from now on.
+    pub(crate) fn may_vote(&self, term: u64) -> bool {
+        self.shared.table().may_vote(term, LeaseInstant::now())
+    }
+
+    /// When this node sent the newest heartbeat of this term that a majority has accepted. `None` if there is
+    /// none.
+    pub(crate) fn quorum_followed_at(&self, term: u64) -> Option<LeaseInstant> {
+        self.shared.table().quorum_followed_at(term, LeaseInstant::now())
+    }
+
+    /// When this node last heard its leader or, if it leads, a majority. Opens that were granted elsewhere
+    /// since then may not be known here yet.
+    #[must_use]
+    pub fn heard_leader_at(&self) -> Option<LeaseInstant> {
+        match self.shared.leads_in() {
+            Some(term) => self.quorum_followed_at(term),
+            None => self.shared.table().followed_at(),
+        }
+    }
+
+    /// Whether a majority follows this node, or the leader whose lease runs here.
+    #[must_use]
+    pub fn has_quorum(&self) -> bool {
+        let now = LeaseInstant::now();
+        match self.shared.leads_in() {
+            Some(term) => {
+                let followed_at = self.quorum_followed_at(term);
+                followed_at.is_some_and(|at| now.since(at) < self.shared.times.now().leader_lease())
+            }
+            None => self.shared.table().leader(now).is_some(),
+        }
+    }
+
+    /// Lets this leader step aside after the next heartbeat, so that another node is elected: `to`, if it is
+    /// named and can be elected.
+    pub(crate) fn hand_over(&self, to: Option<NodeId>) {
+        self.shared.table().hand_over(to.map(|to| to.0), LeaseInstant::now());
+        self.shared.wake.notify_one();
+    }
+
+    /// The state of the peers, by id.
+    #[must_use]
+    pub fn peers(&self) -> Vec<PeerStatus> {
+        let now = LeaseInstant::now();
+        let table = self.shared.table();
+        let status = |(id, peer): (&u64, &table::Peer)| PeerStatus {
+            node: NodeId(*id),
+            is_reachable: table.hears(peer, now),
+            is_recovering: peer.state.is_recovering,
+            silent_for: peer.heard_at.map(|heard_at| now.since(heard_at)),
+            sync: peer.state.sync,
+            state_digest: peer.state.state_digest,
+            newest_version: peer.state.newest_version,
+            refused_because: peer.refused_because.clone(),
+        };
+        table.peers.iter().map(status).collect()
+    }
+
+    /// Whether a peer is heard by this node, or by one that this node hears.
+    pub(crate) fn is_reachable_from_some_node(&self, peer: NodeId) -> bool {
+        let table = self.shared.table();
+        let now = LeaseInstant::now();
+        let heard = table.reachable_nodes(now);
+        heard.contains(&peer.0) || heard.iter().any(|other| table.peers[other].state.hears.contains(&peer.0))
+    }
+
+    /// Whether all peers are heard and take part in the cluster.
+    pub(crate) fn all_peers_participate(&self) -> bool {
+        self.shared.table().all_peers_participate(LeaseInstant::now())
+    }
+
+    /// How long each peer takes to answer a heartbeat, by its id.
+    pub(crate) fn round_trips(&self) -> &BTreeMap<u64, Histogram> {
+        &self.shared.round_trips
+    }
+
+    fn verdicts(&self) -> &Verdicts {
+        &self.shared.verdicts
+    }
+}
+
+impl Shared {
+    /// The loop of the thread: one round for each heartbeat, and an additional one when something has
+    /// changed.
+    async fn run(self: &Arc<Self>) {
+        let mut owner = self.lease.owner();
+        loop {
+            self.round();
+            let heartbeat = self.times.now().heartbeat_interval();
+            // The end of a leader lease is reported to the peers at once.
+            let followed_at = self.table().followed_at();
+            let promised_for =
+                followed_at.map(|followed_at| (followed_at + self.times.now().leader_lease()).left());
+            let pause =
+                promised_for.filter(|left| !left.is_zero()).map_or(heartbeat, |left| left.min(heartbeat));
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                () = self.wake.notified() => {}
+                // A new incarnation asks for its lease at once. The sender lives as long as `self`.
+                _ = owner.changed() => {}
+                () = self.stop.cancelled() => return,
+            }
+        }
+    }
+
+    fn round(self: &Arc<Self>) {
+        let raft = self.raft();
+        if raft.is_some() && self.is_stuck() {
+            return;
+        }
+        self.beat.send_replace(());
+        let Some(raft) = raft else { return };
+        let now = LeaseInstant::now();
+        if raft.state_is_intact() {
+            self.table().state_is_intact(raft.term());
+        }
+        if let Some(leading) = raft.leading() {
+            let mut table = self.table();
+            if table.may_lead(leading.term, now) {
+                table.leads(leading.term);
+                let steps_aside = table.should_step_aside(now);
+                if let Some(until) = table.aside_until().filter(|_| steps_aside.is_some()) {
+                    self.aside_until.store(until.as_ns(), Ordering::Relaxed);
+                }
+                match steps_aside {
+                    Some(StepAside::HandOver) => {
+                        info!("handing over the leadership, as an operator has asked")
+                    }
+                    Some(StepAside::Surpassed) => warn!(
+                        "another node reaches more nodes than this leader; stepping down so that it can be elected"
+                    ),
+                    None => {}
+                }
+            }
+            drop(table);
+            // Copied, because `answered` may change it.
+            let owner = *self.lease.owner().borrow();
+            if let Some(owner) = owner {
+                self.answered(owner, now, self.answer_service(owner));
+            }
+        } else if raft.votes() && self.table().leader(now).is_none() {
+            let last = raft.last_position();
+            if self.table().should_stand(last, now) {
+                info!("no leader is heard, and a majority is ready to vote; standing for election");
+                tokio::spawn(async move { raft.campaign().await });
+            }
+        }
+    }
+
+    /// Whether the rest of this process hangs.
+    fn is_stuck(&self) -> bool {
+        let moved_at = LeaseInstant::from_ns(self.moved_at.load(Ordering::Relaxed));
+        let is_stuck = moved_at.elapsed() >= STUCK_AFTER;
+        let was_stuck = self.is_stuck.swap(is_stuck, Ordering::Relaxed);
+        if is_stuck && !was_stuck {
+            error!(
+                for_s = STUCK_AFTER.as_secs(),
+                "the other threads of this process hang; no heartbeats are sent until they continue, and the SMB service ends"
+            );
+        } else if was_stuck && !is_stuck {
+            warn!("the other threads of this process continue");
+        }
+        is_stuck
+    }
+
+    /// The term in which this node leads. `None` if it does not lead, or may not claim to.
+    fn leads_in(&self) -> Option<u64> {
+        let term = self.raft()?.leading()?.term;
+        self.table().may_lead(term, LeaseInstant::now()).then_some(term)
+    }
+
+    /// Answers an SMB service of any node that asks whether it may continue.
+    fn answer_service(&self, owner: Owner) -> Answer {
+        let Some(raft) = self.raft() else { return Answer::NotLeader };
+        let Some(leading) = raft.leading() else { return Answer::NotLeader };
+        let now = LeaseInstant::now();
+        let followed_at = {
+            let table = self.table();
+            if !table.may_lead(leading.term, now) {
+                return Answer::NotLeader;
+            }
+            table.quorum_followed_at(leading.term, now)
+        };
+        match followed_at {
+            // A leader that has not applied all entries of its predecessors may not know a verdict, or
+            // changed times.
+            Some(followed_at) if leading.caught_up && self.times.are_agreed() => {
+                self.verdicts.answer(&raft, &leading, owner, now.since(followed_at), &self.times.now())
+            }
+            _ => Answer::AskAgain,
+        }
+    }
+
+    /// Applies an answer to the SMB service beside this node.
+    fn answered(&self, owner: Owner, asked_at: LeaseInstant, answer: Answer) {
+        match answer {
+            Answer::GoOn { quorum_age, lease } => {
+                *self.answered_at() = Some(LeaseInstant::now());
+                self.lease.extend(owner, asked_at, quorum_age, lease);
+            }
+            Answer::Fenced => {
+                *self.answered_at() = Some(LeaseInstant::now());
+                self.lease.fence(owner);
+            }
+            Answer::AskAgain | Answer::NotLeader => {}
+        }
+    }
+
+    /// The SMB service whose question goes into the next heartbeat to `peer`. Only the leader is asked, as
+    /// long as it answers. Otherwise all peers are asked, and forward the question.
+    fn service_for(&self, peer: u64, now: LeaseInstant) -> Option<Owner> {
+        let owner = (*self.lease.owner().borrow())?;
+        let is_answered = self.answered_at().is_some_and(|answered_at| {
+            now.since(answered_at)
+                < heartbeats::ANSWER_MISSING_AFTER_HEARTBEATS * self.times.now().heartbeat_interval()
+        });
+        let leader = self.table().leader(now);
+        (!is_answered || leader.is_none() || leader == Some(peer)).then_some(owner)
+    }
+
+    fn own_state(&self) -> pb::PeerState {
+        let now = LeaseInstant::now();
+        let raft = self.raft();
+        let is_led = raft.as_ref().is_some_and(|raft| raft.leading().is_some());
+        let table = self.table();
+        let is_recovering = raft.as_ref().is_none_or(|raft| !raft.state_is_intact());
+        let votes = !is_led && table.leader(now).is_none() && raft.as_ref().is_some_and(|raft| raft.votes());
+        pb::PeerState {
+            votes,
+            last_log_id: raft.as_ref().and_then(|raft| raft.last_position()).map(Into::into),
+            hears: table.reachable_nodes(now).into_iter().collect(),
+            sync_us: raft
+                .as_ref()
+                .map_or(0, |raft| u64::try_from(raft.sync_time().as_micros()).unwrap_or(u64::MAX)),
+            successor: table.successor(),
+            state_digest: raft
+                .and_then(|raft| raft.state_digest())
+                .map(|StateDigest { index, sum }| pb::StateDigest { index, sum }),
+            newest_version: self.identity.newest_version.0,
+            is_recovering,
+        }
+    }
+
+    fn update_peer_state(&self, peer: u64, state: pb::PeerState) {
+        let successor = state.successor;
+        let state = PeerState {
+            votes: state.votes,
+            last: state.last_log_id.map(Into::into),
+            hears: state.hears.into_iter().collect(),
+            sync: Duration::from_micros(state.sync_us),
+            state_digest: state.state_digest.map(|pb::StateDigest { index, sum }| StateDigest { index, sum }),
+            newest_version: ClusterVersion(state.newest_version),
+            is_recovering: state.is_recovering,
+        };
+        let has_changed = {
+            let (mut table, now) = (self.table(), LeaseInstant::now());
+            table.heard(peer, now);
+            if let Some(successor) = successor {
+                table.succeeds(peer, successor, now);
+            }
+            let Some(peer) = table.peers.get_mut(&peer) else { return };
+            let has_changed = peer.state.votes != state.votes;
+            peer.state = state;
+            has_changed
+        };
+        if has_changed {
+            self.wake.notify_one();
+        }
+    }
+
+    fn raft(&self) -> Option<Arc<RaftNode>> {
+        self.raft.get()?.upgrade()
+    }
+
+    /// The table, with the newest times.
+    fn table(&self) -> MutexGuard<'_, Table> {
+        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        table.times = self.times.now();
+        table
+    }
+
+    fn answered_at(&self) -> MutexGuard<'_, Option<LeaseInstant>> {
+        self.answered_at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Gives the calling thread real-time priority, so that it runs at once even if the processors are busy. CTDB
+/// does the same for its daemon. Without the permission for this, the priority stays normal.
+fn raise_priority() {
+    /// The lowest real-time priority, which is above every ordinary process.
+    const PRIORITY: libc::sched_param = libc::sched_param { sched_priority: 1 };
+
+    // SAFETY: the parameter outlives the call, which concerns the calling thread alone.
+    #[expect(unsafe_code, reason = "no crate that is used here sets the scheduling of one thread")]
+    let set = unsafe { libc::sched_setscheduler(0, libc::SCHED_RR | libc::SCHED_RESET_ON_FORK, &PRIORITY) };
+    if set != 0 {
+        let error = io::Error::last_os_error();
+        debug!(%error, "the liveness thread has no real-time priority; CAP_SYS_NICE or LimitRTPRIO= allows it");
+    }
+}

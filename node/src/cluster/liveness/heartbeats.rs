@@ -1,0 +1,296 @@
+//! Heartbeats on the wire. Each node opens a peer stream to each other node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::FuturesUnordered;
+use futures::{SinkExt, StreamExt};
+use proto::pb::raft::v1 as pb;
+use proto::pb::raft::v1::heartbeat_response::Service;
+use statedb::Owner;
+use tokio::sync::{mpsc, oneshot};
+use tracing::{debug, info, warn};
+
+use super::verdicts::Answer;
+use super::{Forwarded, Shared};
+use crate::cluster::net::access::Caller;
+use crate::cluster::net::transport::{Stream, Transport};
+use crate::cluster::raft::peer_stream::{self, Frames, PeerStream, PeerStreamError};
+use crate::cluster::service_lease::LeaseInstant;
+use crate::config::NODE_DOWN_AFTER_MAX;
+use crate::support::error_chain::chain;
+
+/// How many questions of other nodes may wait to be forwarded to one peer. Each node has one SMB service.
+pub(super) const FORWARDS_MAX: usize = 16;
+
+/// After this many heartbeats without an answer of the leader, the other nodes are asked to forward the
+/// question.
+pub(super) const ANSWER_MISSING_AFTER_HEARTBEATS: u32 = 3;
+
+/// How many heartbeats of one peer stream may be unanswered. An answer to an older one would come too late to
+/// extend a lease.
+const UNANSWERED_MAX: usize = 64;
+
+/// How long a peer may take to open a peer stream, or to acknowledge data on it. With a shorter limit, a busy
+/// machine would reconnect again and again without ever sending a heartbeat.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause after a failed attempt to open a peer stream. An attempt fails at once if no process listens
+/// there.
+const OPEN_AGAIN_AFTER: Duration = Duration::from_millis(50);
+
+/// A heartbeat that was sent.
+struct Sent {
+    at: LeaseInstant,
+    leads_in: Option<u64>,
+    service: Option<Owner>,
+    /// Receives the answer about the service, if the service belongs to another node.
+    forwarded: Option<oneshot::Sender<Answer>>,
+}
+
+/// Sends heartbeats to one peer. Never returns.
+pub(super) async fn speak(
+    shared: Arc<Shared>,
+    transport: Transport,
+    peer: u64,
+    address: String,
+    mut forwarded: mpsc::Receiver<Forwarded>,
+) {
+    let mut is_reached = true;
+    loop {
+        let hello = pb::Hello {
+            envelope: Some(shared.identity.envelope(peer)),
+            peer_stream: pb::PeerStream::Heartbeats.into(),
+        };
+        let opened = peer_stream::open(&transport, &address, hello, OPEN_TIMEOUT).await;
+        let refused_because = match &opened {
+            Err(PeerStreamError::Refused(reason)) => Some(reason.clone()),
+            _ => None,
+        };
+        shared.table().note_refusal(peer, refused_because);
+        let error = match opened {
+            Ok(peer_stream) => {
+                if !std::mem::replace(&mut is_reached, true) {
+                    info!(node_id = peer, "connected to a node");
+                }
+                converse(&shared, peer, peer_stream, &mut forwarded).await
+            }
+            Err(error) => error,
+        };
+        // Only the first of many failed attempts is logged.
+        if std::mem::replace(&mut is_reached, false) {
+            warn!(node_id = peer, address, error = %chain(&error), "cannot connect to a node");
+        }
+        tokio::time::sleep(OPEN_AGAIN_AFTER).await;
+    }
+}
+
+async fn converse(
+    shared: &Arc<Shared>,
+    peer: u64,
+    peer_stream: PeerStream<pb::HeartbeatResponse>,
+    forwarded: &mut mpsc::Receiver<Forwarded>,
+) -> PeerStreamError {
+    let (mut outgoing, mut incoming) = peer_stream.split();
+    let mut due = shared.beat.subscribe();
+    due.mark_changed();
+    let mut unanswered: BTreeMap<u64, Sent> = BTreeMap::new();
+    let mut id = 0;
+    loop {
+        let now = || LeaseInstant::now();
+        let sent = tokio::select! {
+            // The sender lives as long as `shared`.
+            _ = due.changed() => Sent {
+                at: now(),
+                leads_in: shared.leads_in(),
+                service: shared.service_for(peer, now()),
+                forwarded: None,
+            },
+            // The sender lives as long as `shared`.
+            Some(Forwarded { service, answer }) = forwarded.recv() => {
+                Sent { at: now(), leads_in: None, service: Some(service), forwarded: Some(answer) }
+            }
+            answer = incoming.next() => {
+                match answer.ok_or(PeerStreamError::Closed).flatten() {
+                    Ok(answer) => {
+                        if let Some(sent) = unanswered.remove(&answer.id) {
+                            answered(shared, peer, sent, answer);
+                        }
+                        continue;
+                    }
+                    Err(error) => return error,
+                }
+            }
+        };
+        id += 1;
+        let beat = pb::Heartbeat {
+            id,
+            leads_in: sent.leads_in,
+            service: sent.service.map(Into::into),
+            is_forwarded: sent.forwarded.is_some(),
+            state: Some(shared.own_state()),
+        };
+        unanswered.insert(id, sent);
+        if unanswered.len() > UNANSWERED_MAX {
+            unanswered.pop_first();
+        }
+        if let Err(error) = outgoing.send(beat).await {
+            return error;
+        }
+    }
+}
+
+fn answered(shared: &Shared, peer: u64, sent: Sent, answer: pb::HeartbeatResponse) {
+    if let Some(round_trips) = shared.round_trips.get(&peer) {
+        round_trips.add(sent.at.elapsed());
+    }
+    {
+        let mut table = shared.table();
+        table.heard(peer, LeaseInstant::now());
+        if let Some(term) = sent.leads_in.filter(|_| answer.follows) {
+            table.followed(peer, term, sent.at);
+        }
+    }
+    let (Some(service), Some(answer)) = (sent.service, answer.service.map(Answer::from)) else { return };
+    match sent.forwarded {
+        // The receiver is gone if the other node's question has timed out.
+        Some(forwarded) => drop(forwarded.send(answer)),
+        None => shared.answered(service, sent.at, answer),
+    }
+}
+
+/// Answers the heartbeats of one peer stream.
+pub(super) async fn listen(shared: Arc<Shared>, stream: Stream, caller: Caller) {
+    match answer_heartbeats(&shared, stream, &caller).await {
+        Ok(()) => {}
+        Err(error) if error.is_disconnect() => debug!("a peer has closed its heartbeat connection"),
+        Err(error) => warn!(error = %chain(&error), %caller, "closing the heartbeat connection of a peer"),
+    }
+}
+
+async fn answer_heartbeats(
+    shared: &Arc<Shared>,
+    stream: Stream,
+    caller: &Caller,
+) -> Result<(), PeerStreamError> {
+    let (hello, mut peer_stream) = peer_stream::accept(stream, peer_stream::HEARTBEATS_PREFACE).await?;
+    let from = match shared.identity.check(caller, hello.envelope) {
+        Ok(from) => from,
+        Err(stranger) => {
+            let refused_because = Some(stranger.to_string());
+            return peer_stream.send(pb::HelloResponse { refused_because }).await;
+        }
+    };
+    peer_stream.send(pb::HelloResponse { refused_because: None }).await?;
+    let (mut outgoing, mut incoming) = peer_stream.map_codec(|_| Frames::<pb::Heartbeat>::default()).split();
+    let mut passed_on = FuturesUnordered::new();
+    loop {
+        let answer = tokio::select! {
+            beat = incoming.next() => {
+                let Some(beat) = beat.transpose()? else { return Ok(()) };
+                let (answer, question) = shared.heartbeat_received(from, beat);
+                match question {
+                    Some(service) => {
+                        passed_on.push(shared.forward_to_leader(service, answer));
+                        continue;
+                    }
+                    None => answer,
+                }
+            }
+            Some(answer) = passed_on.next() => answer,
+        };
+        outgoing.send(answer).await?;
+    }
+}
+
+impl Shared {
+    /// Returns the answer to a heartbeat, and its question about an SMB service if only the leader can answer
+    /// that.
+    fn heartbeat_received(&self, from: u64, beat: pb::Heartbeat) -> (pb::HeartbeatResponse, Option<Owner>) {
+        // A node that may have forgotten a vote must not follow: the leader may already have a successor.
+        let raft = self.raft().filter(|raft| raft.state_is_intact());
+        let leads_in = beat.leads_in.zip(raft).filter(|(term, raft)| raft.accepts_term(*term));
+        let follows = leads_in.is_some_and(|(term, raft)| {
+            let (had_leader, follows) = {
+                let now = LeaseInstant::now();
+                let mut table = self.table();
+                table.state_is_intact(raft.term());
+                (table.leader(now) == Some(from), table.follow(from, term, now))
+            };
+            if follows && !had_leader {
+                // Asks the new leader at once about the SMB service beside this node.
+                self.wake.notify_one();
+            }
+            // Without agreed settings, this node would not know after a restart how long it must not vote.
+            follows && self.times.are_agreed()
+        });
+        self.update_peer_state(from, beat.state.unwrap_or_default());
+        let mut answer = pb::HeartbeatResponse { id: beat.id, follows, service: None };
+        let Some(service) = beat.service.map(Owner::from) else { return (answer, None) };
+        let of_leader = self.answer_service(service);
+        answer.service = Some(of_leader.into());
+        (answer, (of_leader == Answer::NotLeader && !beat.is_forwarded).then_some(service))
+    }
+
+    /// Asks the leader whether an SMB service of another node may continue, and adds the answer to `answer`.
+    fn forward_to_leader(
+        &self,
+        service: Owner,
+        answer: pb::HeartbeatResponse,
+    ) -> impl Future<Output = pb::HeartbeatResponse> + use<> {
+        let leader = self.table().leader(LeaseInstant::now());
+        let queue = leader.and_then(|leader| self.forwards.get(&leader)).cloned();
+        // A later answer could not extend the lease.
+        let timeout = self.times.now().self_fence_after();
+        async move {
+            let (sender, receiver) = oneshot::channel();
+            let is_asked =
+                queue.is_some_and(|queue| queue.try_send(Forwarded { service, answer: sender }).is_ok());
+            let answered = match is_asked {
+                true => tokio::time::timeout(timeout, receiver).await.ok().and_then(Result::ok),
+                false => None,
+            };
+            pb::HeartbeatResponse { service: Some(answered.unwrap_or(Answer::NotLeader).into()), ..answer }
+        }
+    }
+}
+
+fn micros(length: Duration) -> u64 {
+    u64::try_from(length.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// The lease length in a leader's answer. `None` if it is longer than any configuration allows.
+fn lease(us: u64) -> Option<Duration> {
+    Some(Duration::from_micros(us)).filter(|lease| *lease <= NODE_DOWN_AFTER_MAX)
+}
+
+impl From<Service> for Answer {
+    fn from(service: Service) -> Self {
+        match service {
+            Service::GoOn(pb::GoOn { quorum_age_us, lease_us }) => match lease(lease_us) {
+                Some(lease) => Self::GoOn { quorum_age: Duration::from_micros(quorum_age_us), lease },
+                None => {
+                    warn!(lease_us, "GoOn.lease_us: longer than any service lease; ignoring the answer");
+                    Self::AskAgain
+                }
+            },
+            Service::Fenced(pb::IncarnationFenced {}) => Self::Fenced,
+            Service::AskAgain(pb::AskAgain {}) => Self::AskAgain,
+            Service::NotLeader(_) => Self::NotLeader,
+        }
+    }
+}
+
+impl From<Answer> for Service {
+    fn from(answer: Answer) -> Self {
+        match answer {
+            Answer::GoOn { quorum_age, lease } => {
+                Self::GoOn(pb::GoOn { quorum_age_us: micros(quorum_age), lease_us: micros(lease) })
+            }
+            Answer::Fenced => Self::Fenced(pb::IncarnationFenced {}),
+            Answer::AskAgain => Self::AskAgain(pb::AskAgain {}),
+            Answer::NotLeader => Self::NotLeader(pb::NotLeader { leader: None }),
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! The addresses of the nodes, if the configuration has host names.
+//!
+//! If the first DNS server does not answer, the resolver of the system asks the second one after 5 s. A node
+//! that cannot connect to the others for that long is declared down. So its connections use the last known
+//! addresses while a name is being resolved.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt, Shared, TryFutureExt};
+use tokio::net::lookup_host;
+use tokio::time::Instant;
+
+/// How long a connection waits for the present addresses of a name before it uses the last known ones.
+const RESOLVE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// For how long a question to the resolver counts. The next connection may come months later.
+const ANSWER_COUNTS_FOR: Duration = Duration::from_secs(30);
+
+/// The names that this process has resolved. All its connections share them, like the resolver of the system.
+static NAMES: HostNames = HostNames(Mutex::new(BTreeMap::new()));
+
+type Addresses = Vec<SocketAddr>;
+
+/// Several connections can wait for the same answer.
+type Resolving = Shared<BoxFuture<'static, Result<Addresses, Arc<io::Error>>>>;
+
+#[derive(Debug)]
+struct HostNames(Mutex<BTreeMap<String, HostName>>);
+
+#[derive(Debug, Default)]
+struct HostName {
+    /// The last known addresses. Empty if there are none.
+    addresses: Addresses,
+    /// Since when, and the answer. It goes on when no connection waits for it any more, so that the next one
+    /// gets the result.
+    resolving: Option<(Instant, Resolving)>,
+}
+
+/// The addresses of `host:port`.
+pub(crate) async fn addresses_of(host_and_port: &str) -> io::Result<Addresses> {
+    if let Ok(address) = host_and_port.parse() {
+        return Ok(vec![address]);
+    }
+    let name = host_and_port.to_owned();
+    NAMES.addresses_of(host_and_port, async { Ok(lookup_host(name).await?.collect()) }).await
+}
+
+impl HostNames {
+    /// The addresses of a name. `resolve` is only used if the name is not being resolved already.
+    async fn addresses_of(
+        &self,
+        name: &str,
+        resolve: impl Future<Output = io::Result<Addresses>> + Send + 'static,
+    ) -> io::Result<Addresses> {
+        let (known, resolving) = {
+            let mut names = self.lock();
+            let name = names.entry(name.to_owned()).or_default();
+            name.resolving.take_if(|(since, _)| since.elapsed() > ANSWER_COUNTS_FOR);
+            let (_, resolving) = name
+                .resolving
+                .get_or_insert_with(|| (Instant::now(), resolve.map_err(Arc::new).boxed().shared()));
+            (name.addresses.clone(), resolving.clone())
+        };
+        let timeout = if known.is_empty() { Duration::MAX } else { RESOLVE_TIMEOUT };
+        let Ok(resolved) = tokio::time::timeout(timeout, resolving.clone()).await else { return Ok(known) };
+        let mut names = self.lock();
+        let name = names.entry(name.to_owned()).or_default();
+        name.resolving.take_if(|(_, newest)| newest.ptr_eq(&resolving));
+        match resolved {
+            Ok(addresses) => {
+                name.addresses.clone_from(&addresses);
+                Ok(addresses)
+            }
+            Err(_) if !known.is_empty() => Ok(known),
+            Err(error) => Err(io::Error::new(error.kind(), error)),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, HostName>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// How long a question takes if the first DNS server is dead.
+    const SLOW: Duration = Duration::from_secs(5);
+
+    #[tokio::test(start_paused = true)]
+    async fn the_last_known_addresses_are_used_until_slow_servers_have_answered() {
+        let names = HostNames(Mutex::default());
+        let [old, new] = [1, 2].map(|host| vec![SocketAddr::from(([192, 0, 2, host], 7400))]);
+        let slowly = |addresses: &Addresses| {
+            let addresses = addresses.clone();
+            async {
+                sleep(SLOW).await;
+                Ok(addresses)
+            }
+        };
+        // An attempt to connect gives up before there is an answer, and a later one gets it.
+        let first = tokio::time::timeout(SLOW / 5, names.addresses_of("files1:7400", slowly(&old))).await;
+        assert!(first.is_err(), "{first:?}");
+        assert_eq!(names.addresses_of("files1:7400", pending()).await.unwrap(), old);
+
+        let asked_at = Instant::now();
+        assert_eq!(names.addresses_of("files1:7400", slowly(&new)).await.unwrap(), old);
+        assert!(asked_at.elapsed() < SLOW / 5, "{:?}", asked_at.elapsed());
+        sleep(SLOW).await;
+        assert_eq!(names.addresses_of("files1:7400", pending()).await.unwrap(), new);
+
+        let failure = || ready(Err(io::ErrorKind::NotFound.into()));
+        assert_eq!(names.addresses_of("files1:7400", failure()).await.unwrap(), new);
+        assert!(names.addresses_of("files2:7400", failure()).await.is_err());
+    }
+}

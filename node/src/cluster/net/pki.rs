@@ -1,0 +1,347 @@
+//! The certificate authority (CA) of a cluster, which is a directory. `holdfast pki` uses it.
+//!
+//! ```text
+//!  ca.pem, ca.key       the CA. The key is only needed for this command.
+//!  revoked.pem          the revoked certificates, signed by the CA
+//!  node-2/              the files for one owner (see crate::cluster::net::tls), to be copied to its machine
+//!  issued/, revoked/    every certificate that the CA has signed, without its key
+//! ```
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, ensure};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams,
+    SerialNumber,
+};
+use time::OffsetDateTime;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+
+use crate::cluster::net::access::{CertificateName, Role};
+use crate::cluster::net::tls::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE};
+
+/// The private key of the CA.
+const CA_KEY_FILE: &str = "ca.key";
+/// The directory with all valid certificates.
+const ISSUED_DIR: &str = "issued";
+/// The directory with all revoked certificates.
+const REVOKED_DIR: &str = "revoked";
+
+pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long the CA and its revocation list are valid. Nodes do not check these dates, other programs may.
+const CA_VALID_FOR: Duration = Duration::from_secs(20 * 365 * 24 * 60 * 60);
+
+/// How far the clock of another machine may be behind this one when it gets a new certificate.
+const CLOCKS_DIFFER_BY: Duration = DAY;
+
+/// The certificate authority of a cluster.
+#[derive(Debug)]
+pub struct Authority {
+    dir: PathBuf,
+}
+
+/// A certificate that an authority has signed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Issued {
+    /// Its name.
+    pub name: CertificateName,
+    /// Until when it is valid.
+    pub ends: SystemTime,
+    /// Whether it was revoked.
+    pub is_revoked: bool,
+}
+
+impl Authority {
+    /// The authority in this directory.
+    #[must_use]
+    pub fn at(dir: &Path) -> Self {
+        Self { dir: dir.to_owned() }
+    }
+
+    /// Its directory.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Makes a new authority.
+    ///
+    /// # Errors
+    ///
+    /// If the directory already has one, or cannot be written.
+    pub fn init(&self) -> anyhow::Result<()> {
+        let key_file = self.dir.join(CA_KEY_FILE);
+        ensure!(
+            !key_file.exists(),
+            "{} exists: this cluster already has a certificate authority, and a second one would not be accepted",
+            key_file.display()
+        );
+        for dir in [ISSUED_DIR, REVOKED_DIR] {
+            make_private_dir(&self.dir.join(dir))?;
+        }
+        let key = KeyPair::generate()?;
+        let certificate = ca_params(&key).self_signed(&key)?;
+        write(&self.dir.join(CA_FILE), &certificate.pem(), PUBLIC)?;
+        write(&key_file, &key.serialize_pem(), PRIVATE)?;
+        self.write_revoked()
+    }
+
+    /// Whether a name has a certificate that is not revoked.
+    ///
+    /// # Errors
+    ///
+    /// If the directory has no authority.
+    pub fn has_issued(&self, name: &CertificateName) -> anyhow::Result<bool> {
+        Ok(!self.certificates(ISSUED_DIR, Some(name))?.is_empty())
+    }
+
+    /// Makes a certificate with a new key, and returns its directory.
+    ///
+    /// # Errors
+    ///
+    /// If the authority cannot be read, or the directory cannot be written.
+    pub fn issue(&self, name: &CertificateName, valid_until: SystemTime) -> anyhow::Result<PathBuf> {
+        let (issuer, key) = (self.issuer()?, KeyPair::generate()?);
+        let mut params = CertificateParams::new(tls::dns_names(name))?;
+        params.distinguished_name = common_name(name.to_string());
+        params.not_before = (valid_until.min(SystemTime::now()) - CLOCKS_DIFFER_BY).into();
+        params.not_after = valid_until.into();
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if name.role == Role::Node {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        let certificate = params.signed_by(&key, &issuer)?;
+        let dir = self.dir.join(name.to_string());
+        make_private_dir(&dir)?;
+        // First of all, so that every certificate can be revoked.
+        let serial = SerialNumber::from(serial(certificate.der())?);
+        let record =
+            self.dir.join(ISSUED_DIR).join(format!("{name}.{}.pem", serial.to_string().replace(':', "")));
+        write(&record, &certificate.pem(), PUBLIC)?;
+        write(&dir.join(KEY_FILE), &key.serialize_pem(), PRIVATE)?;
+        write(&dir.join(CERTIFICATE_FILE), &certificate.pem(), PUBLIC)?;
+        for file in [CA_FILE, REVOKED_FILE] {
+            write(&dir.join(file), &read(&self.dir.join(file))?, PUBLIC)?;
+        }
+        Ok(dir)
+    }
+
+    /// Revokes all certificates with these names. If that fails halfway, another call completes it.
+    ///
+    /// # Errors
+    ///
+    /// If a name has never had a certificate; then none is revoked. If the authority cannot be read or
+    /// written.
+    pub fn revoke(&self, names: &[CertificateName]) -> anyhow::Result<()> {
+        // A name may be given twice.
+        let mut certificates = BTreeSet::new();
+        for name in names {
+            let of_name = self.certificates(ISSUED_DIR, Some(name))?;
+            // Those that are revoked already may be missing in the list.
+            let has_any = !of_name.is_empty() || !self.certificates(REVOKED_DIR, Some(name))?.is_empty();
+            ensure!(has_any, "{name} has no certificate that could be revoked");
+            certificates.extend(of_name.into_iter().map(|(_, path)| path));
+        }
+        for path in certificates {
+            let file = path.file_name().context("a certificate has a name")?;
+            fs::rename(&path, self.dir.join(REVOKED_DIR).join(file))
+                .with_context(|| format!("cannot move {}", path.display()))?;
+        }
+        self.write_revoked()
+    }
+
+    /// All certificates: first those that count, then the revoked ones, each sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// If the authority cannot be read.
+    pub fn list(&self) -> anyhow::Result<Vec<Issued>> {
+        let verifier = tls::verifier(tls::read_roots(&self.dir.join(CA_FILE))?, Vec::new())?;
+        let mut list = Vec::new();
+        for (dir, is_revoked) in [(ISSUED_DIR, false), (REVOKED_DIR, true)] {
+            for (name, path) in self.certificates(dir, None)? {
+                let ends = tls::end_of(&*verifier, &tls::read::<CertificateDer<'_>>(&path)?)?;
+                list.push(Issued { name, ends, is_revoked });
+            }
+        }
+        Ok(list)
+    }
+
+    /// The certificates in one of the two directories, sorted by name, and their files.
+    fn certificates(
+        &self,
+        dir: &str,
+        of: Option<&CertificateName>,
+    ) -> anyhow::Result<Vec<(CertificateName, PathBuf)>> {
+        let dir = self.dir.join(dir);
+        let files = fs::read_dir(&dir).with_context(|| {
+            format!("{} is not a certificate authority; `holdfast pki init` makes one", self.dir.display())
+        })?;
+        let mut certificates = Vec::new();
+        for file in files {
+            let path = file?.path();
+            let name = path.file_name().and_then(|name| name.to_str()?.split('.').next()?.parse().ok());
+            certificates.extend(name.map(|name: CertificateName| (name, path)));
+        }
+        certificates.retain(|(name, _)| of.is_none_or(|of| of == name));
+        certificates.sort_by_key(|(_, path)| path.clone());
+        Ok(certificates)
+    }
+
+    fn issuer(&self) -> anyhow::Result<Issuer<'static, KeyPair>> {
+        let file = self.dir.join(CA_KEY_FILE);
+        let key =
+            KeyPair::from_pem(&read(&file)?).with_context(|| format!("{} has no key", file.display()))?;
+        Ok(Issuer::new(ca_params(&key), key))
+    }
+
+    /// Writes the list of revoked certificates.
+    fn write_revoked(&self) -> anyhow::Result<()> {
+        let now = OffsetDateTime::now_utc();
+        let mut revoked_certs = Vec::new();
+        for (_, path) in self.certificates(REVOKED_DIR, None)? {
+            let certificate = tls::read::<CertificateDer<'_>>(&path)?.remove(0);
+            revoked_certs.push(RevokedCertParams {
+                serial_number: serial(&certificate)?.into(),
+                revocation_time: now,
+                reason_code: None,
+                invalidity_date: None,
+            });
+        }
+        let list = CertificateRevocationListParams {
+            this_update: now,
+            next_update: now + CA_VALID_FOR,
+            // It must grow with each list.
+            crl_number: now.unix_timestamp().to_be_bytes().to_vec().into(),
+            issuing_distribution_point: None,
+            revoked_certs,
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        write(&self.dir.join(REVOKED_FILE), &list.signed_by(&self.issuer()?)?.pem()?, PUBLIC)
+    }
+}
+
+/// What the certificate of the CA says. Its name follows from its key, so that two CAs have different names.
+fn ca_params(key: &KeyPair) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name =
+        common_name(format!("Holdfast CA {:08x}", crc32fast::hash(key.public_key_raw())));
+    params.not_before = (SystemTime::now() - CLOCKS_DIFFER_BY).into();
+    params.not_after = (SystemTime::now() + CA_VALID_FOR).into();
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
+fn common_name(name: String) -> DistinguishedName {
+    let mut distinguished = DistinguishedName::new();
+    distinguished.push(DnType::CommonName, name);
+    distinguished
+}
+
+fn serial(certificate: &CertificateDer<'_>) -> anyhow::Result<Vec<u8>> {
+    Ok(webpki::EndEntityCert::try_from(certificate)?.serial().to_vec())
+}
+
+/// File mode of certificates.
+const PUBLIC: u32 = 0o644;
+/// File mode of private keys.
+const PRIVATE: u32 = 0o600;
+
+fn make_private_dir(path: &Path) -> anyhow::Result<()> {
+    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    made.with_context(|| format!("cannot create {}", path.display()))
+}
+
+fn read(path: &Path) -> anyhow::Result<String> {
+    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Replaces a file, so that a reader sees the old or the new content.
+fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+    let new = path.with_extension("new");
+    let written = || {
+        if new.exists() {
+            fs::remove_file(&new)?;
+        }
+        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&new, path)
+    };
+    written().with_context(|| format!("cannot write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+    use crate::cluster::net::tls::Tls;
+
+    #[test]
+    fn certificates_are_issued_renewed_and_revoked() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (authority, name) = (Authority::at(dir.path()), "node-2".parse().expect("a name"));
+        let issue = || authority.issue(&name, SystemTime::now() + 30 * DAY);
+        let error = authority.has_issued(&name).expect_err("there is no authority").to_string();
+        assert!(error.contains("`holdfast pki init` makes one"), "{error}");
+        authority.init().expect("a new one");
+        let error = authority.init().expect_err("there is one").to_string();
+        assert!(error.contains("already has a certificate authority"), "{error}");
+
+        assert!(!authority.has_issued(&name).expect("an authority"));
+        let files = issue().expect("a new name");
+        assert_eq!(issue().expect("a renewal"), files);
+        assert!(authority.has_issued(&name).expect("an authority"));
+        assert_eq!(Tls::load(&files).expect("they fit together").name(), name);
+        for key in [files.join(KEY_FILE), dir.path().join(CA_KEY_FILE)] {
+            assert_eq!(key.metadata().expect("a key").permissions().mode() & 0o777, 0o600);
+        }
+
+        let (key, elsewhere) = (dir.path().join(CA_KEY_FILE), dir.path().join("elsewhere"));
+        fs::rename(&key, &elsewhere).expect("a file");
+        let twice = [name.clone(), name.clone()];
+        let error = authority.revoke(&twice).expect_err("the list cannot be signed").to_string();
+        assert!(error.contains(CA_KEY_FILE), "{error}");
+        fs::rename(&elsewhere, &key).expect("a file");
+        authority.revoke(&twice).expect("the key is back");
+        authority.revoke(&["node-3".parse().expect("a name")]).expect_err("it has none");
+        fs::copy(dir.path().join(REVOKED_FILE), files.join(REVOKED_FILE)).expect("a file");
+        let error = Tls::load(&files).expect_err("it is revoked");
+        assert!(crate::support::error_chain::chain(&error).to_string().contains("Revoked"), "{error:?}");
+        issue().expect("a new one");
+        Tls::load(&files).expect("the new one is not revoked");
+
+        let list = authority.list().expect("an authority");
+        assert_eq!(list.iter().map(|issued| issued.is_revoked).collect::<Vec<_>>(), [false, true, true]);
+        let left = list[0].ends.duration_since(SystemTime::now()).expect("it is valid");
+        assert!((29 * DAY..=30 * DAY).contains(&left), "{left:?}");
+    }
+
+    #[test]
+    fn expired_certificates_and_those_of_another_authority_are_refused_with_the_reason() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [ours, theirs] = ["ours", "theirs"].map(|name| Authority::at(&dir.path().join(name)));
+        let name = "viewer-x".parse().expect("a name");
+        let expected = |authority: &Authority, until, expected: &str| {
+            let files = authority.issue(&name, until).expect("a certificate");
+            fs::copy(ours.dir.join(CA_FILE), files.join(CA_FILE)).expect("a file");
+            let error = Tls::load(&files).expect_err("it is refused");
+            let error = crate::support::error_chain::chain(&error).to_string();
+            assert!(error.contains(expected), "{error}");
+        };
+        ours.init().expect("a new one");
+        theirs.init().expect("a new one");
+        expected(&ours, SystemTime::now() - DAY, "certificate expired");
+        expected(&theirs, SystemTime::now() + DAY, "UnknownIssuer");
+    }
+}

@@ -1,0 +1,574 @@
+//! The certificates by which the nodes of a cluster, and its operators, recognise each other.
+//!
+//! A directory has these files, all in PEM:
+//!
+//! | file | what |
+//! |---|---|
+//! | `ca.pem` | the certificates of the cluster's certificate authority (CA) |
+//! | `cert.pem` | the certificate of this node, operator or other caller |
+//! | `key.pem` | its private key |
+//! | `revoked.pem` | the certificates that do not count any more: a revocation list (CRL); may be missing |
+//!
+//! Each cluster has a CA of its own, so a certificate that it has signed belongs to this cluster. The DNS
+//! name in a certificate says to whom it belongs: `node-2.holdfast` (see [`CertificateName`]). This name is
+//! no address, and does not depend on any.
+//!
+//! # What must stay true
+//!
+//! - Both ends of a connection have a valid certificate that is not revoked.
+//! - A node is reached only if its certificate has the expected id.
+//! - Connections of a revoked certificate end. Those of an expired one do not: a forgotten renewal must not
+//!   end all connections of a cluster at the same moment.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
+};
+use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use tokio_rustls::rustls::version::TLS13;
+use tokio_rustls::rustls::{
+    self, CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore,
+    ServerConfig, SignatureScheme, SupportedProtocolVersion,
+};
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tracing::{info, warn};
+
+use crate::cluster::net::access::CertificateName;
+use crate::support::error_chain::chain;
+
+/// The file with the certificates of the CA.
+pub const CA_FILE: &str = "ca.pem";
+/// The file with the own certificate.
+pub const CERTIFICATE_FILE: &str = "cert.pem";
+/// The file with the private key.
+pub const KEY_FILE: &str = "key.pem";
+/// The file with the revoked certificates.
+pub const REVOKED_FILE: &str = "revoked.pem";
+
+/// The domain of the names in certificates.
+const DOMAIN: &str = "holdfast";
+
+/// The additional name in the certificates of all nodes. An operator expects it, who may ask any node.
+pub(crate) const ANY_NODE: &str = "node.holdfast";
+
+/// The only version, and so the only one whose weaknesses count.
+const VERSIONS: &[&SupportedProtocolVersion] = &[&TLS13];
+
+/// HTTP/2, in the list of protocols (RFC 7301). Other implementations of gRPC insist on it.
+const HTTP2: &[u8] = b"h2";
+
+/// The most certificates between that of a caller and the CA. `holdfast pki` needs none.
+const INTERMEDIATES_MAX: usize = 2;
+
+/// How often the files are checked for a change.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long before the end of a certificate `holdfast status` begins to warn.
+const WARN_BEFORE: Duration = Duration::from_secs(45 * 24 * 60 * 60);
+
+/// Why certificates cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// A file cannot be read.
+    #[error("cannot read {}; `holdfast pki issue` makes this file", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        source: io::Error,
+    },
+    /// A file has the wrong content.
+    #[error("{} is not usable", path.display())]
+    Content {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        source: pem::Error,
+    },
+    /// The files do not fit together, or the certificate has expired.
+    #[error("the certificate {} is not usable", path.display())]
+    Certificate {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        source: rustls::Error,
+    },
+    /// The certificate has no name that Holdfast knows.
+    #[error("the certificate {} has no name like node-2.{DOMAIN}", path.display())]
+    Nameless {
+        /// The file.
+        path: PathBuf,
+    },
+}
+
+/// The certificates of one directory. They are read again when they change.
+#[derive(Debug)]
+pub struct Tls {
+    dir: PathBuf,
+    /// From before the files were read.
+    stamp: Stamp,
+    current: watch::Sender<Arc<Credentials>>,
+    /// Why the newest files are not used. `None` if they are.
+    problem: Mutex<Option<String>>,
+}
+
+/// What changes when one of the files is replaced. Has an entry for each file.
+type Stamp = Vec<Option<(SystemTime, u64)>>;
+
+fn stamp(dir: &Path) -> Stamp {
+    let files = [CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE];
+    let stamp = |file| {
+        let metadata = fs::metadata(dir.join(file)).ok()?;
+        Some((metadata.modified().ok()?, metadata.len()))
+    };
+    files.into_iter().map(stamp).collect()
+}
+
+/// What one version of the files says.
+#[derive(Debug)]
+struct Credentials {
+    name: CertificateName,
+    ends: SystemTime,
+    server: Arc<ServerConfig>,
+    client: Arc<ClientConfig>,
+    verifier: Arc<dyn ClientCertVerifier>,
+}
+
+/// A connection whose other end has proved its name.
+#[derive(Debug)]
+pub(crate) struct Secured<S> {
+    pub(crate) stream: TlsStream<S>,
+    pub(crate) peer: CertificateName,
+    pub(crate) certificate: Presented,
+}
+
+/// The certificate of the other end of a connection.
+#[derive(Clone, Debug)]
+pub(crate) struct Presented {
+    chain: Vec<CertificateDer<'static>>,
+    verified_at: UnixTime,
+    current: watch::Receiver<Arc<Credentials>>,
+}
+
+impl Tls {
+    /// Reads the files of a directory.
+    ///
+    /// # Errors
+    ///
+    /// If a file is missing or invalid, or if the certificate is expired or of another CA.
+    pub fn load(dir: &Path) -> Result<Self, TlsError> {
+        let stamp = stamp(dir);
+        let credentials = Credentials::load(dir)?;
+        Ok(Self {
+            dir: dir.to_owned(),
+            stamp,
+            current: watch::Sender::new(Arc::new(credentials)),
+            problem: Mutex::default(),
+        })
+    }
+
+    /// The name in the own certificate.
+    #[must_use]
+    pub fn name(&self) -> CertificateName {
+        self.current().name.clone()
+    }
+
+    /// How long the own certificate is still valid. Zero if it has expired.
+    #[must_use]
+    pub fn valid_for(&self) -> Duration {
+        self.current().ends.duration_since(SystemTime::now()).unwrap_or_default()
+    }
+
+    /// Problems that need attention.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let left = self.valid_for();
+        let ending = (left < WARN_BEFORE).then(|| {
+            let when = match left.as_secs() / (24 * 60 * 60) {
+                _ if left.is_zero() => "has expired: no new connection is possible".to_owned(),
+                days => format!("expires in {days} days"),
+            };
+            format!(
+                "the certificate {} in {} {when}; renew it with `holdfast pki renew`",
+                self.name(),
+                self.dir.display()
+            )
+        });
+        problem.into_iter().chain(ending).collect()
+    }
+
+    /// Starts a thread that reads the files again whenever they have changed, until this is dropped. New
+    /// connections use the new files. If these are unusable, the earlier ones stay in use.
+    ///
+    /// A thread of its own, because the disk with the files may hang.
+    pub(crate) fn follow_files(self: &Arc<Self>) -> io::Result<()> {
+        let (tls, mut loaded) = (Arc::downgrade(self), self.stamp.clone());
+        let mut seen = loaded.clone();
+        let follow = move || {
+            loop {
+                std::thread::sleep(POLL_INTERVAL);
+                let Some(tls) = tls.upgrade() else { return };
+                let stamp = stamp(&tls.dir);
+                // The files are replaced one after the other. Only a complete set fits together.
+                let is_settled = std::mem::replace(&mut seen, stamp.clone()) == stamp;
+                if is_settled && stamp != loaded {
+                    loaded = stamp;
+                    tls.load_again();
+                }
+            }
+        };
+        std::thread::Builder::new().name("certificates".to_owned()).spawn(follow).map(drop)
+    }
+
+    fn load_again(&self) {
+        let read = Credentials::load(&self.dir).and_then(|credentials| {
+            if credentials.name == self.name() {
+                return Ok(credentials);
+            }
+            let (path, source) = (self.dir.join(CERTIFICATE_FILE), CertificateError::NotValidForName.into());
+            Err(TlsError::Certificate { path, source })
+        });
+        let problem = match read {
+            Ok(credentials) => {
+                info!(dir = %self.dir.display(), "the certificates were read again");
+                self.current.send_replace(Arc::new(credentials));
+                None
+            }
+            Err(error) => {
+                let problem = format!("{}; the earlier certificates stay in use", chain(&error));
+                warn!("{problem}");
+                Some(problem)
+            }
+        };
+        *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
+    }
+
+    fn current(&self) -> Arc<Credentials> {
+        Arc::clone(&self.current.borrow())
+    }
+
+    /// Does the handshake of a connection that this process has accepted.
+    pub(crate) async fn accept<S>(&self, stream: S) -> io::Result<Secured<S>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let current = self.current.subscribe();
+        let acceptor = TlsAcceptor::from(Arc::clone(&current.borrow().server));
+        let stream = acceptor.accept(stream).await?;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        secured(stream.into(), chain, current)
+    }
+
+    /// Does the handshake of a connection that this process has opened. `name` is a DNS name that the
+    /// certificate of the other end must have.
+    pub(crate) async fn connect<S>(&self, stream: S, name: ServerName<'static>) -> io::Result<Secured<S>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let current = self.current.subscribe();
+        let connector = TlsConnector::from(Arc::clone(&current.borrow().client));
+        let stream = connector.connect(name, stream).await?;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        secured(stream.into(), chain, current)
+    }
+}
+
+/// `current` is from before the handshake, so that no change of the files is missed.
+fn secured<S>(
+    stream: TlsStream<S>,
+    chain: Vec<CertificateDer<'static>>,
+    current: watch::Receiver<Arc<Credentials>>,
+) -> io::Result<Secured<S>> {
+    let peer = chain.first().and_then(name_in).ok_or_else(|| {
+        let why = format!("the certificate of the other end has no name like node-2.{DOMAIN}");
+        io::Error::new(io::ErrorKind::PermissionDenied, why)
+    })?;
+    Ok(Secured { stream, peer, certificate: Presented { chain, verified_at: UnixTime::now(), current } })
+}
+
+impl Presented {
+    /// Resolves when newer files do not accept this certificate any more: it is revoked, or its CA was
+    /// removed.
+    pub(crate) async fn revoked(mut self) {
+        while self.current.changed().await.is_ok() {
+            let verifier = Arc::clone(&self.current.borrow_and_update().verifier);
+            // At the time of the handshake, so that an expired certificate is still accepted.
+            if verify(&*verifier, &self.chain, self.verified_at).is_err() {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+fn verify(
+    verifier: &dyn ClientCertVerifier,
+    chain: &[CertificateDer<'_>],
+    at: UnixTime,
+) -> Result<(), rustls::Error> {
+    let (first, others) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+    verifier.verify_client_cert(first, others, at).map(drop)
+}
+
+/// The names for which a certificate is made.
+pub(crate) fn dns_names(name: &CertificateName) -> Vec<String> {
+    let any = name.node().map(|_| ANY_NODE.to_owned());
+    [format!("{name}.{DOMAIN}")].into_iter().chain(any).collect()
+}
+
+/// The name of a node's certificate, or of any node's if `id` is `None`.
+pub(crate) fn node_name(id: Option<u64>) -> ServerName<'static> {
+    let name = id.map_or(ANY_NODE.to_owned(), |id| format!("node-{id}.{DOMAIN}"));
+    ServerName::try_from(name).expect("it is a DNS name")
+}
+
+/// The name in a certificate.
+pub(crate) fn name_in(certificate: &CertificateDer<'_>) -> Option<CertificateName> {
+    let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
+    let mut names = certificate.valid_dns_names();
+    names.find_map(|name| name.strip_suffix(DOMAIN)?.strip_suffix('.')?.parse().ok())
+}
+
+/// Until when a certificate is valid, which `verifier` must accept.
+pub(crate) fn end_of(
+    verifier: &dyn ClientCertVerifier,
+    chain: &[CertificateDer<'_>],
+) -> Result<SystemTime, rustls::Error> {
+    // The verifier says it when it is asked about the end of all time.
+    let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
+    match verify(verifier, chain, end_of_time) {
+        Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
+            Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(not_after.as_secs()))
+        }
+        Err(error) => Err(error),
+        Ok(()) => Err(CertificateError::BadEncoding.into()),
+    }
+}
+
+/// The cryptography of all connections. See `docs/decisions.md` for the choice.
+#[expect(deprecated, reason = "ring has no key exchange that resists quantum computers")]
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
+/// Reads all objects of one kind in a PEM file.
+pub(crate) fn read<T: PemObject>(path: &Path) -> Result<Vec<T>, TlsError> {
+    let text = fs::read(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })?;
+    let content = |source| TlsError::Content { path: path.to_owned(), source };
+    let objects = T::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>().map_err(content)?;
+    if objects.is_empty() { Err(content(pem::Error::NoItemsFound)) } else { Ok(objects) }
+}
+
+/// Reads the certificates of a CA.
+pub(crate) fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for certificate in read(path)? {
+        let failed = |source| TlsError::Certificate { path: path.to_owned(), source };
+        roots.add(certificate).map_err(failed)?;
+    }
+    Ok(Arc::new(roots))
+}
+
+/// What checks the certificates of callers.
+pub(crate) fn verifier(
+    roots: Arc<RootCertStore>,
+    revoked: Vec<CertificateRevocationListDer<'static>>,
+) -> Result<Arc<dyn ClientCertVerifier>, rustls::server::VerifierBuilderError> {
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
+        .with_crls(revoked)
+        .only_check_end_entity_revocation()
+        // While one CA replaces another, the list may be of one of them only.
+        .allow_unknown_revocation_status()
+        .build()?;
+    Ok(Arc::new(ShortChains(verifier)))
+}
+
+/// Refuses a certificate that comes with too many others, before the verifier sees them. It looks for a way
+/// to the CA through all of them, which takes minutes for some hundreds. Anyone can send them.
+#[derive(Debug)]
+struct ShortChains<V: ?Sized>(Arc<V>);
+
+fn check_length(intermediates: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+    if intermediates.len() <= INTERMEDIATES_MAX {
+        return Ok(());
+    }
+    let (others, max) = (intermediates.len(), INTERMEDIATES_MAX);
+    Err(rustls::Error::General(format!("a certificate comes with {others} others, and {max} are allowed")))
+}
+
+impl ClientCertVerifier for ShortChains<dyn ClientCertVerifier> {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.0.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        check_length(intermediates)?;
+        self.0.verify_client_cert(end_entity, intermediates, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
+}
+
+impl ServerCertVerifier for ShortChains<WebPkiServerVerifier> {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        check_length(intermediates)?;
+        self.0.verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
+}
+
+impl Credentials {
+    fn load(dir: &Path) -> Result<Self, TlsError> {
+        let roots = read_roots(&dir.join(CA_FILE))?;
+        let path = dir.join(CERTIFICATE_FILE);
+        let certificates: Vec<CertificateDer<'static>> = read(&path)?;
+        let key = read::<PrivateKeyDer<'static>>(&dir.join(KEY_FILE))?.remove(0);
+        let revoked_file = dir.join(REVOKED_FILE);
+        let revoked = if revoked_file.exists() { read(&revoked_file)? } else { Vec::new() };
+
+        let of_revoked = |error: rustls::server::VerifierBuilderError| TlsError::Certificate {
+            path: revoked_file.clone(),
+            source: rustls::Error::General(error.to_string()),
+        };
+        let verifier = verifier(Arc::clone(&roots), revoked.clone()).map_err(of_revoked)?;
+        let servers = WebPkiServerVerifier::builder_with_provider(roots, provider())
+            .with_crls(revoked)
+            .only_check_end_entity_revocation()
+            .allow_unknown_revocation_status()
+            .build()
+            .map_err(of_revoked)?;
+
+        let name = name_in(&certificates[0]).ok_or_else(|| TlsError::Nameless { path: path.clone() })?;
+        let failed = |source| TlsError::Certificate { path: path.clone(), source };
+        verify(&*verifier, &certificates, UnixTime::now()).map_err(failed)?;
+        let ends = end_of(&*verifier, &certificates).map_err(failed)?;
+
+        let mut server = ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(VERSIONS)
+            .map_err(failed)?
+            .with_client_cert_verifier(Arc::clone(&verifier))
+            .with_single_cert(certificates.clone(), key.clone_key())
+            .map_err(failed)?;
+        server.alpn_protocols = vec![HTTP2.to_owned()];
+        // Every connection proves its certificate anew, which may have been revoked meanwhile.
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        let mut client = ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(VERSIONS)
+            .map_err(failed)?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(ShortChains(servers)))
+            .with_client_auth_cert(certificates, key)
+            .map_err(failed)?;
+        client.resumption = Resumption::disabled();
+        Ok(Self { name, ends, server: Arc::new(server), client: Arc::new(client), verifier })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::net::pki::Authority;
+
+    #[test]
+    fn the_end_of_a_certificate_is_announced_weeks_before() {
+        const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+        let dir = tempfile::tempdir().expect("a directory");
+        let authority = Authority::at(dir.path());
+        authority.init().expect("a new one");
+        let warnings = |days: u32| {
+            let name = "node-2".parse().expect("a name");
+            let files = authority.issue(&name, SystemTime::now() + days * DAY).expect("a certificate");
+            Tls::load(&files).expect("it is valid").warnings()
+        };
+        assert_eq!(warnings(46), Vec::<String>::new());
+        let soon = warnings(44);
+        assert!(soon.len() == 1 && soon[0].contains("node-2"), "{soon:?}");
+        assert!(soon[0].contains("expires in 43 days; renew it with `holdfast pki renew`"), "{soon:?}");
+    }
+
+    #[test]
+    fn a_certificate_may_come_with_few_others() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let authority = Authority::at(dir.path());
+        authority.init().expect("a new one");
+        let name = "viewer-x".parse().expect("a name");
+        let files = authority.issue(&name, SystemTime::now() + 100 * WARN_BEFORE).expect("a certificate");
+        let roots = read_roots(&files.join(CA_FILE)).expect("the CA");
+        let verifier = verifier(roots, Vec::new()).expect("a verifier");
+        let own = read::<CertificateDer<'static>>(&files.join(CERTIFICATE_FILE)).expect("the certificate");
+        let with_others = |others| {
+            let chain: Vec<_> = std::iter::repeat_n(own[0].clone(), 1 + others).collect();
+            verify(&*verifier, &chain, UnixTime::now())
+        };
+        with_others(INTERMEDIATES_MAX).expect("they are ignored");
+        let error = with_others(INTERMEDIATES_MAX + 1).expect_err("too many").to_string();
+        assert!(error.contains("comes with 3 others, and 2 are allowed"), "{error}");
+    }
+}

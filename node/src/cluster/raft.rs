@@ -1,0 +1,75 @@
+//! Raft between the sidecars. Only this module names openraft.
+//!
+//! ```text
+//!  propose ──► leader ──► openraft ──► log_storage ──► statedb::store::log      (see `acknowledge`)
+//!                │            └──────► state_machine ─► State ─► statedb::store::applied   (may lag)
+//!  peers ◄─ network ─ peer streams and gRPC ─ peer_stream::serve, server ◄─ peers
+//! ```
+//!
+//! # What must stay true
+//!
+//! - A command is answered only after its entry was applied, here or on the leader. *Commit, then speak.*
+//! - `purged ≤ applied on disk ≤ applied ≤ committed`.
+//! - A restarted node votes only when every leader lease that it may have promised is over (`voting.rs`).
+//! - A node that may have forgotten votes or entries neither votes nor acknowledges entries until it is
+//!   rebuilt from the others (`recovery.rs`).
+//! - No SMB server gets an answer while a power failure could undo an earlier break (`revocations.rs`).
+//! - Cluster time never runs faster than a leader's monotonic clock (`clock.rs`).
+//!
+//! # What is left out
+//!
+//! Changing the membership: a cluster has the nodes of its configuration file.
+
+mod acknowledge;
+mod applied_writer;
+mod bounds;
+mod clock;
+mod convert;
+mod hand_over;
+pub(crate) mod identity;
+mod log_storage;
+mod network;
+mod node;
+mod own_requests;
+pub(crate) mod peer_stream;
+mod propose;
+mod purge;
+mod recent;
+mod recovery;
+mod revocations;
+mod server;
+mod state_digest;
+mod state_machine;
+mod sync_time;
+mod types;
+mod voting;
+
+#[cfg(test)]
+mod tests;
+
+pub use self::hand_over::HandOverError;
+pub use self::identity::TooOld;
+pub use self::node::{Leading, RaftFailed, RaftNode, RaftNodeConfig, RaftStatus, StartError, report_within};
+pub use self::propose::ProposeError;
+pub use self::purge::LogLimits;
+pub use self::recovery::RecoveryStatus;
+#[cfg(test)]
+pub(crate) use self::server::NoPeerRequests;
+pub use self::server::{Answers, RaftService};
+pub use self::state_digest::StateDigest;
+pub use self::state_machine::{AppliedEntry, LoadError, StateChange};
+
+/// The longest command in bytes, encoded as a log entry. An open takes at most 64 KiB, and an update has the
+/// opens of one SMB request.
+pub const COMMAND_LEN_MAX: usize = 1024 * 1024;
+
+/// The longest message between nodes in bytes. The longest is a batch of entries: 1 MiB, one more entry of at
+/// most [`COMMAND_LEN_MAX`], and the framing. Messages of a snapshot have the same limit.
+const MESSAGE_LEN_MAX: usize = 8 * 1024 * 1024;
+
+/// A log filter against messages that do not help an operator. openraft describes each step of an election at
+/// `info`. It also warns of each failed attempt to reach a peer, hundreds of times a second. `network` logs
+/// once when a peer becomes unreachable, and once when it is reached again.
+pub const NOISY_TARGETS_FILTER: &str = "openraft=warn,openraft::core::heartbeat=error,\
+    openraft::replication=error,openraft::engine::handler::replication_handler=error,raft_log=warn,\
+    chunked_wal=warn";

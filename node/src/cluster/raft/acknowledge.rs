@@ -1,0 +1,358 @@
+//! When this node may acknowledge entries of the log: when they are on disk, or earlier.
+//!
+//! A durable open has to survive the loss of one node, not of all nodes at once. So while all nodes take
+//! part, a request of an SMB server is acknowledged when the memory of this machine has it
+//! ([`statedb::store::tail`]). The disk syncs it shortly after. Then clients rarely wait for a disk.
+//!
+//! Every entry waits for the disk
+//!
+//! - if a node is missing. So the loss of another machine then loses nothing that a majority has
+//!   acknowledged.
+//! - if there are persistent opens, which have to survive the loss of all nodes.
+//! - if it does not come from an SMB server. These are rare, and some must never be forgotten: the number of
+//!   an incarnation, for example, must not be used again.
+//!
+//! After an entry that revokes caching, answers wait for the disks ([`super::revocations`]).
+//!
+//! Before this node begins to acknowledge early, it records that on disk. If its machine crashes meanwhile,
+//! it may have forgotten entries, and recovers from the others before it takes part again
+//! ([`super::recovery`]).
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use openraft::storage::IOFlushed;
+use statedb::store::StoreError;
+use statedb::{Command, Durability, Request};
+use tokio::sync::{oneshot, watch};
+use tracing::{debug, warn};
+
+use super::RaftNode;
+use super::types::{Payload, TypeConfig};
+
+/// How long all nodes have to take part without a pause until entries are acknowledged early. Each change
+/// costs a sync.
+const ALL_PARTICIPATE_FOR: Duration = Duration::from_secs(2);
+
+/// How often that is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How many bytes may be acknowledged and not synced, and for how long. With disks that are slower than that
+/// for a while, clients wait for them.
+const UNSYNCED_LEN_MAX: usize = 32 * 1024 * 1024;
+const UNSYNCED_FOR_MAX: Duration = Duration::from_secs(1);
+
+/// Whether an entry is acknowledged only when it is synced, whatever the state of the cluster is.
+pub(super) fn always_waits_for_disk(payload: &Payload) -> bool {
+    !matches!(payload, Payload::Normal(proposed) if matches!(proposed.command, Command::FromSmbServer { .. }))
+}
+
+/// Whether a command makes a persistent open, or may do so.
+pub(super) fn makes_persistent(command: &Command) -> bool {
+    let Command::FromSmbServer { request, .. } = command else { return false };
+    match request {
+        Request::Create(create) => create.contexts.durable_request_v2.is_some_and(|asked| asked.persistent),
+        Request::Grant(open) => open.durability == Durability::Persistent,
+        _ => false,
+    }
+}
+
+/// The appended entries, up to the newest one that may be acknowledged.
+#[derive(Debug)]
+pub(super) struct Acknowledgements {
+    /// Every entry before this index may be acknowledged.
+    next: watch::Sender<u64>,
+    waiting: Mutex<Waiting>,
+    /// Whether the memory of this machine has the newest entries.
+    has_tail: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    /// Whether entries may be acknowledged before they are synced.
+    is_early: bool,
+    /// Appends whose acknowledgement waits, in order.
+    appends: VecDeque<Append>,
+    /// How many appends there were.
+    appended: u64,
+    /// Those that are not synced, in order.
+    unsynced: VecDeque<Unsynced>,
+    /// The length of their entries in bytes.
+    unsynced_len: usize,
+}
+
+/// An append that is not synced.
+#[derive(Debug)]
+struct Unsynced {
+    number: u64,
+    len: usize,
+    since: Instant,
+}
+
+impl Waiting {
+    fn is_disk_too_slow(&self) -> bool {
+        self.unsynced_len > UNSYNCED_LEN_MAX
+            || self.unsynced.front().is_some_and(|oldest| oldest.since.elapsed() > UNSYNCED_FOR_MAX)
+    }
+}
+
+/// Entries that were appended together.
+struct Append {
+    number: u64,
+    /// The index after the last one.
+    next: u64,
+    /// Whether the log has them, so that they can be read.
+    is_written: bool,
+    /// Whether they may be acknowledged before they are synced.
+    may_be_early: bool,
+    is_synced: bool,
+    /// Tells openraft that they may be acknowledged.
+    callback: IOFlushed<TypeConfig>,
+}
+
+impl fmt::Debug for Append {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { number, next, .. } = self;
+        write!(f, "Append({number}, before {next})")
+    }
+}
+
+impl Acknowledgements {
+    /// All entries before `next` are synced.
+    pub(super) fn new(next: u64, has_tail: bool) -> Self {
+        let has_tail = AtomicBool::new(has_tail);
+        Self { next: watch::Sender::new(next), waiting: Mutex::default(), has_tail }
+    }
+
+    fn has_tail(&self) -> bool {
+        self.has_tail.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the memory of this machine does not have the newest entries any more.
+    pub(super) fn lose_tail(&self) {
+        self.has_tail.store(false, Ordering::Relaxed);
+    }
+
+    /// Waits until the entry at `index` may be acknowledged. Never returns if the disk fails, which ends this
+    /// node.
+    pub(super) async fn reach(&self, index: u64) {
+        if *self.next.borrow() <= index {
+            // The sender lives as long as `self`.
+            let _ = self.next.subscribe().wait_for(|next| *next > index).await;
+        }
+    }
+
+    /// Notes entries before `next` that are about to be appended, and their length in bytes. `callback` is
+    /// called when they may be acknowledged. Returns the number of the append, and whether its
+    /// acknowledgement waits for the disk.
+    pub(super) fn append(
+        &self,
+        next: u64,
+        len: usize,
+        may_be_early: bool,
+        callback: IOFlushed<TypeConfig>,
+    ) -> (u64, bool) {
+        let mut waiting = self.waiting();
+        waiting.appended += 1;
+        let number = waiting.appended;
+        waiting.unsynced.push_back(Unsynced { number, len, since: Instant::now() });
+        waiting.unsynced_len += len;
+        let may_be_early = may_be_early && !waiting.is_disk_too_slow();
+        let (is_written, is_synced) = (false, false);
+        waiting.appends.push_back(Append { number, next, is_written, may_be_early, is_synced, callback });
+        (number, !(may_be_early && waiting.is_early))
+    }
+
+    /// Notes that the log has all appends, and acknowledges what may be acknowledged by now.
+    pub(super) fn written(&self) {
+        let mut waiting = self.waiting();
+        waiting.appends.iter_mut().for_each(|append| append.is_written = true);
+        self.release(&mut waiting);
+    }
+
+    /// Notes that an append is synced, and with it all earlier ones.
+    pub(super) fn synced(&self, number: u64) {
+        let mut waiting = self.waiting();
+        let synced = waiting.appends.iter_mut().take_while(|append| append.number <= number);
+        synced.for_each(|append| append.is_synced = true);
+        while let Some(Unsynced { len, .. }) = waiting.unsynced.pop_front_if(|oldest| oldest.number <= number)
+        {
+            waiting.unsynced_len -= len;
+        }
+        self.release(&mut waiting);
+    }
+
+    /// Notes that the log cannot be synced. No entry is acknowledged any more.
+    pub(super) fn failed(&self, mut error: impl FnMut() -> std::io::Error) {
+        let mut waiting = self.waiting();
+        waiting.is_early = false;
+        waiting.appends.drain(..).for_each(|append| append.callback.io_completed(Err(error())));
+    }
+
+    /// Notes that the log now ends before `next`. Everything that was appended before is synced.
+    pub(super) fn truncated(&self, next: u64) {
+        self.next.send_if_modified(|known| std::mem::replace(known, next.min(*known)) > next);
+    }
+
+    /// Notes that entries before `next` are purged, because the stored state has their effects.
+    pub(super) fn purged(&self, next: u64) {
+        self.advance(next);
+    }
+
+    /// Whether entries may be acknowledged before they are synced.
+    pub(super) fn set_early(&self, is_early: bool) {
+        let mut waiting = self.waiting();
+        waiting.is_early = is_early;
+        self.release(&mut waiting);
+    }
+
+    /// Calls the callbacks under the lock, so that they come in order. They only send a message.
+    fn release(&self, waiting: &mut Waiting) {
+        let Waiting { is_early, appends, .. } = waiting;
+        while let Some(append) = appends.pop_front_if(|append| {
+            append.is_synced || (*is_early && append.may_be_early && append.is_written)
+        }) {
+            self.advance(append.next);
+            append.callback.io_completed(Ok(()));
+        }
+    }
+
+    fn advance(&self, next: u64) {
+        self.next.send_if_modified(|known| std::mem::replace(known, next.max(*known)) < next);
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl RaftNode {
+    /// Lets this node acknowledge entries early while all nodes take part. Never returns, unless the disk
+    /// fails.
+    pub(super) async fn acknowledge_early(&self) {
+        loop {
+            self.can_be_early_for_a_while().await;
+            if let Err(error) = self.voting.write(|store| store.acknowledge_early(true)).await {
+                return warn!(%error, "entries are acknowledged only when they are synced");
+            }
+            self.acknowledgements.set_early(true);
+            while self.can_be_early() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            debug!("entries are acknowledged only when they are synced");
+            if let Err(error) = self.stop_early_acknowledgements().await {
+                return warn!(%error, "the log cannot be synced");
+            }
+        }
+    }
+
+    /// Waits until [`Self::can_be_early`] has been true for a while.
+    async fn can_be_early_for_a_while(&self) {
+        let mut since = tokio::time::Instant::now();
+        while since.elapsed() < ALL_PARTICIPATE_FOR {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if !self.can_be_early() {
+                since = tokio::time::Instant::now();
+            }
+        }
+    }
+
+    /// Whether any entry could be acknowledged early.
+    fn can_be_early(&self) -> bool {
+        self.acknowledgements.has_tail()
+            && !self.stores.has_persistent()
+            && self.voting.state_is_intact()
+            && self.liveness.all_peers_participate()
+    }
+
+    /// Acknowledges no more entries early, and records that all of them are synced.
+    pub(super) async fn stop_early_acknowledgements(&self) -> Result<(), StoreError> {
+        self.acknowledgements.set_early(false);
+        self.sync_log().await?;
+        self.voting.write(|store| store.acknowledge_early(false)).await
+    }
+
+    /// Waits until all entries are on disk. A failure ends this node.
+    pub(super) async fn sync_log(&self) -> Result<(), StoreError> {
+        // A log that is closed is synced, unless it has failed before.
+        let Some(log) = self.log.upgrade() else {
+            return self.stores.failure().map_or(Ok(()), |failure| Err(failure.clone()));
+        };
+        let (done, synced) = oneshot::channel();
+        log.sync(Box::new(move |result| drop(done.send(result))))?;
+        drop(log);
+        let synced = synced.await.expect("the log calls each callback");
+        synced.map(drop).inspect_err(|error| _ = self.stores.log_failed(error.clone()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn append(acknowledgements: &Acknowledgements, next: u64, may_be_early: bool) -> u64 {
+        let (number, _) = acknowledgements.append(next, 100, may_be_early, IOFlushed::noop());
+        acknowledgements.written();
+        number
+    }
+
+    #[test]
+    fn entries_are_acknowledged_in_order() {
+        let log = Acknowledgements::new(5, true);
+        let next = || *log.next.borrow();
+        let first = append(&log, 6, true);
+        assert_eq!(next(), 5, "not early yet");
+        log.set_early(true);
+        assert_eq!(next(), 6);
+        let disk = append(&log, 7, false);
+        let behind = append(&log, 9, true);
+        assert_eq!(next(), 6, "it would acknowledge the one before it, too");
+        log.synced(first);
+        assert_eq!(next(), 6);
+        log.synced(disk);
+        assert_eq!(next(), 9);
+        log.set_early(false);
+        let last = append(&log, 10, true);
+        log.synced(behind);
+        assert_eq!(next(), 9);
+        log.synced(last);
+        assert_eq!(next(), 10);
+        log.truncated(8);
+        assert_eq!(next(), 8);
+    }
+
+    #[test]
+    fn no_entry_is_acknowledged_before_the_log_has_it() {
+        let log = Acknowledgements::new(0, true);
+        log.set_early(true);
+        let first = append(&log, 1, true);
+        log.append(2, 100, true, IOFlushed::noop());
+        log.synced(first);
+        assert_eq!(*log.next.borrow(), 1);
+        log.written();
+        assert_eq!(*log.next.borrow(), 2);
+    }
+
+    #[test]
+    fn entries_wait_for_a_disk_that_is_far_behind() {
+        let log = Acknowledgements::new(0, true);
+        log.set_early(true);
+        let append = |next| {
+            let appended = log.append(next, UNSYNCED_LEN_MAX, true, IOFlushed::noop());
+            log.written();
+            appended
+        };
+        let (first, first_waits) = append(1);
+        let (second, second_waits) = append(2);
+        assert_eq!((first_waits, second_waits), (false, true));
+        assert_eq!(*log.next.borrow(), 1);
+        log.synced(first);
+        assert_eq!(*log.next.borrow(), 1, "it was too long when it was appended");
+        log.synced(second);
+        append(3);
+        assert_eq!(*log.next.borrow(), 3);
+    }
+}

@@ -1,0 +1,339 @@
+//! Keeps the stored copy of the applied state up to date, on a separate thread.
+//!
+//! Applying does not wait for the copy, which may lag behind. Changed records are only read and encoded when
+//! they are written. So a record that changes often is written once in [`WRITE_INTERVAL`], and a record that
+//! is added and removed meanwhile is never written. During a large failover a node is *busy*, and writes only
+//! before its log is purged. This leaves the processor to the clients that reclaim their opens. After a
+//! failure the next change returns the error, and Raft stops the node.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use statedb::store::StoreError;
+use statedb::store::applied::{AppliedStore, RecordChange, StoredRecord};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
+
+use crate::support::error_chain::chain;
+use crate::support::os;
+
+/// How long changes are collected before they are written together. This leaves the disk and the processor to
+/// the log, for which clients wait. A restart has to replay this much more of the log, unless the node was
+/// busy.
+const WRITE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A node is busy if more opens than this are orphaned or reclaimed within [`WRITE_INTERVAL`]. To write so
+/// many takes about 10 ms. Other changes do not count: they would pile up in memory under a lasting load.
+const BUSY_ABOVE: usize = 1000;
+
+/// Sends work to the thread. The thread ends when the last clone is dropped.
+#[derive(Clone, Debug)]
+pub(super) struct AppliedWriter {
+    jobs: mpsc::UnboundedSender<Job>,
+    status: Arc<Status>,
+}
+
+/// The progress of the copy, and the first failure of a store.
+#[derive(Debug, Default)]
+pub(super) struct Status {
+    /// The first failure of the copy or of the log. Nothing is written after it.
+    failure: OnceLock<StoreError>,
+    /// The effects of all entries before this index are in the copy and synced.
+    synced_next: AtomicU64,
+    /// Whether the thread already knows that there is something to write.
+    is_told: AtomicBool,
+    /// How many opens were orphaned or reclaimed in the current period of [`WRITE_INTERVAL`].
+    moved_opens: AtomicUsize,
+    /// Whether the node was busy in the period before.
+    was_busy: AtomicBool,
+    /// Whether there may be persistent opens. Once true, it stays so until the process ends.
+    has_persistent: AtomicBool,
+}
+
+impl Status {
+    /// The first failure of a store. Raft stops because of it, but reports a less precise error.
+    pub(super) fn failure(&self) -> Option<&StoreError> {
+        self.failure.get()
+    }
+
+    /// Whether a large failover is in progress. Then the copy is only written before the log is purged.
+    pub(super) fn is_busy(&self) -> bool {
+        self.was_busy.load(Ordering::Relaxed) || self.moved_opens.load(Ordering::Relaxed) > BUSY_ABOVE
+    }
+
+    /// Begins the next period in which changes are counted.
+    fn begin_period(&self) {
+        self.was_busy.store(self.moved_opens.swap(0, Ordering::Relaxed) > BUSY_ABOVE, Ordering::Relaxed);
+    }
+
+    /// Notes that there may be persistent opens.
+    pub(super) fn note_persistent(&self) {
+        self.has_persistent.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether there may be persistent opens.
+    pub(super) fn has_persistent(&self) -> bool {
+        self.has_persistent.load(Ordering::Relaxed)
+    }
+
+    /// Notes a failure of the log, after which the copy is not written either. Returns the error in the form
+    /// that Raft expects.
+    pub(super) fn log_failed(&self, error: StoreError) -> io::Error {
+        let _ = self.failure.set(error.clone());
+        io::Error::other(error)
+    }
+}
+
+/// The stored metadata of the state.
+#[derive(Debug)]
+pub(super) struct Meta {
+    /// The newest entry whose effects the state has. `None` before the first.
+    pub(super) applied_index: Option<u64>,
+    /// The encoded metadata.
+    pub(super) encoded: Vec<u8>,
+}
+
+/// Changes that are written together, and the metadata after them.
+#[derive(Debug)]
+pub(super) struct Batch {
+    pub(super) meta: Meta,
+    pub(super) changes: Vec<RecordChange>,
+}
+
+#[derive(Debug)]
+enum Job {
+    Write,
+    Replace { meta: Meta, records: Vec<StoredRecord>, done: oneshot::Sender<Result<(), StoreError>> },
+    Sync { done: oneshot::Sender<Result<(), StoreError>> },
+}
+
+impl AppliedWriter {
+    /// Starts the thread. The content of `store`, up to `applied_index`, was just loaded and synced.
+    /// `unwritten` returns the changes since its last call, or `None` while they must not be written.
+    pub(super) fn start(
+        store: AppliedStore,
+        applied_index: Option<u64>,
+        unwritten: impl Fn() -> Option<Batch> + Send + 'static,
+    ) -> io::Result<Self> {
+        // Its length is bounded: one job to write, and one for each caller that waits.
+        let (jobs, queue) = mpsc::unbounded_channel();
+        let status = Arc::new(Status::default());
+        status.synced_next.store(next(applied_index), Ordering::Release);
+        let thread =
+            Thread { store, unwritten, status: Arc::clone(&status), written_next: next(applied_index) };
+        os::spawn_thread("applied-writer", || {}, thread.run(queue))?;
+        Ok(Self { jobs, status })
+    }
+
+    /// The status, which stays available after the thread has ended.
+    pub(super) fn status(&self) -> Arc<Status> {
+        Arc::clone(&self.status)
+    }
+
+    /// Notes that the state has changed, and how many opens were orphaned or reclaimed. That is written
+    /// within [`WRITE_INTERVAL`], unless the node is busy.
+    pub(super) fn changed(&self, moved_opens: usize) -> Result<(), StoreError> {
+        self.status.moved_opens.fetch_add(moved_opens, Ordering::Relaxed);
+        if self.status.is_told.swap(true, Ordering::AcqRel) {
+            return self.status.failure.get().map_or(Ok(()), |failure| Err(failure.clone()));
+        }
+        self.send(Job::Write)
+    }
+
+    /// Replaces the whole stored state. Synced when this returns.
+    pub(super) async fn replace(&self, meta: Meta, records: Vec<StoredRecord>) -> Result<(), StoreError> {
+        let (done, receiver) = oneshot::channel();
+        self.send(Job::Replace { meta, records, done })?;
+        self.wait(receiver).await
+    }
+
+    /// Waits until the copy has the effects of the entry at `index` and is synced.
+    pub(super) async fn ensure_synced(&self, index: u64) -> Result<(), StoreError> {
+        if self.status.synced_next.load(Ordering::Acquire) > index {
+            return Ok(());
+        }
+        let (done, receiver) = oneshot::channel();
+        self.send(Job::Sync { done })?;
+        self.wait(receiver).await
+    }
+
+    fn send(&self, job: Job) -> Result<(), StoreError> {
+        if let Some(failure) = self.status.failure.get() {
+            return Err(failure.clone());
+        }
+        self.jobs.send(job).map_err(|_| self.why_ended())
+    }
+
+    async fn wait(&self, done: oneshot::Receiver<Result<(), StoreError>>) -> Result<(), StoreError> {
+        done.await.unwrap_or_else(|_| Err(self.why_ended()))
+    }
+
+    fn why_ended(&self) -> StoreError {
+        self.status.failure.get().cloned().unwrap_or_else(|| StoreError::Stopped {
+            path: "applied".into(),
+            reason: "its thread has ended".to_owned(),
+        })
+    }
+}
+
+fn next(applied_index: Option<u64>) -> u64 {
+    applied_index.map_or(0, |index| index + 1)
+}
+
+/// The state of the thread.
+struct Thread<F> {
+    store: AppliedStore,
+    /// See [`AppliedWriter::start`].
+    unwritten: F,
+    status: Arc<Status>,
+    /// The effects of all entries before this index are in the copy, but may not be synced yet.
+    written_next: u64,
+}
+
+impl<F: Fn() -> Option<Batch>> Thread<F> {
+    async fn run(mut self, queue: mpsc::UnboundedReceiver<Job>) {
+        if let Err(error) = self.work(queue).await {
+            tracing::error!(error = %chain(&error), "the applied state cannot be stored");
+            // The queued jobs are dropped. Their callers read this error.
+            let _ = self.status.failure.set(error);
+        }
+    }
+
+    /// Works until all [`AppliedWriter`]s are dropped.
+    async fn work(&mut self, mut queue: mpsc::UnboundedReceiver<Job>) -> Result<(), StoreError> {
+        let mut write_at: Option<Instant> = None;
+        loop {
+            let job = tokio::select! {
+                job = queue.recv() => job,
+                () = sleep_until(write_at.unwrap_or_else(Instant::now)), if write_at.is_some() => {
+                    self.status.begin_period();
+                    write_at = self.status.is_busy().then(|| Instant::now() + WRITE_INTERVAL);
+                    if write_at.is_none() {
+                        self.write()?;
+                    }
+                    continue;
+                }
+            };
+            match job {
+                Some(Job::Write) => {
+                    write_at.get_or_insert_with(|| Instant::now() + WRITE_INTERVAL);
+                }
+                Some(Job::Replace { meta, records, done }) => {
+                    let replaced = self.store.replace(&meta.encoded, records);
+                    if replaced.is_ok() {
+                        self.written_next = next(meta.applied_index);
+                    }
+                    self.answer(replaced, done)?;
+                }
+                Some(Job::Sync { done }) => {
+                    let synced = self.write().and_then(|()| self.store.sync());
+                    self.answer(synced, done)?;
+                }
+                None => {
+                    self.write()?;
+                    return self.store.sync();
+                }
+            }
+        }
+    }
+
+    fn write(&mut self) -> Result<(), StoreError> {
+        // Cleared before the changes are read, so that later changes are reported again.
+        self.status.is_told.store(false, Ordering::Release);
+        if let Some(Batch { meta, changes }) = (self.unwritten)() {
+            self.store.write(&meta.encoded, changes)?;
+            self.written_next = next(meta.applied_index);
+        }
+        Ok(())
+    }
+
+    /// Tells the waiting caller whether everything is synced.
+    fn answer(
+        &self,
+        synced: Result<(), StoreError>,
+        done: oneshot::Sender<Result<(), StoreError>>,
+    ) -> Result<(), StoreError> {
+        if synced.is_ok() {
+            self.status.synced_next.store(self.written_next, Ordering::Release);
+        }
+        // The receiver is gone if the caller no longer waits.
+        let _ = done.send(synced.clone());
+        synced
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use statedb::store::applied::Table;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn changes_are_written_together_and_at_once_if_a_sync_is_requested() {
+        const NEWEST: u64 = 1000;
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = AppliedStore::open(dir.path()).expect("opens");
+        assert_eq!(store.load().expect("can be read"), None);
+        let (applied, looks) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicUsize::new(0)));
+        let unwritten = {
+            let (applied, looks) = (Arc::clone(&applied), Arc::clone(&looks));
+            move || {
+                looks.fetch_add(1, Ordering::AcqRel);
+                let applied = applied.load(Ordering::Acquire);
+                let encoded = applied.to_be_bytes().to_vec();
+                let change =
+                    RecordChange { table: Table::new(1), key: vec![7], value: Some(encoded.clone()) };
+                Some(Batch { meta: Meta { applied_index: Some(applied), encoded }, changes: vec![change] })
+            }
+        };
+        let writer = AppliedWriter::start(store, None, unwritten).expect("starts");
+        for index in 0..=NEWEST {
+            applied.store(index, Ordering::Release);
+            writer.changed(1).expect("the store works");
+        }
+        writer.ensure_synced(NEWEST).await.expect("the store works");
+        let looked = looks.load(Ordering::Acquire);
+        assert!(looked < 100, "looked {looked} times for {NEWEST} changes");
+        writer.ensure_synced(NEWEST).await.expect("the store works");
+        assert_eq!(looks.load(Ordering::Acquire), looked, "it is on disk already");
+
+        drop(writer);
+        let store = AppliedStore::open(dir.path()).expect("opens when the thread has ended");
+        let stored = store.load().expect("can be read").expect("something was written");
+        assert_eq!(stored.meta, NEWEST.to_be_bytes());
+        assert_eq!(stored.records.len(), 1);
+        assert_eq!(stored.records[0].value, NEWEST.to_be_bytes());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_node_writes_when_the_changes_have_ended() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = AppliedStore::open(dir.path()).expect("opens");
+        let (status, writes) = (Arc::new(Status::default()), Arc::new(AtomicUsize::new(0)));
+        let unwritten = {
+            let writes = Arc::clone(&writes);
+            move || {
+                writes.fetch_add(1, Ordering::Relaxed);
+                None
+            }
+        };
+        // As a task, so that its time is that of this test.
+        let (jobs, queue) = mpsc::unbounded_channel();
+        tokio::spawn(Thread { store, unwritten, status: Arc::clone(&status), written_next: 0 }.run(queue));
+        let writer = AppliedWriter { jobs, status };
+        let seen = || (writer.status.is_busy(), writes.load(Ordering::Relaxed));
+
+        for _ in 0..10 {
+            writer.changed(BUSY_ABOVE + 1).expect("the store works");
+            tokio::time::sleep(WRITE_INTERVAL / 2).await;
+            assert_eq!(seen(), (true, 0));
+        }
+        tokio::time::sleep(3 * WRITE_INTERVAL).await;
+        assert_eq!(seen(), (false, 1));
+        writer.changed(BUSY_ABOVE).expect("the store works");
+        tokio::time::sleep(2 * WRITE_INTERVAL).await;
+        assert_eq!(seen(), (false, 2));
+    }
+}

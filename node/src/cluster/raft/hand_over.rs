@@ -1,0 +1,134 @@
+//! Hands over the leadership to another node, for an operator.
+//!
+//! The leader names its successor in its heartbeats, and steps aside one heartbeat later. When the leader
+//! lease is over, the successor stands for election before all others ([`crate::cluster::liveness`]).
+
+use std::time::Duration;
+
+use proto::pb::raft::v1 as pb;
+use statedb::{NodeId, State};
+use tokio::time::{sleep, timeout};
+
+use super::{RaftNode, network};
+
+/// How long the leader may take to answer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the next leader may take to be elected. It takes some hundred milliseconds with the default
+/// times, and the operator's command waits for 5 s.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The pause between two attempts to find the leader.
+const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
+
+/// How many of the newest entries the log of a successor may lack. It gets them in the one heartbeat before
+/// this leader steps aside, in which some hundred entries are sent. Otherwise others would not vote for it.
+const ENTRIES_LACKED_MAX: u64 = 200;
+
+/// Why the leadership is not handed over.
+#[derive(Debug, thiserror::Error)]
+pub enum HandOverError {
+    /// There is no leader to ask.
+    #[error("no leader is known")]
+    NoLeader,
+    /// The receiver does not lead.
+    #[error("node {0} does not lead")]
+    NotLeader(u64),
+    /// The named node is the leader.
+    #[error("node {0} leads already")]
+    LeadsAlready(NodeId),
+    /// The named node cannot be elected now.
+    #[error("node {0} does not answer, or is no node of this cluster")]
+    CannotLead(NodeId),
+    /// The other nodes cannot elect a leader.
+    #[error("the other nodes have no majority without this leader: start the nodes that do not answer first")]
+    NoMajority,
+    /// The leader refuses, or does not answer.
+    #[error("{0}")]
+    Refused(String),
+    /// The old leader still leads.
+    #[error("no other node was elected within {ELECTION_TIMEOUT:?}")]
+    NotElected,
+}
+
+impl RaftNode {
+    /// The node that should lead after this leader: not drained, and with nearly the whole log.
+    pub(crate) fn successor(&self) -> Option<NodeId> {
+        let newest = self.read(State::applied)?.index;
+        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable).map(|peer| peer.node);
+        let heard: Vec<_> = self.read(|state| heard.filter(|node| !state.is_drained(*node)).collect());
+        best_successor(heard.into_iter().map(|node| (node, self.acknowledged_by(node.0))), newest)
+    }
+
+    /// Lets this leader step aside for `to`, or for another node.
+    pub(super) fn hand_over(&self, to: Option<NodeId>) -> Result<(), HandOverError> {
+        if self.leading().is_none() {
+            return Err(HandOverError::NotLeader(self.id));
+        }
+        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
+        let heard: Vec<_> = heard.map(|peer| peer.node).collect();
+        match to {
+            Some(to) if to.0 == self.id => return Err(HandOverError::LeadsAlready(to)),
+            Some(to) if !heard.contains(&to) => return Err(HandOverError::CannotLead(to)),
+            _ => {}
+        }
+        let to = to.or_else(|| self.successor());
+        // This node does not vote until the next leader is elected.
+        if heard.len() < self.voters.len() / 2 + 1 {
+            return Err(HandOverError::NoMajority);
+        }
+        self.liveness.hand_over(to);
+        Ok(())
+    }
+
+    /// Makes another node the leader, and returns the leader before and now.
+    ///
+    /// # Errors
+    ///
+    /// If there is no leader, if the named node cannot lead now, or if no other node is elected.
+    pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<(NodeId, NodeId), HandOverError> {
+        let before = self.leader().ok_or(HandOverError::NoLeader)?;
+        if before.0 == self.id {
+            self.hand_over(to)?;
+        } else {
+            let mut leader = self.peers.control(before.0).ok_or(HandOverError::NoLeader)?;
+            let request = pb::HandOverRequest { envelope: Some(leader.envelope), to: to.map(|to| to.0) };
+            let answer = network::within(RESPONSE_TIMEOUT, leader.client.hand_over(request)).await;
+            answer.map_err(|status| HandOverError::Refused(status.message().to_owned()))?;
+        }
+        let elected = async {
+            loop {
+                if let Some(leader) = self.leader().filter(|leader| *leader != before) {
+                    return leader;
+                }
+                sleep(LOOK_AGAIN_AFTER).await;
+            }
+        };
+        let leader = timeout(ELECTION_TIMEOUT, elected).await.map_err(|_| HandOverError::NotElected)?;
+        Ok((before, leader))
+    }
+}
+
+/// Of some nodes, each with the newest entry that it has acknowledged, the one that lacks the fewest entries
+/// up to `newest`. `None` if each lacks too many.
+fn best_successor(nodes: impl Iterator<Item = (NodeId, Option<u64>)>, newest: u64) -> Option<NodeId> {
+    let lacks = |acknowledged: Option<u64>| Some(newest.saturating_sub(acknowledged?));
+    let lacking = nodes.filter_map(|(node, acknowledged)| Some((lacks(acknowledged)?, node)));
+    lacking.min().filter(|(lacked, _)| *lacked <= ENTRIES_LACKED_MAX).map(|(_, node)| node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_successor_has_nearly_the_whole_log() {
+        let best = |nodes: &[(u64, Option<u64>)]| {
+            best_successor(nodes.iter().map(|(node, acknowledged)| (NodeId(*node), *acknowledged)), 1000)
+        };
+        assert_eq!(best(&[(2, Some(990)), (3, Some(998))]), Some(NodeId(3)));
+        assert_eq!(best(&[(2, Some(998)), (3, Some(998))]), Some(NodeId(2)));
+        assert_eq!(best(&[(2, None), (3, Some(1000 - ENTRIES_LACKED_MAX))]), Some(NodeId(3)));
+        assert_eq!(best(&[(2, None), (3, Some(999 - ENTRIES_LACKED_MAX))]), None, "it would not be elected");
+    }
+}

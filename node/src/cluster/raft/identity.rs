@@ -1,0 +1,136 @@
+//! How the nodes of a cluster recognise each other.
+
+use std::collections::BTreeSet;
+
+use proto::WireError;
+use proto::convert::required;
+use proto::pb::raft::v1 as pb;
+use statedb::ClusterVersion;
+
+use crate::cluster::net::access::Caller;
+use crate::cluster::net::audit;
+use crate::cluster::settings::CurrentTimes;
+
+/// This node and its cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Identity {
+    /// This node.
+    pub(crate) id: u64,
+    /// The fingerprint of the cluster's configuration.
+    pub(crate) fingerprint: u64,
+    /// The other nodes.
+    pub(crate) peers: BTreeSet<u64>,
+    /// The newest cluster version that this node supports.
+    pub(crate) newest_version: ClusterVersion,
+    /// The times of the cluster, and its version.
+    pub(crate) times: CurrentTimes,
+}
+
+/// A node has a release that is too old for the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the release of Holdfast on node {node} is too old: it supports cluster version {newest}, and the cluster has version {cluster}; install the release of the other nodes there"
+)]
+pub struct TooOld {
+    /// The node.
+    pub node: u64,
+    /// The newest cluster version that it supports.
+    pub newest: ClusterVersion,
+    /// The version of the cluster.
+    pub cluster: ClusterVersion,
+}
+
+/// Why a message is refused.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RefusedSender {
+    /// It does not name its sender.
+    #[error(transparent)]
+    Unnamed(#[from] WireError),
+    /// It comes from another cluster.
+    #[error(
+        "node {from} has another cluster configuration than node {here}: compare their [cluster] sections"
+    )]
+    OfAnotherCluster {
+        /// The node that it names as its sender.
+        from: u64,
+        /// This node.
+        here: u64,
+    },
+    /// Its sender does not belong to this cluster, or it was sent to another node.
+    #[error("a message from node {from} to node {to} has reached node {here}: is an id used twice?")]
+    Misdirected {
+        /// The node that it names as its sender.
+        from: u64,
+        /// The node to which it was sent.
+        to: u64,
+        /// This node.
+        here: u64,
+    },
+    /// Its sender is not the node that it names.
+    #[error("a message that names node {from} as its sender comes from {caller}")]
+    Forged {
+        /// The node that it names as its sender.
+        from: u64,
+        /// The sender.
+        caller: Caller,
+    },
+    /// Its sender or this node has a release that is too old.
+    #[error(transparent)]
+    TooOld(#[from] TooOld),
+    /// Its sender or this node runs on an old copy of its disk.
+    #[error("node {node} runs on an old copy of its data directory: its peers know a later start of it")]
+    Outdated {
+        /// The node with the old copy.
+        node: u64,
+    },
+}
+
+impl Identity {
+    /// The envelope of a message from this node to a peer.
+    pub(crate) fn envelope(&self, to: u64) -> pb::Envelope {
+        pb::Envelope {
+            cluster: self.fingerprint,
+            from: self.id,
+            to,
+            cluster_version: self.times.version().0,
+            newest_version: self.newest_version.0,
+            ..pb::Envelope::default()
+        }
+    }
+
+    /// Fails if this node does not support a version of the cluster.
+    pub(crate) fn supports(&self, cluster: ClusterVersion) -> Result<(), TooOld> {
+        let (node, newest) = (self.id, self.newest_version);
+        if cluster <= newest { Ok(()) } else { Err(TooOld { node, newest, cluster }) }
+    }
+
+    /// Returns the sender of a message. Refuses messages from other clusters, from unknown nodes, for other
+    /// nodes, from a caller that is not the sender, and between nodes of which one is too old for the
+    /// cluster.
+    pub(crate) fn check(
+        &self,
+        caller: &Caller,
+        envelope: Option<pb::Envelope>,
+    ) -> Result<u64, RefusedSender> {
+        let pb::Envelope { cluster, from, to, cluster_version, newest_version, .. } =
+            required("request", "envelope", envelope)?;
+        let here = self.id;
+        if cluster != self.fingerprint {
+            return Err(RefusedSender::OfAnotherCluster { from, here });
+        }
+        if to != here || !self.peers.contains(&from) {
+            return Err(RefusedSender::Misdirected { from, to, here });
+        }
+        if !caller.may_speak_for(from) {
+            let forged = RefusedSender::Forged { from, caller: caller.clone() };
+            audit::refused(caller, "a message between nodes", &forged);
+            return Err(forged);
+        }
+        self.supports(ClusterVersion(cluster_version))?;
+        let (newest, cluster) = (ClusterVersion(newest_version), self.times.version());
+        if newest < cluster {
+            return Err(TooOld { node: from, newest, cluster }.into());
+        }
+        Ok(from)
+    }
+}

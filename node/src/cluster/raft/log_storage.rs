@@ -1,0 +1,355 @@
+//! Raft's log and vote, on [`statedb::store::log`].
+//!
+//! When a method returns, the data is written but may not be synced. [`Acknowledgements`] decides when
+//! entries are acknowledged. A vote is sent when it is written, and is synced shortly after
+//! ([`statedb::store::election`] explains why that is safe). But openraft assumes that a saved vote has also
+//! synced everything before it. So before an acknowledgement leaves this node, it waits for
+//! [`Acknowledgements::reach`].
+//!
+//! Calls of the store take its lock for microseconds, and read old entries from the page cache. So they are
+//! made directly on the calling task. New entries are read several times soon after they were written: for
+//! each follower, and to be applied. [`Recent`] keeps them in decoded form.
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, RangeBounds};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, OptionalSend, RaftLogReader};
+use statedb::store::StoreError;
+use statedb::store::election::ElectionStore;
+use statedb::store::log::{self, OnSynced, Position};
+use statedb::store::tail::{Change, Tail};
+use tokio::sync::oneshot;
+use tracing::warn;
+
+use super::acknowledge::{self, Acknowledgements};
+use super::applied_writer::AppliedWriter;
+use super::convert::{decode_payload, encode_payload, vote_from_parts};
+use super::recent::Recent;
+use super::sync_time::SyncTimes;
+use super::types::{CommittedLeaderId, Entry, LogId, Payload, TypeConfig, Vote};
+use crate::support::error_chain::chain;
+use crate::support::os::{self, LogStore};
+
+/// How many bytes of payload one read for replication returns. With one more entry of the largest size, and
+/// the framing, a message stays below [`super::MESSAGE_LEN_MAX`].
+const REPLICATE_LEN_MAX: usize = 1024 * 1024;
+
+/// The position of the newest entry, for threads that must not wait for the log.
+#[derive(Debug)]
+pub(super) struct LastPosition(Mutex<Option<Position>>);
+
+impl LastPosition {
+    /// `None` if the log is empty.
+    pub(super) fn get(&self) -> Option<Position> {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn set(&self, last: Option<Position>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = last;
+    }
+}
+
+/// The log as openraft uses it.
+#[derive(Clone, Debug)]
+pub(super) struct LogStorage {
+    store: Arc<LogStore>,
+    last: Arc<LastPosition>,
+    recent: Arc<Mutex<Recent>>,
+    sync_times: Arc<SyncTimes>,
+    /// The stored state, which must be synced up to an entry before the log purges it.
+    applied: AppliedWriter,
+    election: Arc<ElectionStore>,
+    /// The newest changes, in memory. `None` if entries always wait for the disk.
+    tail: Option<Arc<Tail>>,
+    acknowledgements: Arc<Acknowledgements>,
+}
+
+impl LogStorage {
+    /// Uses a log that was just opened. A killed process may not have synced all of it, so this waits for the
+    /// disk. If that fails, the node must not start: it could acknowledge nothing, and nobody would notice.
+    pub(super) async fn new(
+        store: Arc<LogStore>,
+        applied: AppliedWriter,
+        election: Arc<ElectionStore>,
+        tail: Option<Tail>,
+    ) -> Result<Self, StoreError> {
+        let last = store.state()?.last;
+        let (done, synced) = oneshot::channel();
+        // The receiver is gone if the node is shutting down.
+        store.sync(Box::new(move |result| drop(done.send(result))))?;
+        synced.await.expect("the store calls every callback")?;
+        let acknowledgements = Arc::new(Acknowledgements::new(next_index(last), tail.is_some()));
+        let last = Arc::new(LastPosition(Mutex::new(last)));
+        let (recent, sync_times, tail) = (Arc::default(), Arc::default(), tail.map(Arc::new));
+        Ok(Self { store, last, recent, sync_times, applied, election, tail, acknowledgements })
+    }
+
+    /// The position of the newest entry.
+    pub(super) fn last(&self) -> Arc<LastPosition> {
+        Arc::clone(&self.last)
+    }
+
+    /// How long syncs of the log take.
+    pub(super) fn sync_times(&self) -> Arc<SyncTimes> {
+        Arc::clone(&self.sync_times)
+    }
+
+    /// Which entries may be acknowledged.
+    pub(super) fn acknowledgements(&self) -> Arc<Acknowledgements> {
+        Arc::clone(&self.acknowledgements)
+    }
+
+    /// Blocks the thread that syncs until the sender is dropped.
+    #[cfg(test)]
+    pub(super) fn hold_syncs(&self, released: std::sync::mpsc::Receiver<()>) {
+        self.store.sync(Box::new(move |_| _ = released.recv())).expect("the store works");
+    }
+
+    /// Writes to the election store, on a thread that may block.
+    async fn write_election(
+        &self,
+        write: impl FnOnce(&ElectionStore) -> Result<(), StoreError> + Send + 'static,
+    ) -> io::Result<()> {
+        let election = Arc::clone(&self.election);
+        let written = os::spawn_blocking(move || write(&election)).await;
+        written.map_err(io::Error::other)?.map_err(|error| self.failed(error))
+    }
+
+    fn recent(&self) -> MutexGuard<'_, Recent> {
+        self.recent.lock().expect("no holder of this lock can panic")
+    }
+
+    fn read(&self, range: impl RangeBounds<u64>, payload_len_max: usize) -> io::Result<Vec<Entry>> {
+        let start = match range.start_bound() {
+            Bound::Included(index) => *index,
+            Bound::Excluded(index) => index + 1,
+            Bound::Unbounded => 0,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(index) => index + 1,
+            Bound::Excluded(index) => *index,
+            Bound::Unbounded => u64::MAX,
+        };
+        if let Some(entries) = self.recent().read(start..end, payload_len_max) {
+            return Ok(entries);
+        }
+        let entries = self.store.read(start..end, payload_len_max).map_err(|error| self.failed(error))?;
+        entries
+            .into_iter()
+            .map(|entry| {
+                let index = entry.position.index;
+                let payload = decode_payload(entry.payload).map_err(|error| {
+                    let found = format!("entry {index} in {}: {error}", self.store.dir().display());
+                    io::Error::new(io::ErrorKind::InvalidData, found)
+                })?;
+                Ok(Entry { log_id: log_id(entry.position), payload })
+            })
+            .collect()
+    }
+
+    /// Runs a write and waits until it is synced.
+    async fn synced(
+        &self,
+        write: impl FnOnce(&LogStore, OnSynced) -> Result<(), StoreError>,
+    ) -> io::Result<()> {
+        let (sender, receiver) = oneshot::channel();
+        // The receiver is gone if Raft is shutting down.
+        let on_synced: OnSynced = Box::new(move |result| drop(sender.send(result)));
+        write(&self.store, on_synced).map_err(|error| self.failed(error))?;
+        receiver.await.map_err(io::Error::other)?.map(drop).map_err(|error| self.failed(error))
+    }
+
+    /// Writes changes to the tail. Returns their number there, or `None` if they are not in it.
+    fn keep(&self, changes: impl IntoIterator<Item = Change>) -> Option<u64> {
+        match self.tail.as_ref()?.write(changes) {
+            Ok(number) => Some(number),
+            Err(StoreError::Stopped { .. }) => None,
+            Err(error) => {
+                warn!(error = %chain(&error), "entries are acknowledged only when they are synced");
+                self.acknowledgements.lose_tail();
+                None
+            }
+        }
+    }
+
+    /// Whether all entries may be acknowledged before they are synced.
+    fn may_be_early(&self, entries: &[Entry]) -> bool {
+        let status = self.applied.status();
+        let makes_persistent = |entry: &Entry| match &entry.payload {
+            Payload::Normal(proposed) => acknowledge::makes_persistent(&proposed.command),
+            Payload::Blank | Payload::Membership(_) => false,
+        };
+        if entries.iter().any(makes_persistent) {
+            status.note_persistent();
+        }
+        !status.has_persistent()
+            && !entries.iter().any(|entry| acknowledge::always_waits_for_disk(&entry.payload))
+    }
+
+    /// Notes the failure, which ends this node, so that it can be reported.
+    fn failed(&self, error: StoreError) -> io::Error {
+        self.applied.status().log_failed(error)
+    }
+}
+
+/// The index after the newest entry.
+fn next_index(last: Option<Position>) -> u64 {
+    last.map_or(0, |last| last.index + 1)
+}
+
+/// The position of an entry, as the stores have it.
+pub(super) fn position(log_id: &LogId) -> Position {
+    Position { term: log_id.leader_id.term, index: log_id.index }
+}
+
+/// The same for openraft.
+pub(super) fn log_id(position: Position) -> LogId {
+    LogId { leader_id: CommittedLeaderId::from(position.term), index: position.index }
+}
+
+impl RaftLogReader<TypeConfig> for LogStorage {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> io::Result<Vec<Entry>> {
+        self.read(range, usize::MAX)
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.election.vote().map(|vote| vote_from_parts(vote.term, vote.voted_for, vote.committed)))
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        self.read(start..end, REPLICATE_LEN_MAX)
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for LogStorage {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        let state = self.store.state().map_err(|error| self.failed(error))?;
+        Ok(LogState { last_purged_log_id: state.purged.map(log_id), last_log_id: state.last.map(log_id) })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let vote = log::Vote {
+            term: vote.leader_id.term,
+            committed: vote.committed,
+            voted_for: vote.leader_id.voted_for,
+        };
+        self.write_election(move |election| election.save_vote(vote)).await?;
+        let stores = self.applied.status();
+        let on_synced: OnSynced = Box::new(move |result| {
+            // Raft gets the error with its next write.
+            let _ = result.map_err(|error| stores.log_failed(error));
+        });
+        self.store.save_vote(vote, on_synced).map_err(|error| self.failed(error))?;
+        // Prepares later votes. If this fails, the next vote that needs it fails, too.
+        let election = Arc::clone(&self.election);
+        os::spawn_blocking(move || election.reserve_terms());
+        Ok(())
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        match committed {
+            Some(committed) => {
+                self.store.save_committed(position(&committed)).map_err(|error| self.failed(error))
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        Ok(self.store.state().map_err(|error| self.failed(error))?.committed.map(log_id))
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let entries: Vec<_> = entries.into_iter().collect();
+        let last = entries.last().map(|entry| position(&entry.log_id));
+        let next = next_index(last);
+        let stored = entries.iter().map(|entry| log::Entry {
+            position: position(&entry.log_id),
+            payload: encode_payload(&entry.payload),
+        });
+        let stored: Vec<_> = stored.collect();
+        let kept = self.keep(stored.iter().cloned().map(Change::Append));
+        let may_be_early = kept.is_some() && self.may_be_early(&entries);
+        let len = stored.iter().map(|entry| entry.payload.len()).sum();
+        let (append, waits_for_disk) = self.acknowledgements.append(next, len, may_be_early, callback);
+        let (stores, acknowledgements) = (self.applied.status(), self.acknowledgements());
+        let (tail, sync_times, appended_at) =
+            (self.tail.clone(), Arc::clone(&self.sync_times), Instant::now());
+        let on_synced: OnSynced = Box::new(move |result| {
+            match result {
+                // A request waits for the end of the sync before, too.
+                Ok(_) if waits_for_disk => sync_times.add(appended_at.elapsed()),
+                Ok(took) => sync_times.add(took),
+                Err(error) => {
+                    // Noted even if no append waits, because all were acknowledged early.
+                    let _ = stores.log_failed(error.clone());
+                    return acknowledgements.failed(|| std::io::Error::other(error.clone()));
+                }
+            }
+            if let (Some(tail), Some(kept)) = (tail, kept) {
+                tail.synced(kept);
+            }
+            acknowledgements.synced(append);
+        });
+        let written = match waits_for_disk {
+            true => self.store.append(stored, on_synced),
+            false => self.store.append_unawaited(stored, on_synced),
+        };
+        written.map_err(|error| self.failed(error))?;
+        self.last.set(last);
+        self.recent().append(entries);
+        self.acknowledgements.written();
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, keep: Option<LogId>) -> io::Result<()> {
+        let keep = keep.as_ref().map(position);
+        let committed = self.store.state().map_err(|error| self.failed(error))?.committed;
+        if let Some(Position { index, .. }) = committed.filter(|committed| Some(*committed) > keep) {
+            let lost = format!(
+                "the leader does not have entry {index}, which was committed: most nodes have lost data; move \
+                 the node's data directory away and start the node with an empty one: it will be rebuilt from \
+                 its peers"
+            );
+            return Err(io::Error::other(lost));
+        }
+        self.recent().truncate_after(keep.map(|keep| keep.index));
+        let next = next_index(keep);
+        self.keep([Change::Truncate { from: next }]);
+        self.synced(|store, on_synced| store.truncate_after(keep, on_synced)).await?;
+        self.last.set(keep);
+        self.acknowledgements.truncated(next);
+        Ok(())
+    }
+
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
+        // purged ≤ applied on disk: the stored state must have the effects of an entry before the log drops
+        // it.
+        self.applied.ensure_synced(upto.index).await.map_err(io::Error::other)?;
+        self.recent().purge(upto.index);
+        self.acknowledgements.purged(upto.index + 1);
+        self.keep([Change::Purge(position(&upto))]);
+        // Need not be synced. If it is lost in a crash, the log only has more entries than it needs.
+        self.store.purge(position(&upto), Box::new(drop)).map_err(|error| self.failed(error))?;
+        // All entries may be purged, after a snapshot was installed.
+        self.last.set(self.store.state().map_err(|error| self.failed(error))?.last);
+        Ok(())
+    }
+}

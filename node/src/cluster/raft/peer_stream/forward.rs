@@ -1,0 +1,167 @@
+//! Forwards proposals from a follower to the leader over a peer stream.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::{SinkExt, StreamExt};
+use proto::pb::raft::v1 as pb;
+use proto::pb::storage::v1 as stored;
+use tokio::sync::{mpsc, oneshot};
+use tracing::{debug, warn};
+
+use super::{PeerStream, PeerStreamError};
+use crate::cluster::net::transport::Transport;
+use crate::support::error_chain::chain;
+
+/// How many proposals may wait to be sent. Further callers wait until there is room.
+const QUEUE_LEN: usize = 256;
+
+/// With this many proposals in progress, those whose callers have given up are removed. Twice as many as an
+/// SMB service may have in progress by default.
+const UNDER_WAY_LEN: usize = 8192;
+
+/// Why a forwarded proposal has no answer.
+#[derive(Debug, thiserror::Error)]
+pub(in super::super) enum ForwardError {
+    /// It was not sent: the peer cannot be reached, or refuses to talk to this node. It may do so until this
+    /// node is rebuilt.
+    #[error("the peer cannot be reached")]
+    NotSent,
+    /// It may have been sent, and its outcome is unknown.
+    #[error("the connection was lost before the answer came")]
+    Lost,
+}
+
+/// Forwards proposals to one peer. Its peer stream is opened when it is needed, and again after it has
+/// failed.
+#[derive(Clone, Debug)]
+pub(in super::super) struct Forwarder {
+    queue: mpsc::Sender<Proposal>,
+}
+
+/// Receives the answer.
+type Answer = oneshot::Sender<Result<pb::ProposeResponse, ForwardError>>;
+
+#[derive(Debug)]
+struct Proposal {
+    command: stored::Command,
+    answer: Answer,
+}
+
+impl Forwarder {
+    /// Starts the task that owns the peer stream. It ends when the last clone is dropped.
+    pub(in super::super) fn start(
+        transport: Transport,
+        address: String,
+        hello: impl Fn() -> pb::Hello + Send + 'static,
+        timeout: Duration,
+    ) -> Self {
+        let (queue, proposals) = mpsc::channel(QUEUE_LEN);
+        tokio::spawn(forward(transport, address, hello, timeout, proposals));
+        Self { queue }
+    }
+
+    /// Lets the peer propose a command, and returns its answer.
+    pub(in super::super) async fn propose(
+        &self,
+        command: stored::Command,
+    ) -> Result<pb::ProposeResponse, ForwardError> {
+        let (answer, answered) = oneshot::channel();
+        self.queue.send(Proposal { command, answer }).await.map_err(|_| ForwardError::NotSent)?;
+        answered.await.unwrap_or(Err(ForwardError::Lost))
+    }
+}
+
+async fn forward(
+    transport: Transport,
+    address: String,
+    hello: impl Fn() -> pb::Hello,
+    timeout: Duration,
+    mut proposals: mpsc::Receiver<Proposal>,
+) {
+    while let Some(first) = proposals.recv().await {
+        match super::open(&transport, &address, hello(), timeout).await {
+            Ok(peer_stream) => {
+                let Err(error) = carry(peer_stream, first, &mut proposals).await else { return };
+                if !error.is_disconnect() {
+                    warn!(error = %chain(&error), address, "closing the connection for proposals to a peer");
+                }
+            }
+            Err(error) => {
+                debug!(error = %chain(&error), address, "cannot connect to a peer");
+                // Proposals that were queued meanwhile would fail, too.
+                let mut refused = Some(first);
+                while let Some(Proposal { answer, .. }) = refused {
+                    // The receiver is gone if the caller has given up.
+                    let _ = answer.send(Err(ForwardError::NotSent));
+                    refused = proposals.try_recv().ok();
+                }
+            }
+        }
+    }
+}
+
+/// Sends proposals and receives answers at the same time. Otherwise both ends could wait for the other one to
+/// read. Returns `Ok` when all forwarders are dropped.
+async fn carry(
+    peer_stream: PeerStream<pb::ProposeResponse>,
+    first: Proposal,
+    proposals: &mut mpsc::Receiver<Proposal>,
+) -> Result<(), PeerStreamError> {
+    let under_way = UnderWay::default();
+    let (mut outgoing, mut incoming) = peer_stream.split();
+    let send = async {
+        let mut next = Some(first);
+        let mut id = 0;
+        while let Some(Proposal { command, answer }) = next {
+            id += 1;
+            under_way.begin(id, answer);
+            outgoing.feed(pb::ProposeRequest { command: Some(command), id }).await?;
+            next = match proposals.try_recv() {
+                Ok(more) => Some(more),
+                Err(_) => {
+                    outgoing.flush().await?;
+                    proposals.recv().await
+                }
+            };
+        }
+        Ok(())
+    };
+    let receive = async {
+        while let Some(response) = incoming.next().await.transpose()? {
+            under_way.end(response);
+        }
+        Err(PeerStreamError::Closed)
+    };
+    // The proposals still in progress then fail with [`ForwardError::Lost`].
+    tokio::select! {
+        sent = send => sent,
+        received = receive => received,
+    }
+}
+
+/// Proposals without an answer, by id.
+#[derive(Default)]
+struct UnderWay(Mutex<HashMap<u64, Answer>>);
+
+impl UnderWay {
+    fn begin(&self, id: u64, answer: Answer) {
+        let mut proposals = self.lock();
+        if proposals.len() >= UNDER_WAY_LEN {
+            proposals.retain(|_, answer| !answer.is_closed());
+        }
+        proposals.insert(id, answer);
+    }
+
+    fn end(&self, response: pb::ProposeResponse) {
+        // The receiver is gone if the caller has given up.
+        if let Some(answer) = self.lock().remove(&response.id) {
+            let _ = answer.send(Ok(response));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Answer>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

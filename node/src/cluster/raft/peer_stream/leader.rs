@@ -1,0 +1,147 @@
+//! Sends entries from the leader to a follower over a peer stream.
+//!
+//! openraft passes a stream of requests and reads a stream of answers, then the next pair of streams, and so
+//! on. One peer stream carries them all, and the follower sees no border between them. openraft may also drop
+//! a stream early, for example if a heartbeat takes too long. The peer stream then stays open, and the
+//! missing answers are skipped. On a busy machine, a new connection for each stream might never be ready in
+//! time.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures::{SinkExt, Stream, StreamExt, stream};
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use proto::WireError;
+use proto::pb::raft::v1 as pb;
+use tokio::task::JoinHandle;
+
+use super::super::convert::{self, Asked};
+use super::super::types::TypeConfig;
+use super::{PeerStream, PeerStreamError};
+use crate::cluster::net::transport::Transport;
+
+/// The peer stream to one follower. It is opened when it is needed, and again after it has failed.
+#[derive(Default)]
+pub(in super::super) enum ReplicationStream {
+    /// There is no peer stream.
+    #[default]
+    Closed,
+    /// It is being opened, even if the caller no longer waits.
+    Opening(JoinHandle<Result<OpenPeerStream, PeerStreamError>>),
+    /// It is open.
+    Open(OpenPeerStream),
+}
+
+impl fmt::Debug for ReplicationStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Closed => "Closed",
+            Self::Opening(_) => "Opening",
+            Self::Open(_) => "Open",
+        })
+    }
+}
+
+/// An open peer stream.
+pub(in super::super) struct OpenPeerStream {
+    frames: PeerStream<pb::AppendResponse>,
+    /// The requests without an answer, in order.
+    unanswered: VecDeque<Asked>,
+}
+
+impl ReplicationStream {
+    /// Sends the requests of `input` as they come, and returns their answers in order.
+    ///
+    /// # Errors
+    ///
+    /// If no peer stream can be opened within `timeout`. If this future is dropped earlier, the next call
+    /// continues the attempt.
+    pub(in super::super) async fn append<S>(
+        &mut self,
+        transport: &Transport,
+        address: &str,
+        hello: pb::Hello,
+        timeout: Duration,
+        input: S,
+    ) -> Result<impl Stream<Item = Result<StreamAppendResult<TypeConfig>, PeerStreamError>>, PeerStreamError>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+    {
+        if let Self::Closed = self {
+            let opening = OpenPeerStream::open(transport.clone(), address.to_owned(), hello, timeout);
+            *self = Self::Opening(tokio::spawn(opening));
+        }
+        if let Self::Opening(opening) = self {
+            // The task is only cancelled when this process ends.
+            let opened = opening.await.unwrap_or(Err(PeerStreamError::Closed));
+            // A finished task must not be polled again, even if it has failed.
+            *self = Self::Closed;
+            *self = Self::Open(opened?);
+        }
+        let mut stale = if let Self::Open(open) = &self { open.unanswered.len() } else { 0 };
+        let mut input = Some(input);
+        Ok(stream::poll_fn(move |cx| {
+            let Self::Open(open) = self else { return Poll::Ready(None) };
+            let answer = ready!(open.poll_answer(&mut input, &mut stale, cx));
+            // The follower closes the peer stream after any answer but an acknowledgement.
+            if answer.as_ref().is_some_and(|answer| !matches!(answer, Ok(Ok(_)))) {
+                *self = Self::Closed;
+            }
+            Poll::Ready(answer)
+        }))
+    }
+}
+
+impl OpenPeerStream {
+    async fn open(
+        transport: Transport,
+        address: String,
+        hello: pb::Hello,
+        timeout: Duration,
+    ) -> Result<Self, PeerStreamError> {
+        let frames = super::open(&transport, &address, hello, timeout).await?;
+        Ok(Self { frames, unanswered: VecDeque::new() })
+    }
+
+    /// Sends the available requests, and polls for the next answer after `stale` skipped ones. Sets `input`
+    /// to `None` when it has ended. Returns `None` when everything is answered after that.
+    fn poll_answer<S>(
+        &mut self,
+        input: &mut Option<S>,
+        stale: &mut usize,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<StreamAppendResult<TypeConfig>, PeerStreamError>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+    {
+        while let Some(requests) = input
+            && SinkExt::<pb::AppendRequest>::poll_ready_unpin(&mut self.frames, cx)?.is_ready()
+        {
+            match requests.poll_next_unpin(cx) {
+                Poll::Ready(Some(request)) => {
+                    self.unanswered.push_back(Asked::by(&request));
+                    self.frames.start_send_unpin(convert::append_request_to_pb(request))?;
+                }
+                Poll::Ready(None) => *input = None,
+                Poll::Pending => break,
+            }
+        }
+        // The rest is sent when there is room, because this is polled again then.
+        let _ = SinkExt::<pb::AppendRequest>::poll_flush_unpin(&mut self.frames, cx)?;
+        loop {
+            if input.is_none() && self.unanswered.is_empty() {
+                return Poll::Ready(None);
+            }
+            let answer = ready!(self.frames.poll_next_unpin(cx)).ok_or(PeerStreamError::Closed)??;
+            let nobody_asked = || WireError::invalid("AppendResponse", "result", "answers no request");
+            let asked = self.unanswered.pop_front().ok_or_else(nobody_asked)?;
+            let result = convert::append_result_from_pb(answer, &asked)?;
+            match stale.checked_sub(1) {
+                Some(fewer) => *stale = fewer,
+                None => return Poll::Ready(Some(Ok(result))),
+            }
+        }
+    }
+}

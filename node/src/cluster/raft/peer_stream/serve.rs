@@ -1,0 +1,229 @@
+//! Serves the peer streams that peers open: a follower receives entries, and a leader receives proposals.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{Fuse, FusedFuture};
+use futures::{FutureExt, Sink, SinkExt, Stream, StreamExt, TryStreamExt, stream};
+use openraft::raft::AppendEntriesRequest;
+use proto::WireError;
+use proto::convert::required;
+use proto::pb::raft::v1 as pb;
+use statedb::Command;
+use tracing::warn;
+
+use super::super::bounds::Known;
+use super::super::server::IS_RECOVERING;
+use super::super::types::TypeConfig;
+use super::super::{ProposeError, RaftNode, convert, own_requests};
+use super::{Frames, PeerStream, PeerStreamError};
+use crate::cluster::net::access::Caller;
+use crate::cluster::net::transport::Stream as Connection;
+use crate::support::error_chain::chain;
+
+/// How many proposals of one peer stream are in progress at most. Further ones are not read until some are
+/// answered.
+const UNDER_WAY_MAX: usize = 4096;
+
+/// How long an answer that the peer does not wait for may be held back, so that it shares a write with later
+/// ones. Three nodes need seven writes for a commit instead of ten.
+const HELD_BACK_MAX: Duration = Duration::from_millis(20);
+
+/// An answer for a peer.
+struct Answer<M> {
+    message: M,
+    /// Whether it has to be sent at once.
+    is_awaited: bool,
+}
+
+/// Serves one connection until it is closed or this node stops.
+pub(in super::super) async fn serve(node: Arc<RaftNode>, stream: Connection, caller: Caller) {
+    match serve_peer_stream(node, stream, &caller).await {
+        Ok(()) => {}
+        Err(error) if error.is_disconnect() => {}
+        Err(error) => warn!(error = %chain(&error), %caller, "closing a connection from a peer"),
+    }
+}
+
+async fn serve_peer_stream(
+    node: Arc<RaftNode>,
+    stream: Connection,
+    caller: &Caller,
+) -> Result<(), PeerStreamError> {
+    let (hello, mut peer_stream) = super::accept(stream, super::PREFACE).await?;
+    let purpose = hello.peer_stream();
+    let from = match node.check(caller, hello.envelope) {
+        Ok(from) => from,
+        Err(stranger) => {
+            let refused_because = Some(stranger.to_string());
+            return peer_stream.send(pb::HelloResponse { refused_because }).await;
+        }
+    };
+    let welcome = pb::HelloResponse { refused_because: None };
+    match purpose {
+        pb::PeerStream::Entries if !node.voting.state_is_intact() => {
+            let refused_because = Some(IS_RECOVERING.to_owned());
+            peer_stream.send(pb::HelloResponse { refused_because }).await
+        }
+        pb::PeerStream::Entries => {
+            peer_stream.send(welcome).await?;
+            take_entries(&node, from, peer_stream.map_codec(|_| Frames::default())).await
+        }
+        pb::PeerStream::Proposals => {
+            peer_stream.send(welcome).await?;
+            propose(&node, peer_stream.map_codec(|_| Frames::default())).await
+        }
+        pb::PeerStream::Unspecified | pb::PeerStream::Heartbeats => {
+            let error = WireError::invalid("Hello", "peer_stream", "is unknown");
+            peer_stream.send(pb::HelloResponse { refused_because: Some(error.to_string()) }).await
+        }
+    }
+}
+
+/// Passes the entries of a leader to openraft, and returns the answers.
+async fn take_entries(
+    node: &RaftNode,
+    from: u64,
+    peer_stream: PeerStream<pb::AppendRequest>,
+) -> Result<(), PeerStreamError> {
+    let (mut outgoing, incoming) = peer_stream.split();
+    let results = Box::pin(node.raft.stream_append(requests(from, node.known(), incoming)));
+    let answers = stream::unfold((results, None), |(mut results, mut before)| async move {
+        // An error means that Raft has stopped.
+        let result = results.next().await?.ok()?;
+        let upto = result.as_ref().ok().copied().flatten();
+        if let Some(upto) = upto {
+            node.acknowledgements.reach(upto.index).await;
+        }
+        // Checked again: this node may just have learnt that its disk is an old copy.
+        if !node.voting.state_is_intact() {
+            return None;
+        }
+        // The request after new entries says that they are committed, and gets the same answer again. Further
+        // ones are heartbeats, which have a timeout.
+        let is_awaited = upto.is_none() || upto != before;
+        before = upto.filter(|_| is_awaited);
+        Some((Ok(Answer { message: convert::append_result_to_pb(&result), is_awaited }), (results, before)))
+    });
+    send(answers, &mut outgoing).await?;
+    // openraft keeps the other half of the connection until the next request comes. The leader sends none
+    // while it waits for an answer, so it has to see the end of this half.
+    outgoing.close().await
+}
+
+/// The requests of a peer stream. Ends at the first invalid one, because its sender must be faulty.
+fn requests(
+    from: u64,
+    mut known: Known,
+    incoming: impl Stream<Item = Result<pb::AppendRequest, PeerStreamError>> + Send + 'static,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
+    let mut decode = move |request| convert::append_request_from_pb(request, from, &mut known);
+    let requests = incoming.map(move |request| match request.map(&mut decode) {
+        Ok(Ok(request)) => Some(request),
+        Ok(Err(error)) => {
+            warn!(%error, from, "a peer has sent invalid entries");
+            None
+        }
+        Err(error) if error.is_disconnect() => None,
+        Err(error) => {
+            warn!(error = %chain(&error), from, "closing the connection for entries of a peer");
+            None
+        }
+    });
+    requests.take_while(|request| std::future::ready(request.is_some())).filter_map(std::future::ready)
+}
+
+/// Proposes the commands of a peer, many at the same time.
+async fn propose(
+    node: &RaftNode,
+    peer_stream: PeerStream<pb::ProposeRequest>,
+) -> Result<(), PeerStreamError> {
+    let (outgoing, incoming) = peer_stream.split();
+    let answers = incoming.map_ok(|request| Box::pin(answer(node, request)).map(Ok));
+    send(answers.try_buffer_unordered(UNDER_WAY_MAX), outgoing).await
+}
+
+async fn answer(node: &RaftNode, request: pb::ProposeRequest) -> Answer<pb::ProposeResponse> {
+    use pb::propose_response::Result as PbResult;
+    let command = required("ProposeRequest", "command", request.command).and_then(Command::try_from);
+    let is_decided_by_peer = command.as_ref().is_ok_and(own_requests::is_decided_by_sender);
+    let proposed = match command {
+        Ok(command) => node.propose_local(command).await,
+        Err(error) => Err(ProposeError::Refused { reason: error.to_string() }),
+    };
+    // The peer needs the outcome from here only if it is behind.
+    let is_awaited = !(is_decided_by_peer && proposed.is_ok());
+    let result = match proposed {
+        Ok((log_id, outcome)) => {
+            PbResult::Applied(pb::Applied { log_id: Some(log_id.into()), outcome: Some((&outcome).into()) })
+        }
+        Err(ProposeError::NotLeader { leader }) => {
+            PbResult::NotLeader(pb::NotLeader { leader: leader.map(|leader| leader.0) })
+        }
+        Err(ProposeError::Refused { reason }) => PbResult::Refused(pb::Refused { reason }),
+        Err(ProposeError::Unknown | ProposeError::NoLeader | ProposeError::ShuttingDown) => {
+            PbResult::Unknown(pb::Unknown {})
+        }
+    };
+    Answer { message: pb::ProposeResponse { id: request.id, result: Some(result) }, is_awaited }
+}
+
+/// Sends answers until their stream ends. Those that are ready at the same time are sent together.
+async fn send<M>(
+    answers: impl Stream<Item = Result<Answer<M>, PeerStreamError>>,
+    mut outgoing: impl Sink<M, Error = PeerStreamError> + Unpin,
+) -> Result<(), PeerStreamError> {
+    let mut answers = pin!(answers.fuse());
+    // Not cancelled by an earlier write: to set a timer for each commit costs more than a needless flush.
+    let mut held_back = pin!(Fuse::terminated());
+    while !answers.is_done() {
+        let (mut ready, mut is_due) = tokio::select! {
+            biased;
+            () = &mut held_back, if !held_back.is_terminated() => (None, true),
+            answer = answers.next() => (answer, false),
+        };
+        while let Some(Answer { message, is_awaited }) = ready.transpose()? {
+            outgoing.feed(message).await?;
+            is_due |= is_awaited;
+            ready = answers.next().now_or_never().flatten();
+        }
+        if is_due {
+            outgoing.flush().await?;
+        } else if held_back.is_terminated() {
+            held_back.set(tokio::time::sleep(HELD_BACK_MAX).fuse());
+        }
+    }
+    outgoing.flush().await
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+    use tokio::time::Instant;
+    use tokio_util::codec::{FramedRead, FramedWrite};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_that_is_not_awaited_is_sent_with_the_next_one_or_after_a_moment() {
+        let (near, far) = duplex(1024);
+        let (answers, queue) = futures::channel::mpsc::unbounded();
+        tokio::spawn(send(queue, FramedWrite::new(near, Frames::<()>::default())));
+        let answer = |id, is_awaited| {
+            let message = pb::ProposeResponse { id, result: None };
+            answers.unbounded_send(Ok(Answer { message, is_awaited })).expect("the task runs");
+        };
+        let (mut received, began) =
+            (FramedRead::new(far, Frames::<pb::ProposeResponse>::default()), Instant::now());
+        let mut next = async || (received.next().await.unwrap().unwrap().id, began.elapsed());
+
+        answer(1, false);
+        assert_eq!(next().await, (1, HELD_BACK_MAX));
+        answer(2, false);
+        let pause = Duration::from_millis(1);
+        tokio::time::sleep(pause).await;
+        answer(3, true);
+        assert_eq!([next().await, next().await], [2, 3].map(|id| (id, HELD_BACK_MAX + pause)));
+    }
+}

@@ -1,0 +1,226 @@
+//! Decides when the log is purged. openraft's own rule only counts entries, and is switched off.
+//!
+//! Entries are purged only after the stored state has their effects. A short log makes a restart fast. But a
+//! purge waits, up to a limit in bytes, in two cases:
+//!
+//! - The node is busy, because clients reclaim the opens of a dead node. To store the state would take
+//!   processor time from them.
+//! - A living peer needs the entries: it is behind, or gets a snapshot. Without them it would need another
+//!   snapshot, and under load it might never catch up.
+//!
+//! openraft does not purge entries that it is sending to a follower. So a follower that falls behind by more
+//! than the limit loses its stream, and gets a snapshot.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::Fatal;
+use statedb::store::StoreError;
+use tracing::{debug, warn};
+
+use super::RaftNode;
+use super::applied_writer::AppliedWriter;
+use super::types::{LogId, TypeConfig};
+
+/// How often the size is checked. A fast disk can write about 50 MiB in this time.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long openraft may take for a step of a purge before the size is checked again.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the log of a node gets. It exceeds a limit by what is appended while the state is stored, and by
+/// one file of 16 MiB.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogLimits {
+    /// How many entries stay after a purge, so that a follower needs no snapshot after a short outage.
+    /// A node that is not busy purges when it has twice as many.
+    pub kept_entries: u64,
+    /// From this size in bytes on, a busy node purges, too, unless a peer needs the entries. A quarter of
+    /// this size stays.
+    pub len: u64,
+    /// From this size in bytes on, the log is also purged if a peer still needs its entries.
+    pub len_for_peers: u64,
+}
+
+impl LogLimits {
+    /// An open of Samba takes about 1 KiB. So the log of a node that is not busy has about 20 MiB, and a
+    /// peer may be four minutes behind while there are a thousand changes a second.
+    pub const DEFAULT: Self =
+        Self { kept_entries: 10_000, len: 64 * 1024 * 1024, len_for_peers: 256 * 1024 * 1024 };
+
+    /// How many entries of a log stay if it is purged now. `None` if it is not purged. A peer needs the
+    /// newest `needed` entries.
+    fn entries_to_keep(&self, log: Size, is_busy: bool, needed: u64) -> Option<u64> {
+        // As if all entries had the same length.
+        let entries_in = |len: u64| log.entries.saturating_mul(len) / log.len.max(1);
+        let mut kept = match log.len > self.len {
+            true => entries_in(self.len / 4),
+            false if is_busy => return None,
+            false => self.kept_entries,
+        };
+        if needed <= entries_in(self.len_for_peers) {
+            kept = kept.max(needed);
+        }
+        // Each purge costs a sync of the stored state.
+        let purged_min = if log.len > self.len_for_peers { 0 } else { kept };
+        (log.entries > kept + purged_min).then_some(kept)
+    }
+}
+
+/// The size of a log.
+#[derive(Clone, Copy, Debug)]
+struct Size {
+    entries: u64,
+    /// In bytes on disk.
+    len: u64,
+}
+
+/// Which entries the peers need. Shared by the connections to them and the purge.
+#[derive(Debug, Default)]
+pub(super) struct Retention {
+    /// How many peers get a snapshot now.
+    snapshots: AtomicUsize,
+    /// The entries up to this index are purged even if a follower needs them.
+    given_up: AtomicU64,
+}
+
+/// Delays purges until it is dropped.
+#[derive(Debug)]
+pub(super) struct SendsSnapshot<'a>(&'a Retention);
+
+impl Retention {
+    /// To be called when a snapshot is about to be sent.
+    pub(super) fn sends_snapshot(&self) -> SendsSnapshot<'_> {
+        self.snapshots.fetch_add(1, Ordering::Relaxed);
+        SendsSnapshot(self)
+    }
+
+    /// Notes that the entries up to `index` have to be purged, whichever follower needs them.
+    pub(super) fn give_up(&self, index: u64) {
+        self.given_up.fetch_max(index, Ordering::Relaxed);
+    }
+
+    /// Whether a follower that has the entries up to `index` keeps the log from being purged at its limit.
+    pub(super) fn is_too_far_behind(&self, index: u64) -> bool {
+        index < self.given_up.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for SendsSnapshot<'_> {
+    fn drop(&mut self) {
+        self.0.snapshots.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Why the log is no longer purged. Each of these also stops Raft.
+#[derive(Debug, thiserror::Error)]
+enum Ended {
+    #[error("the log is closed")]
+    Closed,
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Raft(#[from] Fatal<TypeConfig>),
+}
+
+impl RaftNode {
+    /// Purges the log whenever it is too long. Ends with Raft.
+    pub(super) async fn keep_log_short(&self, limits: LogLimits, writer: AppliedWriter) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Err(error) = self.purge_if_due(&limits, &writer).await {
+                return debug!(%error, "the log is no longer purged");
+            }
+        }
+    }
+
+    async fn purge_if_due(&self, limits: &LogLimits, writer: &AppliedWriter) -> Result<(), Ended> {
+        let (state, len) = {
+            let log = self.log.upgrade().ok_or(Ended::Closed)?;
+            (log.state()?, log.size_on_disk()?)
+        };
+        let [purged, last] = [state.purged, state.last].map(|position| position.map_or(0, |at| at.index));
+        let needed = self.needed_after(purged).map_or(0, |index| last.saturating_sub(index));
+        let size = Size { entries: last - purged, len };
+        let Some(kept) = limits.entries_to_keep(size, self.stores.is_busy(), needed) else { return Ok(()) };
+        // Entries that are not applied yet cannot be purged.
+        let applied = index(&self.metrics.borrow_watched().last_applied).unwrap_or_default();
+        let upto = applied.min(last - kept);
+        if upto <= purged {
+            return Ok(());
+        }
+
+        // Otherwise the log would do this when it purges, and Raft would wait.
+        writer.ensure_synced(upto).await?;
+        // A timeout is not an error: the next round tries again.
+        let wait = || self.raft.wait(Some(COMPLETION_TIMEOUT));
+        self.raft.trigger().snapshot().await?;
+        if wait().metrics(|now| index(&now.snapshot) >= Some(upto), "snapshot").await.is_ok() {
+            self.raft.trigger().purge_log(upto).await?;
+            if kept < needed {
+                let behind = self.matching().filter(|(_, index)| *index < upto);
+                warn!(
+                    node_ids = ?behind.map(|(id, _)| id).collect::<Vec<_>>(),
+                    behind = needed,
+                    "a node is too far behind for the log, and gets the whole state; if this happens again, \
+                     check its disk and its network"
+                );
+                self.peers.retention().give_up(upto);
+            }
+            let _ = wait().metrics(|now| index(&now.purged) >= Some(upto), "purged").await;
+        }
+        Ok(())
+    }
+
+    /// The index after which a living peer needs all entries of this leader. `None` if there is no such peer.
+    /// A peer that needs purged entries is ignored, except while it gets a snapshot.
+    fn needed_after(&self, purged: u64) -> Option<u64> {
+        if self.peers.retention().snapshots.load(Ordering::Relaxed) > 0 {
+            return Some(purged);
+        }
+        self.matching().map(|(_, index)| index).filter(|index| *index >= purged).min()
+    }
+
+    /// The living peers of this leader, and the newest entry that each is known to have.
+    fn matching(&self) -> impl Iterator<Item = (u64, u64)> {
+        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
+        heard.filter_map(|peer| {
+            let metrics = self.metrics.borrow_watched();
+            Some((peer.node.0, index(metrics.replication.as_ref()?.get(&peer.node.0)?)?))
+        })
+    }
+}
+
+fn index(log_id: &Option<LogId>) -> Option<u64> {
+    log_id.as_ref().map(|log_id| log_id.index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: LogLimits = LogLimits { kept_entries: 10, len: 1000, len_for_peers: 4000 };
+
+    #[test]
+    fn a_busy_node_purges_only_a_long_log() {
+        let kept =
+            |entries, len| [false, true].map(|busy| LIMITS.entries_to_keep(Size { entries, len }, busy, 0));
+        assert_eq!(kept(0, 0), [None, None]);
+        assert_eq!(kept(20, 200), [None, None]);
+        assert_eq!(kept(21, 210), [Some(10), None]);
+        assert_eq!(kept(200, 2000), [Some(25), Some(25)]);
+        assert_eq!(kept(4, 2000), [Some(0), Some(0)], "long entries");
+    }
+
+    #[test]
+    fn entries_that_a_peer_needs_stay_up_to_a_limit() {
+        let kept =
+            |entries, needed| LIMITS.entries_to_keep(Size { entries, len: 10 * entries }, false, needed);
+        assert_eq!(kept(50, 20), Some(20));
+        assert_eq!(kept(50, 40), None, "it is not worth a sync");
+        assert_eq!(kept(400, 400), None);
+        assert_eq!(kept(500, 400), Some(400));
+        assert_eq!(kept(500, 401), Some(25));
+    }
+}

@@ -1,0 +1,826 @@
+//! Raft's state machine: [`State`] in memory, and a stored copy that may lag behind.
+//!
+//! An entry is applied in memory, then published, then answered. The stored copy is written later. A reader
+//! of the state sees all entries up to one index and none after it. So the state already has the effects of
+//! each entry and event that is published.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
+use std::time::{Duration, Instant};
+
+use futures::{Stream, StreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
+use openraft::{OptionalSend, RaftSnapshotBuilder};
+use prost::Message;
+use proto::WireError;
+use proto::convert::{decode_stored, required};
+use proto::pb::storage::v1 as pb;
+use statedb::store::StoreError;
+use statedb::store::applied::{Applied, AppliedStore, RecordChange, StoredRecord, Table};
+use statedb::store::log::LogState;
+use statedb::{
+    BreakTarget, Changes, Command, Durability, DurableFileId, Event, EventKind, FileKey, Incarnation, Limits,
+    NodeId, NodeState, Outcome, Owner, PublicAddress, Record, ShareName, Snapshot, State, Timestamp,
+    Transition, TransitionKind,
+};
+use tokio::sync::{broadcast, watch};
+use tracing::trace;
+
+use super::acknowledge;
+use super::applied_writer::{AppliedWriter, Batch, Meta};
+use super::convert::{self, state_log_id};
+use super::identity::Identity;
+use super::own_requests::OwnRequests;
+use super::state_digest::Digests;
+use super::types::{LogId, Payload, Proposed, StoredMembership, TypeConfig};
+use crate::api::failovers::FailoverHistory;
+use crate::api::history::History;
+use crate::api::metrics::Reclaims;
+use crate::cluster::events::EventRing;
+use crate::support::os;
+
+/// How many entries are applied at most while the lock is held. Readers wait meanwhile.
+const APPLY_BATCH_MAX: usize = 256;
+
+/// After this time the lock is released between two entries. An entry that handles the opens of a dead node
+/// takes some milliseconds, and a restarted node may have hundreds of them in its log.
+const APPLY_FOR_MAX: Duration = Duration::from_millis(2);
+
+/// How many batches of [`StateChange`] a listener may be behind before it has to read the whole state.
+const STATE_CHANGES_MAX: usize = 1024;
+
+/// The pause between two checks whether another thread still reads the state.
+const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(1);
+
+/// How many opens are looked up while the lock is held. This takes less than a millisecond.
+const LOOK_UP_MAX: usize = 4096;
+
+/// The tables of the stored copy. The numbers are part of the disk format.
+const NODES: Table = Table::new(1);
+const SHARES: Table = Table::new(2);
+const OPENS: Table = Table::new(3);
+const BREAKS: Table = Table::new(4);
+const WAITING: Table = Table::new(5);
+const DELETES: Table = Table::new(6);
+const SETTINGS: Table = Table::new(7);
+const DIRECTORIES: Table = Table::new(8);
+const ADDRESSES: Table = Table::new(9);
+
+/// A change of the replicated state.
+#[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly all are the large one, and an `Arc` contains each")]
+pub enum StateChange {
+    /// Some entries, in order.
+    Applied {
+        /// The newest of them.
+        upto: Option<statedb::LogId>,
+        /// The commands and their outcomes.
+        entries: Vec<AppliedEntry>,
+        /// All changes by these entries together.
+        changes: Changes,
+    },
+    /// The whole state was replaced by a snapshot.
+    Replaced,
+}
+
+/// A command that was applied.
+#[derive(Clone, Debug)]
+pub struct AppliedEntry {
+    /// Its position in the log.
+    pub log_id: statedb::LogId,
+    proposed: Arc<Proposed>,
+    /// The outcome of the command.
+    pub outcome: Outcome,
+    /// The SMB service that loses its clients by this command: it was declared down, or its node was drained.
+    pub lost_clients: Option<Owner>,
+    /// What has become of opens.
+    pub transitions: Vec<Transition>,
+    /// The time of day at the leader when it has proposed the command, in ms since 1970 (UTC).
+    pub unix_ms: u64,
+}
+
+impl AppliedEntry {
+    /// The command.
+    #[must_use]
+    pub fn command(&self) -> &Command {
+        &self.proposed.command
+    }
+}
+
+pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
+
+/// The applied state, shared by all readers.
+#[derive(Debug)]
+pub(super) struct AppliedState {
+    machine: RwLock<Machine>,
+    /// What has changed since the stored copy was last written. `None` while the copy is being replaced by a
+    /// snapshot, because changes of the old state must not be written then. Changes are added under the write
+    /// lock of `machine`, and taken under its read lock.
+    unwritten: Mutex<Option<Changes>>,
+    applied: watch::Sender<Option<statedb::LogId>>,
+    /// The incarnations that are up. Separate, because the liveness thread must not wait for `machine`.
+    up: Mutex<BTreeMap<NodeId, Incarnation>>,
+    published: broadcast::Sender<Arc<StateChange>>,
+    events: Arc<EventRing>,
+    history: History,
+    reclaims: Reclaims,
+    failovers: FailoverHistory,
+    /// The newest entry that was in the log when this process started. The entries up to here were counted
+    /// before the restart.
+    replays_through: Option<u64>,
+    identity: Identity,
+    digests: Arc<Digests>,
+    own_requests: OwnRequests,
+}
+
+/// The data that changes together with each entry.
+#[derive(Debug)]
+struct Machine {
+    state: State,
+    membership: StoredMembership,
+    /// When this node reached the cluster time that is in `state`.
+    time_since: Instant,
+    /// The time of day at cluster time 0, in ms since 1970, by the newest entry. 0 if unknown. It changes
+    /// when cluster time stands still, or a clock is set.
+    unix_origin_ms: u64,
+    /// The index of the newest entry that has revoked caching, unless a majority is known to have synced it
+    /// ([`super::revocations`]).
+    unsynced_revocation: Option<u64>,
+}
+
+/// Why the stored copy cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The store failed, or its bytes are damaged.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The bytes are undamaged but cannot be decoded: another release wrote them.
+    #[error("the stored state in {path} cannot be decoded; was it written by a newer release?")]
+    Record {
+        /// The directory.
+        path: std::path::PathBuf,
+        /// What could not be decoded.
+        source: WireError,
+    },
+    /// The records do not form a valid state.
+    #[error("the stored state in {path} is incomplete")]
+    State {
+        /// The directory.
+        path: std::path::PathBuf,
+        /// Why.
+        source: statedb::SnapshotError,
+    },
+    /// The stored state is older than the beginning of the log, so the entries in between are lost.
+    #[error(
+        "the stored state in {path} is damaged: it ends before entry {log_begins}, with which the log begins; \
+         move the node's data directory away and start the node with an empty one: it will be rebuilt from its \
+         peers"
+    )]
+    Gap {
+        /// The directory.
+        path: std::path::PathBuf,
+        /// The first entry of the log.
+        log_begins: u64,
+    },
+    /// The thread that stores the state cannot be started.
+    #[error("cannot start the thread that stores the applied state")]
+    Thread(#[source] io::Error),
+}
+
+impl AppliedState {
+    pub(super) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
+        // A panic while applying also stops Raft. Until then, the state as it was can still be read.
+        read(&self.machine.read().unwrap_or_else(PoisonError::into_inner).state)
+    }
+
+    /// The newest applied cluster time, and when this node reached it.
+    pub(super) fn newest_time(&self) -> (Timestamp, Instant) {
+        let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
+        (machine.state.now(), machine.time_since)
+    }
+
+    /// Up to which index a majority has to sync the log, so that no revocation up to the entry at `index` can
+    /// be lost. `None` if it has done so. Entries that are not applied here yet count as revocations.
+    pub(super) fn unsynced_revocation(&self, index: u64) -> Option<u64> {
+        let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
+        match machine.state.applied().is_some_and(|applied| applied.index >= index) {
+            true => machine.unsynced_revocation.map(|revocation| revocation.min(index)),
+            false => Some(index),
+        }
+    }
+
+    /// Waits until no other thread reads the state. Waiting for the lock itself would block all tasks of this
+    /// thread.
+    async fn is_free(&self) {
+        while matches!(self.machine.try_write(), Err(TryLockError::WouldBlock)) {
+            tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+        }
+    }
+
+    /// Takes the changes that the stored copy lacks.
+    ///
+    /// Commands wait while the state is read. There can be hundreds of thousands of changed opens, so they
+    /// are only looked up under the lock, and encoded from a copy.
+    fn take_unwritten(&self) -> Option<Batch> {
+        // After a panic while applying, the state may have only a part of the effects of an entry. If it was
+        // stored, that entry would not be applied again after a restart.
+        let read = || self.machine.read().expect("a panic while applying also ends this thread");
+        let mut slots = BTreeMap::new();
+        let changed = {
+            let _machine = read();
+            std::mem::take(&mut self.unwritten().as_mut()?.opens)
+        };
+        let changed: Vec<_> = changed.into_iter().collect();
+        for changed in changed.chunks(LOOK_UP_MAX) {
+            let machine = read();
+            slots.extend(changed.iter().map(|id| (*id, machine.state.slot_of(*id))));
+        }
+        let (meta, others, opens) = {
+            let machine = read();
+            let changes = std::mem::take(self.unwritten().as_mut()?);
+            // Opens that have changed since then are looked up again.
+            slots.extend(changes.opens.iter().map(|id| (*id, machine.state.slot_of(*id))));
+            (machine.meta(), machine.records(&changes), machine.state.copy_opens())
+        };
+        let opens = slots.into_iter().map(|(id, slot)| {
+            let open = slot.and_then(|slot| opens.get(slot));
+            (RecordKey::of_open(id), open.map(|open| Record::Open(Box::new(open.clone()))))
+        });
+        let changes = others.into_iter().chain(opens).map(|(RecordKey { table, key }, record)| {
+            RecordChange { table, key, value: record.as_ref().map(encode) }
+        });
+        Some(Batch { meta, changes: changes.collect() })
+    }
+
+    fn unwritten(&self) -> MutexGuard<'_, Option<Changes>> {
+        self.unwritten.lock().expect("no holder of this lock can panic")
+    }
+
+    /// Whether an incarnation is up.
+    pub(super) fn is_up(&self, owner: Owner) -> bool {
+        self.up.lock().unwrap_or_else(PoisonError::into_inner).get(&owner.node) == Some(&owner.incarnation)
+    }
+
+    fn set_up(&self, up: BTreeMap<NodeId, Incarnation>) {
+        *self.up.lock().unwrap_or_else(PoisonError::into_inner) = up;
+    }
+
+    pub(super) fn watch(&self) -> watch::Receiver<Option<statedb::LogId>> {
+        self.applied.subscribe()
+    }
+
+    pub(super) fn state_changes(&self) -> broadcast::Receiver<Arc<StateChange>> {
+        self.published.subscribe()
+    }
+
+    pub(super) fn events(&self) -> &Arc<EventRing> {
+        &self.events
+    }
+
+    pub(super) fn failovers(&self) -> &FailoverHistory {
+        &self.failovers
+    }
+
+    /// What has become of disconnected opens since this process started.
+    pub(super) fn reclaims(&self) -> &Reclaims {
+        &self.reclaims
+    }
+
+    pub(super) fn history(&self) -> &History {
+        &self.history
+    }
+
+    pub(super) fn own_requests(&self) -> &OwnRequests {
+        &self.own_requests
+    }
+
+    pub(super) fn digests(&self) -> &Digests {
+        &self.digests
+    }
+
+    /// The time of day at cluster time 0, in ms since 1970. 0 if unknown.
+    pub(super) fn unix_origin_ms(&self) -> u64 {
+        self.machine.read().unwrap_or_else(PoisonError::into_inner).unix_origin_ms
+    }
+
+    fn publish(&self, applied: Option<statedb::LogId>, change: StateChange) {
+        // Fails if there are no listeners.
+        let _ = self.published.send(Arc::new(change));
+        self.applied.send_replace(applied);
+    }
+}
+
+/// The state machine, as openraft uses it.
+#[derive(Clone, Debug)]
+pub(super) struct StateMachine {
+    shared: Arc<AppliedState>,
+    writer: AppliedWriter,
+}
+
+impl StateMachine {
+    /// Loads the stored copy. Raft then replays the log. `limits` apply until the state has settings. The
+    /// times of the settings are published through those of `identity`.
+    pub(super) fn load(
+        store: AppliedStore,
+        limits: Limits,
+        identity: &Identity,
+        log: &LogState,
+    ) -> Result<Self, LoadError> {
+        let log_begins = log.purged.map_or(0, |purged| purged.index + 1);
+        let path = store.dir().to_owned();
+        let machine = match store.load()? {
+            Some(applied) => Machine::decode(applied, limits).map_err(|error| error.at(path.clone()))?,
+            None => Machine::new(State::new(limits), StoredMembership::default()),
+        };
+        machine.state.settings().into_iter().for_each(|settings| identity.times.adopt(settings));
+        // sled returns an older state if the newest one is damaged.
+        if machine.state.applied().map_or(0, |applied| applied.index + 1) < log_begins {
+            return Err(LoadError::Gap { path, log_begins });
+        }
+        // Data from a killed process may be written but not synced yet.
+        store.sync()?;
+        let applied = machine.state.applied();
+        let events = Arc::new(EventRing::new(machine.state.next_event()));
+        let up = Mutex::new(machine.up());
+        let shared = Arc::new(AppliedState {
+            machine: RwLock::new(machine),
+            unwritten: Mutex::new(Some(Changes::default())),
+            applied: watch::Sender::new(applied),
+            up,
+            published: broadcast::Sender::new(STATE_CHANGES_MAX),
+            events,
+            history: History::default(),
+            reclaims: Reclaims::default(),
+            failovers: FailoverHistory::default(),
+            replays_through: log.last.map(|last| last.index),
+            identity: identity.clone(),
+            digests: Arc::default(),
+            own_requests: OwnRequests::default(),
+        });
+        let writes = Arc::clone(&shared);
+        let unwritten = move || writes.take_unwritten();
+        let writer = AppliedWriter::start(store, applied.map(|log_id| log_id.index), unwritten)
+            .map_err(LoadError::Thread)?;
+        let state_machine = Self { shared, writer };
+        state_machine.shared.read(|state| state_machine.note_persistent(state));
+        Ok(state_machine)
+    }
+
+    pub(super) fn shared(&self) -> Arc<AppliedState> {
+        Arc::clone(&self.shared)
+    }
+
+    pub(super) fn writer(&self) -> AppliedWriter {
+        self.writer.clone()
+    }
+
+    /// Tells the log whether there are persistent opens, whose changes must be on disk.
+    fn note_persistent(&self, state: &State) {
+        if state.opens().any(|open| open.description.durability == Durability::Persistent) {
+            self.writer.status().note_persistent();
+        }
+    }
+
+    /// Fails if an entry raises the cluster version to one that this release does not support: later entries
+    /// may have a meaning that it does not know. To be called before any of these entries is applied, because
+    /// the changes of a batch that is applied in part would be missing in the stored copy.
+    fn check_version(&self, batch: &VecDeque<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        for (entry, _) in batch {
+            if let Payload::Normal(proposed) = &entry.payload
+                && let Some(version) = proposed.command.upgrades_to()
+            {
+                self.shared.identity.supports(version).map_err(io::Error::other)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies at least one entry from the front of a batch, and publishes the result.
+    fn apply_some(&self, batch: &mut VecDeque<EntryResponder<TypeConfig>>) -> io::Result<()> {
+        let mut applied_entries = Vec::with_capacity(batch.len());
+        let mut answers = Vec::with_capacity(batch.len());
+        let mut own_answers = Vec::new();
+        let mut events = Vec::new();
+        let (applied, changes, unix_origin_ms, up) = {
+            let mut machine = self.shared.machine.write().unwrap_or_else(PoisonError::into_inner);
+            let (began, time_before) = (Instant::now(), machine.state.now());
+            while let Some((entry, responder)) = batch.pop_front() {
+                let log_id = state_log_id(&entry.log_id);
+                let is_synced = acknowledge::always_waits_for_disk(&entry.payload);
+                let outcome = match entry.payload {
+                    Payload::Blank => {
+                        machine.state.skip(log_id);
+                        None
+                    }
+                    Payload::Membership(membership) => {
+                        machine.state.skip(log_id);
+                        machine.membership = StoredMembership::new(Some(entry.log_id), membership);
+                        None
+                    }
+                    Payload::Normal(proposed) => {
+                        // Also for entries that are replayed after a restart.
+                        if acknowledge::makes_persistent(&proposed.command) {
+                            self.writer.status().note_persistent();
+                        }
+                        let outcome = machine.state.apply(log_id, proposed.at, &proposed.command);
+                        trace!(%log_id, command = ?proposed.command, %outcome, "applied");
+                        if proposed.command == Command::ComputeDigest {
+                            self.shared.digests.compute(log_id.index, machine.state.snapshot());
+                        }
+                        if let Some(origin) = proposed.unix_ms.checked_sub(machine.state.now().0) {
+                            machine.unix_origin_ms = origin;
+                        }
+                        if let Some(answer) = self.shared.own_requests.take(&proposed.command) {
+                            own_answers.push((answer, (log_id, outcome.clone())));
+                        }
+                        let new_events = machine.state.take_events();
+                        applied_entries.push(AppliedEntry {
+                            log_id,
+                            proposed,
+                            outcome: outcome.clone(),
+                            unix_ms: machine.unix_origin_ms.saturating_add(machine.state.now().0),
+                            lost_clients: new_events.iter().find_map(lost_clients),
+                            transitions: machine.state.take_transitions(),
+                        });
+                        events.extend(new_events);
+                        Some(outcome)
+                    }
+                };
+                let revocation = machine.state.take_revocation().then_some(log_id.index);
+                machine.unsynced_revocation =
+                    revocation.or(machine.unsynced_revocation).filter(|_| !is_synced);
+                answers.extend(responder.map(|responder| (responder, outcome)));
+                if began.elapsed() >= APPLY_FOR_MAX {
+                    break;
+                }
+            }
+            if machine.state.now() != time_before {
+                machine.time_since = Instant::now();
+            }
+            let changes = machine.state.take_changes();
+            if let Some(settings) = machine.state.settings().filter(|_| changes.settings) {
+                self.shared.identity.times.adopt(settings);
+            }
+            if let Some(unwritten) = self.shared.unwritten().as_mut() {
+                unwritten.add(&changes);
+            }
+            (machine.state.applied(), changes, machine.unix_origin_ms, machine.up())
+        };
+        self.shared.set_up(up);
+        let transitions = applied_entries.iter().flat_map(|entry| &entry.transitions);
+        let moved = transitions.filter(|transition| {
+            matches!(transition.kind, TransitionKind::Orphaned { .. } | TransitionKind::Reclaimed { .. })
+        });
+        self.writer.changed(moved.count()).map_err(io::Error::other)?;
+        let are_new = applied.map(|applied| applied.index) > self.shared.replays_through;
+        if are_new {
+            self.shared.events.push(events, unix_origin_ms);
+            for entry in &applied_entries {
+                entry.transitions.iter().for_each(|transition| self.shared.reclaims.add(transition));
+                self.shared.reclaims.add_refused(entry.command(), &entry.outcome);
+            }
+        } else {
+            self.shared.events.replay(events, unix_origin_ms);
+        }
+        self.shared.history.apply(&applied_entries);
+        self.shared.failovers.apply(&applied_entries, are_new);
+        let change = StateChange::Applied { upto: applied, entries: applied_entries, changes };
+        self.shared.publish(applied, change);
+        answers.into_iter().for_each(|(responder, outcome)| responder.send(outcome));
+        // The receiver is gone if the leader has answered, or the request was abandoned.
+        own_answers.into_iter().for_each(|(answer, decided)| drop(answer.send(decided)));
+        Ok(())
+    }
+
+    fn snapshot(&self) -> SnapshotOf<TypeConfig, SnapshotState> {
+        let machine = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner);
+        SnapshotOf::<TypeConfig, _> {
+            meta: machine.snapshot_meta(),
+            snapshot: SnapshotState::Copy(Box::new(machine.state.snapshot())),
+        }
+    }
+}
+
+/// The SMB service that loses its clients by what an event announces.
+fn lost_clients(event: &Event) -> Option<Owner> {
+    match event.kind {
+        EventKind::NodeDown { owner, .. } | EventKind::NodeDrained { owner } => Some(owner),
+        _ => None,
+    }
+}
+
+/// The content of a snapshot. A snapshot from a peer is decoded and checked when it is received, because
+/// openraft stops a node whose state machine cannot install it.
+#[derive(Clone, Debug)]
+pub(super) enum SnapshotState {
+    /// No copy, but the applied state itself. openraft takes such a snapshot only to know how far it may
+    /// purge the log.
+    Applied,
+    /// A copy for a peer.
+    Copy(Box<Snapshot>),
+    /// A state that was received from a peer.
+    Whole(Box<State>),
+}
+
+impl SnapshotState {
+    /// Converts this to a state. Fails for [`Self::Applied`].
+    fn into_state(self, limits: Limits) -> io::Result<Box<State>> {
+        match self {
+            Self::Whole(state) => Ok(state),
+            _ => State::from_records(limits, self.into_snapshot()?.into_records())
+                .map(Box::new)
+                .map_err(io::Error::other),
+        }
+    }
+
+    /// Converts this to records for a peer. Fails for [`Self::Applied`].
+    pub(super) fn into_snapshot(self) -> io::Result<Snapshot> {
+        match self {
+            Self::Copy(snapshot) => Ok(*snapshot),
+            Self::Whole(state) => Ok(state.snapshot()),
+            Self::Applied => {
+                Err(io::Error::other("a snapshot that was taken to purge the log has no copy of the state"))
+            }
+        }
+    }
+}
+
+impl Machine {
+    fn new(state: State, membership: StoredMembership) -> Self {
+        // A state does not say what its newest entries have done.
+        let unsynced_revocation = state.applied().map(|applied| applied.index);
+        Self { state, membership, time_since: Instant::now(), unix_origin_ms: 0, unsynced_revocation }
+    }
+
+    fn decode(applied: Applied, limits: Limits) -> Result<Self, DecodeError> {
+        let meta: pb::AppliedMeta = decode_stored("AppliedMeta", &applied.meta)?;
+        let state_meta = Record::Meta {
+            applied: meta.applied.map(Into::into),
+            now: statedb::Timestamp(meta.now_ms),
+            next_event: meta.next_event,
+        };
+        let mut records = vec![state_meta];
+        for stored in applied.records {
+            records.push(proto::convert::decode::<pb::Record, _>("Record", &stored.value)?);
+        }
+        let membership = required("AppliedMeta", "membership", meta.membership)?;
+        let state = State::from_records(limits, records).map_err(DecodeError::State)?;
+        let membership = convert::stored_membership_from_pb(membership)?;
+        Ok(Self { unix_origin_ms: meta.unix_origin_ms, ..Self::new(state, membership) })
+    }
+
+    /// The incarnations that are up, at most one for each node.
+    fn up(&self) -> BTreeMap<NodeId, Incarnation> {
+        let up = self.state.nodes().filter(|(_, node)| node.state == NodeState::Up);
+        up.map(|(id, node)| (id, node.incarnation)).collect()
+    }
+
+    fn snapshot_meta(&self) -> SnapshotMetaOf<TypeConfig> {
+        SnapshotMetaOf::<TypeConfig> {
+            last_log_id: self.state.applied().map(convert::log_id),
+            last_membership: self.membership.clone(),
+        }
+    }
+
+    fn meta(&self) -> Meta {
+        let message = pb::AppliedMeta {
+            applied: self.state.applied().map(Into::into),
+            now_ms: self.state.now().0,
+            next_event: self.state.next_event(),
+            membership: Some(convert::stored_membership_to_pb(&self.membership)),
+            unix_origin_ms: self.unix_origin_ms,
+        };
+        Meta {
+            applied_index: self.state.applied().map(|log_id| log_id.index),
+            encoded: message.encode_to_vec(),
+        }
+    }
+
+    /// The current records of all changes except the opens. `None` for a record that was removed.
+    fn records(&self, changes: &Changes) -> Vec<(RecordKey, Option<Record>)> {
+        let state = &self.state;
+        let nodes = changes.nodes.iter().map(|id| {
+            let record = state.node(*id).map(|node| Record::Node(*id, node.clone()));
+            (RecordKey::of_node(*id), record)
+        });
+        let shares = changes.shares.iter().map(|name| {
+            let record = state.serving_node(name).map(|serving| Record::Share(name.clone(), serving));
+            (RecordKey::of_share(name), record)
+        });
+        let directories = changes.shares.iter().map(|name| {
+            let directories = state.directories_of(name).cloned();
+            (
+                RecordKey::of_directories(name),
+                directories.map(|known| Record::Directories(name.clone(), known)),
+            )
+        });
+        let breaks = changes.breaks.iter().map(|target| {
+            let record = state.break_under_way(*target).map(|under_way| Record::Break(*target, under_way));
+            (RecordKey::of_break(*target), record)
+        });
+        let waiting = changes.waiting.iter().map(|index| {
+            let record =
+                state.waiting_request(*index).map(|waiting| Record::Waiting(Box::new(waiting.clone())));
+            (RecordKey::of_waiting(*index), record)
+        });
+        let deletes = changes.deletes.iter().map(|file| {
+            let record = state.delete_pending(*file).map(|pending| Record::Delete(*file, pending.clone()));
+            (RecordKey::of_delete(*file), record)
+        });
+        let addresses = changes.public_addresses.iter().map(|address| {
+            let record = state.address_owner(address).map(|owner| Record::Address(address.clone(), owner));
+            (RecordKey::of_address(address), record)
+        });
+        let settings = changes
+            .settings
+            .then(|| (RecordKey::of_settings(), state.settings().copied().map(Record::Settings)));
+        nodes
+            .chain(shares)
+            .chain(directories)
+            .chain(breaks)
+            .chain(waiting)
+            .chain(deletes)
+            .chain(addresses)
+            .chain(settings)
+            .collect()
+    }
+}
+
+fn encode(record: &Record) -> Vec<u8> {
+    pb::Record::from(record).encode_to_vec()
+}
+
+/// The stored form of a record. `None` for the meta record, which is stored separately.
+fn stored_record(record: &Record) -> Option<StoredRecord> {
+    let RecordKey { table, key } = match record {
+        Record::Meta { .. } => return None,
+        Record::Node(id, _) => RecordKey::of_node(*id),
+        Record::Share(name, _) => RecordKey::of_share(name),
+        Record::Directories(name, _) => RecordKey::of_directories(name),
+        Record::Open(open) => RecordKey::of_open(open.description.durable_file_id),
+        Record::Break(target, _) => RecordKey::of_break(*target),
+        Record::Waiting(waiting) => RecordKey::of_waiting(waiting.index),
+        Record::Delete(file, _) => RecordKey::of_delete(*file),
+        Record::Address(address, _) => RecordKey::of_address(address),
+        Record::Settings(_) => RecordKey::of_settings(),
+    };
+    Some(StoredRecord { table, key, value: encode(record) })
+}
+
+/// The table and key of a record. Keys are part of the disk format. Numbers are big-endian, so that keys have
+/// the order of the state.
+struct RecordKey {
+    table: Table,
+    key: Vec<u8>,
+}
+
+impl RecordKey {
+    fn of_node(id: NodeId) -> Self {
+        Self { table: NODES, key: id.0.to_be_bytes().to_vec() }
+    }
+
+    fn of_share(name: &ShareName) -> Self {
+        Self { table: SHARES, key: name.as_str().as_bytes().to_vec() }
+    }
+
+    fn of_directories(name: &ShareName) -> Self {
+        Self { table: DIRECTORIES, key: name.as_str().as_bytes().to_vec() }
+    }
+
+    fn of_open(id: DurableFileId) -> Self {
+        Self { table: OPENS, key: id.0.to_be_bytes().to_vec() }
+    }
+
+    /// The keys of oplocks (8 bytes) and leases (32 bytes) have different lengths.
+    fn of_break(target: BreakTarget) -> Self {
+        let key = match target {
+            BreakTarget::Oplock(open) => open.0.to_be_bytes().to_vec(),
+            BreakTarget::Lease(lease) => [lease.client_guid.0, lease.key.0].concat(),
+        };
+        Self { table: BREAKS, key }
+    }
+
+    fn of_waiting(index: u64) -> Self {
+        Self { table: WAITING, key: index.to_be_bytes().to_vec() }
+    }
+
+    fn of_address(address: &PublicAddress) -> Self {
+        Self { table: ADDRESSES, key: address.as_str().as_bytes().to_vec() }
+    }
+
+    /// This table has only one record.
+    fn of_settings() -> Self {
+        Self { table: SETTINGS, key: Vec::new() }
+    }
+
+    fn of_delete(file: FileKey) -> Self {
+        let key = [file.device, file.inode, file.extid].map(u64::to_be_bytes).concat();
+        Self { table: DELETES, key }
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotState;
+    type SnapshotBuilder = Self;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        let machine = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner);
+        Ok((machine.state.applied().map(convert::log_id), machine.membership.clone()))
+    }
+
+    async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
+    where
+        Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
+    {
+        let mut batches = entries.ready_chunks(APPLY_BATCH_MAX);
+        while let Some(batch) = batches.next().await {
+            let mut batch = batch.into_iter().collect::<io::Result<VecDeque<_>>>()?;
+            self.check_version(&batch)?;
+            while !batch.is_empty() {
+                self.shared.is_free().await;
+                self.apply_some(&mut batch)?;
+                if !batch.is_empty() {
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMetaOf<TypeConfig>,
+        snapshot: SnapshotState,
+    ) -> io::Result<()> {
+        let limits = self.shared.read(State::limits);
+        let state_machine = self.clone();
+        // As long as it takes for all opens of the cluster, and others need this thread.
+        let encoding = os::spawn_blocking(move || {
+            let state = snapshot.into_state(limits)?;
+            let stored = state.records().filter_map(|record| stored_record(&record)).collect();
+            state_machine.note_persistent(&state);
+            Ok::<_, io::Error>((state, stored))
+        });
+        let (state, stored) = encoding.await.map_err(io::Error::other)??;
+        let (applied, next_event) = (state.applied(), state.next_event());
+        let machine = Machine::new(*state, meta.last_membership.clone());
+        *self.shared.unwritten() = None;
+        self.writer.replace(machine.meta(), stored).await.map_err(io::Error::other)?;
+        machine.state.settings().into_iter().for_each(|settings| self.shared.identity.times.adopt(settings));
+        let (up, before) = {
+            let mut shared = self.shared.machine.write().unwrap_or_else(PoisonError::into_inner);
+            (machine.up(), std::mem::replace(&mut *shared, machine))
+        };
+        self.shared.set_up(up);
+        // Dropping the old state takes long, too, if there are many opens.
+        drop(os::spawn_blocking(move || drop(before)));
+        *self.shared.unwritten() = Some(Changes::default());
+        self.shared.events.restart(next_event);
+        self.shared.failovers.replaced();
+        self.shared.publish(applied, StateChange::Replaced);
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotState>>> {
+        let snapshot = self.snapshot();
+        Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
+    }
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
+    type SnapshotData = SnapshotState;
+
+    /// Only tells openraft how far it may purge the log. The log itself makes sure that the stored copy has
+    /// the effects of the entries that it purges.
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotState>> {
+        let meta = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner).snapshot_meta();
+        Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotState::Applied })
+    }
+}
+
+/// A [`LoadError`] that does not know the directory yet.
+enum DecodeError {
+    Record(WireError),
+    State(statedb::SnapshotError),
+}
+
+impl From<WireError> for DecodeError {
+    fn from(error: WireError) -> Self {
+        Self::Record(error)
+    }
+}
+
+impl DecodeError {
+    fn at(self, path: std::path::PathBuf) -> LoadError {
+        match self {
+            Self::Record(source) => LoadError::Record { path, source },
+            Self::State(source) => LoadError::State { path, source },
+        }
+    }
+}

@@ -1,0 +1,479 @@
+//! The service lease: the time until which this node's SMB service may serve.
+//!
+//! The lease prevents two nodes from serving the same open. A node extends its lease by answers of the
+//! leader, which a quorum follows. Its SMB service ends when the lease ends. The leader declares a node down
+//! only after every lease that the node can have is over. A lease counts from the moment at which the node
+//! *asked*, which is no later than the moment at which the leader received the question. So a slow answer
+//! shortens a lease, and never lengthens it.
+//!
+//! The liveness thread ([`crate::cluster::liveness`]) extends the lease. Nothing here waits: the locks are
+//! held for a few instructions, and the page that `smbd` reads is written by atomic stores.
+
+use std::ops::{Add, Sub};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use frame::page::now_ns;
+use frame::{BoundService, LeaseWriter, PageError};
+use nix::time::{ClockId, clock_gettime};
+use samba::proc_stat::ProcStat;
+use statedb::{Incarnation, Instance, NodeId, Owner};
+use tokio::sync::watch;
+use tracing::{error, info, warn};
+
+use crate::api::metrics::add_one;
+
+/// How long restarted sidecars may continue the lease of an SMB service without serving it. To load a million
+/// opens takes 10 s. If the sidecar cannot start, another node has to take over.
+const RESUMED_FOR_MAX: Duration = Duration::from_secs(30);
+
+/// An instant on the clock that measures leases, the clock of the page that this node shares with `smbd`
+/// ([`frame::page::now_ns`]). It is the same for all processes of a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LeaseInstant(u64);
+
+impl LeaseInstant {
+    /// The instant with this value of the clock, in nanoseconds.
+    #[must_use]
+    pub fn from_ns(ns: u64) -> Self {
+        Self(ns)
+    }
+
+    /// The value of the clock at this instant, in nanoseconds.
+    #[must_use]
+    pub fn as_ns(self) -> u64 {
+        self.0
+    }
+
+    /// The current instant.
+    #[must_use]
+    pub fn now() -> Self {
+        Self(now_ns())
+    }
+
+    /// The time from `earlier` to this instant. Zero if `earlier` is later.
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Duration {
+        Duration::from_nanos(self.0.saturating_sub(earlier.0))
+    }
+
+    /// The time since this instant. Zero if it is in the future.
+    #[must_use]
+    pub fn elapsed(self) -> Duration {
+        Self::now().since(self)
+    }
+
+    /// The time until this instant. Zero if it has passed.
+    #[must_use]
+    pub fn left(self) -> Duration {
+        self.since(Self::now())
+    }
+
+    /// The same instant on the clock of [`Instant`], for timers.
+    #[must_use]
+    pub fn instant(self) -> Instant {
+        Instant::now() + self.left()
+    }
+
+    /// The same instant on `CLOCK_MONOTONIC`, in nanoseconds, for SMB servers that attach over gRPC.
+    ///
+    /// # Panics
+    ///
+    /// Never: the kernel has such a clock.
+    #[must_use]
+    pub fn monotonic_ns(self) -> u64 {
+        let clock = clock_gettime(ClockId::CLOCK_MONOTONIC).expect("the kernel has a monotonic clock");
+        u64::try_from((Duration::from(clock) + self.left()).as_nanos()).unwrap_or(u64::MAX)
+    }
+}
+
+impl Add<Duration> for LeaseInstant {
+    type Output = Self;
+
+    fn add(self, length: Duration) -> Self {
+        Self(self.0.saturating_add(u64::try_from(length.as_nanos()).unwrap_or(u64::MAX)))
+    }
+}
+
+impl Sub<Duration> for LeaseInstant {
+    type Output = Self;
+
+    fn sub(self, length: Duration) -> Self {
+        Self(self.0.saturating_sub(u64::try_from(length.as_nanos()).unwrap_or(u64::MAX)))
+    }
+}
+
+/// The incarnation of this node's SMB service that may serve, and the end of its lease.
+#[derive(Debug)]
+pub struct ServiceLease {
+    owner: watch::Sender<Option<Owner>>,
+    until: watch::Sender<Option<LeaseInstant>>,
+    /// The last incarnation that was declared down while it still asked for its lease.
+    fenced: watch::Sender<Option<Owner>>,
+    times_fenced: AtomicU64,
+    /// The page from which the SMB service reads its lease. `None` until there is a service.
+    page: Mutex<Option<Page>>,
+    resumed: OnceLock<Resumed>,
+}
+
+/// A file with the instant since which restarted sidecars have continued a lease, but not served.
+#[derive(Debug)]
+struct Resumed(PathBuf);
+
+impl Resumed {
+    /// The file beside the page at `path`.
+    fn beside(path: &Path) -> Self {
+        let mut path = path.as_os_str().to_owned();
+        path.push(".resumed");
+        Self(path.into())
+    }
+
+    /// Whether the lease may be continued once more.
+    fn may_continue(&self, now: LeaseInstant) -> bool {
+        let since = fs::read_to_string(&self.0).ok().and_then(|since| since.parse().ok());
+        // After a restart of the machine the clock has begun anew.
+        if let Some(since) = since.map(LeaseInstant).filter(|since| *since <= now) {
+            return now.since(since) < RESUMED_FOR_MAX;
+        }
+        if let Err(error) = fs::write(&self.0, now.0.to_string()) {
+            warn!(path = %self.0.display(), %error, "cannot write a file: if the sidecar cannot start, no other node may take over");
+        }
+        true
+    }
+
+    fn end(&self) {
+        match fs::remove_file(&self.0) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                warn!(path = %self.0.display(), %error, "cannot remove a file: after a later restart, this node's SMB service may end");
+            }
+            _ => {}
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Page {
+    writer: LeaseWriter,
+    /// The incarnation whose lease the page shows.
+    bound: Option<Owner>,
+}
+
+impl Page {
+    fn unbind(&mut self) {
+        self.writer.unbind();
+        self.bound = None;
+    }
+}
+
+impl Default for ServiceLease {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl ServiceLease {
+    /// A lease under which no service may serve yet.
+    #[must_use]
+    pub fn new() -> Self {
+        Self {
+            owner: watch::Sender::new(None),
+            until: watch::Sender::new(None),
+            fenced: watch::Sender::new(None),
+            times_fenced: AtomicU64::new(0),
+            page: Mutex::new(None),
+            resumed: OnceLock::new(),
+        }
+    }
+
+    /// Continues the lease in the page at `path`, which an earlier run of this process has left, if its SMB
+    /// service is still running. So the service can continue while this process loads its state. Returns the
+    /// incarnation and its main process. The caller must watch for the end of that process.
+    ///
+    /// # Errors
+    ///
+    /// If the page exists but cannot be read.
+    pub fn resume(&self, path: &Path, node: NodeId) -> Result<Option<(Owner, u32)>, PageError> {
+        let resumed = self.resumed.get_or_init(|| Resumed::beside(path));
+        let Some(writer) = LeaseWriter::open(path)? else { return Ok(None) };
+        let Some(lease) = writer.current() else { return Ok(None) };
+        let until = LeaseInstant(lease.deadline_ns);
+        // Process ids are reused, so the start time must match, too.
+        let main_process = ProcStat::of(lease.main_process.into()).ok().flatten();
+        let lives = main_process
+            .is_some_and(|stat| !stat.has_ended && stat.started_at == lease.main_process_started_at);
+        if !lives || until.left().is_zero() {
+            return Ok(None);
+        }
+        if !resumed.may_continue(LeaseInstant::now()) {
+            error!(
+                "the SMB service loses its lease, and another node takes over: restarted sidecars have not been able to serve it for {RESUMED_FOR_MAX:?}; see the errors above"
+            );
+            return Ok(None);
+        }
+        let owner = Owner { node, incarnation: Incarnation(lease.incarnation) };
+        *self.page() = Some(Page { writer, bound: Some(owner) });
+        self.until.send_replace(Some(until));
+        self.owner.send_replace(Some(owner));
+        info!(incarnation = %owner.incarnation, "the SMB service is still running after the restart of this process, and keeps its lease");
+        Ok(Some((owner, lease.main_process)))
+    }
+
+    /// Notes that this process serves the SMB service again.
+    pub fn serves_again(&self) {
+        if let Some(resumed) = self.resumed.get() {
+            resumed.end();
+        }
+    }
+
+    /// Sets the page from which the SMB service reads its lease.
+    pub fn show_in(&self, writer: LeaseWriter) {
+        let mut page = self.page();
+        let bound = page.as_ref().and_then(|page| page.bound);
+        *page = Some(Page { writer, bound });
+    }
+
+    /// Lets the processes of an instance serve as long as the lease of `owner` lasts. No effect if `owner` is
+    /// not the current incarnation.
+    pub fn bind(&self, owner: Owner, instance: Instance, main_process: u32) {
+        let started_at = ProcStat::of(main_process.into()).ok().flatten().map_or(0, |stat| stat.started_at);
+        let service = BoundService {
+            instance: instance.0,
+            incarnation: owner.incarnation.0,
+            main_process,
+            main_process_started_at: started_at,
+        };
+        let mut page = self.page();
+        let until = *self.until.borrow();
+        if let (Some(page), Some(until)) = (page.as_mut(), until)
+            && *self.owner.borrow() == Some(owner)
+        {
+            page.writer.bind(&service, until.0);
+            page.bound = Some(owner);
+        }
+    }
+
+    /// Ends every process that serves under the lease in the page.
+    pub fn unbind(&self) {
+        if let Some(page) = self.page().as_mut() {
+            page.unbind();
+        }
+    }
+
+    /// The main process of the SMB service that may serve now. `None` if there is no such service, or if its
+    /// process is unknown.
+    #[must_use]
+    pub fn main_process(&self) -> Option<u32> {
+        let lease = self.page().as_ref()?.writer.current()?;
+        Some(lease.main_process).filter(|pid| *pid != 0)
+    }
+
+    /// Starts an incarnation. It may serve from the first answer of the leader on. If it already has the
+    /// lease, nothing changes.
+    pub fn begin(&self, owner: Owner) {
+        // Locked, so that no extension for the previous incarnation comes between the two changes.
+        let _page = self.page();
+        if *self.owner.borrow() != Some(owner) {
+            self.until.send_replace(None);
+            self.owner.send_replace(Some(owner));
+        }
+    }
+
+    /// Ends an incarnation. No effect if another one has begun. Returns the end of its lease: processes that
+    /// have already read it in the page may serve until then.
+    pub fn end(&self, owner: Owner) -> Option<LeaseInstant> {
+        let mut page = self.page();
+        let ended =
+            self.owner.send_if_modified(|current| current.take_if(|current| *current == owner).is_some());
+        if !ended {
+            return None;
+        }
+        if let Some(page) = page.as_mut().filter(|page| page.bound == Some(owner)) {
+            page.unbind();
+        }
+        self.until.send_replace(None)
+    }
+
+    /// Ends an incarnation that the cluster has declared down. Its processes end at once.
+    pub fn fence(&self, owner: Owner) {
+        let is_current = *self.owner.borrow() == Some(owner);
+        self.end(owner);
+        if is_current {
+            add_one(&self.times_fenced);
+            self.fenced.send_replace(Some(owner));
+        }
+    }
+
+    /// How many incarnations the cluster has declared down while they still asked for their lease.
+    #[must_use]
+    pub fn times_fenced(&self) -> &AtomicU64 {
+        &self.times_fenced
+    }
+
+    /// Extends the lease of `owner` by an answer of the leader.
+    ///
+    /// `asked_at` is when this node asked. `quorum_age` is how long before the answer a quorum had last
+    /// confirmed the leader. `length` is the length of the lease, counted from that confirmation. An older
+    /// answer that arrives late has no effect, nor has an answer for an incarnation that is over.
+    pub fn extend(&self, owner: Owner, asked_at: LeaseInstant, quorum_age: Duration, length: Duration) {
+        // Locked until the new end is set, so that [`Self::end`] cannot come in between.
+        let page = self.page();
+        if *self.owner.borrow() != Some(owner) {
+            return;
+        }
+        let offered = asked_at - quorum_age + length;
+        let is_later = self.until.send_if_modified(|until| {
+            let is_later = Some(offered) > *until;
+            if is_later {
+                *until = Some(offered);
+            }
+            is_later
+        });
+        if let Some(page) = page.as_ref().filter(|page| is_later && page.bound == Some(owner)) {
+            page.writer.extend(offered.0);
+        }
+    }
+
+    /// The current incarnation, and its changes.
+    #[must_use]
+    pub fn owner(&self) -> watch::Receiver<Option<Owner>> {
+        self.owner.subscribe()
+    }
+
+    /// The end of the lease, and its extensions.
+    #[must_use]
+    pub fn until(&self) -> watch::Receiver<Option<LeaseInstant>> {
+        self.until.subscribe()
+    }
+
+    /// Calls `fence` for each incarnation that the cluster declares down. Its lease is over by then, and
+    /// `fence` must end its processes. Never returns.
+    pub async fn run_fencing(&self, fence: impl Fn(Owner)) {
+        let mut fenced = self.fenced.subscribe();
+        // The sender lives in `self`, so the wait cannot end with an error.
+        while fenced.changed().await.is_ok() {
+            let owner = *fenced.borrow_and_update();
+            owner.into_iter().for_each(&fence);
+        }
+    }
+
+    fn page(&self) -> MutexGuard<'_, Option<Page>> {
+        self.page.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FENCE: Duration = Duration::from_millis(400);
+    const OWNER: Owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
+
+    fn leased() -> ServiceLease {
+        let lease = ServiceLease::new();
+        lease.begin(OWNER);
+        lease
+    }
+
+    fn until(lease: &ServiceLease) -> Option<LeaseInstant> {
+        *lease.until().borrow()
+    }
+
+    #[test]
+    fn a_slow_answer_does_not_lengthen_the_lease() {
+        let lease = leased();
+        let asked_at = LeaseInstant::now();
+        // The lease counts from the question, no matter when this is called.
+        lease.extend(OWNER, asked_at, Duration::ZERO, FENCE);
+        assert_eq!(until(&lease), Some(asked_at + FENCE));
+    }
+
+    #[test]
+    fn the_age_of_the_quorum_shortens_the_lease() {
+        let lease = leased();
+        let asked_at = LeaseInstant::now() + Duration::from_secs(10);
+        let age = Duration::from_millis(150);
+        lease.extend(OWNER, asked_at, age, FENCE);
+        assert_eq!(until(&lease), Some(asked_at - age + FENCE));
+    }
+
+    #[test]
+    fn an_older_answer_changes_nothing() {
+        let lease = leased();
+        let asked_at = LeaseInstant::now();
+        lease.extend(OWNER, asked_at + Duration::from_millis(40), Duration::ZERO, FENCE);
+        let newer = until(&lease);
+        lease.extend(OWNER, asked_at, Duration::ZERO, FENCE);
+        assert_eq!(until(&lease), newer);
+    }
+
+    #[test]
+    fn an_answer_for_an_incarnation_that_is_over_extends_nothing() {
+        let lease = leased();
+        lease.end(OWNER);
+        lease.extend(OWNER, LeaseInstant::now(), Duration::ZERO, FENCE);
+        assert_eq!(until(&lease), None);
+
+        let successor = Owner { incarnation: Incarnation(2), ..OWNER };
+        lease.begin(successor);
+        lease.extend(OWNER, LeaseInstant::now(), Duration::ZERO, FENCE);
+        assert_eq!(until(&lease), None);
+    }
+
+    #[test]
+    fn a_restart_continues_the_lease_of_a_running_service() {
+        let dir = tempfile::tempdir().expect("a directory");
+        frame::make_private_dir(dir.path()).expect("a private directory");
+        let path = dir.path().join(frame::PAGE_FILE);
+        let limits = frame::Limits { fence_tick_ns: 1, open_global_durable_min_len: 1 };
+        let page = frame::PageWriter::open(&path, limits).expect("a page");
+        let before = leased();
+        before.show_in(page.lease());
+        before.extend(OWNER, LeaseInstant::now() + Duration::from_secs(60), Duration::ZERO, FENCE);
+        before.bind(OWNER, Instance([7; 16]), std::process::id());
+
+        let after = ServiceLease::new();
+        let resumed = after.resume(&path, OWNER.node).expect("the page can be read");
+        assert_eq!(resumed, Some((OWNER, std::process::id())));
+        assert_eq!((*after.owner().borrow(), until(&after)), (Some(OWNER), until(&before)));
+        // The service registers again without an interruption.
+        after.begin(OWNER);
+        assert_eq!(until(&after), until(&before));
+
+        // No process has the id 0.
+        before.bind(OWNER, Instance([7; 16]), 0);
+        let after = ServiceLease::new();
+        assert_eq!(after.resume(&path, OWNER.node).expect("the page can be read"), None);
+        assert_eq!(*after.owner().borrow(), None, "its service has ended");
+    }
+
+    #[test]
+    fn fencing_clears_the_page_and_reports_the_incarnation() {
+        let dir = tempfile::tempdir().expect("a directory");
+        frame::make_private_dir(dir.path()).expect("a private directory");
+        let limits = frame::Limits { fence_tick_ns: 1, open_global_durable_min_len: 1 };
+        let page = frame::PageWriter::open(&dir.path().join(frame::PAGE_FILE), limits).expect("a page");
+        let lease = leased();
+        lease.show_in(page.lease());
+        lease.extend(OWNER, LeaseInstant::now(), Duration::ZERO, FENCE);
+        lease.bind(OWNER, Instance([7; 16]), std::process::id());
+        assert!(page.lease().current().is_some());
+        lease.fence(OWNER);
+        assert_eq!((page.lease().current(), *lease.fenced.borrow()), (None, Some(OWNER)));
+    }
+
+    #[test]
+    fn restarted_sidecars_continue_a_lease_for_a_limited_time() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let resumed = Resumed::beside(&dir.path().join("page"));
+        let start = LeaseInstant(1);
+        assert!(resumed.may_continue(start));
+        assert!(resumed.may_continue(start + RESUMED_FOR_MAX / 2));
+        assert!(!resumed.may_continue(start + RESUMED_FOR_MAX));
+        resumed.end();
+        assert!(resumed.may_continue(start + 2 * RESUMED_FOR_MAX));
+        assert!(resumed.may_continue(start), "the clock has begun anew");
+    }
+}

@@ -1,0 +1,318 @@
+//! The cluster's settings at this node: the times and limits in effect, and how they change.
+//!
+//! The settings are part of the replicated state. Module `settings` of [`statedb::state`] explains why
+//! changing them is safe. `[cluster.timing]` and `[cluster.limits]` of the configuration only apply to a new
+//! cluster. `propose_changes` proposes them, and completes changes.
+//!
+//! The liveness thread needs the times, but must never wait for the state. So [`CurrentTimes`] has a copy of
+//! the newest times, and of the cluster version.
+
+use std::sync::Weak;
+use std::time::{Duration, Instant};
+
+use statedb::{
+    ChangeSettings, ClusterVersion, Command, Limits, Millis, Outcome, Settings, SettingsChange, Timing,
+};
+use tokio::sync::watch;
+use tracing::{debug, info};
+
+use crate::cluster::raft::RaftNode;
+use crate::config::{self, ClusterConfig, LimitsConfig, Problems};
+
+/// Times and limits by their names in the configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Values {
+    /// `[cluster.timing]`.
+    pub timing: config::Timing,
+    /// `[cluster.limits]`.
+    pub limits: LimitsConfig,
+}
+
+impl Values {
+    /// The values of the configuration file.
+    #[must_use]
+    pub fn of_file(config: &ClusterConfig) -> Self {
+        Self { timing: config.timing, limits: config.limits }
+    }
+
+    /// The values on which the cluster has agreed.
+    #[must_use]
+    pub fn of_cluster(settings: &Settings) -> Self {
+        Self { timing: settings.timing.into(), limits: settings.limits.into() }
+    }
+
+    fn fields(&mut self) -> [(&'static str, &mut u64); 13] {
+        let Self { timing, limits } = self;
+        [
+            ("heartbeat_interval_ms", &mut timing.heartbeat_interval_ms),
+            ("leader_lease_ms", &mut timing.leader_lease_ms),
+            ("disk_sync_max_ms", &mut timing.disk_sync_max_ms),
+            ("self_fence_after_ms", &mut timing.self_fence_after_ms),
+            ("clock_skew_max_ms", &mut timing.clock_skew_max_ms),
+            ("node_down_after_ms", &mut timing.node_down_after_ms),
+            ("opens_max", &mut limits.opens_max),
+            ("waiting_max", &mut limits.waiting_max),
+            ("locks_max", &mut limits.locks_max),
+            ("break_timeout_ms", &mut limits.break_timeout_ms),
+            ("persistent_oplock_break_timeout_ms", &mut limits.persistent_oplock_break_timeout_ms),
+            ("persistent_lease_break_timeout_ms", &mut limits.persistent_lease_break_timeout_ms),
+            ("resiliency_timeout_max_ms", &mut limits.resiliency_timeout_max_ms),
+        ]
+    }
+
+    /// All values with their names, in the order of the sample configuration.
+    #[must_use]
+    pub fn named(mut self) -> Vec<(&'static str, u64)> {
+        self.fields().map(|(name, value)| (name, *value)).into()
+    }
+
+    /// These values with some of them changed.
+    ///
+    /// # Errors
+    ///
+    /// All problems of the result, by the rules of the configuration file.
+    pub fn with<'a>(mut self, changed: impl IntoIterator<Item = (&'a str, u64)>) -> Result<Self, Problems> {
+        let mut problems = Vec::new();
+        for (name, value) in changed {
+            match self.fields().into_iter().find(|(known, _)| *known == name) {
+                Some((_, field)) => *field = value,
+                None => problems
+                    .push(format!("{name}: there is no such setting; `holdfast settings show` lists them")),
+            }
+        }
+        self.timing.problems(&mut problems);
+        self.limits.problems(&mut problems);
+        if problems.is_empty() { Ok(self) } else { Err(Problems(problems)) }
+    }
+
+    /// Describes the differences from the values on which the cluster has agreed. `None` if there are none.
+    #[must_use]
+    pub fn difference_from(self, agreed: Self) -> Option<String> {
+        let both = self.named().into_iter().zip(agreed.named());
+        let different = both.filter(|((_, here), (_, agreed))| here != agreed);
+        let different =
+            different.map(|((name, here), (_, agreed))| format!("{name} = {here}, the cluster has {agreed}"));
+        let different: Vec<_> = different.collect();
+        (!different.is_empty()).then(|| different.join("; "))
+    }
+}
+
+impl From<Values> for SettingsChange {
+    fn from(values: Values) -> Self {
+        Self::Set { timing: values.timing.into(), limits: values.limits.into() }
+    }
+}
+
+/// How often [`propose_changes`] checks whether there is something to do.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The times in effect. [`config::Timing`] explains each of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Times {
+    timing: Timing,
+    node_down_after_election: Millis,
+}
+
+impl Times {
+    /// How often each node sends a heartbeat to every other node.
+    #[must_use]
+    pub fn heartbeat_interval(&self) -> Duration {
+        Duration::from_millis(self.timing.heartbeat_interval.0)
+    }
+
+    /// After a heartbeat of its leader, a follower votes for no other node for this time.
+    #[must_use]
+    pub fn leader_lease(&self) -> Duration {
+        Duration::from_millis(self.timing.leader_lease.0)
+    }
+
+    /// How long one sync of the log may take.
+    #[must_use]
+    pub fn disk_sync_max(&self) -> Duration {
+        Duration::from_millis(self.timing.disk_sync_max.0)
+    }
+
+    /// See [`Timing::leaderless_at_most`].
+    #[must_use]
+    pub fn leaderless_at_most(&self) -> Duration {
+        Duration::from_millis(self.timing.leaderless_at_most().0)
+    }
+
+    /// The length of a service lease.
+    #[must_use]
+    pub fn self_fence_after(&self) -> Duration {
+        Duration::from_millis(self.timing.self_fence_after.0)
+    }
+
+    /// The leader declares a node down after not hearing from it for this time. Longer than every service
+    /// lease that may still run.
+    #[must_use]
+    pub fn node_down_after(&self) -> Duration {
+        Duration::from_millis(self.timing.node_down_after.0)
+    }
+
+    /// How long a new leader waits before it may declare a node down that it has not heard.
+    ///
+    /// The last lease that a node got from the old leader counts from a moment at which a quorum confirmed
+    /// that leader. One member of that quorum voted for the new leader, no earlier than `leader_lease` after
+    /// this moment. So this part of `node_down_after` has already passed when the new leader begins.
+    #[must_use]
+    pub fn node_down_after_election(&self) -> Duration {
+        Duration::from_millis(self.node_down_after_election.0)
+    }
+
+    /// The longest time until a silent node is declared down. The worst case: the leader dies just before its
+    /// verdict, and the next leader waits again.
+    #[must_use]
+    pub fn verdict_within(&self) -> Duration {
+        self.node_down_after() + self.leaderless_at_most() + self.node_down_after_election()
+    }
+}
+
+impl From<&Settings> for Times {
+    fn from(settings: &Settings) -> Self {
+        Self { timing: settings.in_force(), node_down_after_election: settings.node_down_after_election() }
+    }
+}
+
+/// The times of a cluster that never had others.
+impl From<Timing> for Times {
+    fn from(timing: Timing) -> Self {
+        let node_down_after_election = timing.node_down_after.0.saturating_sub(timing.leader_lease.0);
+        Self { timing, node_down_after_election: Millis(node_down_after_election) }
+    }
+}
+
+/// The newest times and the cluster version, for every thread. Reading takes a lock that is only held for a
+/// few instructions.
+#[derive(Clone, Debug)]
+pub struct CurrentTimes(watch::Sender<Newest>);
+
+#[derive(Clone, Copy, Debug)]
+struct Newest {
+    times: Times,
+    version: ClusterVersion,
+    /// Whether the cluster has agreed on them. Before that, they come from this node's configuration file.
+    is_agreed: bool,
+}
+
+impl CurrentTimes {
+    /// Starts with the times of the configuration file, until those of the cluster are known.
+    #[must_use]
+    pub fn of_file(timing: Timing) -> Self {
+        let version = ClusterVersion::default();
+        Self(watch::Sender::new(Newest { times: timing.into(), version, is_agreed: false }))
+    }
+
+    /// The times in effect.
+    #[must_use]
+    pub fn now(&self) -> Times {
+        self.0.borrow().times
+    }
+
+    /// The version of the cluster, as far as this node has applied its log.
+    #[must_use]
+    pub fn version(&self) -> ClusterVersion {
+        self.0.borrow().version
+    }
+
+    /// Whether the cluster has settings, as far as this node has applied its log. Without them no lease is
+    /// granted.
+    #[must_use]
+    pub fn are_agreed(&self) -> bool {
+        self.0.borrow().is_agreed
+    }
+
+    /// Takes over settings that this node has applied.
+    pub(crate) fn adopt(&self, settings: &Settings) {
+        let times = Times::from(settings);
+        let version = settings.version;
+        let before = self.0.send_replace(Newest { times, version, is_agreed: true });
+        if before.times != times || !before.is_agreed {
+            info!(times = %settings.in_force(), is_settled = settings.earlier.is_none(), "the times of the cluster have changed");
+        }
+        if before.version != version {
+            info!(%version, "the version of the cluster has changed: every node supports this one");
+        }
+    }
+}
+
+/// While this node leads, proposes the first settings of a new cluster, completes a change of times when the
+/// earlier ones no longer apply, and raises the cluster version when every node supports a newer one. Ends
+/// with the node.
+pub(crate) async fn propose_changes(raft: Weak<RaftNode>, first: (Timing, Limits)) {
+    // The term in which this node leads and the log index of the newest settings, and since when both are
+    // unchanged.
+    let mut led: Option<((u64, Option<u64>), Instant)> = None;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let Some(raft) = raft.upgrade() else { return };
+        let Some(leading) = raft.leading().filter(|leading| leading.caught_up) else {
+            led = None;
+            continue;
+        };
+        let settings = raft.read(|state| state.settings().copied());
+        let after = settings.map(|settings| settings.changed_at);
+        let with = (leading.term, after);
+        let since = match led {
+            Some((led_with, since)) if led_with == with => since,
+            _ => led.insert((with, Instant::now())).1,
+        };
+        let change = match settings {
+            None => SettingsChange::Set { timing: first.0, limits: first.1 },
+            Some(settings) => match settings.settles_after() {
+                Some(wait) if since.elapsed() >= Duration::from_millis(wait.0) => SettingsChange::Settle,
+                _ => match raft.version_of_all() {
+                    Some(version) if version > settings.version => SettingsChange::Upgrade(version),
+                    _ => continue,
+                },
+            },
+        };
+        let command = Command::ChangeSettings(Box::new(ChangeSettings { after, change }));
+        // The wait was measured by this leader, so no other leader may propose the command.
+        match raft.propose_in_term(leading.term, command).await {
+            Ok((_, Outcome::SettingsChanged)) => {}
+            Ok((_, outcome)) => debug!(%outcome, "the change of settings was refused"),
+            Err(error) => debug!(%error, "the change of settings is not committed yet"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn defaults() -> Values {
+        Values { timing: config::Timing::default(), limits: LimitsConfig::default() }
+    }
+
+    #[test]
+    fn every_setting_of_the_file_has_a_name_here() {
+        let text: String =
+            defaults().named().iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
+        let (timing, limits) = text.split_at(text.find("opens_max").expect("the first limit"));
+        let timing: config::Timing = toml::from_str(timing).expect("all of them are times");
+        let limits: LimitsConfig = toml::from_str(limits).expect("all of them are limits");
+        assert_eq!(Values { timing, limits }, defaults());
+    }
+
+    #[test]
+    fn a_change_is_refused_as_a_whole_with_every_problem() {
+        let Problems(problems) = defaults()
+            .with([("self_fence_after_ms", 550), ("opens_max", 0), ("election_timeout_max_ms", 1)])
+            .expect_err("none of them is right");
+        for expected in ["election_timeout_max_ms: there is no such setting", "550", "opens_max = 0"] {
+            assert!(problems.iter().any(|problem| problem.contains(expected)), "{expected}: {problems:?}");
+        }
+        assert_eq!(problems.len(), 3);
+
+        let slower = defaults().with([("self_fence_after_ms", 5_000), ("node_down_after_ms", 6_000)]);
+        let slower = slower.expect("they are right together");
+        let difference = defaults().difference_from(slower).expect("two values");
+        assert_eq!(
+            difference,
+            "self_fence_after_ms = 530, the cluster has 5000; node_down_after_ms = 600, the cluster has 6000"
+        );
+        assert_eq!(slower.difference_from(slower), None);
+    }
+}

@@ -1,0 +1,499 @@
+//! Turns the records that `smbd` is about to store into requests to the cluster.
+//!
+//! **Commit, then speak.** `smbd` waits in its store until the reply, and its client gets no answer before
+//! that. So the reply is sent only when the cluster has decided. The exception is a CLOSE, which promises the
+//! client nothing.
+//!
+//! This module handles the open's own record: a new open, a claim, the loss of a client, a close. Its
+//! submodules handle the records that several opens share, and what no record contains. Changes that concern
+//! no durable open of a protected share need no commit.
+
+mod breaks;
+mod claims;
+pub(super) mod file_state;
+mod handle_state;
+mod locks;
+mod previous_process;
+mod scavenger;
+mod shared_records;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use frame::{Database, RecordKey};
+use futures::{StreamExt, TryStreamExt, stream};
+use samba::records::{OpenGlobal, ServerId, open_global_key};
+use samba::{CaptureResult, ImageError, OpenImage};
+use statedb::{CreateOptions, DurableFileId, Open, OpenDescription, Outcome, Rejection, Request};
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
+
+use super::connection::{ConnectionError, NewOpen, SmbdConnection};
+use super::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
+use super::orphans::crashed_processes::CrashedProcesses;
+use super::processes::is_ending_or_killed;
+use super::refused::Refused;
+use super::tree_connects::TreeConnect;
+use super::tree_connects::gate::{Gate, GateDecision};
+use crate::cluster::proposer::RequestError;
+
+/// How often a process is asked for records of one new open: share modes, then the lease, then nothing.
+const FETCH_ROUNDS_MAX: usize = 3;
+
+/// The TreeId that the shim reports if its VFS module has not seen the open. Samba uses no such id.
+const NO_TREE_CONNECT: u32 = 0;
+
+/// How many opens of a crashed process are disconnected at the same time.
+const DISCONNECTED_AT_A_TIME: usize = 64;
+
+/// How long a node that has deleted a file may take to report that its opens are closed. That takes a commit,
+/// or the verdict on the node if it dies in between.
+const DELETED_FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Pause before such a grant is requested again. Each refusal sends an event to all listeners.
+const GRANT_RETRY_AFTER: Duration = Duration::from_millis(50);
+
+/// Turns changes of the opens' own records into requests.
+#[derive(Debug)]
+pub struct Capture {
+    opens: Arc<LocalOpens>,
+    gate: Arc<Gate>,
+    crashed_processes: Arc<CrashedProcesses>,
+    /// Index of the newest log entry that disconnected an open of a crashed process.
+    dead_process_index: AtomicU64,
+    /// The last open that each process was allowed to store as disconnected, until its end is dealt with.
+    last_disconnected: Mutex<BTreeMap<u32, DurableFileId>>,
+    claims: Mutex<BTreeMap<DurableFileId, claims::Claim>>,
+}
+
+impl Capture {
+    /// The capture of the incarnation with these opens.
+    #[must_use]
+    pub fn new(opens: Arc<LocalOpens>, gate: Arc<Gate>, crashed_processes: Arc<CrashedProcesses>) -> Self {
+        let (dead_process_index, last_disconnected) = (AtomicU64::new(0), Mutex::default());
+        Self {
+            opens,
+            gate,
+            crashed_processes,
+            dead_process_index,
+            last_disconnected,
+            claims: Mutex::default(),
+        }
+    }
+
+    /// Disconnects the opens of a process that has exited while the rest of `smbd` lives, as after a clean
+    /// loss of the connection. The reconciler rewrites their records. May be called several times.
+    pub async fn process_ended(&self, process: u32) -> Result<(), RequestError> {
+        let mut served = self.opens.index().of_process(process);
+        let last_disconnected = self.last_disconnected().get(&process).copied();
+        // A process that exits normally disconnects its tree connects first.
+        if !self.gate.entered(process).is_empty() {
+            self.crashed_processes.report_stale_locks();
+            // It may have been killed before it has stored that.
+            served.extend(last_disconnected);
+        }
+        let _disconnecting = (!served.is_empty()).then(|| self.crashed_processes.begin());
+        let disconnect = |id| self.disconnect_for_dead_process(id, process);
+        let served = stream::iter(served).map(Ok);
+        served.try_for_each_concurrent(DISCONNECTED_AT_A_TIME, disconnect).await?;
+        // Until now, a client that wants to reclaim the open waits.
+        self.last_disconnected().remove(&process);
+        Ok(())
+    }
+
+    /// The log index up to which the databases must be reconciled before clients can reclaim all opens of
+    /// crashed processes.
+    #[must_use]
+    pub fn dead_process_index(&self) -> u64 {
+        self.dead_process_index.load(Ordering::Acquire)
+    }
+
+    /// Whether a process has begun to disconnect its opens, because its client is gone.
+    #[must_use]
+    pub fn disconnects_opens(&self, process: u32) -> bool {
+        self.last_disconnected().contains_key(&process)
+    }
+
+    fn last_disconnected(&self) -> MutexGuard<'_, BTreeMap<u32, DurableFileId>> {
+        self.last_disconnected.lock().expect("no holder of this lock can panic")
+    }
+
+    /// Disconnects an open of a process that has exited, and has its records rewritten. The last request of
+    /// the process may have disconnected the open already, but the process has not stored that.
+    async fn disconnect_for_dead_process(&self, id: DurableFileId, process: u32) -> Result<(), RequestError> {
+        // Otherwise it is closed, or another process has reclaimed it meanwhile.
+        let is_left = |local: &&LocalOpen| local.process.is_none_or(|served_by| served_by == process);
+        let file = self.opens.index().get(id).filter(is_left).map(|local| local.description.file);
+        let Some(file) = file else { return Ok(()) };
+        // That request may still be in progress.
+        let _in_order = self.opens.lock_file(file).await;
+        let is_done = |local: &LocalOpen| local.process.is_none() && self.crashed_processes.contains(id);
+        if self.opens.index().get(id).filter(is_left).is_none_or(is_done) {
+            return Ok(());
+        }
+        self.crashed_processes.add(id);
+        let (log_id, outcome) = self.opens.proposer.propose(Request::Disconnect(id)).await?;
+        info!(durable_file_id = %id, process, %outcome, "disconnecting an open of a crashed smbd process");
+        if !matches!(outcome, Outcome::Disconnected { .. }) {
+            self.crashed_processes.remove(id);
+        }
+        // Set before `mark_disconnected` forgets the process: a task that no longer finds the process must
+        // see this index.
+        self.dead_process_index.fetch_max(log_id.index, Ordering::AcqRel);
+        self.mark_disconnected(id, &outcome);
+        Ok(())
+    }
+
+    /// Decides whether the record of an open may be stored.
+    pub async fn open_stored(
+        &self,
+        value: &[u8],
+        new_open: NewOpen,
+        connection: &mut SmbdConnection,
+    ) -> Result<(), Refused> {
+        let record = OpenGlobal::decode(self.opens.smbd.layout, value)?;
+        let id = record.open_persistent_id;
+        let Some(cookie) = record.backend_cookie.as_ref().filter(|_| record.durable) else {
+            // Not durable, or no longer durable. If smbd is about to delete the file, the open is closed only
+            // when its record is deleted: if smbd dies before that, another node must delete the file.
+            let is_tracked = self.opens.index().get(id).is_some();
+            return if is_tracked && !self.opens.deletes_its_file(id).await? {
+                Ok(self.opens.close(id).await?)
+            } else {
+                Ok(())
+            };
+        };
+        // A process cannot read a record that another process has locked, and that process may be waiting for
+        // this file. So the records are fetched before the file is locked.
+        let image = match self.is_new(&record, new_open, connection) {
+            true => Some(self.image_of_new(value, connection).await),
+            false => None,
+        };
+        let _in_order = self.opens.lock_file(cookie.file).await;
+        let local = self.opens.index().get(id).cloned();
+        if let Some(local) = &local
+            && self.is_second_claim(local, &record)?
+        {
+            return Err(Refused::NotOwned(id));
+        }
+        match (local, process_of(record.holder())) {
+            (Some(local), Some(process)) => self.update_or_reclaim(local, value, process).await,
+            (Some(local), None) => self.disconnected(local, value, connection.pid()).await,
+            (None, Some(process)) => {
+                let known = self.opens.raft.read(|state| state.open(id).cloned());
+                let Some(open) = known else {
+                    return self.granted(value, image, process, new_open, connection).await;
+                };
+                // It may have been granted, but the sidecar was restarted before it could answer.
+                let is_granted = open.connected_through() == Some(self.opens.proposer.owner());
+                let local = LocalOpen::committed(open.description, is_granted.then_some(process));
+                self.update_or_reclaim(local, value, process).await
+            }
+            // After a refused claim, smbd stores the record as disconnected. That would overwrite the record
+            // of the open's owner if the nodes share it.
+            (None, None) if self.opens.smbd.topology.shares_records() && self.is_held_elsewhere(id) => {
+                Err(Refused::NotOwned(id))
+            }
+            // The share is not protected, or the open has expired meanwhile.
+            (None, None) => Ok(()),
+        }
+    }
+
+    /// Whether a record is that of a new open in a protected share, as far as this node knows.
+    fn is_new(&self, record: &OpenGlobal, new_open: NewOpen, connection: &SmbdConnection) -> bool {
+        let id = record.open_persistent_id;
+        let connect = TreeConnect { process: connection.pid(), tree_id: new_open.tree_id };
+        process_of(record.holder()).is_some()
+            && self.opens.index().get(id).is_none()
+            && self.gate.share_of(&connect).is_some()
+            && self.opens.raft.read(|state| state.open(id).is_none())
+    }
+
+    /// Whether a record comes from a second claim of an open that is connected.
+    ///
+    /// For each claim `smbd` first stores the record with the new process, then checks the share modes and
+    /// refuses. When that process exits, `smbd` stores the record as one that cannot be reclaimed. Both
+    /// stores would overwrite changes that the rightful process makes meanwhile.
+    fn is_second_claim(&self, local: &LocalOpen, record: &OpenGlobal) -> Result<bool, Refused> {
+        let is_first_claim = local.process.is_none() && process_of(record.holder()).is_some();
+        if is_first_claim {
+            return Ok(false);
+        }
+        let known = OpenImage::decode(&local.description.image)?;
+        // After a restart of this sidecar, the image may be older than the last claim, unless its process
+        // lives.
+        let holder = process_of(known.open_global().holder());
+        if local.process == Some(UNKNOWN_PROCESS) && holder.is_none_or(super::processes::is_ending_or_killed)
+        {
+            return Ok(false);
+        }
+        // Each claim gives the open a new volatile id.
+        Ok(known.open_global().open_volatile_id != record.open_volatile_id)
+    }
+
+    fn is_held_elsewhere(&self, id: DurableFileId) -> bool {
+        let holder = self.opens.raft.read(|state| state.open(id).and_then(Open::holder));
+        holder.is_some_and(|owner| owner != self.opens.proposer.owner())
+    }
+
+    /// Reports a new durable open, of which `image` may have been captured.
+    async fn granted(
+        &self,
+        value: &[u8],
+        image: Option<Result<OpenImage, Refused>>,
+        process: u32,
+        new_open: NewOpen,
+        connection: &mut SmbdConnection,
+    ) -> Result<(), Refused> {
+        if new_open.tree_id == NO_TREE_CONNECT {
+            return Err(Refused::NoTreeConnect);
+        }
+        let connect = TreeConnect { process: connection.pid(), tree_id: new_open.tree_id };
+        let Some(share) = self.gate.share_of(&connect) else {
+            debug!(tree_id = new_open.tree_id, "a durable open of a share that is not protected");
+            return Ok(());
+        };
+        match self.gate.ensure_served(&connect).await? {
+            GateDecision::Enter => {}
+            GateDecision::ServedBy(owner) => {
+                let served = Rejection::ShareServedElsewhere { share, owner };
+                return Err(Refused::Rejected(Outcome::Rejected(served)));
+            }
+            GateDecision::Drained | GateDecision::Undecided | GateDecision::NotMounted => {
+                return Err(Refused::NotServed(share));
+            }
+        }
+        let image = match image {
+            Some(image) => image,
+            None => self.image_of_new(value, connection).await,
+        };
+        let image = match image {
+            // Its share-mode entry or lease is missing or being removed. smbd would notice that next. Until
+            // then, a node that does not know of the end yet might place them again.
+            Err(Refused::Image(ImageError::NoShareModeEntry { id, .. } | ImageError::NoLease { id, .. }))
+                if self.was_purged(id, connection).await? =>
+            {
+                debug!(durable_file_id = %id, "a client tries to reclaim an open that was purged");
+                return Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id))));
+            }
+            image => image?,
+        };
+        if image.entry().server_id == ServerId::DISCONNECTED {
+            // Not a new open: the cluster has closed it, and its records are still to be removed.
+            let gone = Rejection::OpenNotFound(image.durable_file_id());
+            return Err(Refused::Rejected(Outcome::Rejected(gone)));
+        }
+        let create_options =
+            CreateOptions(if new_open.deletes_file { CreateOptions::DELETE_ON_CLOSE } else { 0 });
+        let client_address = Arc::clone(connection.client_address());
+        let file_state = self.opens.knows_file_states().then(|| file_state::from_smbd(new_open.file_state));
+        let description =
+            OpenDescription { create_options, client_address, file_state, ..image.describe(share) };
+        // Tracked before the cluster grants it: the next change of the open can come as soon as smbd goes on.
+        self.opens.key_filter.track(&description);
+        let outcome = self.grant(&description).await?;
+        if outcome != Outcome::Granted {
+            self.opens.key_filter.forget(description.durable_file_id);
+            return Err(Refused::Rejected(outcome));
+        }
+        // The reconciler may have looked for the open before it was granted.
+        self.opens.key_filter.track(&description);
+        self.opens.index().insert(LocalOpen::committed(description, Some(process)));
+        Ok(())
+    }
+
+    /// Reports a new open.
+    ///
+    /// `smbd` deletes a file before it reports that the last open is closed. Until then, another node may
+    /// create a file that gets the same inode, in another share of the same file system. So a grant that
+    /// conflicts with an open of a file to be deleted is requested again.
+    async fn grant(&self, description: &OpenDescription) -> Result<Outcome, Refused> {
+        let deadline = Instant::now() + DELETED_FILE_CLOSE_TIMEOUT;
+        loop {
+            let (_, outcome) = self.opens.propose(Request::Grant(Box::new(description.clone()))).await?;
+            match outcome {
+                Outcome::Rejected(Rejection::SharingViolation { with })
+                    if Instant::now() < deadline && self.is_of_deleted_file(with) =>
+                {
+                    debug!(durable_file_id = %description.durable_file_id, %with, "a new file has the inode of a deleted file; waiting for the opens of the deleted file to close");
+                    sleep(GRANT_RETRY_AFTER).await;
+                }
+                outcome => return Ok(outcome),
+            }
+        }
+    }
+
+    /// Whether the open is closed, or its file may be deleted by now.
+    fn is_of_deleted_file(&self, id: DurableFileId) -> bool {
+        self.opens.raft.read(|state| {
+            state.open(id).is_none_or(|open| {
+                let mut opens = state.opens_of_file(open.description.file);
+                opens.any(|open| open.description.deletes_its_file())
+            })
+        })
+    }
+
+    /// Whether `smbd` has purged an open: it then removes only the share-mode entry, and leaves the open's
+    /// record as disconnected. It notices the missing entry after the claim, right after this store.
+    async fn was_purged(&self, id: DurableFileId, connection: &mut SmbdConnection) -> Result<bool, Refused> {
+        let key = RecordKey { database: Database::OpenGlobal, key: open_global_key(id).to_vec() };
+        let fetched = connection.fetch(vec![key]).await?;
+        let Some(before) = fetched.into_iter().find_map(|record| record.value) else { return Ok(false) };
+        let before = OpenGlobal::decode(self.opens.smbd.layout, &before)?;
+        Ok(process_of(before.holder()).is_none())
+    }
+
+    async fn image_of_new(
+        &self,
+        value: &[u8],
+        connection: &mut SmbdConnection,
+    ) -> Result<OpenImage, Refused> {
+        let mut records = BTreeMap::new();
+        for _ in 0..FETCH_ROUNDS_MAX {
+            match OpenImage::capture(self.opens.smbd.layout, value, &records)? {
+                CaptureResult::Complete(mut image) => {
+                    let opened_as = image.cookie().base_name.clone();
+                    image.restore_name(&opened_as, |share, path| {
+                        self.opens.smbd.libtdb.name_hash(share, path)
+                    });
+                    return Ok(*image);
+                }
+                CaptureResult::Need(keys) => {
+                    let fetched = connection.fetch(keys).await?;
+                    records.extend(fetched.into_iter().map(|record| {
+                        let key = RecordKey { database: record.database, key: record.key };
+                        (key, record.value)
+                    }));
+                }
+            }
+        }
+        // This happens only if a process returns other records than requested.
+        Err(ConnectionError::Abandoned.into())
+    }
+
+    /// Reports a change of an open, or its reclaim if it was disconnected.
+    async fn update_or_reclaim(&self, local: LocalOpen, value: &[u8], process: u32) -> Result<(), Refused> {
+        let is_back = local.process.is_none();
+        let local = LocalOpen { process: Some(process), ..local };
+        if is_back {
+            self.claim(&local).await?;
+        }
+        let before = OpenImage::of(&local.description, self.opens.smbd.layout)?;
+        let mut image = before.clone();
+        image.update_open_global(value)?;
+        let local = if is_back && !self.opens.smbd.topology.shares_records() {
+            // Only the process has changed. A surviving node writes that field anew.
+            LocalOpen { description: described(&image, &local.description), ..local }
+        } else {
+            let granted = async {
+                match claims::grants_reclaim(&before, &image) {
+                    true => self.reclaim_is_granted(&local).await,
+                    false => Ok(()),
+                }
+            };
+            let report = self.opens.report(local.clone(), |image| image.update_open_global(value));
+            let (granted, reported) = tokio::join!(granted, report);
+            granted.and(reported)?
+        };
+        self.opens.index().insert(local);
+        Ok(())
+    }
+
+    /// Reports a clean loss of the connection: `smbd` keeps the open for its client.
+    async fn disconnected(&self, local: LocalOpen, value: &[u8], process: u32) -> Result<(), Refused> {
+        let id = local.description.durable_file_id;
+        let was_connected = local.process.is_some();
+        let disconnect = async {
+            match was_connected {
+                true => Some(self.opens.proposer.propose(Request::Disconnect(id)).await),
+                false => None,
+            }
+        };
+        // Together, because its client may wait until all opens of the process are disconnected.
+        let report = self.opens.report(local, |image| image.update_open_global(value));
+        let (reported, disconnected) = tokio::join!(report, disconnect);
+        let local = match reported {
+            // The open is closed or on another node. smbd would crash on a refusal (4.17: smbXsrv_open_close
+            // uses the record after it is freed).
+            Err(Refused::Rejected(outcome)) => {
+                debug!(durable_file_id = %id, %outcome, "a client has disconnected from an open that this node no longer has");
+                self.opens.index().remove(id);
+                return Err(Refused::NotOwned(id));
+            }
+            reported => reported?,
+        };
+        self.opens.index().insert(local);
+        if let Some(disconnected) = disconnected {
+            let (_, outcome) = disconnected?;
+            debug!(durable_file_id = %id, %outcome, "an open is disconnected");
+            self.last_disconnected().insert(process, id);
+            self.mark_disconnected(id, &outcome);
+        }
+        Ok(())
+    }
+
+    fn mark_disconnected(&self, id: DurableFileId, outcome: &Outcome) {
+        self.claims().remove(&id);
+        let mut opens = self.opens.index();
+        match outcome {
+            Outcome::Disconnected { .. } => opens.set_disconnected(id),
+            // Closed because it does not outlive its connection, or owned by another node.
+            _ => drop(opens.remove(id)),
+        }
+    }
+
+    /// Reports that `process` deletes the record of an open: closed by its client, expired or purged. If the
+    /// process that served the open is dead, the open is disconnected instead: a dead process has closed
+    /// nothing.
+    ///
+    /// The process that serves the open does not wait for the commit. If the node dies before it, the open
+    /// becomes an orphan, which ends at its timeout, or when another client wants the file. If only this
+    /// sidecar ends, the missing record shows that the open is closed ([`Self::record_is_missing`]).
+    pub async fn open_deleted(&self, id: DurableFileId, process: u32) -> Result<(), Refused> {
+        let served_by = self.opens.index().get(id).and_then(|local| local.process);
+        let is_dead = |served_by: &u32| {
+            ![process, UNKNOWN_PROCESS].contains(served_by) && is_ending_or_killed(*served_by)
+        };
+        if let Some(dead) = served_by.filter(is_dead) {
+            return Ok(self.disconnect_for_dead_process(id, dead).await?);
+        }
+        let file = match self.opens.index().get(id) {
+            Some(local) => Some(local.description.file),
+            None => self.opens.raft.read(|state| state.open(id).map(|open| open.description.file)),
+        };
+        let Some(file) = file else { return Ok(()) };
+        let in_order = self.opens.lock_file(file).await;
+        if served_by != Some(process) {
+            return Ok(self.opens.close(id).await?);
+        }
+        let opens = Arc::clone(&self.opens);
+        // If this node dies before the commit, the next one deletes the file. So the client must not have
+        // made a new one with this name.
+        if opens.index().get(id).is_some_and(|local| !local.description.deletes_its_file()) {
+            opens.index().set_closing(id);
+        }
+        tokio::spawn(async move {
+            let closed = opens.close(id).await;
+            drop(in_order);
+            if let Err(error @ (RequestError::Refused { .. } | RequestError::AnswerLost)) = closed {
+                warn!(durable_file_id = %id, %error, "the cluster may not know that an open is closed; it then ends with the connection of its client");
+            }
+        });
+        Ok(())
+    }
+
+    /// Closes an open that the cluster knows from an earlier run of this sidecar, and whose record `smbd` has
+    /// deleted. Does nothing if a process has stored it again meanwhile.
+    pub async fn record_is_missing(&self, id: DurableFileId) -> Result<(), RequestError> {
+        let file = self.opens.index().get(id).map(|local| local.description.file);
+        let Some(file) = file else { return Ok(()) };
+        let _in_order = self.opens.lock_file(file).await;
+        let is_unclaimed = |local: &LocalOpen| local.process == Some(UNKNOWN_PROCESS);
+        if self.opens.index().get(id).is_some_and(is_unclaimed) {
+            self.opens.close(id).await?;
+        }
+        Ok(())
+    }
+}

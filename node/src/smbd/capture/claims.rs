@@ -1,0 +1,181 @@
+//! A reclaim, from its claim until Samba has granted or refused it.
+//!
+//! Samba stores the record of the open with its new process first, and checks the file afterwards. That store
+//! is the *claim*: the cluster gives the open to this node, so that no other can have it meanwhile. The
+//! reclaim counts when Samba stores the open with a new cookie. After a refusal the open is closed, unless
+//! only the request was wrong.
+
+use std::collections::BTreeMap;
+use std::sync::MutexGuard;
+
+use frame::{Refusal, Reply};
+use samba::OpenImage;
+use statedb::{AccessMask, CloseReason, DurableFileId, Millis, Outcome, Reclaim, Rejection, Request};
+use tracing::{info, warn};
+
+use super::super::connection::SmbdConnection;
+use super::super::local_opens::LocalOpen;
+use super::super::orphans::databases::with_databases;
+use super::super::refused::Refused;
+use super::super::tree_connects::TreeConnect;
+use super::{Capture, file_state};
+use crate::support::error_chain::chain;
+
+/// A claim that Samba has not decided yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Claim {
+    /// False if the cluster has counted the reclaim already, because a node has an older release.
+    is_counted_later: bool,
+    /// The time that the client had left.
+    left: Millis,
+    /// For how long the open was disconnected.
+    away: Millis,
+}
+
+impl Capture {
+    pub(super) fn claims(&self) -> MutexGuard<'_, BTreeMap<DurableFileId, Claim>> {
+        self.claims.lock().expect("no holder of this lock can panic")
+    }
+
+    /// Takes a disconnected open for a process of this node.
+    pub(super) async fn claim(&self, local: &LocalOpen) -> Result<(), Refused> {
+        let (opens, id) = (&self.opens, local.description.durable_file_id);
+        let reclaim = Reclaim { durable_file_id: id, create_guid: local.description.create_guid };
+        let deadline = opens.raft.read(|state| state.open(id).and_then(|open| open.deadline()));
+        let is_counted_later = opens.knows_file_states();
+        let request = if is_counted_later { Request::Claim(reclaim) } else { Request::Reclaim(reclaim) };
+        let (log_id, outcome) = opens.proposer.propose(request).await?;
+        match outcome {
+            Outcome::Reclaimed => self.crashed_processes.remove(id),
+            // The request is repeated after a restart of this sidecar. The first answer was lost, but the
+            // open was claimed.
+            Outcome::Rejected(Rejection::OpenConnected { owner, .. }) if owner == opens.proposer.owner() => {}
+            outcome => {
+                if matches!(outcome, Outcome::Rejected(Rejection::OpenNotFound(_))) {
+                    opens.index().remove(id);
+                }
+                return Err(Refused::Rejected(outcome));
+            }
+        }
+        opens.raft.applied_through(log_id.index).await;
+        let timeout = local.description.durable_open_timeout;
+        let left = deadline.map_or(timeout, |deadline| deadline.since(opens.raft.read(|state| state.now())));
+        self.claims()
+            .insert(id, Claim { left, away: Millis(timeout.0.saturating_sub(left.0)), is_counted_later });
+        Ok(())
+    }
+
+    /// What `smbd` has to compare the file of a claimed open with.
+    #[must_use]
+    pub fn reclaiming(&self, id: DurableFileId) -> Reply {
+        let Some(known) =
+            self.opens.raft.read(|state| state.open(id).map(|open| open.description.file_state))
+        else {
+            return Reply::Proceed;
+        };
+        let away = self.claims().get(&id).map_or(0, |claim| claim.away.0);
+        let lost_at_ns = frame::time_of_day_ns().saturating_sub_unsigned(away.saturating_mul(1_000_000));
+        Reply::Compare { known: file_state::for_smbd(known, lost_at_ns) }
+    }
+
+    /// Reports that Samba gives a claimed open to its client.
+    pub(super) async fn reclaim_is_granted(&self, local: &LocalOpen) -> Result<(), Refused> {
+        let open = local.description.durable_file_id;
+        // An earlier run of this sidecar may have made the claim.
+        let claim = self.claims().remove(&open);
+        if claim.map_or(self.opens.knows_file_states(), |claim| claim.is_counted_later) {
+            let left = claim.map_or(local.description.durable_open_timeout, |claim| claim.left);
+            self.opens.proposer.propose(Request::GrantClaim { open, left }).await?;
+        }
+        info!(durable_file_id = %open, share = %local.description.share, "a client has reclaimed its open");
+        Ok(())
+    }
+
+    /// Closes an open whose reclaim `smbd` has refused, and removes its records, unless its client may try
+    /// again. `smbd` has stored it as disconnected.
+    pub async fn reclaim_is_refused(
+        &self,
+        open: DurableFileId,
+        tree_id: u32,
+        refusal: Refusal,
+        connection: &mut SmbdConnection,
+    ) -> Result<(), Refused> {
+        let opens = &self.opens;
+        let Some(local) = opens.index().get(open).cloned().filter(|local| local.process.is_none()) else {
+            return Ok(());
+        };
+        let (file, share, path) = (local.description.file, &local.description.share, &local.description.path);
+        let Some(reason) = self.reason_to_close(&local, tree_id, refusal, connection).await? else {
+            info!(durable_file_id = %open, %share, %path, "a durable reconnect does not match its open (share, name, ClientGuid or lease key); keeping the open");
+            return Ok(());
+        };
+        let in_order = opens.lock_file(file).await;
+        // Another process may have claimed it meanwhile.
+        if opens.index().get(open).is_none_or(|local| local.process.is_some()) {
+            return Ok(());
+        }
+        let close = if opens.knows_file_states() {
+            Request::RefuseClaim { open, reason }
+        } else {
+            Request::Close(open)
+        };
+        let (log_id, outcome) = opens.proposer.propose(close).await?;
+        if outcome != Outcome::Closed {
+            return Ok(());
+        }
+        opens.index().remove(open);
+        drop(in_order);
+        warn!(durable_file_id = %open, %share, %path, %reason, "reclaim refused; the handle is lost");
+        opens.raft.applied_through(log_id.index).await;
+        // Before the client gets its response: its next request may be for the same file.
+        let removed = with_databases(&opens.smbd, &opens.raft, &opens.key_filter, move |databases| {
+            databases.remove(open, file)
+        });
+        if let Some(Err(error)) = removed.await {
+            warn!(durable_file_id = %open, error = %chain(&error), "cannot remove the records of a refused open yet");
+        }
+        Ok(())
+    }
+
+    /// Why no request can reclaim an open. `None` if one with the right share, ClientGuid and lease key can
+    /// (MS-SMB2 3.3.5.9.12).
+    async fn reason_to_close(
+        &self,
+        local: &LocalOpen,
+        tree_id: u32,
+        refusal: Refusal,
+        connection: &mut SmbdConnection,
+    ) -> Result<Option<CloseReason>, Refused> {
+        let open = &local.description;
+        let writes = open.granted_access.0 & (AccessMask::WRITE_DATA | AccessMask::APPEND_DATA) != 0;
+        Ok(Some(match refusal {
+            Refusal::FileChanged => CloseReason::FileChanged,
+            Refusal::FileRolledBack => CloseReason::FileRolledBack,
+            Refusal::FileMissing => CloseReason::FileMissing,
+            Refusal::OtherDevice => CloseReason::OtherDevice,
+            Refusal::NotOpened => CloseReason::SambaRefused,
+            Refusal::NotTriedReadOnly if writes => CloseReason::SambaRefused,
+            Refusal::OtherSharePath => {
+                let share = self.gate.share_of(&TreeConnect { process: connection.pid(), tree_id });
+                return Ok((share.as_ref() == Some(&open.share)).then_some(CloseReason::OtherSharePath));
+            }
+            Refusal::NotTried | Refusal::NotTriedReadOnly => {
+                let record = self.opens.share_modes_of(open.file, connection).await?;
+                let opens = record.share_modes().map_or(0, |modes| modes.entries.len());
+                if opens > 1 && !self.opens.smbd.layout.reclaims_beside_other_opens() {
+                    CloseReason::SeveralOpens
+                } else if record.has_disconnected(open.durable_file_id) && open.lease_id().is_some() {
+                    return Ok(None);
+                } else {
+                    CloseReason::SambaRefused
+                }
+            }
+        }))
+    }
+}
+
+/// Whether a store of an open, which was known as `before`, is that by which Samba grants a reclaim. Only the
+/// cookie of a disconnected open allows a reconnect.
+pub(super) fn grants_reclaim(before: &OpenImage, now: &OpenImage) -> bool {
+    before.cookie().allow_reconnect && !now.cookie().allow_reconnect
+}

@@ -1,0 +1,208 @@
+//! Records that several opens share: the share modes of a file, its byte-range locks, and leases.
+
+use std::cell::LazyCell;
+
+use samba::records::{LockingRecord, ServerId, SharedRecord, lease_record_key};
+use samba::{ImageChange, OpenImage};
+use statedb::{DurableFileId, FileKey, ImageDigest, LeaseId, Open, OpenDescription, Outcome, Rejection};
+use tracing::{debug, info};
+
+use super::super::connection::SmbdConnection;
+use super::super::ctdb::remote_opens;
+use super::super::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
+use super::super::processes::is_ending_or_killed;
+use super::super::refused::Refused;
+
+/// How many changed opens one proposal has. All opens of a file change with its name or its write time, and
+/// a proposal has at most [`COMMAND_LEN_MAX`](crate::cluster::raft::COMMAND_LEN_MAX) bytes. A description has
+/// its path several times, with up to 4 KiB each.
+const REPORTED_AT_ONCE: usize = 32;
+
+/// The effects of a change on the opens of this node.
+#[derive(Debug, Default)]
+struct Effects {
+    /// Opens that have changed, with the image that the cluster knows of each.
+    changed: Vec<(ImageDigest, OpenDescription)>,
+    /// Opens that another process has now, or none. This is reported with the opens' own records, which smbd
+    /// stores next: a reclaim waits for one commit less, and so does a client whose opens are disconnected.
+    moved: Vec<LocalOpen>,
+    /// Disconnected opens that smbd has purged because another client wanted the file.
+    purged: Vec<DurableFileId>,
+}
+
+impl LocalOpens {
+    /// Decides whether a record may be changed. `value` is `None` if it is deleted.
+    pub async fn shared_record_changed(
+        &self,
+        record: SharedRecord,
+        value: Option<&[u8]>,
+        connection: &mut SmbdConnection,
+    ) -> Result<(), Refused> {
+        let process = connection.pid();
+        match record {
+            SharedRecord::ShareModes(file) => {
+                self.report_effects(record, process, || self.effects_of_share_modes(file, value, process))
+                    .await?;
+            }
+            SharedRecord::Lease(lease) => {
+                self.report_effects(record, process, || self.effects_of_lease(lease, value, process)).await?;
+            }
+            SharedRecord::Locks(file) => self.locks_stored(file, value).await?,
+        }
+        if self.smbd.topology.shares_records() {
+            remote_opens::record_changed(self, record, value, connection).await?;
+        }
+        Ok(())
+    }
+
+    async fn report_effects(
+        &self,
+        record: SharedRecord,
+        process: u32,
+        effects: impl Fn() -> Result<Effects, Refused>,
+    ) -> Result<(), Refused> {
+        let _in_order = self.lock_sharing(record, process).await;
+        loop {
+            let Effects { changed, moved, purged } = effects()?;
+            debug!(
+                ?record,
+                changed = changed.len(),
+                moved = moved.len(),
+                purged = purged.len(),
+                "smbd is changing a shared record"
+            );
+            for id in purged {
+                info!(durable_file_id = %id, "purging a disconnected open: another client wants the file");
+                self.purge(id).await?;
+            }
+            moved.into_iter().for_each(|open| self.index().insert(open));
+            match self.report_changed(&changed).await {
+                Ok(()) => return Ok(()),
+                Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => self.refresh(id),
+                // One of the opens has expired or moved with its share. The others are still reported.
+                Err(Refused::Rejected(Outcome::Rejected(
+                    Rejection::OpenNotFound(id) | Rejection::NotOwner { open: id, .. },
+                ))) if self.index().remove(id).is_some() => {}
+                Err(refused) => return Err(refused),
+            }
+        }
+    }
+
+    async fn report_changed(&self, changed: &[(ImageDigest, OpenDescription)]) -> Result<(), Refused> {
+        for changed in changed.chunks(REPORTED_AT_ONCE) {
+            self.update(changed.to_vec()).await?;
+            let mut index = self.index();
+            for (_, description) in changed {
+                let process = index.get(description.durable_file_id).and_then(|local| local.process);
+                index.insert(LocalOpen::committed(description.clone(), process));
+            }
+        }
+        Ok(())
+    }
+
+    /// Determines the effects of new share modes that `process` stores.
+    fn effects_of_share_modes(
+        &self,
+        file: FileKey,
+        value: Option<&[u8]>,
+        process: u32,
+    ) -> Result<Effects, Refused> {
+        let record = SharedRecord::ShareModes(file);
+        // If the nodes share the record, any of them may have removed an entry: see `remote_opens`.
+        let is_only_ours = !self.smbd.topology.shares_records();
+        let mut effects = Effects::default();
+        // The record may be anything if it concerns no protected open.
+        let locking = LazyCell::new(|| LockingRecord::decode(self.smbd.layout, value.unwrap_or_default()));
+        let affected = if self.index().sharing(record).next().is_some() {
+            let share_modes = locking.as_ref().ok().and_then(LockingRecord::share_modes);
+            self.index().affected(file, share_modes, process, self.smbd.layout)
+        } else {
+            Vec::new()
+        };
+        let is_missing = |open: &Open| {
+            !locking.as_ref().is_ok_and(|record| record.has_disconnected(open.description.durable_file_id))
+        };
+        let orphans = if is_only_ours { self.others_sharing(record, is_missing) } else { Vec::new() };
+        if affected.is_empty() && orphans.is_empty() {
+            return Ok(effects);
+        }
+        let locking = LazyCell::force(&locking).as_ref().map_err(Clone::clone)?;
+        let share_modes = locking.share_modes();
+        for local in affected {
+            let before = OpenImage::of(&local.description, self.smbd.layout)?;
+            let mut image = before.clone();
+            match self.update_share_modes(&mut image, share_modes)? {
+                ImageChange::Same => {}
+                // smbd starts a CLOSE this way, and the delete of the open's own record is what we report. An
+                // oplock, but not a lease, may also be lost to another client. That client's smbd stores an
+                // entry of its own before it answers, and the break is reported with that. Under CTDB, it may
+                // be on a node that does not know the open yet.
+                ImageChange::Changed
+                    if (is_only_ours || before.lease_record_key().is_some())
+                        && local.process == Some(process)
+                        && image.has_only_lost_caching_since(&before, share_modes) => {}
+                // Under CTDB, another node may change the open meanwhile. Then this one goes on from the
+                // cluster's image, so that has to contain the new process.
+                ImageChange::Changed
+                    if image.has_only_moved_since(&before)
+                        && (is_only_ours || image.entry().server_id == ServerId::DISCONNECTED) =>
+                {
+                    let description = described(&image, &local.description);
+                    effects.moved.push(LocalOpen { description, ..local });
+                }
+                ImageChange::Changed => {
+                    effects.changed.push((local.committed, described(&image, &local.description)));
+                }
+                // To purge an open that is disconnected or has a dead process, smbd removes its share-mode
+                // entry but not its own record. If the open survived in the cluster, its client would reclaim
+                // a stale cache. Only its own process removes the entry of a connected open.
+                ImageChange::Gone if is_only_ours && is_purged_by(process, &local, &before) => {
+                    effects.purged.push(local.description.durable_file_id);
+                }
+                // The open is being closed. The delete of its own record follows.
+                ImageChange::Gone => {}
+            }
+        }
+        for orphan in orphans {
+            // Placing the orphan has changed its entry, so it differs from the image. Only a missing entry
+            // counts.
+            let mut image = OpenImage::of(&orphan.description, self.smbd.layout)?;
+            if image.update_share_modes(share_modes)? == ImageChange::Gone {
+                effects.purged.push(orphan.description.durable_file_id);
+            }
+        }
+        Ok(effects)
+    }
+
+    /// Determines the effects of a new value of a lease.
+    fn effects_of_lease(
+        &self,
+        lease: LeaseId,
+        value: Option<&[u8]>,
+        process: u32,
+    ) -> Result<Effects, Refused> {
+        let key = lease_record_key(lease.client_guid, lease.key);
+        let mut effects = Effects::default();
+        let sharing: Vec<_> = self.index().concerned(SharedRecord::Lease(lease), process).cloned().collect();
+        for local in sharing {
+            let mut image = OpenImage::of(&local.description, self.smbd.layout)?;
+            // If the lease is gone, the open is being closed. The delete of its own record follows.
+            if image.update_lease(&key, value)? == ImageChange::Changed {
+                effects.changed.push((local.committed, described(&image, &local.description)));
+            }
+        }
+        Ok(effects)
+    }
+}
+
+/// Whether `process` purges an open when it removes the open's share-mode entry. Otherwise it is closing an
+/// open of its own.
+fn is_purged_by(process: u32, local: &LocalOpen, image: &OpenImage) -> bool {
+    match local.process {
+        // After a restart, this sidecar knows the process only from the image, which may be older than the
+        // last claim. If that process lives, it still has the open.
+        Some(UNKNOWN_PROCESS) => process_of(image.open_global().holder())
+            .is_some_and(|holder| holder != process && is_ending_or_killed(holder)),
+        holder => holder != Some(process),
+    }
+}

@@ -1,0 +1,596 @@
+//! One connection of one `smbd` process: frames in, frames out.
+//!
+//! A process sends one request at a time, so a connection is a plain loop. While a request is being decided,
+//! the sidecar may ask for records ([`SmbdConnection::fetch`]). The process answers that before it sends
+//! anything else.
+
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::os::unix::net::UnixStream as StdUnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+use frame::{
+    Database, Deleted, FrameBuffer, FrameError, HandleState, Record, RecordKey, Refusal, Reply, Request,
+};
+use samba::records::{ServerId, SharedRecord, file_of_key, open_of_key, tree_id_of_key};
+use statedb::{Directory, DurableFileId, FileChanging, FileKey, FileSynced};
+use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncWriteExt, Interest};
+use tokio::net::UnixStream;
+use tokio::net::unix::UCred;
+
+use super::capture::file_state::stamp_of;
+
+/// How long a process may take to read one of its own records. That takes microseconds, unless the process is
+/// stopped, or another process that waits for the cluster has locked the record. After this time the process
+/// must connect again, which it does by itself, and repeat its request.
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a process may take to send its hello, which follows the connect at once. Short, because silent
+/// connections delay others.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Bytes read from the socket at a time: several usual requests of about 1 KiB.
+const READ_LEN: usize = 16 * 1024;
+
+/// The name of the process that closes disconnected opens when their time is up.
+const SCAVENGER: &str = "smbd-scavenger";
+
+/// Why a connection is closed.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectionError {
+    /// The socket failed.
+    #[error("the connection failed")]
+    Io(#[from] io::Error),
+    /// The received bytes are no valid frame or message.
+    #[error("cannot decode a frame from process {pid}; is its libholdfast_tdb.so from another release?")]
+    Frame {
+        /// The process at the other end.
+        pid: u32,
+        /// The error in the frame.
+        source: FrameError,
+    },
+    /// The process sent another message than expected.
+    #[error("process {pid} sent {what} where {expected} was expected")]
+    Unexpected {
+        /// The process at the other end.
+        pid: u32,
+        /// The received message.
+        what: &'static str,
+        /// The expected message.
+        expected: &'static str,
+    },
+    /// The process cannot read its records. It has refused the change to `smbd`, and expects no reply.
+    #[error("the process has abandoned the change")]
+    Abandoned,
+    /// The process took too long.
+    #[error("process {pid} did not answer within {timeout:?}")]
+    Silent {
+        /// The process at the other end.
+        pid: u32,
+        /// The time limit.
+        timeout: Duration,
+    },
+}
+
+/// The first message of a process.
+#[derive(Clone, Debug)]
+pub struct Hello {
+    /// The version of its protocol.
+    pub protocol: u16,
+    /// The instance of the SMB service to which it belongs.
+    pub instance: [u8; 16],
+    /// The process that accepts clients and forks one process for each, as this process reports it.
+    pub main_process: u32,
+    /// Its process id in its own PID namespace.
+    pub pid: u32,
+    /// Its version of Samba; empty if Samba does not say.
+    pub samba_version: String,
+}
+
+/// A step for which a process asks permission.
+#[derive(Debug)]
+pub enum ShimRequest {
+    /// May the record of an open be stored?
+    StoreOpen {
+        /// The new value.
+        value: Vec<u8>,
+        /// Properties of a new open that the record does not contain.
+        new_open: NewOpen,
+    },
+    /// May the record of an open be deleted?
+    DeleteOpen(DurableFileId),
+    /// May a record that several opens share be stored or deleted?
+    ChangeShared {
+        /// The record.
+        record: SharedRecord,
+        /// The new value. `None` if the record is deleted.
+        value: Option<Vec<u8>>,
+    },
+    /// May byte-range locks of a file be released and taken?
+    ChangeLocks {
+        /// The file.
+        file: FileKey,
+        /// The locks to release, as they are in the record.
+        released: Vec<u8>,
+        /// The locks to take.
+        taken: Vec<u8>,
+    },
+    /// May the record of a tree connect be stored?
+    StoreTreeConnect {
+        /// Its TreeId.
+        tree_id: u32,
+        /// The new value.
+        value: Vec<u8>,
+    },
+    /// May a client enter the share of a tree connect whose record is stored?
+    EnterShare {
+        /// Its TreeId.
+        tree_id: u32,
+        /// Where the files of the share are.
+        root: Root,
+    },
+    /// May the record of the tree connect with this TreeId be deleted?
+    DeleteTreeConnect(u32),
+    /// May the record of an open be read?
+    BeforeOpenLookup(DurableFileId),
+    /// May a client connect to a share?
+    BeforeTreeConnect,
+    /// May another process be asked to break an oplock or a lease?
+    Break {
+        /// That process.
+        receiver: ServerId,
+        /// The message to it.
+        message: Vec<u8>,
+    },
+    /// Does the cluster know what a client has set on its handle?
+    Handle(DurableFileId, HandleState),
+    /// May a file be changed?
+    FileChanging(FileChanging),
+    /// Does the cluster know that changes of a file are on stable storage?
+    FileSynced(FileSynced),
+    /// With which state is the file of a claimed open to be compared?
+    Reclaiming(DurableFileId),
+    /// Does the cluster know that `smbd` has refused a reclaim?
+    ReclaimRefused {
+        /// The open.
+        open: DurableFileId,
+        /// The TreeId of the request.
+        tree_id: u32,
+        /// Why.
+        refusal: Refusal,
+    },
+    /// May a client open a file that may have to be deleted?
+    Opening {
+        /// The file.
+        file: FileKey,
+        /// The path by which the client opens it.
+        path: Vec<u8>,
+        /// Whether the client may change its data.
+        may_write: bool,
+    },
+    /// Which file is to be deleted next?
+    NextDeletion,
+    /// Does the cluster know the result of a deletion?
+    Deleted {
+        /// The file.
+        file: FileKey,
+        /// What has become of it.
+        result: Deleted,
+        /// The NTSTATUS with which Samba has refused, or 0.
+        status: u32,
+    },
+}
+
+impl ShimRequest {
+    /// Whether a record may be changed. `None` if its key belongs to no open and no tree connect: Samba keeps
+    /// its replay cache in the same databases.
+    fn about_record(database: Database, key: &[u8], value: Option<Vec<u8>>) -> Option<Self> {
+        Some(match (database, value) {
+            (Database::OpenGlobal, _) => Self::DeleteOpen(open_of_key(key)?),
+            (Database::TconGlobal, Some(value)) => {
+                Self::StoreTreeConnect { tree_id: tree_id_of_key(key)?, value }
+            }
+            (Database::TconGlobal, None) => Self::DeleteTreeConnect(tree_id_of_key(key)?),
+            (_, value) => Self::ChangeShared { record: SharedRecord::of_key(database, key)?, value },
+        })
+    }
+
+    /// Whether an open may end with this step.
+    #[must_use]
+    pub fn may_end_open(&self) -> bool {
+        matches!(self, Self::DeleteOpen(_) | Self::ChangeShared { .. } | Self::ChangeLocks { .. })
+    }
+
+    /// What happens if the cluster does not learn of this step. `None` if the step can be refused. `smbd`
+    /// takes the others whatever the reply is.
+    #[must_use]
+    pub fn consequence_if_unknown(&self) -> Option<&'static str> {
+        match self {
+            Self::Break { .. } => Some(
+                "cannot replicate a lease break; if the node dies now, the client may keep a stale cache",
+            ),
+            Self::Handle(..) => Some(
+                "cannot replicate what a client has set on its handle; if this node dies, the client gets the previous state",
+            ),
+            Self::FileSynced(_) => {
+                Some("cannot replicate that a file is synced; if this node dies, its handles may be lost")
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The decision about a question.
+#[derive(Debug)]
+pub enum Decision {
+    /// The process gets this reply.
+    Reply(Reply),
+    /// The process gets no reply: it has abandoned the change, or this sidecar is shutting down.
+    NoReply,
+    /// The incarnation is over: the process must not answer its client.
+    IncarnationOver,
+}
+
+/// Where the files of a share are, as `smbd` reports it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Root {
+    /// Their directory.
+    pub directory: Directory,
+    /// Its device, as in Samba's file ids. `None` if it is unknown.
+    pub device: Option<u64>,
+}
+
+/// Properties of a new open that its record does not contain.
+#[derive(Clone, Copy, Debug)]
+pub struct NewOpen {
+    /// The TreeId of its tree connect.
+    pub tree_id: u32,
+    /// Whether it was created with FILE_DELETE_ON_CLOSE.
+    pub deletes_file: bool,
+    /// The state of its file.
+    pub file_state: frame::FileState,
+}
+
+fn open_of(id: u32) -> DurableFileId {
+    DurableFileId(id.into())
+}
+
+/// The address of a client in text form. A dual-stack socket reports IPv4 addresses as `::ffff:10.1.2.3`.
+fn text_of_address(bytes: &[u8]) -> String {
+    let v4 = <[u8; 4]>::try_from(bytes).map(|bytes| Ipv4Addr::from(bytes).to_string());
+    let v6 = <[u8; 16]>::try_from(bytes).map(|bytes| Ipv6Addr::from(bytes).to_canonical().to_string());
+    v4.or(v6).unwrap_or_default()
+}
+
+/// A connection, from the sidecar's side.
+#[derive(Debug)]
+pub struct SmbdConnection {
+    socket: Socket,
+    received: FrameBuffer,
+    /// The process and user at the other end, as the kernel reports them.
+    peer: UCred,
+    /// The request that is being decided.
+    request_id: u32,
+    /// How many questions the process has asked.
+    questions: u64,
+    /// Records that came with the request, because the process expects that they will be needed.
+    expected: Vec<Record>,
+    client_address: Arc<str>,
+    /// Whether the process is Samba's scavenger. `None` until that matters.
+    is_scavenger: Option<bool>,
+}
+
+impl SmbdConnection {
+    /// Wraps an accepted socket.
+    pub fn new(stream: UnixStream) -> io::Result<Self> {
+        let peer = stream.peer_cred()?;
+        let (received, expected) = (FrameBuffer::new(), Vec::new());
+        Ok(Self {
+            socket: Socket::new(stream)?,
+            received,
+            peer,
+            request_id: 0,
+            questions: 0,
+            expected,
+            client_address: "".into(),
+            is_scavenger: None,
+        })
+    }
+
+    /// The process at the other end.
+    #[must_use]
+    pub fn pid(&self) -> u32 {
+        self.peer.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0)
+    }
+
+    /// The user that it ran as when it connected.
+    #[must_use]
+    pub fn uid(&self) -> u32 {
+        self.peer.uid()
+    }
+
+    /// Whether the last question is the first one on this connection. A previous sidecar may have decided it
+    /// before, and ended before it could answer.
+    #[must_use]
+    pub fn is_first_question(&self) -> bool {
+        self.questions == 1
+    }
+
+    /// The address of the client that the process serves. Empty if it serves none.
+    #[must_use]
+    pub fn client_address(&self) -> &Arc<str> {
+        &self.client_address
+    }
+
+    /// Whether the process is Samba's scavenger. It has set its name before it sends the first question.
+    pub fn is_scavenger(&mut self) -> bool {
+        let pid = self.pid();
+        *self.is_scavenger.get_or_insert_with(|| {
+            let name = std::fs::read_to_string(format!("/proc/{pid}/comm"));
+            name.is_ok_and(|name| name.trim_end() == SCAVENGER)
+        })
+    }
+
+    /// Waits for the hello.
+    pub async fn hello(&mut self) -> Result<Hello, ConnectionError> {
+        match self.receive_within(HELLO_TIMEOUT).await? {
+            (request_id, Request::Hello { protocol, instance, main_pid, pid, samba_version, client }) => {
+                self.request_id = request_id;
+                self.client_address = text_of_address(&client).into();
+                let samba_version = String::from_utf8_lossy(&samba_version).into_owned();
+                Ok(Hello { protocol, instance, main_process: main_pid, pid, samba_version })
+            }
+            (_, other) => Err(self.unexpected(&other, "a hello")),
+        }
+    }
+
+    /// Waits for the next question of the process; `None` when it has closed the connection.
+    pub async fn next_question(&mut self) -> Result<Option<ShimRequest>, ConnectionError> {
+        let mut ahead = None;
+        while let Some((request_id, request)) = self.receive().await? {
+            let question = match request {
+                Request::Store { database, key, value } if database != Database::OpenGlobal => {
+                    ShimRequest::about_record(database, &key, Some(value))
+                }
+                Request::Delete { database, key } => ShimRequest::about_record(database, &key, None),
+                Request::StoreOpen { value, tree_id, deletes_file, file_state, .. } => {
+                    Some(ShimRequest::StoreOpen {
+                        value,
+                        new_open: NewOpen { tree_id, deletes_file, file_state },
+                    })
+                }
+                Request::Locks { key, released, taken } => {
+                    file_of_key(&key).map(|file| ShimRequest::ChangeLocks { file, released, taken })
+                }
+                Request::EnterShare { tree_id, directory, device } => {
+                    let root = Root {
+                        directory: Directory::new(&String::from_utf8_lossy(&directory)),
+                        device: Some(device).filter(|device| *device != 0),
+                    };
+                    Some(ShimRequest::EnterShare { tree_id, root })
+                }
+                Request::Look { database: Database::OpenGlobal, key } => {
+                    open_of_key(&key).map(ShimRequest::BeforeOpenLookup)
+                }
+                Request::Look { database: Database::TconGlobal, .. } => Some(ShimRequest::BeforeTreeConnect),
+                Request::Break { receiver, message } => {
+                    Some(ShimRequest::Break { receiver: ServerId::from_bytes(receiver), message })
+                }
+                Request::Handle { open, state } => Some(ShimRequest::Handle(open_of(open), state)),
+                Request::Changing { file, opens, until_ns, changes_data, is_dirty } => file_of_key(&file)
+                    .map(|file| {
+                        let opens = opens.into_iter().map(open_of).collect();
+                        ShimRequest::FileChanging(FileChanging {
+                            file,
+                            opens,
+                            until_ns,
+                            changes_data,
+                            is_dirty,
+                        })
+                    }),
+                Request::Synced { file, opens, until_ns, synced } => file_of_key(&file).map(|file| {
+                    let opens = opens.into_iter().map(open_of).collect();
+                    ShimRequest::FileSynced(FileSynced { file, opens, until_ns, synced: stamp_of(synced) })
+                }),
+                Request::Reclaiming { open } => Some(ShimRequest::Reclaiming(open_of(open))),
+                Request::ReclaimRefused { open, tree_id, refusal } => {
+                    Some(ShimRequest::ReclaimRefused { open: open_of(open), tree_id, refusal })
+                }
+                Request::Opening { file, path, may_write } => {
+                    file_of_key(&file).map(|file| ShimRequest::Opening { file, path, may_write })
+                }
+                Request::NextDeletion => Some(ShimRequest::NextDeletion),
+                Request::Deleted { file, result, status } => {
+                    file_of_key(&file).map(|file| ShimRequest::Deleted { file, result, status })
+                }
+                Request::Records { records } if ahead.is_none() => {
+                    ahead = Some((request_id, records));
+                    continue;
+                }
+                // The shim has already refused the change to smbd.
+                Request::Abandon { .. } => continue,
+                other => return Err(self.unexpected(&other, "a question")),
+            };
+            self.request_id = request_id;
+            let expected = ahead.take().filter(|(of_request, _)| *of_request == request_id);
+            self.expected = expected.map_or_else(Vec::new, |(_, records)| records);
+            match question {
+                Some(question) => {
+                    self.questions += 1;
+                    return Ok(Some(question));
+                }
+                None => self.reply(&Reply::Proceed).await?,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Asks the process for records of its databases, unless they came with its request.
+    ///
+    /// # Errors
+    ///
+    /// If the process sends anything else, or nothing in time. [`ConnectionError::Abandoned`] if it cannot
+    /// read the records.
+    pub async fn fetch(&mut self, keys: Vec<RecordKey>) -> Result<Vec<Record>, ConnectionError> {
+        let has = |record: &Record, key: &RecordKey| record.database == key.database && record.key == key.key;
+        let expected = keys.iter().map(|key| self.expected.iter().find(|record| has(record, key)).cloned());
+        if let Some(records) = expected.collect() {
+            return Ok(records);
+        }
+        self.reply(&Reply::Need { keys }).await?;
+        match self.receive_within(PEER_TIMEOUT).await? {
+            (request_id, Request::Records { records }) if request_id == self.request_id => Ok(records),
+            (_, Request::Abandon { .. }) => Err(ConnectionError::Abandoned),
+            (_, other) => Err(self.unexpected(&other, "records")),
+        }
+    }
+
+    /// Sends the decision about the last question.
+    pub async fn answer(&mut self, decision: Decision) -> Result<(), ConnectionError> {
+        match decision {
+            Decision::Reply(reply) => self.reply(&reply).await,
+            Decision::IncarnationOver => self.reply(&Reply::Fence).await,
+            Decision::NoReply => Ok(()),
+        }
+    }
+
+    /// Answers the request that is being decided.
+    pub async fn reply(&mut self, reply: &Reply) -> Result<(), ConnectionError> {
+        let mut bytes = Vec::new();
+        reply.encode(self.request_id, &mut bytes).map_err(|source| self.frame_error(source))?;
+        Ok(self.socket.write_all(&bytes).await?)
+    }
+
+    async fn receive_within(&mut self, timeout: Duration) -> Result<(u32, Request), ConnectionError> {
+        match tokio::time::timeout(timeout, self.receive()).await {
+            Ok(received) => received?.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+            Err(_) => Err(ConnectionError::Silent { pid: self.pid(), timeout }),
+        }
+    }
+
+    async fn receive(&mut self) -> Result<Option<(u32, Request)>, ConnectionError> {
+        loop {
+            let frame = self.received.take_frame().map_err(|source| self.frame_error(source))?;
+            if let Some(frame) = frame {
+                return Request::decode(&frame).map(Some).map_err(|source| self.frame_error(source));
+            }
+            match self.socket.read().await {
+                Ok([]) => return Ok(None),
+                Ok(bytes) => self.received.push(bytes).map_err(|source| self.frame_error(source))?,
+                // A killed process has not read everything, which resets the connection.
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    fn frame_error(&self, source: FrameError) -> ConnectionError {
+        ConnectionError::Frame { pid: self.pid(), source }
+    }
+
+    fn unexpected(&self, request: &Request, expected: &'static str) -> ConnectionError {
+        let what = match request {
+            Request::Hello { .. } => "a hello",
+            Request::Store { .. } | Request::StoreOpen { .. } => "a store",
+            Request::Locks { .. } => "a change of locks",
+            Request::EnterShare { .. } => "a request to enter a share",
+            Request::Delete { .. } => "a delete",
+            Request::Look { .. } => "a lookup",
+            Request::Break { .. } => "a break",
+            Request::Handle { .. } => "the state of a handle",
+            Request::Changing { .. } | Request::Synced { .. } => "a change of a file",
+            Request::Reclaiming { .. } | Request::ReclaimRefused { .. } => "a reclaim",
+            Request::Opening { .. } | Request::NextDeletion | Request::Deleted { .. } => "a deletion",
+            Request::Records { .. } => "records",
+            Request::Abandon { .. } => "a refusal",
+        };
+        ConnectionError::Unexpected { pid: self.pid(), what, expected }
+    }
+}
+
+/// A unix socket that wakes this process only if there is something to read.
+///
+/// A socket of tokio is also watched for room to write. Linux reports that each time the other end reads, so
+/// the sidecar would interrupt `smbd` once more for each reply.
+#[derive(Debug)]
+struct Socket {
+    stream: AsyncFd<StdUnixStream>,
+    /// Kept, so that no request has to prepare a buffer.
+    buffer: Vec<u8>,
+}
+
+impl Socket {
+    fn new(stream: UnixStream) -> io::Result<Self> {
+        let stream = stream.into_std()?;
+        // SAFETY: the stream owns its descriptor, and nothing here closes or replaces it.
+        #[expect(unsafe_code, reason = "tokio cannot see that the descriptor of a stream never changes")]
+        let stream = unsafe { AsyncFd::register_with_interest(stream, Interest::READABLE) }?;
+        Ok(Self { stream, buffer: vec![0; READ_LEN] })
+    }
+
+    /// Waits for the next bytes. There are none at the end of the stream.
+    async fn read(&mut self) -> io::Result<&[u8]> {
+        loop {
+            let mut readable = self.stream.readable().await?;
+            let Ok(read) = readable.try_io(|stream| stream.get_ref().read(&mut self.buffer)) else {
+                continue;
+            };
+            let len = read?;
+            // A short read has emptied the socket. This saves the system call that would find that out.
+            if len < self.buffer.len() {
+                readable.clear_ready();
+            }
+            return Ok(&self.buffer[..len]);
+        }
+    }
+
+    async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let written = match self.stream.get_ref().write(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
+            written => written?,
+        };
+        if written < bytes.len() {
+            // The process does not read. A second descriptor is watched for room until it does.
+            let mut watched = UnixStream::from_std(self.stream.get_ref().try_clone()?)?;
+            watched.write_all(&bytes[written..]).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn more_than_a_socket_holds_is_sent_and_its_end_is_noticed() {
+        let (near, far) = UnixStream::pair().expect("a pair of sockets");
+        let [mut near, mut far] = [near, far].map(|stream| Socket::new(stream).expect("it is open"));
+        let sent: Vec<u8> = (0..=250).cycle().take(4_000_000).collect();
+        let send = async {
+            near.write_all(&sent).await.expect("the other end reads");
+            drop(near);
+        };
+        let mut received = Vec::new();
+        let receive = async {
+            while let bytes @ [_, ..] = far.read().await.expect("it is open") {
+                received.extend_from_slice(bytes);
+            }
+        };
+        let both = tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(send, receive) });
+        both.await.expect("no wake-up is lost");
+        assert!(received == sent, "{} of {} bytes", received.len(), sent.len());
+    }
+
+    #[test]
+    fn the_address_of_a_client_is_readable() {
+        let mapped = [&[0; 10][..], &[0xFF, 0xFF, 192, 0, 2, 7]].concat();
+        assert_eq!(text_of_address(&mapped), "192.0.2.7");
+        assert_eq!(text_of_address(&[192, 0, 2, 7]), "192.0.2.7");
+        assert_eq!(text_of_address(&Ipv6Addr::LOCALHOST.octets()), "::1");
+        assert_eq!(text_of_address(&[]), "");
+        assert_eq!(text_of_address(&[1; 5]), "");
+    }
+}

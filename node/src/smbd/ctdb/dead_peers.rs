@@ -1,0 +1,141 @@
+//! Tells the ctdbd of this node at once when another node has died without closing its
+//! connections.
+//!
+//! CTDB notices at once when a connection closes. A machine that hangs, or has lost power or network, closes
+//! none. Then CTDB waits for 25 s by default, and until it has recovered no client can reclaim its opens.
+//! Holdfast has declared the node down long before, and its `smbd` has ended. So if the node's ctdbd does not
+//! answer either, this module closes the connections to it.
+//!
+//! What must stay true: a ctdbd that answers keeps its connections, whatever has happened to the `smbd` on
+//! its node. A ctdbd that is disconnected by mistake notices that itself ([`super::stale_records`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use samba::OpenImage;
+use samba::ctdb::{self, Connection, Pnn};
+use statedb::{Command, Outcome};
+use tokio::sync::broadcast::error::RecvError;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+use super::POLL_INTERVAL;
+use crate::cluster::raft::{RaftNode, StateChange};
+use crate::support::error_chain::chain;
+
+/// How long another node's ctdbd may take to answer through the ctdbd of this node. It takes milliseconds. A
+/// mistake costs a recovery, but affects no client: no `smbd` serves there.
+const PEER_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How many questions it must leave unanswered to count as dead.
+const ASKED_TIMES: usize = 2;
+
+/// When to give up. By then CTDB has noticed the death itself.
+const TRIED_FOR: Duration = Duration::from_secs(30);
+
+/// How many opens of a dead node are examined for its number in CTDB, which is in their records.
+const OPENS_ASKED_MAX: usize = 64;
+
+/// Handles nodes that are declared down, until `stop` is cancelled.
+pub(super) async fn watch(raft: Arc<RaftNode>, socket: PathBuf, stop: CancellationToken) {
+    let mut state_changes = raft.state_changes();
+    loop {
+        let received = tokio::select! {
+            received = state_changes.recv() => received,
+            () = stop.cancelled() => return,
+        };
+        match received.as_deref() {
+            Ok(StateChange::Applied { entries, .. }) => {
+                let lost: Vec<_> = entries
+                    .iter()
+                    .filter_map(|entry| match (entry.command(), &entry.outcome) {
+                        (Command::NodeDown { .. }, Outcome::NodeDown { disconnected, .. }) => {
+                            Some(disconnected)
+                        }
+                        _ => None,
+                    })
+                    .collect();
+                if lost.is_empty() {
+                    continue;
+                }
+                let images: Vec<_> = raft.read(|state| {
+                    // If a node had many opens, the verdict lists none.
+                    let left = state.opens_to_orphan(OPENS_ASKED_MAX);
+                    let opens = lost.into_iter().flatten().chain(&left).take(OPENS_ASKED_MAX);
+                    let opens = opens.filter_map(|id| state.open(*id));
+                    opens.map(|open| Arc::clone(&open.description.image)).collect()
+                });
+                if !images.is_empty() {
+                    let socket = socket.clone();
+                    // Not waited for: another node may die meanwhile.
+                    drop(tokio::task::spawn_blocking(move || {
+                        disconnect_unresponsive(&socket, nodes_of(&images))
+                    }));
+                }
+            }
+            // Without this module CTDB notices the death later.
+            Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return,
+        }
+    }
+}
+
+/// The CTDB numbers of the nodes that had these opens, from their records.
+fn nodes_of(images: &[Arc<[u8]>]) -> BTreeSet<Pnn> {
+    let images = images.iter().filter_map(|image| OpenImage::decode(image).ok());
+    images.map(|image| Pnn(image.open_global().server_id.vnn)).collect()
+}
+
+/// Closes the connections to those suspects that do not answer, until each has answered or is removed by
+/// CTDB.
+fn disconnect_unresponsive(socket: &Path, mut suspects: BTreeSet<Pnn>) {
+    let deadline = Instant::now() + TRIED_FOR;
+    let mut told = BTreeSet::new();
+    while !suspects.is_empty() && Instant::now() < deadline {
+        match unresponsive(socket, &suspects) {
+            Ok(unresponsive) => {
+                for (pnn, connection) in &unresponsive {
+                    let is_news = told.insert(*pnn);
+                    if is_news {
+                        info!(%pnn, "a node is down and its ctdbd does not answer; closing its connections so that CTDB recovers without it");
+                    }
+                    let closed =
+                        connection.map_or(Ok(()), |(own, other)| ctdb::close_connections(own, other));
+                    if let Err(error) = closed
+                        && is_news
+                    {
+                        warn!(error = %chain(&error), "cannot close the connections to a dead node; CTDB will notice its death later");
+                    }
+                }
+                suspects = unresponsive.into_keys().collect();
+            }
+            Err(error) => debug!(error = %chain(&error), "ctdbd does not list its nodes"),
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    if !suspects.is_empty() {
+        warn!(nodes = ?suspects, "CTDB still waits for nodes that are down and do not answer; is this sidecar allowed to close connections (CAP_NET_ADMIN)?");
+    }
+}
+
+/// The suspects that are connected in CTDB but do not answer, with the two ends of the connection to each.
+fn unresponsive(
+    socket: &Path,
+    suspects: &BTreeSet<Pnn>,
+) -> Result<BTreeMap<Pnn, Option<(SocketAddr, SocketAddr)>>, samba::CtdbError> {
+    let mut ctdbd = Connection::open(socket, PEER_TIMEOUT)?;
+    let nodes = ctdbd.node_map()?;
+    let own = nodes.iter().find(|node| node.pnn == ctdbd.pnn()).and_then(|own| own.address);
+    let mut unresponsive = BTreeMap::new();
+    for node in nodes {
+        let is_suspect = suspects.contains(&node.pnn) && node.pnn != ctdbd.pnn() && node.is_connected();
+        if is_suspect && !(0..ASKED_TIMES).any(|_| ctdbd.generation(node.pnn).is_ok()) {
+            unresponsive.insert(node.pnn, own.zip(node.address));
+        }
+    }
+    Ok(unresponsive)
+}

@@ -1,0 +1,296 @@
+//! When `smbd` may read the record of an open that another node had.
+//!
+//! When a node dies, its client connects to another one, and `smbd` looks for the client's open there at
+//! once. That can be too early. While CTDB is recovering, the records that the dead node used last are
+//! missing, until they are placed again. After one refusal a client gives up its handle for good.
+//!
+//! So a lookup waits until the responsible node confirms that the records of the open are final
+//! ([`OpenLookup::is_settled`]). For a connected open that is the node that has it, and its answer proves
+//! that it lives. For an orphan it is the node that places the orphans (`keeper_of_orphans`).
+//!
+//! A file that the dead node should have deleted is treated alike: a client that connects to a share waits
+//! until the file is gone ([`OpenLookup::wait_for_deletions`]).
+//!
+//! # What must stay true
+//!
+//! - An answer is valid from the moment of the question. If the node dies afterwards while it has the record,
+//!   CTDB makes `smbd` wait until it has recovered, and the shim asks again.
+//! - Every wait ends. If there is no reliable answer in time, the client is disconnected and connects again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use frame::Reply;
+use statedb::{Arbiter, DeleteState, DurableFileId, FileKey, NodeId, Open, Owner, State};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+
+use super::super::CHECK_AGAIN_AFTER;
+use super::super::key_filter::KeyFilter;
+use super::super::local_opens::LocalOpens;
+use super::super::orphans::progress::Reconciled;
+use super::super::processes::is_ending_or_killed;
+use super::super::tree_connects::gate::HELD_MAX;
+use super::keeper::keeper_of_orphans;
+use crate::cluster::raft::{RaftNode, StateChange};
+
+/// How long a client waits for a file that must be deleted now: as long as CTDB may need to recover. Another
+/// client may have the file open without a durable handle for hours.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// After this many heartbeat intervals without a heartbeat of the leader, this node may not know the newest
+/// opens.
+const HEARTBEATS_MISSED_MAX: u32 = 2;
+
+/// Answers questions about the records of opens, from this node's `smbd` and from other nodes.
+#[derive(Debug)]
+pub struct OpenLookup {
+    pub(super) raft: Arc<RaftNode>,
+    node: NodeId,
+    key_filter: Arc<KeyFilter>,
+    reconciled: Reconciled,
+    smbd: Mutex<Option<Smbd>>,
+    /// Files that must be deleted but are still open after a client has waited. Later clients do not wait for
+    /// them.
+    in_use: Mutex<BTreeSet<FileKey>>,
+}
+
+/// The running incarnation of this node's SMB service.
+#[derive(Clone, Debug)]
+struct Smbd {
+    /// The process that forked the others.
+    main_process: u32,
+    opens: Arc<LocalOpens>,
+}
+
+impl OpenLookup {
+    /// Starts without an `smbd`.
+    #[must_use]
+    pub fn new(
+        raft: Arc<RaftNode>,
+        node: NodeId,
+        key_filter: Arc<KeyFilter>,
+        reconciled: Reconciled,
+    ) -> Self {
+        let (smbd, in_use) = (Mutex::default(), Mutex::default());
+        Self { raft, node, key_filter, reconciled, smbd, in_use }
+    }
+
+    /// Sets the opens of a new incarnation of the SMB service, and its main process.
+    pub fn begin(&self, main_process: u32, opens: Arc<LocalOpens>) {
+        *self.smbd() = Some(Smbd { main_process, opens });
+    }
+
+    /// Tells the shim whether this node may not know the newest opens, and makes this node forget its opens
+    /// that have moved to other nodes. Ends when `stop` is cancelled.
+    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let mut interval = tokio::time::interval(self.raft.times().now().heartbeat_interval() / 2);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut state_changes = self.raft.state_changes();
+        loop {
+            tokio::select! {
+                _ = interval.tick() => self.key_filter.set_ask_before_all_reads(self.may_have_missed()),
+                received = state_changes.recv() => match received.as_deref() {
+                    Ok(StateChange::Applied { changes, .. }) => {
+                        let smbd = self.smbd().clone();
+                        if let Some(smbd) = smbd {
+                            smbd.opens.forget_moved(changes.opens.iter().copied());
+                        }
+                    }
+                    // An open that has moved unnoticed is forgotten when its next report is refused.
+                    Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => {}
+                    Err(RecvError::Closed) => return,
+                },
+                () = stop.cancelled() => return,
+            }
+        }
+    }
+
+    /// The reply to `smbd` when it is about to read the record of an open. Waits until the record is final.
+    pub async fn reply_when_settled(&self, open: DurableFileId) -> Reply {
+        let asked_at = Instant::now();
+        match timeout(HELD_MAX, self.wait_until_settled(open)).await {
+            Ok(()) => {
+                debug!(durable_file_id = %open, held = ?asked_at.elapsed(), "smbd may read the record of an open");
+                Reply::Proceed
+            }
+            Err(_) => {
+                warn!(durable_file_id = %open, "disconnecting a client so that it tries again: the state of its open could not be confirmed in time");
+                Reply::Fence
+            }
+        }
+    }
+
+    /// Waits until the files are deleted that a dead node should have deleted: a returning client must not
+    /// find them. After a timeout the client is let in all the same.
+    pub async fn wait_for_deletions(&self) {
+        let waits_for_verdict = self.raft.times().now().verdict_within().min(HELD_MAX);
+        if timeout(waits_for_verdict, self.wait_for_living_deleters()).await.is_err() {
+            warn!(
+                "letting a client in before all pending deletions are confirmed; it may still see deleted files"
+            );
+        }
+        let due = self.raft.read(|state| self.due(state));
+        if due.is_empty() {
+            return;
+        }
+        // This runs for each waiting client with every applied entry, so it stops at the first file that is
+        // left.
+        let deleted = self.raft.until(|state| {
+            let in_use = self.in_use();
+            !due.iter().any(|file| is_due(state, *file) && !in_use.contains(file))
+        });
+        if timeout(DELETE_TIMEOUT, deleted).await.is_err() {
+            let left = self.raft.read(|state| self.due(state));
+            debug!(files = left.len(), "letting a client in although files to be deleted are still open");
+            self.in_use().extend(left.intersection(&due));
+        }
+    }
+
+    /// Resolves when every other node that has an open which deletes its file has proved that it lives. The
+    /// node of a crashed process deletes the file at once.
+    async fn wait_for_living_deleters(&self) {
+        if self.may_have_missed() {
+            self.raft.caught_up().await;
+        }
+        let mut living = BTreeSet::new();
+        loop {
+            let (asked, applied) = self.raft.read(|state| {
+                let mut asked = BTreeMap::new();
+                for open in state.deleting_opens() {
+                    let through = open.connected_through().map(|owner| owner.node);
+                    if let Some(node) = through.filter(|node| *node != self.node && !living.contains(node)) {
+                        asked.insert(node, open.description.durable_file_id);
+                    }
+                }
+                (asked, state.applied().map_or(0, |log_id| log_id.index))
+            });
+            if asked.is_empty() {
+                return;
+            }
+            let known_to_live = living.len();
+            for (node, open) in asked {
+                let timeout = self.raft.times().now().heartbeat_interval();
+                if self.raft.is_settled_at(node, open, applied, timeout).await {
+                    living.insert(node);
+                }
+            }
+            if living.len() == known_to_live {
+                sleep(CHECK_AGAIN_AFTER).await;
+            }
+        }
+    }
+
+    /// The files that must be deleted now, without those that are known to be open.
+    fn due(&self, state: &State) -> BTreeSet<FileKey> {
+        let due = state.deletes_pending().map(|(file, _)| file).filter(|file| is_due(state, *file));
+        let mut due: BTreeSet<_> = due.collect();
+        let mut in_use = self.in_use();
+        in_use.retain(|file| due.contains(file));
+        due.retain(|file| !in_use.contains(file));
+        due
+    }
+
+    /// Resolves when the records of an open are final.
+    async fn wait_until_settled(&self, open: DurableFileId) {
+        let mut has_caught_up = false;
+        loop {
+            let (holder, keeper, applied) = self.raft.read(|state| {
+                let holder = state.open(open).map(Open::holder);
+                (holder, keeper_of_orphans(state), state.applied().map_or(0, |log_id| log_id.index))
+            });
+            match holder {
+                None if has_caught_up || !self.may_have_missed() => return,
+                None => {
+                    self.raft.caught_up().await;
+                    has_caught_up = true;
+                }
+                Some(Some(owner)) if self.running() == Some(owner) => return,
+                Some(owner) => {
+                    // This node is up, so there is always a keeper.
+                    let node = owner.map(|owner| owner.node).or(keeper).unwrap_or(self.node);
+                    // A living node answers within a heartbeat interval, unless it must wait itself.
+                    let timeout = self.raft.times().now().heartbeat_interval();
+                    let is_settled = if node == self.node {
+                        self.is_settled(open, applied).await
+                    } else {
+                        self.raft.is_settled_at(node, open, applied, timeout).await
+                    };
+                    if is_settled {
+                        return;
+                    }
+                }
+            }
+            sleep(CHECK_AGAIN_AFTER).await;
+        }
+    }
+
+    /// Whether this node confirms that the records of an open are final.
+    ///
+    /// The answer is based on the log up to `applied` at least: the asking node has applied that much.
+    pub async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
+        let settled = async {
+            self.raft.applied_through(applied).await;
+            let smbd = self.smbd().clone().filter(|smbd| !smbd.opens.proposer.ended().is_cancelled())?;
+            let (found, keeper, index) = self.raft.read(|state| {
+                let found = state.open(open).map(|open| (open.holder(), open.deadline().is_some()));
+                (found, keeper_of_orphans(state), state.applied().map_or(0, |log_id| log_id.index))
+            });
+            let (is_ours, is_kept) = match found {
+                None => return Some(()),
+                Some((Some(owner), is_kept)) => {
+                    (owner == smbd.opens.proposer.owner() && smbd.has(open), is_kept)
+                }
+                Some((None, _)) => (keeper == Some(self.node), true),
+            };
+            // A client that has moved to the other node would be refused there: its old process still has the
+            // open. The other node asks again.
+            let within = self.raft.times().now().heartbeat_interval() / 2;
+            if is_ours && timeout(within, smbd.opens.is_client_leaving(open)).await == Ok(true) {
+                return None;
+            }
+            if is_ours && is_kept {
+                self.reconciled.placed(open, index).await;
+            }
+            is_ours.then_some(())
+        };
+        matches!(timeout(self.raft.times().now().heartbeat_interval(), settled).await, Ok(Some(())))
+    }
+
+    /// Whether there may be granted opens that this node does not know yet.
+    fn may_have_missed(&self) -> bool {
+        self.raft.liveness().heard_leader_at().is_none_or(|heard_at| {
+            heard_at.elapsed() > self.raft.times().now().heartbeat_interval() * HEARTBEATS_MISSED_MAX
+        })
+    }
+
+    fn in_use(&self) -> MutexGuard<'_, BTreeSet<FileKey>> {
+        self.in_use.lock().expect("no holder of this lock can panic")
+    }
+
+    /// The incarnation of this node's `smbd`.
+    fn running(&self) -> Option<Owner> {
+        self.smbd().as_ref().map(|smbd| smbd.opens.proposer.owner())
+    }
+
+    fn smbd(&self) -> MutexGuard<'_, Option<Smbd>> {
+        self.smbd.lock().expect("no holder of this lock can panic")
+    }
+}
+
+/// Whether a file of a CTDB cluster must be deleted now.
+fn is_due(state: &State, file: FileKey) -> bool {
+    state.delete_pending(file).is_some_and(|pending| {
+        pending.arbiter == Arbiter::SmbCluster && matches!(pending.state, DeleteState::Due(_))
+    })
+}
+
+impl Smbd {
+    /// Whether this `smbd` still has an open with all its records.
+    fn has(&self, open: DurableFileId) -> bool {
+        !is_ending_or_killed(self.main_process) && self.opens.has(open)
+    }
+}

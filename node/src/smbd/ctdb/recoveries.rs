@@ -1,0 +1,143 @@
+//! Notices when the cluster has recovered its databases, and when it is about to do so without
+//! this node.
+//!
+//! A recovery takes the newest remaining copy of each record. If the newest copy of all was lost with a node,
+//! the record can be older than the end of an open that it contains ([`samba::placing::LiveHolders`]). Stale
+//! share-mode entries are removed when the file is opened or an orphan is placed. Stale byte-range locks
+//! would stay, and a new file with the same inode would get no batch oplocks. So they are removed after each
+//! recovery ([`CrashedProcesses::report_stale_locks`]).
+//!
+//! When a ctdbd hangs, the other nodes recover without it. Its `smbd`s do not notice: they go on reading and
+//! changing the records that were last on this node, while other nodes open the same files. So these `smbd`s
+//! must end before the recovery, although this sidecar and its lease are healthy. When the ctdbd continues,
+//! its records are kept out, as after every end of the lease ([`super::stale_records`]).
+//!
+//! A ctdbd that is stopped or banned answers, but its databases are frozen, and so are the `smbd`s that use
+//! them. They must end, too, so that their clients can reclaim their handles on another node.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use samba::CtdbError;
+use samba::ctdb::Connection;
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use super::super::orphans::crashed_processes::CrashedProcesses;
+use super::{POLL_INTERVAL, RESPONSE_TIMEOUT, ask};
+use crate::support::error_chain::chain;
+
+/// The other nodes recover without a hanging ctdbd after some time. Its `smbd`s are ended after this fraction
+/// (1/n) of it; the rest is for their processes to exit.
+const TIMEOUT_DIVISOR: u32 = 2;
+
+/// Why the databases of this node do not count any more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in super::super) enum Loss {
+    /// ctdbd has hung for so long that the other nodes may soon recover without it.
+    Hang,
+    /// ctdbd is stopped or banned.
+    Inactive,
+}
+
+/// Calls [`CrashedProcesses::report_stale_locks`] after each recovery, and `on_loss` once each time that the
+/// databases of this node are lost. Ends when `stop` is cancelled.
+pub(super) async fn watch(
+    socket: PathBuf,
+    crashed_processes: Arc<CrashedProcesses>,
+    on_loss: impl Fn(Loss) + Send,
+    stop: CancellationToken,
+) {
+    let mut seen = None;
+    let mut silence = Silence::default();
+    let mut was_active = false;
+    loop {
+        let asked_at = Instant::now();
+        match look(&socket).await {
+            Ok(Ctdbd { is_active, recovery, keepalive_timeout }) => {
+                if std::mem::replace(&mut was_active, is_active) && !is_active {
+                    on_loss(Loss::Inactive);
+                }
+                silence =
+                    Silence { timeout: Some(keepalive_timeout / TIMEOUT_DIVISOR), ..Silence::default() };
+                if let Some(recovery) = recovery.filter(|recovery| seen != Some(*recovery)) {
+                    debug!(recovery, "CTDB has recovered the databases");
+                    seen = Some(recovery);
+                    crashed_processes.report_stale_locks();
+                }
+            }
+            // ctdbd hangs, does not run, or is starting.
+            Err(error) => {
+                debug!(error = %chain(&error), "ctdbd does not say whether it has recovered");
+                if silence.is_too_long_after(asked_at.elapsed()) {
+                    on_loss(Loss::Hang);
+                }
+            }
+        }
+        tokio::select! {
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = stop.cancelled() => return,
+        }
+    }
+}
+
+/// The time for which ctdbd has not answered.
+#[derive(Clone, Copy, Debug, Default)]
+struct Silence {
+    lasts: Duration,
+    /// The longest silence allowed. `None` until ctdbd has answered for the first time, and after the silence
+    /// was too long.
+    timeout: Option<Duration>,
+}
+
+impl Silence {
+    /// Adds a question that got no answer for `waited`. Returns whether the silence has just become too long.
+    fn is_too_long_after(&mut self, waited: Duration) -> bool {
+        // A longer wait means that this sidecar was stopped, which says nothing about ctdbd.
+        self.lasts += waited.min(RESPONSE_TIMEOUT) + POLL_INTERVAL;
+        self.timeout.take_if(|timeout| self.lasts >= *timeout).is_some()
+    }
+}
+
+/// The state of a ctdbd.
+struct Ctdbd {
+    /// Whether it takes part in the cluster's databases.
+    is_active: bool,
+    /// The number of the last recovery; `None` during a recovery and before the first one.
+    recovery: Option<u32>,
+    /// How long it may hang before the other nodes recover without it.
+    keepalive_timeout: Duration,
+}
+
+async fn look(socket: &Path) -> Result<Ctdbd, CtdbError> {
+    let look = |ctdbd: &mut Connection| {
+        // The number is read first: a recovery has its number before it is finished.
+        let recovery = ctdbd.generation(ctdbd.pnn())?;
+        let is_under_way = ctdbd.is_recovering()?;
+        let keepalive_timeout = ctdbd.keepalive_timeout()?;
+        let is_active = recovery.is_some();
+        Ok(Ctdbd { is_active, recovery: recovery.filter(|_| !is_under_way), keepalive_timeout })
+    };
+    ask(socket, RESPONSE_TIMEOUT, look).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hanging_ctdbd_is_reported_once_after_enough_unanswered_questions() {
+        let timeout = 3 * (RESPONSE_TIMEOUT + POLL_INTERVAL);
+        let mut silence = Silence { timeout: Some(timeout), ..Silence::default() };
+        // The second time the sidecar itself was stopped for an hour.
+        let waits = [RESPONSE_TIMEOUT, Duration::from_secs(3600), RESPONSE_TIMEOUT, RESPONSE_TIMEOUT];
+        assert_eq!(waits.map(|waited| silence.is_too_long_after(waited)), [false, false, true, false]);
+    }
+
+    #[test]
+    fn a_ctdbd_that_has_not_started_yet_does_not_hang() {
+        let mut silence = Silence::default();
+        assert!((0..1000).all(|_| !silence.is_too_long_after(RESPONSE_TIMEOUT)));
+    }
+}

@@ -1,0 +1,402 @@
+//! Hooks: programs of the administrator that run when something happens to a node, for example to move its
+//! storage. `deploy/hooks/README.md` describes them for administrators.
+//!
+//! All programs in the directory `[node] hooks_dir` run for each event, one after the other, ordered by name.
+//! The arguments are the event, and what it is about. The first failure ends the run. What depends on an
+//! event waits for its hooks. Their results are events of the cluster.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use statedb::{ClusterVersion, Command, EventKind, HookReport, Incarnation, NodeId, ShareName, State};
+use tokio::process;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use crate::cluster::raft::RaftNode;
+
+/// How long all hooks for one event may take together before clients are disconnected, or when nobody waits
+/// for them.
+const WITHIN: Duration = Duration::from_secs(60);
+
+/// How long all hooks for one event may take together while disconnected clients wait. Most of these can
+/// reclaim their opens for 60 s. In this time their old processes exit (about 1 s), the hooks for
+/// [`HookEvent::Released`] run, and those for [`HookEvent::TakeOver`] may fail once and run again.
+const WITHIN_WHILE_CLIENTS_WAIT: Duration = Duration::from_secs(12);
+
+/// How many bytes of the output are reported.
+const OUTPUT_MAX: usize = 1000;
+
+/// How often events of other nodes are read.
+const READ_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The bits of a file's mode that let others than its owner change it.
+const OTHERS_MAY_WRITE: u32 = 0o022;
+
+/// How long the results of hooks may take to reach the cluster.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An event with hooks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HookEvent {
+    /// This node is drained. Its clients are disconnected after this.
+    Draining,
+    /// The storage must leave this node: it is drained and has no clients any more, or its SMB service has
+    /// ended. Other nodes get the shares of a drained node after this.
+    Released,
+    /// This node is not drained any more.
+    Undrained,
+    /// This incarnation of this node's SMB service is about to let the first client into a share. Its storage
+    /// must be here after this.
+    TakeOver(ShareName, Incarnation),
+    /// The SMB service of a node has registered.
+    NodeUp(NodeId),
+    /// The SMB service of a node was declared down.
+    NodeDown(NodeId),
+}
+
+impl HookEvent {
+    /// The arguments of the programs.
+    fn arguments(&self) -> Vec<String> {
+        match self {
+            Self::Draining => vec!["draining".to_owned()],
+            Self::Released => vec!["released".to_owned()],
+            Self::Undrained => vec!["undrained".to_owned()],
+            Self::TakeOver(share, _) => vec!["takeover".to_owned(), share.to_string()],
+            Self::NodeUp(node) => vec!["node-up".to_owned(), node.to_string()],
+            Self::NodeDown(node) => vec!["node-down".to_owned(), node.to_string()],
+        }
+    }
+
+    fn within(&self) -> Duration {
+        match self {
+            Self::Released | Self::TakeOver(..) => WITHIN_WHILE_CLIENTS_WAIT,
+            Self::Draining | Self::Undrained | Self::NodeUp(_) | Self::NodeDown(_) => WITHIN,
+        }
+    }
+}
+
+/// The hooks of this node.
+#[derive(Debug)]
+pub struct Hooks {
+    dir: PathBuf,
+    raft: Arc<RaftNode>,
+    /// The incarnation of this node's SMB service for which hooks have brought storage. Locked while they
+    /// take the storage away or bring it back.
+    storage: Mutex<Option<Incarnation>>,
+    /// This file also names that incarnation.
+    has_storage: PathBuf,
+    /// This file names the drain from [`HookEvent::Draining`] until [`HookEvent::Undrained`].
+    drained: PathBuf,
+}
+
+impl Hooks {
+    /// The hooks in a directory, which need not exist. What must be known after a restart is in `data_dir`.
+    #[must_use]
+    pub fn new(dir: PathBuf, data_dir: &Path, raft: Arc<RaftNode>) -> Self {
+        let has_storage = data_dir.join("has-storage");
+        let storage = Mutex::new(noted(&has_storage).map(Incarnation));
+        Self { dir, raft, storage, has_storage, drained: data_dir.join("drained") }
+    }
+
+    /// Whether there are any.
+    #[must_use]
+    pub fn exist(&self) -> bool {
+        !programs(&self.dir).is_empty()
+    }
+
+    /// The drain of which the hooks have heard, and not yet of its end: its
+    /// [`drained_at`](statedb::Node::drained_at).
+    #[must_use]
+    pub fn known_drain(&self) -> Option<u64> {
+        noted(&self.drained)
+    }
+
+    /// Notes of which drain the hooks know, so that [`HookEvent::Undrained`] follows also after a restart.
+    pub fn note_drain(&self, known: Option<u64>) {
+        note(&self.drained, known);
+    }
+
+    /// The incarnation of this node's SMB service for which hooks have brought storage. `None` if there is no
+    /// such storage, or while hooks run for it.
+    #[must_use]
+    pub fn storage_is_for(&self) -> Option<Incarnation> {
+        *self.storage.try_lock().ok()?
+    }
+
+    /// Runs the hooks for [`HookEvent::Released`] after the end of the incarnation for which the storage has
+    /// come. Does nothing if the next one has it already. False if a hook has failed.
+    pub async fn release_after(&self, ended: Incarnation) -> bool {
+        let mut storage = self.storage.lock().await;
+        *storage != Some(ended) || self.release(&mut storage).await
+    }
+
+    async fn release(&self, storage: &mut Option<Incarnation>) -> bool {
+        let is_released = self.run_all(&HookEvent::Released).await;
+        if is_released && storage.take().is_some() {
+            note(&self.has_storage, None);
+        }
+        is_released
+    }
+
+    /// Runs all hooks for an event. False if one has failed.
+    pub async fn run(&self, event: &HookEvent) -> bool {
+        match event {
+            HookEvent::Released => self.release(&mut *self.storage.lock().await).await,
+            HookEvent::TakeOver(_, incarnation) => {
+                let mut storage = self.storage.lock().await;
+                if *storage != Some(*incarnation) {
+                    // The storage of an earlier incarnation may belong to another node by now. It may also be
+                    // in use here, and stay.
+                    if storage.is_some() {
+                        self.release(&mut storage).await;
+                    }
+                    // First, because a hook that fails may have brought a part of it.
+                    *storage = Some(*incarnation);
+                    note(&self.has_storage, Some(incarnation.0));
+                }
+                self.run_all(event).await
+            }
+            _ => self.run_all(event).await,
+        }
+    }
+
+    async fn run_all(&self, event: &HookEvent) -> bool {
+        let deadline = Instant::now() + event.within();
+        let (arguments, mut results) = (event.arguments(), Vec::new());
+        for program in programs(&self.dir) {
+            let result = match check_mode(&program) {
+                Ok(()) => run(&program, &arguments, deadline, self.raft.id()).await,
+                Err(why) => Err((why, String::new())),
+            };
+            let has_failed = result.is_err();
+            results.push((program, result));
+            if has_failed {
+                break;
+            }
+        }
+        let have_succeeded = results.iter().all(|(_, result)| result.is_ok());
+        // A report waits for a quorum, and the storage must leave a node that is cut off. Then only the log
+        // of this node has the results.
+        let reports = async {
+            for (program, result) in results {
+                self.report(&program, &arguments, result).await;
+            }
+        };
+        let _ = timeout(REPORT_TIMEOUT, reports).await;
+        have_succeeded
+    }
+
+    /// Tells the ctdbd of this node to move its addresses away (`disable`) or to take some again (`enable`).
+    /// False if it has failed. The result is reported as that of a hook.
+    pub async fn run_ctdb(&self, command: &str) -> bool {
+        let (ctdb, arguments) = (Path::new("ctdb"), [command.to_owned()]);
+        let result = run(ctdb, &arguments, Instant::now() + WITHIN, self.raft.id()).await;
+        self.report(ctdb, &arguments, result).await
+    }
+
+    /// Reports the result of a program, and returns whether it has succeeded.
+    async fn report(
+        &self,
+        program: &Path,
+        arguments: &[String],
+        result: Result<String, (String, String)>,
+    ) -> bool {
+        let (failure, output) = match result {
+            Ok(output) => (None, output),
+            Err((failure, output)) => (Some(failure), output),
+        };
+        let report = HookReport {
+            node: self.raft.id(),
+            program: program.file_name().unwrap_or_default().to_string_lossy().into(),
+            event: arguments.join(" ").into(),
+            failure: failure.map(Into::into),
+            output: output.into(),
+        };
+        match &report.failure {
+            None => info!(hook = %report, output = %report.output, "a hook has ended"),
+            Some(_) => warn!(hook = %report, output = %report.output, "a hook has failed"),
+        }
+        let has_succeeded = report.failure.is_none();
+        if self.raft.times().version() >= ClusterVersion::DRAINS_NODES {
+            self.raft.propose_until_answered(Command::ReportHook(report)).await;
+        }
+        has_succeeded
+    }
+
+    /// Runs the hooks for SMB services that go up or down, until `stop` is cancelled. What happened while
+    /// this node was away is left out: a hook could end a server that works again.
+    pub async fn follow_nodes(self: Arc<Self>, stop: CancellationToken) {
+        if stop.run_until_cancelled(self.raft.caught_up()).await.is_none() {
+            return;
+        }
+        let mut events = self.raft.events().subscribe(self.raft.read(State::next_event));
+        while stop.run_until_cancelled(sleep(READ_INTERVAL)).await.is_some() {
+            let read = match stop.run_until_cancelled(events.read()).await {
+                Some(Ok(read)) => read,
+                Some(Err(missed)) => {
+                    events.continue_at(missed.first);
+                    continue;
+                }
+                None => return,
+            };
+            for dated in read {
+                let event = match dated.event.kind {
+                    EventKind::NodeUp { owner } => HookEvent::NodeUp(owner.node),
+                    EventKind::NodeDown { owner, .. } => HookEvent::NodeDown(owner.node),
+                    _ => continue,
+                };
+                self.run(&event).await;
+            }
+        }
+    }
+}
+
+/// The number in a file that [`note`] has written.
+fn noted(path: &Path) -> Option<u64> {
+    let noted = fs::read_to_string(path).ok()?;
+    // A power failure may have left an empty file. It counts as one of an earlier drain or SMB service.
+    Some(noted.parse().unwrap_or_default())
+}
+
+/// Writes a number for the next run of this sidecar, or removes it.
+fn note(path: &Path, number: Option<u64>) {
+    let noted = match number {
+        Some(number) => fs::write(path, number.to_string()),
+        None => fs::remove_file(path),
+    };
+    if let Err(error) = noted {
+        warn!(path = %path.display(), %error, "cannot note what the hooks have done: after a restart of this sidecar, those for `undrained` or `released` may run once too often, or not at all");
+    }
+}
+
+/// The executable files in a directory, ordered by name. Names have letters, digits, `-` and `_` only, as for
+/// run-parts(8): others are copies by an editor or by `dpkg`.
+fn programs(dir: &Path) -> Vec<PathBuf> {
+    let is_program = |path: &PathBuf| {
+        let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+        name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
+            && fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+    };
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut programs: Vec<_> = entries.map(|entry| entry.path()).filter(is_program).collect();
+    programs.sort();
+    programs
+}
+
+/// Checks that only root or the user of this process may change a hook.
+fn check_mode(program: &Path) -> Result<(), String> {
+    for path in program.ancestors().take(2) {
+        let found = fs::metadata(path).map_err(|error| error.to_string())?;
+        let is_own = found.uid() == 0 || found.uid() == geteuid().as_raw();
+        if !is_own || found.mode() & OTHERS_MAY_WRITE != 0 {
+            return Err(format!("others than root may change {}", path.display()));
+        }
+    }
+    Ok(())
+}
+
+/// Runs a program and returns the end of its output; with the reason if it fails.
+async fn run(
+    program: &Path,
+    arguments: &[String],
+    deadline: Instant,
+    node: NodeId,
+) -> Result<String, (String, String)> {
+    let failed = |why: String| (why, String::new());
+    let child = process::Command::new(program)
+        .args(arguments)
+        .env("HOLDFAST_NODE", node.to_string())
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|error| failed(error.to_string()))?;
+    let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+    match timeout_at(deadline, child.wait_with_output()).await {
+        Ok(Ok(Output { status, stdout, stderr })) => {
+            let output = end_of(&[stdout, stderr].concat());
+            if status.success() { Ok(output) } else { Err((status.to_string(), output)) }
+        }
+        Ok(Err(error)) => Err(failed(error.to_string())),
+        Err(_) => {
+            // What it has started must not go on while another node takes over.
+            if let Some(group) = group {
+                let _ = kill_process_group(group, Signal::KILL);
+            }
+            Err(failed("it has not ended in time, and was killed".to_owned()))
+        }
+    }
+}
+
+/// The end of an output, as text.
+fn end_of(output: &[u8]) -> String {
+    let end = &output[output.len().saturating_sub(OUTPUT_MAX)..];
+    String::from_utf8_lossy(end).trim().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A directory with a hook.
+    fn hook(script: &str, mode: u32) -> (tempfile::TempDir, PathBuf) {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("50-test");
+        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+        (dir, path)
+    }
+
+    #[tokio::test]
+    async fn a_hook_gets_the_event_and_its_output_is_returned() {
+        let (_dir, path) = hook("echo \"$* at $HOLDFAST_NODE\"; echo no >&2; test $1 = takeover", 0o755);
+        let take_over = HookEvent::TakeOver(ShareName::new("My Data"), Incarnation(1));
+        let deadline = Instant::now() + WITHIN;
+        let output = run(&path, &take_over.arguments(), deadline, NodeId(2)).await;
+        assert_eq!(output, Ok("takeover my data at 2\nno".to_owned()));
+        let node_down = HookEvent::NodeDown(NodeId(3)).arguments();
+        let (failure, output) = run(&path, &node_down, deadline, NodeId(2)).await.unwrap_err();
+        assert_eq!((failure.as_str(), output.as_str()), ("exit status: 1", "node-down 3 at 2\nno"));
+    }
+
+    #[tokio::test]
+    async fn a_hook_that_hangs_is_killed_with_all_that_it_has_started() {
+        let (_dir, path) = hook("sleep 60 & echo $! >$0.pid; wait", 0o755);
+        let deadline = Instant::now() + Duration::from_millis(500);
+        let (failure, _) = run(&path, &[], deadline, NodeId(1)).await.unwrap_err();
+        assert!(failure.contains("not ended"), "{failure}");
+        let started = fs::read_to_string(path.with_file_name("50-test.pid")).unwrap();
+        let started: u32 = started.trim().parse().unwrap();
+        while !crate::smbd::processes::is_ending(started) {
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    #[test]
+    fn only_programs_that_nobody_else_can_change_are_run() {
+        let (dir, path) = hook("true", 0o775);
+        assert!(check_mode(&path).unwrap_err().contains("may change"));
+        fs::write(dir.path().join("README"), "no program").unwrap();
+        fs::copy(&path, dir.path().join("50-test~")).unwrap();
+        fs::copy(&path, dir.path().join("10-first")).unwrap();
+        assert_eq!(programs(dir.path()), [dir.path().join("10-first"), path]);
+        assert_eq!(programs(Path::new("/nonexistent")), Vec::<PathBuf>::new());
+    }
+
+    #[test]
+    fn the_end_of_a_long_output_is_kept() {
+        let output = [vec![b'a'; OUTPUT_MAX], b" the reason\n".to_vec()].concat();
+        let end = end_of(&output);
+        assert!(end.ends_with("the reason") && end.len() < OUTPUT_MAX, "{end}");
+    }
+}

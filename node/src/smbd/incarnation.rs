@@ -1,0 +1,280 @@
+//! One registered start of the SMB service: it answers the questions of its processes, and notices when one
+//! of them has died.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use frame::{Reply, TdbError};
+use samba::records::TconGlobal;
+use statedb::{Directory, Instance, Owner, ShareName};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, error, info, warn};
+
+use super::CHECK_AGAIN_AFTER;
+use super::capture::Capture;
+use super::connection::{ConnectionError, Decision, Root, ShimRequest, SmbdConnection};
+use super::ctdb::open_lookup::OpenLookup;
+use super::local_opens::LocalOpens;
+use super::orphans::deletions::Deletions;
+use super::orphans::progress::Reconciled;
+use super::processes::{Processes, is_ending, is_ending_or_killed};
+use super::refused::Refused;
+use super::tree_connects::TreeConnect;
+use super::tree_connects::gate::{Gate, GateDecision, HELD_MAX};
+use super::unconnected_processes::UnconnectedProcesses;
+use crate::api::history::Found;
+
+/// How long the other processes may take to exit when the whole service is dying. They get their signals
+/// within microseconds, and the last one exits within milliseconds.
+const SERVICE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One registered start of the SMB service.
+#[derive(Debug)]
+pub(super) struct Incarnation {
+    pub(super) instance: Instance,
+    pub(super) owner: Owner,
+    /// The process that accepts clients and forks a process for each.
+    pub(super) main_process: u32,
+    pub(super) processes: Arc<Processes>,
+    pub(super) unconnected: UnconnectedProcesses,
+    pub(super) gate: Arc<Gate>,
+    pub(super) opens: Arc<LocalOpens>,
+    pub(super) capture: Capture,
+    pub(super) deletions: Arc<Deletions>,
+    pub(super) reconciled: Reconciled,
+    /// Only under CTDB.
+    pub(super) open_lookup: Option<Arc<OpenLookup>>,
+    /// Whether the process of each open is known. After a restart of this sidecar it is read from the
+    /// records.
+    pub(super) is_known: watch::Sender<bool>,
+    /// Cancelled when the incarnation is over, for any reason.
+    pub(super) ended: CancellationToken,
+}
+
+impl Incarnation {
+    /// Decides about a step for which a process asks permission.
+    pub(super) async fn decide(
+        &self,
+        question: ShimRequest,
+        connection: &mut SmbdConnection,
+    ) -> Result<Decision, ConnectionError> {
+        let consequence = question.consequence_if_unknown();
+        match self.reply_to(question, connection).await {
+            Ok(reply) => Ok(Decision::Reply(reply)),
+            Err(refused) => refused.into_decision(connection.pid(), consequence),
+        }
+    }
+
+    async fn reply_to(
+        &self,
+        question: ShimRequest,
+        connection: &mut SmbdConnection,
+    ) -> Result<Reply, Refused> {
+        let (opens, process) = (&self.opens, connection.pid());
+        if question.may_end_open() && connection.is_scavenger() && opens.ends_open_too_early(&question)? {
+            return Ok(Reply::Skip);
+        }
+        match question {
+            ShimRequest::StoreOpen { value, new_open } => {
+                self.capture.open_stored(&value, new_open, connection).await?;
+            }
+            ShimRequest::DeleteOpen(open) => self.capture.open_deleted(open, process).await?,
+            ShimRequest::ChangeShared { record, value } => {
+                opens.shared_record_changed(record, value.as_deref(), connection).await?;
+            }
+            ShimRequest::ChangeLocks { file, released, taken } => {
+                opens.locks_changed(file, &released, &taken, connection.is_first_question()).await?;
+            }
+            ShimRequest::Break { receiver, message } => {
+                opens.before_break(receiver, &message, connection).await?;
+            }
+            ShimRequest::Handle(open, state) => opens.handle_changed(open, &state).await?,
+            ShimRequest::FileChanging(report) => {
+                if !opens.file_changing(report).await? {
+                    return Ok(Reply::Skip);
+                }
+            }
+            ShimRequest::FileSynced(report) => opens.file_synced(report).await?,
+            ShimRequest::Reclaiming(open) => return Ok(self.capture.reclaiming(open)),
+            ShimRequest::ReclaimRefused { open, tree_id, refusal } => {
+                self.capture.reclaim_is_refused(open, tree_id, refusal, connection).await?;
+            }
+            ShimRequest::Opening { file, path, may_write } => {
+                if !self.deletions.may_open(file, &path, may_write).await? {
+                    return Ok(Reply::Refuse { tdb_error: TdbError::Exists });
+                }
+            }
+            ShimRequest::NextDeletion => return Ok(self.deletions.next(process).await),
+            ShimRequest::Deleted { file, result, status } => {
+                self.deletions.ended(file, result, status).await?
+            }
+            ShimRequest::StoreTreeConnect { tree_id, value } => {
+                return self.tree_connect_stored(TreeConnect { process, tree_id }, &value).await;
+            }
+            ShimRequest::EnterShare { tree_id, root } => {
+                let connect = TreeConnect { process, tree_id };
+                let Some(share) = self.gate.share_of(&connect) else { return Ok(Reply::Skip) };
+                let reply = self.enter(connect, &share, &root).await?;
+                if reply == Reply::Proceed {
+                    self.deletions.finish_in(&share).await;
+                }
+                return Ok(reply);
+            }
+            ShimRequest::DeleteTreeConnect(tree_id) => {
+                self.gate.leave(&TreeConnect { process, tree_id }).await?;
+            }
+            // The scavenger reads the record of an open before it deletes that.
+            ShimRequest::BeforeOpenLookup(_) if connection.is_scavenger() => {}
+            // smbd looks for an open of another process when a client wants to reclaim it.
+            ShimRequest::BeforeOpenLookup(open) => {
+                let reply = match &self.open_lookup {
+                    Some(open_lookup) => open_lookup.reply_when_settled(open).await,
+                    None => {
+                        self.capture.wait_for_previous_process(open, process, &self.reconciled).await;
+                        Reply::Proceed
+                    }
+                };
+                let found = opens.raft.read(|state| Found::from(state.open(open)));
+                opens.raft.history().asked(open, connection.client_address(), found);
+                return Ok(reply);
+            }
+            ShimRequest::BeforeTreeConnect => {
+                if let Some(open_lookup) = &self.open_lookup {
+                    if self.gate.keeps_clients_out() {
+                        return Ok(reply_to(&GateDecision::Drained));
+                    }
+                    open_lookup.wait_for_deletions().await;
+                    // The share is not known yet, so this waits for all shares and ignores a timeout. The
+                    // tree connect waits again, and is refused if it must be.
+                    let _ = self.crashed_opens_ready(None, HELD_MAX).await;
+                }
+            }
+        }
+        Ok(Reply::Proceed)
+    }
+
+    /// Handles a tree connect for which `smbd` has not determined the directory of the share yet.
+    async fn tree_connect_stored(&self, connect: TreeConnect, value: &[u8]) -> Result<Reply, Refused> {
+        let smbd = &self.opens.smbd;
+        let record = TconGlobal::decode(smbd.layout, value)?;
+        let share = ShareName::new(&record.share_name);
+        // smbd stores the record again when the tree connect is used for the first time.
+        if smbd.shares.is_named_unprotected(&share) || self.gate.share_of(&connect).as_ref() == Some(&share) {
+            return Ok(Reply::Proceed);
+        }
+        smbd.shares.look_up(&share).await;
+        if smbd.shares.is_unprotected(&share) {
+            return Ok(Reply::Proceed);
+        }
+        // Only SMB1 has TreeIds of its own. Such a client does not pass the functions that the shim watches.
+        if record.tcon_wire_id != record.tcon_global_id {
+            warn!(%share, pid = connect.process, "refusing a client that speaks SMB1, which may see outdated files here; name the share in unprotected_shares to let it in");
+            return Ok(Reply::Refuse { tdb_error: TdbError::Io });
+        }
+        self.gate.wait_while_drained(&share).await;
+        if self.gate.keeps_clients_out() {
+            return Ok(reply_to(&GateDecision::Drained));
+        }
+        match self.gate.take_over(&share).await? {
+            GateDecision::Enter => {}
+            // The hooks for the drain still run. A client with open files keeps them, and does without one
+            // more share.
+            GateDecision::Drained if !self.gate.entered(connect.process).is_empty() => {
+                return Ok(Reply::Refuse { tdb_error: TdbError::Lock });
+            }
+            refusal => return Ok(reply_to(&refusal)),
+        }
+        if smbd.shares.follows_wide_links(&share) {
+            let root = Root { directory: Directory::new("/"), device: None };
+            return self.enter(connect, &share, &root).await;
+        }
+        Ok(reply_to(&self.gate.admit_early(connect, &share)))
+    }
+
+    async fn enter(&self, connect: TreeConnect, share: &ShareName, root: &Root) -> Result<Reply, Refused> {
+        let asked_at = Instant::now();
+        // First, because only the serving node may close an orphan that it cannot place.
+        let answer = self.gate.enter(connect, share, root).await?;
+        let left = HELD_MAX.saturating_sub(asked_at.elapsed());
+        if answer == GateDecision::Enter && !self.crashed_opens_ready(Some(share), left).await {
+            warn!(%share, pid = connect.process, "refusing a tree connect: the opens of a crashed process are not placed yet; see the errors above");
+            return Ok(Reply::Refuse { tdb_error: TdbError::Io });
+        }
+        Ok(reply_to(&answer))
+    }
+
+    /// Disconnects the opens and tree connects of a process that has exited. May be called several times.
+    pub(super) async fn process_has_ended(&self, pid: u32) {
+        if is_ending_or_killed(self.main_process) {
+            // If the whole service is dying, all its opens become orphans and there is nothing to do here. If
+            // only this process has died, the others are still alive after this time.
+            tokio::select! {
+                () = tokio::time::sleep(SERVICE_EXIT_TIMEOUT) => {}
+                () = self.ended.cancelled() => {}
+            }
+        }
+        if self.ended.is_cancelled() || is_ending(self.main_process) {
+            return;
+        }
+        let left = async {
+            self.capture.process_ended(pid).await?;
+            self.gate.leave_all(pid).await
+        };
+        if left.await.is_err() {
+            debug!(pid, "a process has exited after the end of its incarnation");
+        }
+        self.unconnected.ended(pid);
+    }
+
+    /// Waits until the opens of crashed processes are placed, in one share or in all. False if that takes
+    /// longer than `within`. A client may reconnect before the kernel has removed its old process; it waits
+    /// here.
+    async fn crashed_opens_ready(&self, share: Option<&ShareName>, within: Duration) -> bool {
+        let settled = async {
+            // The sender lives in `self`, so the wait cannot fail.
+            let _ = self.is_known.subscribe().wait_for(|is_known| *is_known).await;
+            // Connections that have closed by now are recorded by other tasks, which this thread must run
+            // first.
+            tokio::task::yield_now().await;
+            while self
+                .unconnected
+                .any(|process| self.opens.index().serves(process, share) && is_ending(process))
+            {
+                tokio::time::sleep(CHECK_AGAIN_AFTER).await;
+            }
+            self.reconciled.through(share, self.capture.dead_process_index()).await;
+        };
+        tokio::time::timeout(within, settled).await.is_ok()
+    }
+
+    /// Kills all processes of an incarnation whose lease is no longer extended. Waits until they have exited,
+    /// or until the lease is over (`fenced_within`). By then the kernel has also killed processes that this
+    /// sidecar does not know. A process that is stuck in a system call still exists, but does nothing when
+    /// the call returns.
+    pub(super) async fn end_processes(&self, fenced_within: Duration) {
+        self.processes.kill_all();
+        if tokio::time::timeout(fenced_within, self.processes.all_ended()).await.is_err() {
+            let stuck = self.processes.ids();
+            error!(incarnation = %self.owner.incarnation, ?stuck, "these processes of smbd were killed but are stuck in the kernel (state D in ps); other nodes take over their handles, and data that they were writing may still reach the disk");
+        }
+    }
+}
+
+/// The reply to `smbd` about a tree connect.
+fn reply_to(answer: &GateDecision) -> Reply {
+    match answer {
+        GateDecision::Enter => Reply::Proceed,
+        GateDecision::NotMounted => Reply::Retry,
+        // The client sees STATUS_FILE_LOCK_CONFLICT and may try again.
+        GateDecision::ServedBy(_) => Reply::Refuse { tdb_error: TdbError::Lock },
+        // After a refusal the client could give up its handles. After a lost connection it tries again, where
+        // its address is now, or at another server.
+        GateDecision::Drained => {
+            info!("disconnecting a client: this node is drained; `holdfast nodes undrain` ends that");
+            Reply::Fence
+        }
+        GateDecision::Undecided => Reply::Refuse { tdb_error: TdbError::Io },
+    }
+}

@@ -1,0 +1,373 @@
+//! The opens of this node's SMB service, and how the cluster learns of their changes.
+//!
+//! The replicated state has a change only after its commit; until then this copy is newer. It is built from
+//! the records of `smbd` and from the log, and is not needed after a crash.
+
+mod index;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex as SyncMutex, MutexGuard};
+
+use frame::{Database, RecordKey};
+use samba::records::{Holder, LockingRecord, OpenGlobal, ShareModes, SharedRecord, file_key};
+use samba::{ImageChange, ImageError, OpenImage};
+use statedb::{
+    Arbiter, DurableFileId, FileKey, ImageDigest, Open, OpenDescription, OpenState, Outcome, Rejection,
+    Request, State, Update,
+};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tracing::{debug, warn};
+
+use super::connection::SmbdConnection;
+use super::group_commit::GroupCommit;
+use super::installation::SmbdSetup;
+use super::key_filter::KeyFilter;
+use super::processes::{has_lost_client, is_ending_or_killed};
+use super::refused::Refused;
+use crate::cluster::proposer::{Decided, Proposer, RequestError};
+use crate::cluster::raft::{RaftNode, StateChange};
+use crate::support::error_chain::chain;
+
+pub use self::index::{LocalOpen, OpenIndex};
+
+/// Files are divided among this many locks, so that changes of one file reach the log in their order. Changes
+/// of two files rarely share a lock.
+const STRIPES: usize = 64;
+
+/// The process of an open whose process is not known yet. No process has this id.
+pub(super) const UNKNOWN_PROCESS: u32 = 0;
+
+/// The opens of one incarnation.
+#[derive(Debug)]
+pub struct LocalOpens {
+    pub(super) proposer: Arc<Proposer>,
+    pub(super) raft: Arc<RaftNode>,
+    pub(super) smbd: Arc<SmbdSetup>,
+    pub(super) key_filter: Arc<KeyFilter>,
+    index: SyncMutex<OpenIndex>,
+    stripes: [Arc<Mutex<()>>; STRIPES],
+    group_commit: GroupCommit,
+}
+
+impl LocalOpens {
+    /// Starts from the opens that the incarnation already has. There are some only after a restart of its
+    /// sidecar.
+    #[must_use]
+    pub fn new(
+        proposer: Arc<Proposer>,
+        raft: Arc<RaftNode>,
+        smbd: Arc<SmbdSetup>,
+        key_filter: Arc<KeyFilter>,
+        opens: Vec<Open>,
+    ) -> Self {
+        let mut index = OpenIndex::default();
+        for Open { description, state, .. } in opens {
+            // The cluster knows whether the open is connected. The image may be older than the last reclaim.
+            let process = match state {
+                OpenState::Connected { .. } => Some(UNKNOWN_PROCESS),
+                OpenState::Disconnected { .. } => None,
+            };
+            index.insert(LocalOpen::committed(description, process));
+        }
+        let stripes = std::array::from_fn(|_| Arc::default());
+        let (index, group_commit) = (SyncMutex::new(index), GroupCommit::default());
+        Self { proposer, raft, smbd, key_filter, index, stripes, group_commit }
+    }
+
+    /// Makes one of the frequent requests, for a CREATE, a LOCK or a CLOSE, and waits for its decision. It
+    /// may be delayed to share its commit. Requests that go to the proposer directly can overtake it then.
+    pub(super) async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
+        self.group_commit.run(async || self.proposer.propose(request).await).await
+    }
+
+    /// The opens as they are now.
+    pub fn index(&self) -> MutexGuard<'_, OpenIndex> {
+        self.index.lock().expect("no holder of this lock can panic")
+    }
+
+    /// Whether this node has an open, connected or disconnected, and its process is not exiting.
+    #[must_use]
+    pub fn has(&self, id: DurableFileId) -> bool {
+        let process = self.index().get(id).map(|local| local.process);
+        process.is_some_and(|process| process.is_none_or(|process| !is_ending_or_killed(process)))
+    }
+
+    /// Whether a process serves an open whose changes are not on stable storage, as far as the cluster knows.
+    pub(super) fn has_dirty_opens(&self, process: u32) -> bool {
+        let served = self.index().of_process(process);
+        self.raft.read(|state| {
+            served.iter().filter_map(|id| state.open(*id)).any(|open| open.description.is_dirty())
+        })
+    }
+
+    /// Whether the process that serves an open has lost its client: it is about to disconnect the open.
+    pub(super) async fn is_client_leaving(&self, id: DurableFileId) -> bool {
+        let served_by = self.index().get(id).and_then(|local| local.process);
+        match served_by {
+            Some(process) => has_lost_client(process).await,
+            None => false,
+        }
+    }
+
+    /// Takes the processes of opens from their records, where the process is unknown. Updates the images too:
+    /// the cluster's may be older than the last reclaim. Returns the processes.
+    pub fn learn_processes(&self, records: Vec<OpenGlobal>) -> BTreeSet<u32> {
+        let layout = self.smbd.layout;
+        let mut processes = BTreeSet::new();
+        for record in records {
+            let Some(process) = process_of(record.holder()) else { continue };
+            let mut index = self.index();
+            let Some(local) = index.get(record.open_persistent_id) else { continue };
+            if local.process != Some(UNKNOWN_PROCESS) {
+                continue;
+            }
+            let mut local = LocalOpen { process: Some(process), ..local.clone() };
+            let refreshed = OpenImage::of(&local.description, layout).and_then(|mut image| {
+                image.update_open_global(&record.encode(layout))?;
+                Ok(image)
+            });
+            match refreshed {
+                Ok(image) => local.description = described(&image, &local.description),
+                Err(error) => {
+                    warn!(durable_file_id = %record.open_persistent_id, error = %chain(&error), "the record of an open does not match its image")
+                }
+            }
+            index.insert(local);
+            processes.insert(process);
+        }
+        processes
+    }
+
+    /// Forgets those of these opens that another node has now, or that are closed or orphans.
+    pub fn forget_moved(&self, opens: impl Iterator<Item = DurableFileId>) {
+        let me = Some(self.proposer.owner());
+        for id in opens {
+            let holder = self.raft.read(|state| state.open(id).and_then(Open::holder));
+            let mut index = self.index();
+            if holder != me && index.get(id).is_some_and(|local| local.process.is_none()) {
+                index.remove(id);
+            }
+        }
+    }
+
+    /// Forgets disconnected opens that the cluster has closed, until the incarnation is over. `smbd` does not
+    /// report the end of an open that has expired.
+    pub async fn forget_closed(self: Arc<Self>) {
+        let mut changes = self.raft.state_changes();
+        let ended = self.proposer.ended().clone();
+        while let Some(change) = ended.run_until_cancelled(changes.recv()).await {
+            let changed: Vec<_> = match change.as_deref() {
+                Ok(StateChange::Applied { changes, .. }) => changes.opens.iter().copied().collect(),
+                Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => self.index().all_disconnected(),
+                Err(RecvError::Closed) => return,
+            };
+            let mut index = self.index();
+            let is_disconnected =
+                |id: &DurableFileId| index.get(*id).is_some_and(|local| local.process.is_none());
+            let disconnected: Vec<_> = changed.into_iter().filter(is_disconnected).collect();
+            if !disconnected.is_empty() {
+                self.raft.read(|state| {
+                    for id in disconnected.into_iter().filter(|id| state.open(*id).is_none()) {
+                        index.remove(id);
+                    }
+                });
+            }
+        }
+    }
+
+    /// The opens that share a record and that this node does not have. If the nodes share the records, these
+    /// are the opens of all other nodes. Otherwise they are the orphans whose files this node serves. Only
+    /// those for which `is_meant` is true are copied.
+    pub(super) fn others_sharing(&self, record: SharedRecord, is_meant: impl Fn(&Open) -> bool) -> Vec<Open> {
+        let (owner, is_common) = (self.proposer.owner(), self.smbd.topology.shares_records());
+        let mut others: Vec<Open> = self.raft.read(|state| {
+            let concerns = |open: &&Open| match is_common {
+                true => open.arbiter == Arbiter::SmbCluster,
+                false => open.holder().is_none() && state.serves_files_of(owner, &open.description.share),
+            };
+            opens_sharing(state, record).filter(concerns).filter(|open| is_meant(open)).cloned().collect()
+        });
+        // A reclaimed orphan is an open of this node as soon as its claim is answered. On a follower the
+        // replicated state shows that later.
+        let index = self.index();
+        others.retain(|open| index.get(open.description.durable_file_id).is_none());
+        others
+    }
+
+    /// Applies `change` to the image of an open and reports the result. Starts again if another node has
+    /// changed the open meanwhile. Returns the open as it is then.
+    pub(super) async fn report(
+        &self,
+        mut local: LocalOpen,
+        change: impl Fn(&mut OpenImage) -> Result<ImageChange, ImageError>,
+    ) -> Result<LocalOpen, Refused> {
+        loop {
+            let mut image = OpenImage::of(&local.description, self.smbd.layout)?;
+            let changed = change(&mut image)?;
+            let description = described(&image, &local.description);
+            if changed != ImageChange::Changed {
+                return Ok(LocalOpen { description, ..local });
+            }
+            match self.update(vec![(local.committed, description.clone())]).await {
+                Ok(()) => return Ok(LocalOpen::committed(description, local.process)),
+                Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => {
+                    let known = self.raft.read(|state| state.open(id).map(|open| open.description.clone()));
+                    let gone = Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id)));
+                    local = LocalOpen::committed(known.ok_or(gone)?, local.process);
+                }
+                Err(refused) => return Err(refused),
+            }
+        }
+    }
+
+    /// Reports changed opens, with the images that the cluster knows of them. If another node has changed one
+    /// first, this node has applied that change when this returns.
+    pub(super) async fn update(&self, changed: Vec<(ImageDigest, OpenDescription)>) -> Result<(), Refused> {
+        for (_, description) in &changed {
+            debug!(durable_file_id = %description.durable_file_id, "reporting a changed open");
+            self.key_filter.track(description);
+        }
+        let (mut replaces, opens): (Vec<_>, Vec<_>) = changed.into_iter().unzip();
+        if !self.smbd.topology.shares_records() {
+            // No other node changes opens of this node.
+            replaces.clear();
+        }
+        self.propose_update(Update { opens, replaces, locks: Vec::new() }).await
+    }
+
+    /// Reports changes of opens that this node does not have. False if another node has changed one of them
+    /// first. Its result is the base for this change, and this node has applied it when this returns.
+    pub(super) async fn update_others(&self, changed: Update) -> Result<bool, Refused> {
+        if changed.opens.is_empty() {
+            return Ok(true);
+        }
+        match self.propose_update(changed).await {
+            Err(Refused::Rejected(Outcome::Rejected(
+                Rejection::OpenChanged(_) | Rejection::OpenNotFound(_),
+            ))) => Ok(false),
+            updated => updated.map(|()| true),
+        }
+    }
+
+    async fn propose_update(&self, update: Update) -> Result<(), Refused> {
+        let (log_id, outcome) = self.proposer.propose(Request::Update(update)).await?;
+        if outcome == Outcome::Updated {
+            return Ok(());
+        }
+        self.raft.applied_through(log_id.index).await;
+        Err(Refused::Rejected(outcome))
+    }
+
+    /// Takes an open from the replicated state after another node has changed it or taken it over.
+    pub(super) fn refresh(&self, id: DurableFileId) {
+        let known = self.raft.read(|state| state.open(id).cloned());
+        let mut index = self.index();
+        let process = index.get(id).and_then(|local| local.process);
+        match known {
+            Some(open) if open.holder() == Some(self.proposer.owner()) => {
+                index.insert(LocalOpen::committed(open.description, process));
+            }
+            _ => drop(index.remove(id)),
+        }
+    }
+
+    pub(super) async fn close(&self, id: DurableFileId) -> Result<(), RequestError> {
+        let (_, outcome) = self.propose(Request::Close(id)).await?;
+        // If another node has the open by now, smbd deletes only an old copy of the record.
+        debug!(durable_file_id = %id, %outcome, "closed an open");
+        self.index().remove(id);
+        Ok(())
+    }
+
+    /// Closes an open that its client may try to reclaim, so that no power failure brings it back. The
+    /// cluster could mistake this for the client's own CLOSE, which need not wait for the disks.
+    pub(super) async fn purge(&self, id: DurableFileId) -> Result<(), RequestError> {
+        let close = async || self.proposer.propose_synced(Request::Close(id)).await;
+        let (_, outcome) = self.group_commit.run(close).await?;
+        debug!(durable_file_id = %id, %outcome, "purged an open");
+        self.index().remove(id);
+        Ok(())
+    }
+
+    /// Updates an image with new share modes of its file.
+    pub(super) fn update_share_modes(
+        &self,
+        image: &mut OpenImage,
+        share_modes: Option<&ShareModes>,
+    ) -> Result<ImageChange, ImageError> {
+        let known_as = image.path().to_owned();
+        let changed = image.update_share_modes(share_modes)?;
+        image.restore_name(&known_as, |share, path| self.smbd.libtdb.name_hash(share, path));
+        Ok(changed)
+    }
+
+    /// Asks a process for the share modes of a file.
+    pub(super) async fn share_modes_of(
+        &self,
+        file: FileKey,
+        connection: &mut SmbdConnection,
+    ) -> Result<LockingRecord, Refused> {
+        let key = RecordKey { database: Database::Locking, key: file_key(file).to_vec() };
+        let fetched = connection.fetch(vec![key]).await?;
+        let value = fetched.into_iter().find_map(|record| record.value).unwrap_or_default();
+        Ok(LockingRecord::decode(self.smbd.layout, &value)?)
+    }
+
+    /// Locks a file, so that its changes reach the log in their order.
+    pub(super) async fn lock_file(&self, file: FileKey) -> OwnedMutexGuard<()> {
+        Arc::clone(&self.stripes[stripe_of(file)]).lock_owned().await
+    }
+
+    /// Waits until all changes that are in progress have reached the log.
+    pub(super) async fn settled(&self) {
+        for stripe in &self.stripes {
+            drop(stripe.lock().await);
+        }
+    }
+
+    /// Locks the files of all opens that share a record, in an order that cannot deadlock. Does not wait for
+    /// the commit of a CLOSE by the same process: its client knows of that CLOSE.
+    pub(super) async fn lock_sharing(&self, record: SharedRecord, process: u32) -> Vec<OwnedMutexGuard<()>> {
+        let stripes: BTreeSet<_> =
+            self.index().concerned(record, process).map(|local| stripe_of(local.description.file)).collect();
+        let mut locked = Vec::with_capacity(stripes.len());
+        for stripe in stripes {
+            locked.push(Arc::clone(&self.stripes[stripe]).lock_owned().await);
+        }
+        locked
+    }
+}
+
+/// Files that are created together have consecutive inode numbers, which spreads them over the stripes.
+fn stripe_of(file: FileKey) -> usize {
+    usize::try_from(file.inode % STRIPES as u64).expect("it is less than STRIPES")
+}
+
+/// The opens that share a record, as the cluster knows them.
+pub(super) fn opens_sharing(state: &State, record: SharedRecord) -> Box<dyn Iterator<Item = &Open> + '_> {
+    match record {
+        SharedRecord::ShareModes(file) | SharedRecord::Locks(file) => Box::new(state.opens_of_file(file)),
+        SharedRecord::Lease(lease) => Box::new(state.opens_of_lease(lease)),
+    }
+}
+
+/// The description of an open from its new image. What the image does not contain is taken from `before`.
+pub(super) fn described(image: &OpenImage, before: &OpenDescription) -> OpenDescription {
+    let now = image.describe(before.share.clone());
+    OpenDescription {
+        create_options: before.create_options,
+        client_address: Arc::clone(&before.client_address),
+        // Another open may have set the mark: see `capture::handle_state`.
+        delete_on_close: before.delete_on_close && now.delete_on_close,
+        ..now
+    }
+}
+
+/// The process that has an open. `None` if the open is disconnected.
+pub(super) fn process_of(holder: Holder) -> Option<u32> {
+    match holder {
+        Holder::Process(server_id) => u32::try_from(server_id.pid).ok(),
+        Holder::Disconnected => None,
+    }
+}

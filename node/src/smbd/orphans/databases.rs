@@ -1,0 +1,114 @@
+//! Work on this node's Samba databases, and the placing of orphans in them.
+
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use samba::OpenImage;
+use samba::databases::{LocalDatabases, Orphan, PlaceError, StoreError};
+use statedb::{DurableFileId, FileKey, OpenDescription};
+use tracing::{debug, error};
+
+use super::super::installation::SmbdSetup;
+use super::super::key_filter::KeyFilter;
+use crate::cluster::raft::RaftNode;
+use crate::support::error_chain::chain;
+
+/// An orphan that cannot be placed for this long is closed before a client may enter its share here.
+/// Temporary causes end earlier: a record that `smbd` has locked, or a database that it is creating. A client
+/// waits longer than this (`HELD_MAX` of the gate).
+pub(super) const CLOSED_AFTER: Duration = Duration::from_secs(5);
+
+/// How long to wait for a record that `smbd` has locked. `smbd` holds such a lock while it waits for the
+/// cluster, so this is longer than an election. The wait is on a separate thread, and the work is tried
+/// again.
+pub(super) const RECORD_LOCKED_AT_MOST: Duration = Duration::from_secs(2);
+
+/// Does `work` on the databases, on a thread that may block. `None` if they cannot be opened yet.
+pub(in crate::smbd) async fn with_databases<R: Send + 'static>(
+    smbd: &Arc<SmbdSetup>,
+    raft: &Arc<RaftNode>,
+    key_filter: &Arc<KeyFilter>,
+    work: impl FnOnce(&mut LocalDatabases) -> R + Send + 'static,
+) -> Option<R> {
+    let (smbd, raft, key_filter) = (Arc::clone(smbd), Arc::clone(raft), Arc::clone(key_filter));
+    let work = move || {
+        let _one_at_a_time = smbd.databases.lock().unwrap_or_else(PoisonError::into_inner);
+        let (location, layout) = (smbd.topology.databases(), smbd.layout);
+        // Closed after each use: as long as one is open, a new smbd cannot clear the databases of its
+        // predecessor.
+        let databases = LocalDatabases::open(&smbd.libtdb, location, layout, RECORD_LOCKED_AT_MOST)?;
+        let is_known = move |id| raft.read(|state| state.open(id).is_some());
+        let shares = Arc::clone(&smbd.shares);
+        // The key_filter knows an open from before it is granted, and the state of a follower only after
+        // that.
+        let may_exist = move |id, path: &str| key_filter.has(id) || !shares.protect_path(path);
+        let mut databases = databases.with_known_opens(is_known, may_exist);
+        Ok::<_, StoreError>(work(&mut databases))
+    };
+    match tokio::task::spawn_blocking(work).await {
+        Ok(Ok(result)) => Some(result),
+        Ok(Err(error)) => {
+            debug!(error = %chain(&error), "cannot open the databases of smbd yet");
+            None
+        }
+        Err(error) => {
+            error!(%error, "a task that changes the databases of smbd has failed");
+            None
+        }
+    }
+}
+
+/// What became of an orphan.
+#[derive(Debug)]
+pub(super) enum Placed {
+    Here,
+    /// It was closed after the plan was made.
+    Ended,
+    Failed {
+        why: String,
+        /// How long to try again before the orphan is closed.
+        closed_after: Duration,
+    },
+    /// The databases failed for an earlier orphan, which has the reason.
+    NotTried,
+}
+
+/// ConnectionLimits the orphans with these descriptions.
+pub(super) fn place_all(
+    databases: &mut LocalDatabases,
+    opens: &[OpenDescription],
+) -> Vec<(DurableFileId, FileKey, Placed)> {
+    let mut placed = Vec::with_capacity(opens.len());
+    let mut images = Vec::with_capacity(opens.len());
+    for open in opens {
+        // The dead node may have run another version of Samba.
+        match OpenImage::of(open, databases.layout()) {
+            Ok(image) => images.push(image),
+            Err(error) => {
+                let why = chain(&error).to_string();
+                let failed = Placed::Failed { why, closed_after: Duration::ZERO };
+                placed.push((open.durable_file_id, open.file, failed));
+            }
+        }
+    }
+    let disconnected_at = SystemTime::now();
+    let orphans: Vec<_> = images.iter().map(|image| Orphan { image, disconnected_at }).collect();
+    for (image, result) in images.iter().zip(databases.place(&orphans)) {
+        let what = match result {
+            Ok(()) => Placed::Here,
+            Err(PlaceError::Ended { .. }) => Placed::Ended,
+            Err(PlaceError::NotTried) => Placed::NotTried,
+            Err(error) => Placed::Failed {
+                why: chain(&error).to_string(),
+                closed_after: match error {
+                    PlaceError::Contradicted { .. } | PlaceError::NotKept { .. } => Duration::ZERO,
+                    // Until CTDB has recovered, no client can open any file.
+                    PlaceError::Store(StoreError::Ctdb(_)) => Duration::MAX,
+                    _ => CLOSED_AFTER,
+                },
+            },
+        };
+        placed.push((image.durable_file_id(), image.file(), what));
+    }
+    placed
+}

@@ -1,0 +1,358 @@
+//! Watches the processes of the SMB service until they exit.
+//!
+//! A process counts as living from its hello until the kernel reports its exit (its pidfd becomes readable).
+//! A closed connection is no proof: the process may reconnect, and a dying process serves its client until it
+//! is dead.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use std::{fs, io};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_open, pidfd_send_signal};
+use samba::proc_stat::ProcStat;
+use socket2::{SockRef, Socket};
+use tokio::io::unix::AsyncFd;
+use tokio::sync::watch;
+use tracing::debug;
+
+use super::admission::descends_from;
+use crate::support::tcp_table::{TcpTable, sockets_of};
+
+/// The living processes of one incarnation of the SMB service.
+#[derive(Debug)]
+pub struct Processes {
+    /// The process that accepts clients. All others descend from it.
+    main_process: u32,
+    living: Mutex<BTreeMap<u32, Arc<OwnedFd>>>,
+    /// The number of living processes. Changes wake the waiting tasks.
+    count: watch::Sender<usize>,
+}
+
+impl Processes {
+    /// Starts without processes, for an `smbd` with this main process.
+    #[must_use]
+    pub fn new(main_process: u32) -> Self {
+        Self { main_process, living: Mutex::default(), count: watch::Sender::default() }
+    }
+
+    /// Watches a process from now on. Returns a future that resolves when it has exited, or `None` if it is
+    /// watched already.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such process, or it does not belong to this `smbd`: its id may have belonged to an
+    /// earlier process of it. [`Self::kill_all`] must not reach it.
+    pub fn watch(self: &Arc<Self>, pid: u32) -> io::Result<Option<impl Future<Output = ()> + use<>>> {
+        let mut living = self.living();
+        if living.contains_key(&pid) {
+            return Ok(None);
+        }
+        let raw = i32::try_from(pid).ok().and_then(Pid::from_raw);
+        let raw = raw.ok_or_else(|| io::Error::other(format!("{pid} is no process id")))?;
+        let pidfd = Arc::new(pidfd_open(raw, PidfdFlags::NONBLOCK)?);
+        // Open first, then check: while the descriptor is open, no other process can get the id.
+        if !descends_from(pid, self.main_process) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        living.insert(pid, Arc::clone(&pidfd));
+        self.count.send_replace(living.len());
+        drop(living);
+
+        let processes = Arc::clone(self);
+        Ok(Some(async move {
+            // SAFETY: the `Arc` keeps the descriptor open and unchanged for as long as the `AsyncFd` has it.
+            #[expect(
+                unsafe_code,
+                reason = "tokio cannot see that the descriptor of an `Arc<OwnedFd>` never changes"
+            )]
+            let registered = unsafe { AsyncFd::register(pidfd) };
+            match registered {
+                Ok(pidfd) => {
+                    if let Err(error) = pidfd.readable().await {
+                        debug!(pid, %error, "cannot wait for the end of a process");
+                    }
+                }
+                Err(error) => debug!(pid, %error, "cannot watch a process"),
+            }
+            processes.forget(pid);
+        }))
+    }
+
+    /// Resolves when there has been a process and none is left.
+    pub async fn all_ended_after_first(&self) {
+        let mut count = self.count.subscribe();
+        let _ = count.wait_for(|count| *count > 0).await;
+        self.all_ended().await;
+    }
+
+    /// Resolves when there is no process left.
+    pub async fn all_ended(&self) {
+        let mut count = self.count.subscribe();
+        // The sender lives in `self`, so the wait cannot fail.
+        let _ = count.wait_for(|count| *count == 0).await;
+    }
+
+    /// Resolves when a process is not in the list, or no longer.
+    pub async fn without(&self, pid: u32) {
+        let mut count = self.count.subscribe();
+        while self.has(pid) {
+            // The sender lives in `self`, so the wait cannot fail.
+            let _ = count.changed().await;
+        }
+    }
+
+    /// Whether a process is watched and has not exited.
+    #[must_use]
+    pub fn has(&self, pid: u32) -> bool {
+        self.living().contains_key(&pid)
+    }
+
+    /// The ids of the living processes.
+    #[must_use]
+    pub fn ids(&self) -> Vec<u32> {
+        self.living().keys().copied().collect()
+    }
+
+    /// Resolves when the main process has exited, and then no child has exited for `timeout`.
+    pub async fn children_hang(&self, timeout: Duration) {
+        self.without(self.main_process).await;
+        let mut count = self.count.subscribe();
+        // The sender lives in `self`, so only the timeout ends this loop.
+        while tokio::time::timeout(timeout, count.changed()).await.is_ok() {}
+    }
+
+    /// Sends SIGKILL to all: they must not serve clients any more.
+    pub fn kill_all(&self) {
+        self.send(Signal::KILL, |_| true);
+    }
+
+    /// Sends a signal to the processes for which `is_meant` is true.
+    pub fn send(&self, signal: Signal, is_meant: impl Fn(u32) -> bool) {
+        for (pid, pidfd) in self.living().iter().filter(|(pid, _)| is_meant(**pid)) {
+            if let Err(error) = pidfd_send_signal(pidfd, signal) {
+                debug!(pid, %error, "the process has already exited");
+            }
+        }
+    }
+
+    fn forget(&self, pid: u32) {
+        let mut living = self.living();
+        living.remove(&pid);
+        self.count.send_replace(living.len());
+    }
+
+    fn living(&self) -> MutexGuard<'_, BTreeMap<u32, Arc<OwnedFd>>> {
+        self.living.lock().expect("no holder of this lock can panic")
+    }
+}
+
+/// Sends a signal to the process with this id and start time ([`ProcStat::started_at`]), never to a later one
+/// that has got the same id.
+///
+/// # Errors
+///
+/// If it has exited, or belongs to another user.
+pub fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()> {
+    let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
+    let pidfd = pidfd_open(raw, PidfdFlags::empty())?;
+    // The descriptor refers to the process that has the id now, which may be another one.
+    if ProcStat::of(pid.into())?.is_none_or(|stat| stat.started_at != started_at) {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    Ok(pidfd_send_signal(&pidfd, signal)?)
+}
+
+/// Whether a process is exiting or has exited. The kernel sets this state before it closes the descriptors of
+/// the process. So if a connection has closed because its process is dying, this is already true.
+#[must_use]
+pub fn is_ending(pid: u32) -> bool {
+    match ProcStat::of(pid.into()) {
+        Ok(stat) => stat.is_none_or(|stat| stat.has_ended || stat.is_exiting),
+        // An error, such as too many open files in this process, says nothing about the other one.
+        Err(_) => false,
+    }
+}
+
+/// Whether a process is exiting, has exited, or has a SIGKILL pending.
+#[must_use]
+pub fn is_ending_or_killed(pid: u32) -> bool {
+    is_ending(pid) || has_kill_pending(pid)
+}
+
+/// Whether a process still serves a client: it has a living connection that its parent has accepted. If that
+/// cannot be determined, the answer is yes.
+pub async fn has_client(pid: u32) -> bool {
+    // On a thread that may block, because a process can have thousands of open files.
+    let found = tokio::task::spawn_blocking(move || {
+        by_sockets(pid).or_else(|error| {
+            debug!(pid, %error, "cannot copy the sockets of a process; reading the list of all connections");
+            by_table(pid)
+        })
+    });
+    !matches!(found.await, Ok(Ok(false)))
+}
+
+/// Asks the sockets of the process. Some kernels forbid that (`kernel.yama.ptrace_scope = 3`).
+fn by_sockets(pid: u32) -> io::Result<bool> {
+    let parent = ProcStat::of(pid.into())?.ok_or(io::ErrorKind::NotFound)?.parent;
+    let mut ports = BTreeSet::new();
+    any_socket(parent, |socket| {
+        ports.extend(port(socket).filter(|_| socket.is_listener().unwrap_or(false)));
+        false
+    })?;
+    any_socket(pid, |socket| {
+        let is_accepted = port(socket).is_some_and(|port| ports.contains(&port));
+        is_accepted && socket.peer_addr().is_ok() && !is_shut_down(socket)
+    })
+}
+
+/// The same by the kernel's list of all connections. With 10,000 of them, this takes some tens of
+/// milliseconds.
+fn by_table(pid: u32) -> io::Result<bool> {
+    let (table, own) = (TcpTable::of(pid)?, sockets_of(pid)?);
+    Ok(table.accepted_by(|_| true).any(|connection| own.contains(&connection.inode)))
+}
+
+/// Whether `is_wanted` is true for a socket of a process. It gets a copy of each, until one is found. While a
+/// copy exists, the process cannot close the connection.
+fn any_socket(pid: u32, mut is_wanted: impl FnMut(&Socket) -> bool) -> io::Result<bool> {
+    let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
+    let pidfd = pidfd_open(raw, PidfdFlags::empty())?;
+    for descriptor in fs::read_dir(format!("/proc/{pid}/fd"))? {
+        let descriptor = descriptor?;
+        // It may have been closed meanwhile.
+        let Ok(link) = fs::read_link(descriptor.path()) else { continue };
+        let number = descriptor.file_name().to_str().and_then(|number| number.parse().ok());
+        let Some(number) = number.filter(|_| link.as_os_str().as_encoded_bytes().starts_with(b"socket:"))
+        else {
+            continue;
+        };
+        match pidfd_getfd(&pidfd, number, PidfdGetfdFlags::empty()) {
+            Ok(copy) if is_wanted(&SockRef::from(&copy)) => return Ok(true),
+            Ok(_) | Err(Errno::BADF) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(false)
+}
+
+/// The local port of an internet socket.
+fn port(socket: &Socket) -> Option<u16> {
+    Some(socket.local_addr().ok()?.as_socket()?.port())
+}
+
+/// Whether the other end of a connection has closed it.
+fn is_shut_down(socket: &Socket) -> bool {
+    let ended = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
+    let mut polled = [PollFd::new(socket, PollFlags::RDHUP)];
+    poll(&mut polled, Some(&Timespec::default())).is_ok() && polled[0].revents().intersects(ended)
+}
+
+/// Whether a process has no client any more, or is exiting.
+pub async fn has_lost_client(pid: u32) -> bool {
+    is_ending_or_killed(pid) || !has_client(pid).await
+}
+
+/// Whether a process has a SIGKILL pending: it still exists, but will do nothing more.
+fn has_kill_pending(pid: u32) -> bool {
+    /// SIGKILL is signal 9, and the lowest bit is that of signal 1.
+    const KILL: u64 = 1 << 8;
+
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let pending = |name| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name));
+        line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default()
+    };
+    (pending("SigPnd:") | pending("ShdPnd:")) & KILL != 0
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::BufRead;
+    use std::process::Command;
+    use std::time::Instant;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_process_has_a_client_until_that_closes_its_connection() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (server, _) = listener.accept().unwrap();
+        let mut child =
+            Command::new("sleep").arg("60").stdin(std::os::fd::OwnedFd::from(server)).spawn().unwrap();
+        let both = || [by_sockets(child.id()).unwrap(), by_table(child.id()).unwrap()];
+        let is_served = both();
+        drop(client);
+        let is_served_still = both();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!((is_served, is_served_still), ([true; 2], [false; 2]));
+        assert!(has_client(child.id()).await, "if it is unknown, it counts as served");
+    }
+
+    /// A shell, and what it has started.
+    fn process_with_child() -> (std::process::Child, u32) {
+        let mut command = Command::new("sh");
+        command.args(["-c", "sleep 60 & echo $!; wait"]).stdout(std::process::Stdio::piped());
+        let mut shell = command.spawn().unwrap();
+        let mut line = String::new();
+        io::BufReader::new(shell.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        (shell, line.trim().parse().unwrap())
+    }
+
+    #[tokio::test]
+    async fn children_hang_when_the_main_process_has_ended_and_none_follows() {
+        const TIMEOUT: Duration = Duration::from_millis(50);
+        let (mut main, child) = process_with_child();
+        let processes = Arc::new(Processes::new(main.id()));
+        for pid in [main.id(), child] {
+            tokio::spawn(processes.watch(pid).unwrap().expect("not watched yet"));
+        }
+        let while_main_lives = tokio::time::timeout(4 * TIMEOUT, processes.children_hang(TIMEOUT)).await;
+        main.kill().unwrap();
+        main.wait().unwrap();
+        processes.children_hang(TIMEOUT).await;
+        let left = processes.ids();
+        processes.kill_all();
+        processes.all_ended().await;
+        assert!(while_main_lives.is_err());
+        assert_eq!(left, [child]);
+    }
+
+    #[tokio::test]
+    async fn only_processes_of_the_service_are_watched_and_killed() {
+        let (mut main, child) = process_with_child();
+        let mut stranger = Command::new("sleep").arg("60").spawn().unwrap();
+        let processes = Arc::new(Processes::new(main.id()));
+        let error = processes.watch(stranger.id()).map(drop).unwrap_err();
+        let started_at = ProcStat::of(child.into()).unwrap().unwrap().started_at;
+        let to_another = signal(child, started_at + 1, Signal::KILL);
+        signal(child, started_at, Signal::KILL).unwrap();
+        // The shell waits for its child alone.
+        assert!(main.wait().unwrap().success());
+        let is_alive = stranger.try_wait().unwrap().is_none();
+        stranger.kill().unwrap();
+        stranger.wait().unwrap();
+        assert_eq!((error.kind(), is_alive), (io::ErrorKind::NotFound, true));
+        assert_eq!(to_another.unwrap_err().kind(), io::ErrorKind::NotFound, "it was another process");
+    }
+
+    #[test]
+    fn a_killed_process_is_ending_whether_or_not_it_is_reaped() {
+        assert!(!is_ending(std::process::id()));
+        let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+        assert!(!is_ending(child.id()));
+        child.kill().unwrap();
+        let killed_at = Instant::now();
+        while !is_ending(child.id()) && !has_kill_pending(child.id()) {
+            assert!(killed_at.elapsed() < Duration::from_secs(10), "a killed process counts as alive");
+        }
+        child.wait().unwrap();
+        assert!(is_ending(child.id()));
+    }
+}

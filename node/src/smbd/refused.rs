@@ -1,0 +1,99 @@
+//! Why a step of a process of `smbd` is not allowed, and what the process is told then.
+
+use frame::{Reply, TdbError};
+use samba::ImageError;
+use statedb::{DurableFileId, Outcome, Rejection, ShareName};
+use tracing::{debug, warn};
+
+use super::connection::{ConnectionError, Decision};
+use crate::cluster::proposer::RequestError;
+use crate::support::error_chain::chain;
+
+/// Why a step is not allowed.
+#[derive(Debug, thiserror::Error)]
+pub enum Refused {
+    /// The cluster has not decided.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// The process did not answer a question.
+    #[error("cannot fetch records from the process")]
+    Connection(#[from] ConnectionError),
+    /// A record is invalid.
+    #[error("cannot decode the record")]
+    Record(#[from] samba::RecordError),
+    /// The records of an open contradict each other.
+    #[error("cannot make an image of the open")]
+    Image(#[from] ImageError),
+    /// The cluster has decided against it.
+    #[error("the cluster refused: {0}")]
+    Rejected(Outcome),
+    /// A message between two processes is invalid.
+    #[error("cannot decode an oplock break message; is it from another version of smbd?")]
+    Message,
+    /// The VFS module has not seen the request that makes the open.
+    #[error(
+        "smbd has granted a durable open without the VFS module of the library; run `holdfast samba check`"
+    )]
+    NoTreeConnect,
+    /// Another node serves the share, or the cluster has not decided.
+    #[error("this node does not serve share {0} yet")]
+    NotServed(ShareName),
+    /// The step has no effect, because this process does not have the open.
+    #[error("open {0} belongs to another connection, or is closed")]
+    NotOwned(DurableFileId),
+}
+
+impl Refused {
+    /// The error for `smbd`. It determines the NTSTATUS that the client gets.
+    fn tdb_error(&self) -> TdbError {
+        match self {
+            Self::Rejected(Outcome::Rejected(rejection)) => match rejection {
+                // STATUS_OBJECT_NAME_NOT_FOUND: there is no open to reclaim.
+                Rejection::OpenNotFound(_)
+                | Rejection::OpenConnected { .. }
+                | Rejection::NotOwner { .. }
+                | Rejection::CreateGuidMismatch(_) => TdbError::NoExist,
+                // STATUS_NO_MEMORY: a limit.
+                Rejection::TooManyOpens { .. } | Rejection::OpenTooLarge { .. } => TdbError::Oom,
+                // STATUS_FILE_LOCK_CONFLICT: another client has the file. A client tries that again.
+                _ => TdbError::Lock,
+            },
+            Self::NotServed(_) => TdbError::Lock,
+            Self::Record(_) | Self::Image(_) => TdbError::Corrupt,
+            _ => TdbError::Io,
+        }
+    }
+
+    /// The decision for process `pid`. `consequence` says what happens if the cluster does not know of the
+    /// step. It is set if `smbd` takes the step whatever the reply is.
+    pub fn into_decision(self, pid: u32, consequence: Option<&str>) -> Result<Decision, ConnectionError> {
+        match self {
+            // After a shutdown, the process sends the request again to the next sidecar.
+            Self::Connection(ConnectionError::Abandoned) | Self::Request(RequestError::ShuttingDown) => {
+                return Ok(Decision::NoReply);
+            }
+            Self::Connection(error) => return Err(error),
+            Self::Request(RequestError::Ended) => return Ok(Decision::IncarnationOver),
+            _ => {}
+        }
+        Ok(Decision::Reply(match (consequence, self.tdb_error()) {
+            (Some(consequence), _) => {
+                warn!(pid, reason = %chain(&self), "{consequence}");
+                Reply::Proceed
+            }
+            _ if matches!(self, Self::NotOwned(_)) => {
+                debug!(pid, reason = %self, "skipping a change of smbd");
+                Reply::Skip
+            }
+            // The client has asked for an open that is closed or not its own. An operator need not see that.
+            (None, tdb_error @ TdbError::NoExist) => {
+                debug!(pid, reason = %self, "refusing a claim");
+                Reply::Refuse { tdb_error }
+            }
+            (None, tdb_error) => {
+                warn!(pid, reason = %chain(&self), "refusing a change of smbd");
+                Reply::Refuse { tdb_error }
+            }
+        }))
+    }
+}

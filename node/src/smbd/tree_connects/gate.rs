@@ -1,0 +1,603 @@
+//! The gate: a client enters a share through the node that serves it, after the orphans of the share are
+//! placed.
+//!
+//! Between separate `smbd`s, only the cluster keeps share modes and oplocks coherent. So a tree connect waits
+//! here until this node serves the share and has placed the share's orphans in its own databases. No file can
+//! be opened before that. Otherwise a client could change a file that the orphan's client has cached, and the
+//! change would go unnoticed.
+//!
+//! Under CTDB the `smbd`s are coherent among themselves. Then no node is the serving node, and no tree
+//! connect waits here. Tree connects are recorded all the same.
+//!
+//! Several shares may contain the same files: one share is inside the other, a link leads there, or a file
+//! system is mounted twice. `smbd` reports where the files of a share are ([`Root`]). The cluster records
+//! these directories, and never lets two nodes serve shares with common files.
+//!
+//! The storage of a dead node may be mounted here after the first clients have come. `smbd` reports the
+//! device of a share's root, and each open has the one that it saw. So a tree connect waits a moment while
+//! they differ.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex as SyncMutex, MutexGuard};
+use std::time::Duration;
+
+use futures::future::join_all;
+use statedb::{Directory, Outcome, Owner, Rejection, Request, ShareName, State};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, error, info, warn};
+
+use super::super::connection::Root;
+use super::super::installation::SmbdSetup;
+use super::super::local_opens::LocalOpens;
+use super::super::orphans::progress::Reconciled;
+use super::mounts::Mounts;
+use super::{TreeConnect, TreeConnects};
+use crate::cluster::proposer::{Proposer, RequestError};
+use crate::cluster::raft::RaftNode;
+use crate::smbd::hooks::{HookEvent, Hooks};
+use crate::support::os;
+
+/// How long a client waits for its share. Clients give up on a request after 20 s (Samba's own tools) or
+/// more. With any usable settings, the verdict on a dead node comes earlier.
+pub const HELD_MAX: Duration = Duration::from_secs(15);
+
+/// How long a client waits for a node that has got the share meanwhile. A client that only looks at the share
+/// there, such as a monitoring probe, has left by then.
+const PASSING_CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a drained node holds each tree connect at least.
+const DRAINED_PAUSE: Duration = Duration::from_millis(200);
+
+/// How often a waiting tree connect looks whether it still has to wait for the serving node.
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a client waits for the storage of a dead node, from when the first one could enter.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How many orphans are compared with the device of their share, while commands wait.
+const ORPHANS_CHECKED_MAX: usize = 1000;
+
+/// Pause between two runs of the hooks that bring the storage of a share.
+const HOOKS_AGAIN_AFTER: Duration = Duration::from_secs(2);
+
+/// The answer to a tree connect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GateDecision {
+    /// The client may enter.
+    Enter,
+    /// Another living node serves the share.
+    ServedBy(Owner),
+    /// An operator has drained this node.
+    Drained,
+    /// The storage of the share may not be mounted yet. `smbd` has to look again.
+    NotMounted,
+    /// The cluster did not decide in time.
+    Undecided,
+}
+
+/// The tree connects of this node's SMB service.
+#[derive(Debug)]
+pub struct Gate {
+    opens: Arc<LocalOpens>,
+    raft: Arc<RaftNode>,
+    proposer: Arc<Proposer>,
+    reconciled: Reconciled,
+    smbd: Arc<SmbdSetup>,
+    hooks: Arc<Hooks>,
+    tree_connects: SyncMutex<TreeConnects>,
+    share_gates: SyncMutex<BTreeMap<ShareName, Arc<Mutex<ShareGate>>>>,
+    /// The newest drain in which this node has begun to disconnect its clients: its
+    /// [`drained_at`](statedb::Node::drained_at). 0 if there is none.
+    empties_for: AtomicU64,
+    /// Whether clients have left shares that were not released, because this node was drained.
+    has_left_shares: AtomicBool,
+}
+
+/// The state of one share. Locked while the share is requested or released, which exclude each other.
+#[derive(Debug, Default)]
+struct ShareGate {
+    /// The directories of the share that this node is known to serve. Later tree connects to them need no
+    /// commit.
+    served_at: BTreeSet<Directory>,
+    /// Whether hooks have brought the storage of the share here since this node serves it.
+    has_storage: bool,
+    /// Since when clients wait for the storage to be mounted.
+    not_mounted_since: Option<Instant>,
+}
+
+/// A client that waits for its share.
+struct Held {
+    since: Instant,
+    /// The node that serves the share, and since when the client waits for that one.
+    owner: Option<(Owner, Instant)>,
+    /// Whether another node has got the share while the client was waiting. The client has lost the node that
+    /// had the share before, not that one.
+    has_moved: bool,
+}
+
+impl Held {
+    fn new() -> Self {
+        Self { since: Instant::now(), owner: None, has_moved: false }
+    }
+
+    /// Notes which node serves the share now.
+    fn is_for(&mut self, owner: Owner) {
+        let before = self.owner.map(|(before, _)| before);
+        if before != Some(owner) {
+            self.has_moved = before.is_some();
+            self.owner = Some((owner, if self.has_moved { Instant::now() } else { self.since }));
+        }
+    }
+}
+
+impl Gate {
+    /// A gate with the tree connects that have passed it already.
+    #[must_use]
+    pub fn new(
+        opens: Arc<LocalOpens>,
+        reconciled: Reconciled,
+        hooks: Arc<Hooks>,
+        tree_connects: TreeConnects,
+    ) -> Self {
+        // An SMB service that starts on a drained node gets no clients at all. If only the sidecar was
+        // restarted, its clients go on working until the hooks for the drain have run.
+        let drain = opens.raft.read(|state| drain_of(state, opens.proposer.owner()));
+        let emptied = drain.filter(|_| tree_connects.processes().is_empty());
+        Self {
+            empties_for: AtomicU64::new(emptied.unwrap_or_default()),
+            has_left_shares: AtomicBool::new(drain.is_some()),
+            raft: Arc::clone(&opens.raft),
+            proposer: Arc::clone(&opens.proposer),
+            reconciled,
+            smbd: Arc::clone(&opens.smbd),
+            opens,
+            hooks,
+            tree_connects: SyncMutex::new(tree_connects),
+            share_gates: SyncMutex::default(),
+        }
+    }
+
+    /// Whether an operator has drained this node.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        self.raft.read(|state| drain_of(state, self.proposer.owner()).is_some())
+    }
+
+    /// Lets no more clients in as long as this drain lasts.
+    pub fn empties_for(&self, drain: u64) {
+        self.empties_for.store(drain, Ordering::Relaxed);
+    }
+
+    /// Whether this node lets no client in because it is drained. It serves all clients until the hooks for
+    /// the drain have run: no other node could serve them before.
+    #[must_use]
+    pub fn keeps_clients_out(&self) -> bool {
+        let drain = self.raft.read(|state| drain_of(state, self.proposer.owner()));
+        drain == Some(self.empties_for.load(Ordering::Relaxed))
+    }
+
+    /// Holds a tree connect while this node is drained, for a limited time. The address that the client has
+    /// used may be about to move to another node, which ends this connection. When another node serves the
+    /// share, its clients already find the way there.
+    ///
+    /// Not under CTDB: the address has moved already. And no other node lets a client in while a process of
+    /// `smbd` here still serves the same client, and does not answer.
+    pub async fn wait_while_drained(&self, share: &ShareName) {
+        if self.keeps_clients_out() && self.smbd.topology.has_serving_nodes() {
+            let within = self.raft.times().now().verdict_within().min(HELD_MAX);
+            let here = self.proposer.owner();
+            let is_over =
+                |state: &State| !state.is_drained(here.node) || state.used_elsewhere(here, share).is_some();
+            let _ = timeout(within, async {
+                // Clients reconnect at once. Until the node's address has moved, they reach this node again.
+                sleep(DRAINED_PAUSE).await;
+                self.raft.until(is_over).await;
+            })
+            .await;
+        }
+    }
+
+    /// Has hooks bring the storage of a share to this node, before `smbd` looks for its directory. This node
+    /// serves the share then, so no other one uses the storage. Does nothing without hooks.
+    pub async fn take_over(&self, share: &ShareName) -> Result<GateDecision, RequestError> {
+        if !self.smbd.topology.has_serving_nodes() || !self.hooks.exist() {
+            return Ok(GateDecision::Enter);
+        }
+        let (share_gate, mut held) = (self.share_gate(share), Held::new());
+        loop {
+            let mut share_gate = share_gate.lock().await;
+            if share_gate.has_storage {
+                return Ok(GateDecision::Enter);
+            }
+            // Others were waiting for the same hooks.
+            if held.since.elapsed() >= HELD_MAX {
+                return Ok(GateDecision::Undecided);
+            }
+            let (log_id, outcome) = self.proposer.propose(Request::ServeShare(share.clone())).await?;
+            match outcome {
+                Outcome::ShareServed => {
+                    let event = HookEvent::TakeOver(share.clone(), self.proposer.owner().incarnation);
+                    // A failed hook is tried again: the storage may still be leaving another machine.
+                    while !self.hooks.run(&event).await {
+                        if held.since.elapsed() + HOOKS_AGAIN_AFTER >= HELD_MAX {
+                            warn!(%share, "refusing a tree connect: a hook has failed");
+                            drop(share_gate);
+                            self.release([share.clone()].into()).await?;
+                            return Ok(GateDecision::Undecided);
+                        }
+                        sleep(HOOKS_AGAIN_AFTER).await;
+                        // The next incarnation may have the storage by now.
+                        if self.proposer.ended().is_cancelled() {
+                            return Err(RequestError::Ended);
+                        }
+                    }
+                    share_gate.has_storage = true;
+                    return Ok(GateDecision::Enter);
+                }
+                other => {
+                    drop(share_gate);
+                    if let Some(refusal) = self.not_served(share, other, log_id.index, &mut held).await {
+                        return Ok(refusal);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Notes that the storage of all shares is about to leave this node.
+    pub async fn lose_storage(&self) {
+        let share_gates: Vec<_> = {
+            let share_gates = self.share_gates.lock().expect("no holder of this lock can panic");
+            share_gates.values().cloned().collect()
+        };
+        for share_gate in share_gates {
+            share_gate.lock().await.has_storage = false;
+        }
+    }
+
+    /// Records a tree connect before the directory of its share is known.
+    pub fn admit_early(&self, connect: TreeConnect, share: &ShareName) -> GateDecision {
+        self.admit(connect, share, Some(&Directory::new("/")))
+    }
+
+    /// Holds a tree connect until the cluster has decided.
+    ///
+    /// A share without durable handles needs no serving node, unless another share may lead to its files.
+    pub async fn enter(
+        &self,
+        connect: TreeConnect,
+        share: &ShareName,
+        root: &Root,
+    ) -> Result<GateDecision, RequestError> {
+        if !self.smbd.topology.has_serving_nodes() {
+            return Ok(self.admit(connect, share, None));
+        }
+        let Some(directories) = self.directories_of(share, root).await else {
+            return Ok(GateDecision::Undecided);
+        };
+        if !self.smbd.shares.grant_durable_handles(share)
+            && !self.smbd.shares.others_may_lead_to(&directories, share)
+            && self.raft.read(|state| state.shares_at(&directories).is_empty())
+        {
+            return Ok(self.admit(connect, share, Some(&root.directory)));
+        }
+        self.enter_served(connect, share, root, &directories).await
+    }
+
+    /// Makes sure that this node serves the share of a tree connect through which `smbd` is about to grant a
+    /// durable handle. It does already, unless the share allowed no durable handles when the client entered.
+    pub async fn ensure_served(&self, connect: &TreeConnect) -> Result<GateDecision, RequestError> {
+        let unserved_at = self.tree_connects().unserved_at(connect);
+        let has_serving_nodes = self.smbd.topology.has_serving_nodes();
+        let Some((share, directory)) = unserved_at.filter(|_| has_serving_nodes) else {
+            return Ok(GateDecision::Enter);
+        };
+        let root = Root { directory, device: None };
+        let Some(directories) = self.directories_of(&share, &root).await else {
+            return Ok(GateDecision::Undecided);
+        };
+        self.enter_served(*connect, &share, &root, &directories).await
+    }
+
+    /// `directories` are all the directories in which the files at `root` can be found.
+    async fn enter_served(
+        &self,
+        connect: TreeConnect,
+        share: &ShareName,
+        root: &Root,
+        directories: &BTreeSet<Directory>,
+    ) -> Result<GateDecision, RequestError> {
+        let (share_gate, mut held) = (self.share_gate(share), Held::new());
+        // The lock is taken again for each attempt, so that other tree connects can pass while this one
+        // waits.
+        loop {
+            let mut share_gate = share_gate.lock().await;
+            if share_gate.served_at.contains(&root.directory) {
+                return Ok(self.admit(connect, share, None));
+            }
+            let serve = Request::ServeShareAt { share: share.clone(), directories: directories.clone() };
+            let (log_id, outcome) = self.proposer.propose(serve).await?;
+            match outcome {
+                Outcome::ShareServed => {
+                    self.raft.applied_through(log_id.index).await;
+                    let together = self.raft.read(|state| state.shares_at(directories));
+                    // Another node may have had these shares meanwhile, and changed their opens.
+                    let disconnected = self.opens.index().disconnected_in(&together);
+                    self.opens.forget_moved(disconnected.into_iter());
+                    if self.was_on_other_device(share, root)
+                        && share_gate.not_mounted_since.get_or_insert_with(Instant::now).elapsed()
+                            < MOUNT_TIMEOUT
+                    {
+                        return Ok(GateDecision::NotMounted);
+                    }
+                    // The lock is kept: releasing the share must wait, and so must the next client.
+                    if !self.orphans_are_placed(&together, log_id.index, held.since).await {
+                        return Ok(GateDecision::Undecided);
+                    }
+                    share_gate.served_at.insert(root.directory.clone());
+                    return Ok(self.admit(connect, share, None));
+                }
+                other => {
+                    drop(share_gate);
+                    if let Some(refusal) = self.not_served(share, other, log_id.index, &mut held).await {
+                        return Ok(refusal);
+                    }
+                }
+            }
+        }
+    }
+
+    /// What follows if the cluster did not let this node serve a share, in the entry at `index`. Returns the
+    /// answer to the client, or `None` if this node can try again.
+    async fn not_served(
+        &self,
+        share: &ShareName,
+        outcome: Outcome,
+        index: u64,
+        held: &mut Held,
+    ) -> Option<GateDecision> {
+        match outcome {
+            Outcome::Rejected(Rejection::NodeDrained(_)) => Some(GateDecision::Drained),
+            // Another node serves this share, or another share with the same files.
+            Outcome::Rejected(Rejection::ShareServedElsewhere { share: used, owner }) => {
+                self.wait_for_release(share, &used, owner, index, held).await
+            }
+            other => {
+                warn!(%share, outcome = %other, "refusing a tree connect");
+                Some(GateDecision::Undecided)
+            }
+        }
+    }
+
+    /// Waits until `owner` has released the share `used`, which it had at this log index. Returns the answer
+    /// to the client if it must go elsewhere, or if that takes too long.
+    ///
+    /// A living node releases a share after its last tree connect. After a death, it takes some time until
+    /// all opens of the node are orphans, if there are many.
+    async fn wait_for_release(
+        &self,
+        share: &ShareName,
+        used: &ShareName,
+        owner: Owner,
+        index: u64,
+        held: &mut Held,
+    ) -> Option<GateDecision> {
+        debug!(%share, %used, served_by = %owner, "a tree connect waits: another node serves the share");
+        let here = self.proposer.owner();
+        let is_released = |state: &State| {
+            state.applied().is_some_and(|applied| applied.index >= index)
+                && state.used_elsewhere(here, used) != Some(owner)
+        };
+        held.is_for(owner);
+        tokio::select! {
+            () = self.raft.until(is_released) => None,
+            refusal = self.goes_on_serving(owner, held) => {
+                warn!(%share, %used, served_by = %owner, "refusing a tree connect: another node serves the share, or another share with the same files");
+                Some(refusal)
+            }
+        }
+    }
+
+    /// Ends when a client must not wait for `owner` any longer.
+    async fn goes_on_serving(&self, owner: Owner, held: &Held) -> GateDecision {
+        let mut waits_since = held.owner.map_or(held.since, |(_, since)| since);
+        loop {
+            let (is_up, is_drained) =
+                self.raft.read(|state| (state.is_up(owner), state.is_drained(owner.node)));
+            if held.since.elapsed() >= HELD_MAX {
+                return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
+            }
+            // A drained node releases the share soon, also if the drain is ended meanwhile.
+            if is_drained {
+                waits_since = Instant::now();
+            }
+            // By then, a silent node would have been declared down. A client that comes here within that time
+            // has more likely lost its node than used a wrong address.
+            let verdict_within = self.raft.times().now().verdict_within();
+            let timeout = if held.has_moved { PASSING_CLIENT_TIMEOUT } else { verdict_within };
+            if is_up && !is_drained && waits_since.elapsed() >= timeout {
+                return GateDecision::ServedBy(owner);
+            }
+            sleep(OWNER_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// The directories in which the files of a share can be found. `None` if the kernel's list of mounts
+    /// cannot be read.
+    async fn directories_of(&self, share: &ShareName, root: &Root) -> Option<BTreeSet<Directory>> {
+        if self.smbd.shares.follows_wide_links(share) {
+            return Some([Directory::new("/")].into());
+        }
+        // On another thread, because there may be thousands of mounts.
+        let directory = root.directory.clone();
+        let ways = os::run_blocking(move || Mounts::read().map(|mounts| mounts.ways_to(&directory))).await;
+        ways.inspect_err(
+            |error| error!(%share, %error, "refusing a tree connect: cannot read the mounts of this node"),
+        )
+        .ok()
+    }
+
+    /// Whether a share has orphans or files to delete, and none of them has seen its root on this device.
+    fn was_on_other_device(&self, share: &ShareName, root: &Root) -> bool {
+        let Some(device) = root.device else { return false };
+        self.raft.read(|state| {
+            let ids = state.has_orphans(share).then(|| state.ids_in_share(share)).into_iter().flatten();
+            let orphans = ids.filter_map(|id| state.open(id)).filter(|open| open.holder().is_none());
+            let deletes = state.deletes_pending().filter(|(_, pending)| pending.share == *share);
+            let known = orphans
+                .map(|open| open.description.file_state)
+                .chain(deletes.map(|(_, pending)| pending.file_state));
+            let devices = known.take(ORPHANS_CHECKED_MAX).flatten().map(|known| known.root_device);
+            let mut devices = devices.filter(|seen| *seen != 0).peekable();
+            devices.peek().is_some() && devices.all(|seen| seen != device)
+        })
+    }
+
+    /// Whether the orphans of these shares are placed in time.
+    async fn orphans_are_placed(
+        &self,
+        shares: &BTreeSet<ShareName>,
+        index: u64,
+        held_since: Instant,
+    ) -> bool {
+        let left = HELD_MAX.saturating_sub(held_since.elapsed());
+        let all = join_all(shares.iter().map(|share| self.reconciled.through(Some(share), index)));
+        let are_placed = timeout(left, all).await.is_ok();
+        if !are_placed {
+            warn!(
+                ?shares,
+                "refusing a tree connect: the orphans of these shares are not placed yet; see the errors above"
+            );
+        }
+        are_placed
+    }
+
+    /// Records a tree connect and lets the client enter. Refuses if the record cannot be written, since the
+    /// next run of this sidecar needs it. `unserved_at` is the directory of a share that no node serves.
+    fn admit(
+        &self,
+        connect: TreeConnect,
+        share: &ShareName,
+        unserved_at: Option<&Directory>,
+    ) -> GateDecision {
+        let mut tree_connects = self.tree_connects();
+        // Under the lock, because the storage leaves this node when there are no tree connects any more.
+        if tree_connects.share_of(&connect).is_none() && self.keeps_clients_out() {
+            return GateDecision::Drained;
+        }
+        match tree_connects.insert(connect, share, unserved_at) {
+            Ok(()) => {
+                self.raft.failovers().admitted();
+                GateDecision::Enter
+            }
+            Err(error) => {
+                error!(%share, %error, "refusing a tree connect: cannot record it in the run directory ([samba] run_dir)");
+                GateDecision::Undecided
+            }
+        }
+    }
+
+    /// Handles a tree disconnect. While this node is drained, its shares are released when the processes of
+    /// their clients have exited (`smb::drain`).
+    pub async fn leave(&self, connect: &TreeConnect) -> Result<(), RequestError> {
+        let left = self.tree_connects().remove(connect);
+        if self.is_drained() {
+            self.has_left_shares.store(true, Ordering::Relaxed);
+            return Ok(());
+        }
+        self.release(left.into_iter().collect()).await
+    }
+
+    /// Ends all tree connects of a process that has exited.
+    pub async fn leave_all(&self, process: u32) -> Result<(), RequestError> {
+        let left = self.tree_connects().remove_all(process);
+        if self.is_drained() {
+            self.has_left_shares.store(true, Ordering::Relaxed);
+            return Ok(());
+        }
+        self.release(left).await
+    }
+
+    /// Releases the shares that this node serves without any tree connect. The last one may have ended while
+    /// no sidecar was running.
+    pub async fn release_unused(&self) -> Result<(), RequestError> {
+        let owner = self.proposer.owner();
+        let served = self.raft.read(|state| {
+            let served = state.shares().filter(|(_, serving)| serving.owner == owner);
+            served.map(|(share, _)| share.clone()).collect()
+        });
+        self.release(served).await
+    }
+
+    /// Releases what clients have left while this node was drained. To be called after that.
+    pub async fn release_left(&self) -> Result<(), RequestError> {
+        if self.has_left_shares.swap(false, Ordering::Relaxed) { self.release_unused().await } else { Ok(()) }
+    }
+
+    /// The share of a tree connect; `None` if the share is not protected.
+    #[must_use]
+    pub fn share_of(&self, connect: &TreeConnect) -> Option<ShareName> {
+        self.tree_connects().share_of(connect).cloned()
+    }
+
+    /// The shares that a process has entered.
+    #[must_use]
+    pub fn entered(&self, process: u32) -> BTreeSet<ShareName> {
+        self.tree_connects().of(process)
+    }
+
+    /// The processes that have tree connects.
+    #[must_use]
+    pub fn processes(&self) -> BTreeSet<u32> {
+        self.tree_connects().processes()
+    }
+
+    /// Releases those of these shares that this node serves and that have no tree connects.
+    async fn release(&self, shares: BTreeSet<ShareName>) -> Result<(), RequestError> {
+        if !self.smbd.topology.has_serving_nodes() {
+            return Ok(());
+        }
+        let owner = self.proposer.owner();
+        for share in shares {
+            if self.tree_connects().has(&share) {
+                continue;
+            }
+            // The cluster refuses while the share has an open whose CLOSE is not committed. Changes in
+            // progress may need the lock of the share, so they come first.
+            self.opens.settled().await;
+            let share_gate = self.share_gate(&share);
+            let mut share_gate = share_gate.lock().await;
+            // An earlier run of this sidecar may have requested the share.
+            let is_served =
+                |state: &State| state.serving_node(&share).is_some_and(|node| node.owner == owner);
+            if (!share_gate.served_at.is_empty() || self.raft.read(is_served))
+                && !self.tree_connects().has(&share)
+            {
+                let (_, outcome) = self.proposer.propose(Request::ReleaseShare(share.clone())).await?;
+                // The next tree connect requests the share again.
+                *share_gate = ShareGate::default();
+                // Refused while the share has opens. Then this node goes on serving it.
+                if outcome == Outcome::ShareReleased {
+                    info!(%share, "released a share after its last tree connect");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn share_gate(&self, share: &ShareName) -> Arc<Mutex<ShareGate>> {
+        let mut share_gates = self.share_gates.lock().expect("no holder of this lock can panic");
+        Arc::clone(share_gates.entry(share.clone()).or_default())
+    }
+
+    fn tree_connects(&self) -> MutexGuard<'_, TreeConnects> {
+        self.tree_connects.lock().expect("no holder of this lock can panic")
+    }
+}
+
+/// The drain of the node with this SMB service: its [`drained_at`](statedb::Node::drained_at).
+fn drain_of(state: &State, owner: Owner) -> Option<u64> {
+    state.node(owner.node).and_then(|node| node.drained_at)
+}

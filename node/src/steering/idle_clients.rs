@@ -1,0 +1,274 @@
+//! Tells clients to reconnect when the address of their dead server has moved to this machine.
+//!
+//! A client with an open document may send nothing for minutes. If the machine of its server dies, the client
+//! does not notice that, and its handles expire before it reconnects.
+//!
+//! So the sidecars tell each other which clients are connected to their SMB services. When an address is new
+//! on a machine, the sidecar there finds connections to it that the kernel of this machine does not know. For
+//! each of them it sends a *tickle ACK*. The client's machine answers, this kernel answers that with
+//! a reset, and the client reconnects.
+//!
+//! This needs no verdict about the dead node, and works whatever moves the address: Pacemaker, keepalived,
+//! CTDB or an administrator. The lists are not replicated through the log. They change with each connection,
+//! and are worth nothing after the restart of a cluster.
+//!
+//! | module | what |
+//! |---|---|
+//! | `connection` | the connection of a client, and how it is sent to another node |
+//! | `own_clients` | which clients this node tells the others about |
+//! | `arrivals` | which addresses have moved here, and which connections were lost with that |
+//! | `tickle` | the packet |
+
+mod arrivals;
+mod connection;
+mod own_clients;
+mod tickle;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use nix::ifaddrs::getifaddrs;
+use nix::sys::socket::SockaddrStorage;
+use proto::WireError;
+use proto::pb::raft::v1::ConnectedClients;
+use statedb::NodeId;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+
+use self::arrivals::Arrivals;
+use self::connection::Connection;
+use self::own_clients::OwnClients;
+use crate::cluster::raft::RaftNode;
+use crate::cluster::service_lease::ServiceLease;
+use crate::support::health_warning::HealthWarning;
+use crate::support::tcp_table::{TcpCounters, TcpTable, sockets_of};
+
+/// How often this machine's addresses and connections are looked at.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// After this time, the connections are read again even if the kernel's counters are the same. They are
+/// the same if as many sockets have ended as begun. With ten thousand connections, reading them takes tens of
+/// milliseconds.
+const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
+
+/// After this time, a node gets a list again that has not changed: it may have been restarted.
+const LIST_AGAIN_AFTER: Duration = Duration::from_secs(10);
+
+/// How long a connection is remembered after its node was last heard, or its address has left the node. A
+/// client is promised its handle for 5 minutes at most, if it asks for a time (MS-SMB2 3.3.5.9.10).
+const REMEMBERED_FOR: Duration = Duration::from_secs(5 * 60);
+
+/// What this node knows about the clients of the others.
+#[derive(Debug, Default)]
+pub struct IdleClients {
+    /// The newest list of each other node, and when it came.
+    lists: Mutex<BTreeMap<NodeId, (Instant, Vec<Connection>)>>,
+    told: AtomicU64,
+    /// Why this process cannot send tickle ACKs. Not known before it knows any clients.
+    obstacle: HealthWarning,
+}
+
+impl IdleClients {
+    /// Replaces the list of another node. May take milliseconds.
+    ///
+    /// # Errors
+    ///
+    /// If the list is invalid. The earlier one stays.
+    pub fn remember(&self, of: NodeId, clients: &[ConnectedClients]) -> Result<(), WireError> {
+        let connections = connection::decode(clients)?;
+        debug!(node_id = %of, clients = connections.len(), "another node lists its clients");
+        self.lists().insert(of, (Instant::now(), connections));
+        Ok(())
+    }
+
+    /// How many clients of other nodes this one has told to reconnect.
+    #[must_use]
+    pub fn told(&self) -> &AtomicU64 {
+        &self.told
+    }
+
+    /// Why the clients of other nodes could not be told to reconnect, in one sentence. `None` if they could.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<String> {
+        self.obstacle.get()
+    }
+
+    /// Tells the other nodes which clients this one has, and tells clients to reconnect whose address has
+    /// moved here, until `stop` is cancelled.
+    pub async fn run(
+        self: Arc<Self>,
+        raft: Arc<RaftNode>,
+        lease: Arc<ServiceLease>,
+        stop: CancellationToken,
+    ) {
+        let (mut machine, mut listed) = (Machine::default(), BTreeMap::new());
+        while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
+            let (clients, smb_server) = (Arc::clone(&self), lease.main_process());
+            let looked = tokio::task::spawn_blocking(move || {
+                if let Err(error) = machine.look(&clients, smb_server) {
+                    debug!(%error, "cannot look at the connections of this machine");
+                }
+                machine
+            });
+            // It only fails at the end of the runtime.
+            let Ok(looked) = looked.await else { return };
+            machine = looked;
+            list_to_others(&raft, machine.own.list(), &mut listed).await;
+        }
+    }
+
+    fn lists(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, Vec<Connection>)>> {
+        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Tells the clients of these connections to reconnect.
+    fn tell(&self, lost: &BTreeSet<Connection>) {
+        self.obstacle.set(tickle::send(lost).err().map(|error| {
+            format!(
+                "clients that are idle when their server dies are not told to reconnect, and may lose their handles: this sidecar may not send the packets for that ({error}); give it the capability CAP_NET_RAW"
+            )
+        }));
+    }
+}
+
+/// The list that each peer has, and since when.
+type Listed = BTreeMap<NodeId, (Arc<Vec<ConnectedClients>>, Instant)>;
+
+/// Sends the list of this node's clients to each peer that does not have it.
+async fn list_to_others(raft: &RaftNode, list: &Arc<Vec<ConnectedClients>>, listed: &mut Listed) {
+    let needs_it = |peer: &NodeId| match listed.get(peer) {
+        None => !list.is_empty(),
+        Some((known, _)) if !Arc::ptr_eq(known, list) => true,
+        Some((_, since)) => !list.is_empty() && since.elapsed() >= LIST_AGAIN_AFTER,
+    };
+    let heard = raft.liveness().peers().into_iter().filter(|peer| peer.is_reachable).map(|peer| peer.node);
+    let told: Vec<_> = heard.filter(needs_it).collect();
+    let telling = told.iter().map(|peer| raft.list_clients_to(*peer, list.to_vec()));
+    for (peer, has_it) in told.iter().zip(futures::future::join_all(telling).await) {
+        if has_it {
+            listed.insert(*peer, (Arc::clone(list), Instant::now()));
+        } else {
+            debug!(node_id = %peer, "a node has not accepted the list of clients, and gets it again");
+        }
+    }
+}
+
+/// The addresses and TCP sockets of this machine at one moment.
+#[derive(Debug, Default)]
+struct Network {
+    addresses: BTreeSet<IpAddr>,
+    sockets: TcpTable,
+    /// The kernel's counters before the sockets were read, and when that was.
+    read_at: Option<(TcpCounters, Instant)>,
+}
+
+impl Network {
+    /// Reads what may have changed since the last call.
+    fn update(&mut self, now: Instant) -> io::Result<()> {
+        self.addresses = own_addresses()?;
+        let counters = TcpCounters::read().ok();
+        let is_current = |(known, since): &(TcpCounters, Instant)| {
+            Some(known) == counters.as_ref() && now - *since < READ_AGAIN_AFTER
+        };
+        if !self.read_at.as_ref().is_some_and(is_current) {
+            // The counters were read before, so a change during this call is noticed next time.
+            self.sockets = TcpTable::of(std::process::id())?;
+            self.read_at = counters.map(|counters| (counters, now));
+        }
+        Ok(())
+    }
+}
+
+/// The IP addresses of this machine's network interfaces.
+pub(crate) fn own_addresses() -> io::Result<BTreeSet<IpAddr>> {
+    Ok(getifaddrs()?.filter_map(|entry| ip_of(&entry.address?)).collect())
+}
+
+/// `None` for a hardware address.
+pub(crate) fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
+    let ipv4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
+    ipv4.or_else(|| address.as_sockaddr_in6().map(|address| address.ip().into()))
+}
+
+/// What this sidecar remembers of its machine from one look to the next.
+#[derive(Debug, Default)]
+struct Machine {
+    network: Network,
+    own: OwnClients,
+    arrivals: Arrivals,
+}
+
+impl Machine {
+    /// `smb_server` is the main process of the SMB service of this machine.
+    fn look(&mut self, clients: &IdleClients, smb_server: Option<u32>) -> io::Result<()> {
+        let mut lists = clients.lists();
+        lists.retain(|_, (since, connections)| since.elapsed() < REMEMBERED_FOR && !connections.is_empty());
+        if smb_server.is_none() && lists.is_empty() && self.own.list().is_empty() {
+            return Ok(());
+        }
+        let now = Instant::now();
+        self.network.update(now)?;
+        // If the process has just ended, it has no sockets.
+        let sockets = smb_server.and_then(|pid| sockets_of(pid).ok()).unwrap_or_default();
+        self.own.update(now, &self.network, |listener| sockets.contains(&listener.inode));
+        if lists.is_empty() {
+            return Ok(());
+        }
+        let listed = lists.values().flat_map(|(_, connections)| connections);
+        let (lost, new) = self.arrivals.lost(now, &self.network, listed);
+        drop(lists);
+        clients.tell(&lost);
+        if new > 0 {
+            info!(
+                clients = new,
+                "an address of another node has moved here; its clients are told to reconnect"
+            );
+            clients.told.fetch_add(new, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use super::*;
+    use crate::support::tcp_table::{TcpSocket, TcpState};
+
+    /// The connection of a client to this server, from this port.
+    pub(super) fn client_of(server: &str, port: u16) -> Connection {
+        let server: SocketAddr = server.parse().expect("an address");
+        let client = if server.is_ipv4() { "198.51.100.7" } else { "2001:db8::7" };
+        Connection { server, client: SocketAddr::new(client.parse().expect("an address"), port) }
+    }
+
+    /// A machine with these addresses and connections, and a server that listens at port 445.
+    pub(super) fn machine_with(addresses: &[&str], connections: &[Connection]) -> Network {
+        let addresses = addresses.iter().map(|address| address.parse().expect("an address")).collect();
+        let listener = TcpSocket {
+            local: "0.0.0.0:445".parse().expect("an address"),
+            remote: "0.0.0.0:0".parse().expect("an address"),
+            state: TcpState::Listening,
+            inode: 1,
+        };
+        let connected = connections.iter().map(|connection| TcpSocket {
+            local: connection.server,
+            remote: connection.client,
+            state: TcpState::Established,
+            inode: 2,
+        });
+        Network { addresses, sockets: [listener].into_iter().chain(connected).collect(), read_at: None }
+    }
+
+    #[test]
+    fn a_node_knows_its_own_addresses() {
+        let mut network = Network::default();
+        network.update(Instant::now()).expect("the kernel lists them");
+        assert!(network.addresses.contains(&"127.0.0.1".parse().expect("an address")));
+    }
+}

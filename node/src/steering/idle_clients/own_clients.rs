@@ -1,0 +1,81 @@
+//! Which clients this node tells the others about.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Instant;
+
+use proto::pb::raft::v1::ConnectedClients;
+
+use super::connection::{self, Connection};
+use super::{Network, REMEMBERED_FOR};
+use crate::support::tcp_table::TcpSocket;
+
+/// The clients of this node's SMB service.
+#[derive(Debug, Default)]
+pub(super) struct OwnClients {
+    connections: BTreeSet<Connection>,
+    /// Connections that have ended after their address had left this machine, and when that was noticed.
+    /// Their clients know nothing of the end, because no packet from that address has reached them.
+    left: BTreeMap<Connection, Instant>,
+    list: Arc<Vec<ConnectedClients>>,
+}
+
+impl OwnClients {
+    /// The list for the other nodes. The same pointer as before if nothing has changed.
+    pub(super) fn list(&self) -> &Arc<Vec<ConnectedClients>> {
+        &self.list
+    }
+
+    /// Takes over the present state of this machine. `is_own` recognises the listening sockets of the SMB
+    /// server.
+    pub(super) fn update(&mut self, now: Instant, network: &Network, is_own: impl Fn(&TcpSocket) -> bool) {
+        let accepted = network.sockets.accepted_by(is_own).map(Connection::from);
+        let mut connections: BTreeSet<_> = accepted.filter(Connection::can_move).collect();
+        let is_here = |connection: &Connection| network.addresses.contains(&connection.server.ip());
+        let left = self.connections.difference(&connections).filter(|connection| !is_here(connection));
+        for connection in left {
+            self.left.entry(*connection).or_insert(now);
+        }
+        self.left.retain(|connection, since| now - *since < REMEMBERED_FOR && !is_here(connection));
+        connections.extend(self.left.keys());
+        if connections != self.connections {
+            self.list = Arc::new(connection::encode(&connections));
+            self.connections = connections;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{client_of, machine_with};
+    use super::*;
+
+    #[test]
+    fn a_connection_that_ends_is_listed_on_only_if_its_address_has_left() {
+        let mut own = OwnClients::default();
+        let now = Instant::now();
+        let clients = [client_of("192.0.2.10:445", 1), client_of("192.0.2.1:445", 2)];
+        own.update(now, &machine_with(&["192.0.2.1", "192.0.2.10"], &clients), |_| true);
+        let both = Arc::clone(own.list());
+        assert_eq!(connection::decode(&both), Ok(vec![clients[1], clients[0]]));
+
+        own.update(now, &machine_with(&["192.0.2.1"], &clients), |_| true);
+        assert!(Arc::ptr_eq(own.list(), &both), "nothing has ended yet");
+        own.update(now, &machine_with(&["192.0.2.1"], &[]), |_| true);
+        assert_eq!(connection::decode(own.list()), Ok(vec![clients[0]]));
+        own.update(now + REMEMBERED_FOR, &machine_with(&["192.0.2.1"], &[]), |_| true);
+        assert!(own.list().is_empty(), "its handles have expired");
+    }
+
+    #[test]
+    fn clients_of_other_servers_and_of_this_machine_alone_are_not_listed() {
+        let mut own = OwnClients::default();
+        let clients =
+            [client_of("192.0.2.1:445", 1), client_of("127.0.0.1:445", 2), client_of("[fe80::1]:445", 3)];
+        let network = machine_with(&["192.0.2.1", "127.0.0.1", "fe80::1"], &clients);
+        own.update(Instant::now(), &network, |_| false);
+        assert!(own.list().is_empty());
+        own.update(Instant::now(), &network, |_| true);
+        assert_eq!(connection::decode(own.list()), Ok(vec![clients[0]]));
+    }
+}

@@ -1,0 +1,646 @@
+//! Public addresses: clients connect to them, and they move between the nodes.
+//!
+//! `[cluster] public_addresses` in the configuration lists them. The replicated state says which SMB service
+//! has which address, and no other one has it. The sidecar beside that service adds the address to a network
+//! interface and announces it.
+//!
+//! Each node takes free addresses itself, because only it knows whether it can use them. All nodes calculate
+//! the same order among themselves, and the first one takes an address at once. The others follow if it does
+//! not.
+//!
+//! A living node keeps an address that clients have used, even if it cannot use it any more. Its `smbd` would
+//! not notice that the clients have left, and its storage would stay, so another node would have to refuse
+//! them. Only a drain disconnects the clients, releases the shares and takes the storage away
+//! (`smb::drain`). While an address is about to leave, clients cannot connect to it.
+//!
+//! The address has a short lifetime in the kernel, which is extended only while the service has a lease. So
+//! the address of a node that is cut off, or whose sidecar is gone, disappears by itself. That takes some
+//! seconds, because the kernel counts whole ones. Meanwhile the next node may have the address, too. It
+//! announces it for longer than that, and a service without a lease serves nothing at the old place. If
+//! another machine still has it after that, an administrator has to remove it there.
+
+mod announce;
+pub(crate) mod config;
+mod interface;
+mod other_machines;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use statedb::{Arbiter, ClusterVersion, Command, NodeState, Owner, ShareName, State};
+use tokio::select;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+
+pub use self::config::PublicAddressConfig;
+use self::config::{AddressGroup, key};
+use self::interface::Interface;
+use crate::cluster::raft::RaftNode;
+use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
+use crate::steering::idle_clients;
+use crate::support::health_warning::HealthWarning;
+
+/// How often a node looks which addresses it has and which are free. Clients wait for it after a death.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How often the lifetimes of addresses are extended, and the interfaces are checked.
+const EXTEND_INTERVAL: Duration = Duration::from_secs(1);
+
+/// By how many seconds the lifetime of an address exceeds the longest lease: the time until the next
+/// extension, one that `ip` may take on a busy machine, and one that the kernel may cut off.
+const LIFETIME_SPARE_SECONDS: u64 = 3;
+
+/// How long each node waits for the one before it to take a free address.
+const NEXT_TAKES_AFTER: Duration = Duration::from_millis(500);
+
+/// How long a new cluster, or a restarted one, leaves an address to the node that it prefers. The machines do
+/// not start at the same moment.
+const LEFT_TO_PREFERRED_FOR: Duration = Duration::from_secs(60);
+
+/// After this time, a node frees an address that it has taken and could never use.
+const ADD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long it leaves such an address to the other nodes.
+const TRIES_AGAIN_AFTER: Duration = Duration::from_secs(60);
+
+/// How often other machines are asked whether they have an address of this one.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a proposal may take. Meanwhile no lifetime is extended.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The public addresses of this node.
+#[derive(Debug)]
+pub struct OwnAddresses {
+    configured: Vec<PublicAddressConfig>,
+    /// Whether `smb::drain` gives the addresses away. Otherwise the SMB server disconnects its clients
+    /// itself, at any time.
+    has_samba: bool,
+    raft: Arc<RaftNode>,
+    lease: Arc<ServiceLease>,
+    obstacle: HealthWarning,
+    machine: Mutex<Machine>,
+}
+
+/// The addresses on the interfaces of this machine, and those that could be there.
+#[derive(Debug, Default)]
+struct Machine {
+    held: BTreeMap<IpAddr, Held>,
+    /// Whether clients cannot connect to the addresses of this node any more.
+    is_withdrawn: bool,
+    /// The addresses that this node could take, since when.
+    free: BTreeMap<IpAddr, Instant>,
+    /// The addresses that some node has had since this process started.
+    seen: BTreeSet<IpAddr>,
+    /// The addresses that this node has taken and could never use, since when, and why.
+    failed: BTreeMap<IpAddr, (Instant, String)>,
+    checked_at: Option<Instant>,
+    /// Why this machine has no interface for an address.
+    unreachable: BTreeMap<IpAddr, String>,
+    /// The addresses that something else has added, since when.
+    foreign: BTreeMap<IpAddr, Instant>,
+}
+
+/// An address that this node has.
+#[derive(Debug)]
+struct Held {
+    /// Since when clients can connect to it. `None` if they never could.
+    added_at: Option<Instant>,
+    extended_at: Option<Instant>,
+    /// Since when it cannot be extended, and why.
+    failure: Option<(Instant, String)>,
+    /// Why the other machines of the network are not told that it is here.
+    not_announced: Option<String>,
+    /// That another machine has it, too.
+    duplicate: Option<String>,
+}
+
+impl OwnAddresses {
+    /// The addresses of the SMB service that has this lease.
+    #[must_use]
+    pub fn new(
+        configured: Vec<PublicAddressConfig>,
+        has_samba: bool,
+        raft: Arc<RaftNode>,
+        lease: Arc<ServiceLease>,
+    ) -> Self {
+        let (obstacle, machine) = Default::default();
+        Self { configured, has_samba, raft, lease, obstacle, machine }
+    }
+
+    /// Why an address cannot be used here, in one sentence.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<String> {
+        self.obstacle.get()
+    }
+
+    /// How many public addresses this node has.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.own().len()
+    }
+
+    /// Gives this machine the addresses of its SMB service, takes away the others, and takes free ones, until
+    /// `stop` is cancelled. The addresses stay for some seconds then, so that this process can be restarted.
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        if self.configured.is_empty() {
+            return;
+        }
+        select! {
+            () = self.keep_up_to_date(stop) => {}
+            never = self.look_for_duplicates() => match never {},
+        }
+    }
+
+    async fn keep_up_to_date(&self, stop: CancellationToken) {
+        while stop.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
+            let mut machine = self.machine.lock().await;
+            self.update(&mut machine).await;
+            if machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL) {
+                self.check(&mut machine);
+            }
+            if let Some(command) = self.next_command(&mut machine) {
+                self.propose(command).await;
+            }
+        }
+    }
+
+    /// The addresses that belong to the SMB service of this node, while it may serve.
+    fn own(&self) -> BTreeSet<IpAddr> {
+        let Some(own) = self.serving() else { return BTreeSet::new() };
+        let addresses = self.configured.iter().map(|address| address.address);
+        self.raft.read(|state| addresses.filter(|address| owner_of(state, address) == Some(own)).collect())
+    }
+
+    /// Removes the addresses of this node from the machine, or brings them back. They still belong to this
+    /// node.
+    pub(crate) async fn withdraw(&self, is_withdrawn: bool) {
+        let mut machine = self.machine.lock().await;
+        if machine.is_withdrawn != is_withdrawn {
+            machine.is_withdrawn = is_withdrawn;
+            self.update(&mut machine).await;
+        }
+    }
+
+    /// Lets other nodes take the addresses of this one. It must not serve any share.
+    pub(crate) async fn free_all(&self) {
+        let Some(own) = self.serving() else { return };
+        let had: Vec<_> = self.raft.read(|state| {
+            let had = state.public_addresses().filter(|(_, owner)| *owner == own);
+            had.map(|(address, _)| address.clone()).collect()
+        });
+        for address in had {
+            info!(%address, "this node serves no clients any more, so this public address can move");
+            self.propose(Command::MoveAddress { address, from: Some(own), to: None }).await;
+        }
+    }
+
+    /// The SMB service of this node, while it may serve.
+    fn serving(&self) -> Option<Owner> {
+        let until = *self.lease.until().borrow();
+        let owner = *self.lease.owner().borrow();
+        owner.filter(|_| until.is_some_and(|until| !until.left().is_zero()))
+    }
+
+    async fn propose(&self, command: Command) {
+        let applied = async {
+            let (log_id, _) = self.raft.propose(command).await?;
+            self.raft.applied_through(log_id.index).await;
+            Ok::<_, crate::cluster::raft::ProposeError>(())
+        };
+        match timeout(PROPOSE_TIMEOUT, applied).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => debug!(%error, "a public address stays where it is for now"),
+            Err(_) => debug!("it takes long to move a public address"),
+        }
+    }
+
+    /// Adds the addresses of this node to the machine, or extends their lifetimes, and removes the others.
+    async fn update(&self, machine: &mut Machine) {
+        let Machine { held, is_withdrawn, failed, .. } = machine;
+        let is_drained = self.raft.read(|state| state.is_drained(self.raft.id()));
+        let mut wanted = if *is_withdrawn { BTreeSet::new() } else { self.own() };
+        // This process may have been restarted after the address had left.
+        wanted.retain(|address| !is_drained || held.contains_key(address));
+        for address in held.keys().filter(|address| !wanted.contains(*address)).copied().collect::<Vec<_>>() {
+            held.remove(&address);
+            info!(%address, "clients cannot connect to this public address here any more");
+            if let Err(error) = remove(address).await {
+                debug!(%address, %error, "cannot remove a public address; the kernel does it soon");
+            }
+        }
+        let (lifetime, announced_for) = (self.lifetime(), self.announced_for());
+        for address in wanted {
+            let held = held.entry(address).or_insert_with(|| Held {
+                added_at: None,
+                extended_at: None,
+                failure: None,
+                not_announced: None,
+                duplicate: None,
+            });
+            if held.extended_at.is_some_and(|extended_at| extended_at.elapsed() < EXTEND_INTERVAL) {
+                continue;
+            }
+            held.extended_at = Some(Instant::now());
+            match extend(address, lifetime).await {
+                Ok(interface) => {
+                    held.failure = None;
+                    failed.remove(&address);
+                    let added_at = *held.added_at.get_or_insert_with(|| {
+                        info!(%address, "clients can connect to this public address here now");
+                        Instant::now()
+                    });
+                    if added_at.elapsed() < announced_for {
+                        held.not_announced = announce::announce(address, &interface).err().map(|error| {
+                            format!(
+                                "clients may look for the public address {address} at its old machine for a while, because this sidecar cannot announce it ({error}); give it the capability CAP_NET_RAW"
+                            )
+                        });
+                    }
+                }
+                Err(error) => {
+                    let since = held.failure.take().map_or_else(Instant::now, |(since, _)| since);
+                    let failure = format!("clients cannot connect to the public address {address}: {error}");
+                    if held.added_at.is_none() && since.elapsed() >= ADD_TIMEOUT {
+                        failed.insert(address, (Instant::now(), failure.clone()));
+                    }
+                    held.failure = Some((since, failure));
+                }
+            }
+        }
+    }
+
+    /// How long an address stays on an interface if it is not extended.
+    fn lifetime(&self) -> Duration {
+        lifetime(self.raft.times().now().self_fence_after())
+    }
+
+    /// How long a new address is announced: longer than the kernel of its last machine may still have it.
+    fn announced_for(&self) -> Duration {
+        self.lifetime() + 2 * EXTEND_INTERVAL
+    }
+
+    /// Asks again and again whether other machines have the IPv4 addresses of this one, too.
+    async fn look_for_duplicates(&self) -> Infallible {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            let is_settled = |held: &Held| {
+                held.added_at.is_some_and(|added_at| added_at.elapsed() >= self.announced_for())
+            };
+            let settled: Vec<_> = {
+                let machine = self.machine.lock().await;
+                let settled = machine.held.iter().filter(|(_, held)| is_settled(held));
+                settled.map(|(address, _)| *address).collect()
+            };
+            for address in settled {
+                let IpAddr::V4(ip) = address else { continue };
+                let find = move || other_machines::find(ip, &Interface::in_network_of(address)?);
+                // What prevents this also prevents the announcement, which has a warning.
+                let Ok(Ok(found)) = spawn_blocking(find).await else { continue };
+                let duplicate = found.map(|other| {
+                    let other = other.map(|byte| format!("{byte:02x}")).join(":");
+                    format!("clients may reach another machine at the public address {address}, because the one with the hardware address {other} has it, too: remove it there")
+                });
+                if let Some(held) = self.machine.lock().await.held.get_mut(&address) {
+                    held.duplicate = duplicate;
+                }
+            }
+        }
+    }
+
+    /// Looks whether this machine can use the addresses, and whether something else moves them, too.
+    fn check(&self, machine: &mut Machine) {
+        machine.checked_at = Some(Instant::now());
+        if self.configured.is_empty() || self.serving().is_none() {
+            return self.obstacle.set(None);
+        }
+        let here = idle_clients::own_addresses().unwrap_or_default();
+        machine.foreign.retain(|address, _| here.contains(address) && !machine.held.contains_key(address));
+        machine.failed.retain(|_, (at, _)| at.elapsed() < TRIES_AGAIN_AFTER);
+        machine.unreachable.clear();
+        for address in self.configured.iter().map(|address| address.address) {
+            if let Err(error) = Interface::in_network_of(address) {
+                machine.unreachable.insert(address, error.to_string());
+            }
+            if here.contains(&address) && !machine.held.contains_key(&address) {
+                machine.foreign.entry(address).or_insert_with(Instant::now);
+            }
+        }
+        let is_clustered = self
+            .raft
+            .read(|state| state.node(self.raft.id()).is_some_and(|node| node.arbiter == Arbiter::SmbCluster));
+        let is_foreign = |(address, since): (&IpAddr, &Instant)| {
+            // An earlier run of this process has added it.
+            let may_be_own = since.elapsed() <= self.lifetime() + EXTEND_INTERVAL;
+            (!may_be_own).then(|| {
+                format!("this machine has the public address {address}, which Holdfast has not added: remove it from the configuration of its network, or from [cluster] public_addresses")
+            })
+        };
+        let unreachable = machine.unreachable.iter().next();
+        let obstacle = is_clustered
+            .then(|| {
+                "[cluster] public_addresses has no effect beside CTDB, which moves addresses itself: remove it"
+                    .to_owned()
+            })
+            .or_else(|| machine.foreign.iter().find_map(is_foreign))
+            .or_else(|| {
+                unreachable.map(|(address, why)| {
+                    format!("clients cannot connect to the public address {address} here: {why}")
+                })
+            })
+            .or_else(|| machine.held.values().find_map(|held| Some(held.failure.clone()?.1)))
+            .or_else(|| machine.failed.values().next().map(|(_, why)| why.clone()))
+            .or_else(|| machine.held.values().find_map(|held| held.duplicate.clone()))
+            .or_else(|| machine.held.values().find_map(|held| held.not_announced.clone()));
+        self.obstacle.set(obstacle);
+    }
+
+    /// What this node should propose now: to take a free address, or to free one that it cannot use.
+    fn next_command(&self, machine: &mut Machine) -> Option<Command> {
+        let own = self.serving().filter(|_| self.raft.times().version() >= ClusterVersion::DRAINS_NODES);
+        let Some(own) = own.filter(|_| machine.checked_at.is_some()) else {
+            machine.free.clear();
+            return None;
+        };
+        self.raft.read(|state| {
+            let is_drained = state.is_drained(own.node);
+            let groups = groups(state, &self.configured);
+            let has_failed = |group: &AddressGroup| {
+                group.addresses.iter().any(|address| machine.failed.contains_key(address))
+            };
+            let unusable = groups.iter().filter(|group| {
+                (is_drained && !self.has_samba) || (has_failed(group) && shares_of(state, own, group) == 0)
+            });
+            let mut unusable = unusable.flat_map(|group| &group.addresses);
+            if let Some(address) = unusable.find(|address| owner_of(state, address) == Some(own)) {
+                return Some(Command::MoveAddress { address: key(address), from: Some(own), to: None });
+            }
+            let is_reachable = |group: &&AddressGroup| {
+                !group.addresses.iter().any(|address| machine.unreachable.contains_key(address))
+            };
+            let usable = groups.iter().filter(|group| !is_drained && !has_failed(group)).filter(is_reachable);
+            let addresses = usable.flat_map(|group| &group.addresses).copied();
+            let free: BTreeSet<_> = addresses.filter(|address| owner_of(state, address).is_none()).collect();
+            machine.free.retain(|address, _| free.contains(address));
+            for address in free {
+                machine.free.entry(address).or_insert_with(Instant::now);
+            }
+            let addresses = self.configured.iter().map(|address| address.address);
+            machine.seen.extend(addresses.filter(|address| owner_of(state, address).is_some()));
+            groups.iter().find_map(|group| {
+                let (address, since) =
+                    group.addresses.iter().find_map(|address| machine.free.get_key_value(address))?;
+                let is_first = group.addresses.is_disjoint(&machine.seen);
+                let is_next = since.elapsed() >= taken_after(state, group, own, is_first)?;
+                is_next.then(|| Command::MoveAddress { address: key(address), from: None, to: Some(own) })
+            })
+        })
+    }
+}
+
+/// Extends the lifetimes of the addresses that this machine has from an earlier run of the sidecar, as long
+/// as the service has a lease. A large state takes longer to load than an address stays.
+pub(crate) async fn keep(configured: Vec<PublicAddressConfig>, lease: Arc<ServiceLease>) -> Infallible {
+    loop {
+        let left = lease.until().borrow().map(LeaseInstant::left).filter(|left| !left.is_zero());
+        if let Some(left) = left.filter(|_| !configured.is_empty()) {
+            let here = idle_clients::own_addresses().unwrap_or_default();
+            for address in
+                configured.iter().map(|address| address.address).filter(|address| here.contains(address))
+            {
+                if let Err(error) = extend(address, lifetime(left)).await {
+                    debug!(%address, %error, "cannot keep a public address while the state is loaded");
+                }
+            }
+        }
+        sleep(EXTEND_INTERVAL).await;
+    }
+}
+
+/// How long an address stays on an interface if it is not extended, for a lease of this length.
+fn lifetime(lease: Duration) -> Duration {
+    Duration::from_secs(lease.as_secs() + LIFETIME_SPARE_SECONDS)
+}
+
+fn owner_of(state: &State, address: &IpAddr) -> Option<Owner> {
+    state.address_owner(&key(address))
+}
+
+/// The groups of the configured addresses, as the SMB servers of the cluster need them.
+fn groups(state: &State, configured: &[PublicAddressConfig]) -> Vec<AddressGroup> {
+    // Whether a share has one serving node at a time.
+    let are_separate = state.nodes().any(|(_, node)| node.arbiter == Arbiter::SmbServer);
+    if are_separate { config::groups(configured) } else { config::separate(configured) }
+}
+
+/// How many shares to which these addresses lead an SMB service serves.
+fn shares_of(state: &State, owner: Owner, group: &AddressGroup) -> usize {
+    let is_served = |share: &ShareName, by: Owner| by == owner && group.has_share(share);
+    state.shares().filter(|(share, serving)| is_served(share, serving.owner)).count()
+}
+
+/// How long an address of this group has to be free before this SMB service takes it. `None` if it must not.
+/// `is_first` says that no node has had any of the group since this sidecar started.
+fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) -> Option<Duration> {
+    let before = takers(state, group).iter().position(|taker| *taker == own)?;
+    let is_left_to = |node| node != own.node && !state.is_drained(node);
+    let left_to_preferred = match group.preferred_node {
+        Some(node) if is_first && is_left_to(node) => LEFT_TO_PREFERRED_FOR,
+        _ => Duration::ZERO,
+    };
+    Some(left_to_preferred + NEXT_TAKES_AFTER * u32::try_from(before).ok()?)
+}
+
+/// The SMB services that can have a free address of a group, the best one first: the preferred one, the one
+/// that serves most of the shares already, the one with the fewest addresses. While one of them has a part of
+/// the group, no other gets the rest.
+fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
+    let may_have_it = |node: &statedb::Node| {
+        node.state == NodeState::Up && node.drained_at.is_none() && node.arbiter != Arbiter::SmbCluster
+    };
+    let up = state.nodes().filter(|(_, node)| may_have_it(node));
+    let mut takers: Vec<_> = up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect();
+    let owners: BTreeSet<_> = group.addresses.iter().filter_map(|address| owner_of(state, address)).collect();
+    if takers.iter().any(|taker| owners.contains(taker)) {
+        takers.retain(|taker| owners.contains(taker));
+    }
+    takers.sort_by_cached_key(|taker| {
+        let addresses = state.public_addresses().filter(|(_, owner)| owner == taker).count();
+        let is_preferred = group.preferred_node == Some(taker.node);
+        (Reverse((is_preferred, shares_of(state, *taker, group))), addresses, taker.node)
+    });
+    takers
+}
+
+/// Adds an address to the interface in its network, or extends its lifetime there.
+async fn extend(address: IpAddr, lifetime: Duration) -> io::Result<Interface> {
+    let interface = Interface::in_network_of(address)?;
+    interface.extend(address, lifetime.as_secs()).await?;
+    Ok(interface)
+}
+
+async fn remove(address: IpAddr) -> io::Result<()> {
+    Interface::in_network_of(address)?.remove(address).await
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+    use statedb::{Instance, Limits, LogId, NodeId, PublicAddress, Timestamp};
+
+    use super::*;
+
+    /// The addresses in this list of tables.
+    pub(super) fn addresses(list: &str) -> Vec<PublicAddressConfig> {
+        #[derive(Deserialize)]
+        struct File {
+            public_addresses: Vec<PublicAddressConfig>,
+        }
+        let file: File = toml::from_str(&format!("public_addresses = [{list}]")).expect("well formed");
+        file.public_addresses
+    }
+
+    /// A cluster to which the proposals of its nodes are applied.
+    struct Cluster {
+        state: State,
+        configured: Vec<PublicAddressConfig>,
+        arbiter: Arbiter,
+    }
+
+    impl Cluster {
+        fn new(arbiter: Arbiter, list: &str) -> Self {
+            Self { state: State::new(Limits::DEFAULT), configured: addresses(list), arbiter }
+        }
+
+        fn apply(&mut self, command: &Command) {
+            let index = self.state.applied().map_or(0, |applied| applied.index + 1);
+            self.state.apply(LogId { term: 1, index }, Timestamp(0), command);
+        }
+
+        fn owner(&self, node: u64) -> Owner {
+            let node = NodeId(node);
+            Owner { node, incarnation: self.state.node(node).expect("it was up").incarnation }
+        }
+
+        /// The address that a node takes after it has waited.
+        fn next(&self, node: u64, waited: Duration, is_first: bool) -> Option<IpAddr> {
+            groups(&self.state, &self.configured).into_iter().find_map(|group| {
+                let is_free = |address: &&IpAddr| owner_of(&self.state, address).is_none();
+                let address = group.addresses.iter().find(is_free)?;
+                let after = taken_after(&self.state, &group, self.owner(node), is_first)?;
+                (waited >= after).then_some(*address)
+            })
+        }
+
+        fn give(&mut self, address: IpAddr, to: u64) {
+            let to = Some(self.owner(to));
+            self.apply(&Command::MoveAddress { address: key(&address), from: None, to });
+        }
+
+        /// Lets the nodes take what they take at once. Returns the node of each address.
+        fn settled(&mut self) -> Vec<Option<u64>> {
+            let nodes: Vec<_> = self.state.nodes().map(|(id, _)| id.0).collect();
+            let next = |cluster: &Self| {
+                let mut takers = nodes.iter();
+                takers.find_map(|node| Some((cluster.next(*node, Duration::ZERO, false)?, *node)))
+            };
+            while let Some((address, node)) = next(self) {
+                self.give(address, node);
+            }
+            let addresses = self.configured.iter();
+            addresses.map(|address| Some(owner_of(&self.state, &address.address)?.node.0)).collect()
+        }
+
+        fn register(&mut self, node: u64) {
+            let (node, instance, arbiter) = (NodeId(node), Instance(rand::random()), self.arbiter);
+            self.apply(&Command::RegisterNode { node, instance, arbiter });
+        }
+
+        fn up(&mut self, node: u64) -> Vec<Option<u64>> {
+            self.register(node);
+            self.settled()
+        }
+
+        fn down(&mut self, node: u64) -> Vec<Option<u64>> {
+            let Owner { node, incarnation } = self.owner(node);
+            self.apply(&Command::NodeDown { node, incarnation, silence: None });
+            self.settled()
+        }
+    }
+
+    #[test]
+    fn free_addresses_go_to_the_nodes_with_the_fewest() {
+        let three = r#"{ address = "192.0.2.10" }, { address = "192.0.2.11" }, { address = "192.0.2.12" }"#;
+        let mut cluster = Cluster::new(Arbiter::Cluster, three);
+        assert_eq!(cluster.up(1), [Some(1); 3]);
+        assert_eq!(cluster.up(2), [Some(1); 3], "an address never leaves a living node by itself");
+        cluster.up(3);
+        assert_eq!(cluster.down(1), [Some(2), Some(3), Some(2)]);
+        assert_eq!(cluster.down(3), [Some(2); 3]);
+        assert_eq!(cluster.down(2), [None; 3]);
+    }
+
+    #[test]
+    fn separate_smb_servers_have_addresses_of_different_shares() {
+        let list = r#"{ address = "192.0.2.10" }, { address = "192.0.2.11" },
+                      { address = "192.0.2.12", shares = ["plans"], preferred_node = 3 }"#;
+        let mut cluster = Cluster::new(Arbiter::SmbServer, list);
+        assert_eq!(cluster.up(1), [Some(1); 3]);
+        cluster.up(2);
+        cluster.up(3);
+        assert_eq!(
+            cluster.down(1),
+            [Some(2), Some(2), Some(3)],
+            "the preferred node is the first to take an address"
+        );
+        assert_eq!(cluster.down(3), [Some(2); 3]);
+    }
+
+    #[test]
+    fn an_address_that_no_node_has_had_is_left_to_its_preferred_node_for_a_while() {
+        let list = r#"{ address = "192.0.2.10", preferred_node = 2 }"#;
+        let mut cluster = Cluster::new(Arbiter::SmbServer, list);
+        cluster.register(1);
+        assert_eq!(cluster.next(1, LEFT_TO_PREFERRED_FOR / 2, true), None);
+        assert!(cluster.next(1, LEFT_TO_PREFERRED_FOR, true).is_some());
+        assert!(cluster.next(1, Duration::ZERO, false).is_some(), "the preferred node has died");
+        cluster.register(2);
+        assert!(cluster.next(2, Duration::ZERO, true).is_some());
+    }
+
+    /// The configuration files differ while an address is added on one machine after the other.
+    #[test]
+    fn an_address_has_one_owner_while_the_files_differ() {
+        let mut cluster = Cluster::new(Arbiter::SmbServer, r#"{ address = "192.0.2.20" }"#);
+        assert_eq!(cluster.up(1), [Some(1)]);
+        cluster.up(2);
+        cluster.configured = addresses(r#"{ address = "192.0.2.10" }, { address = "192.0.2.20" }"#);
+        assert_eq!(cluster.next(2, Duration::MAX, false), None, "the addresses stay together");
+        assert_eq!(cluster.settled(), [Some(1); 2]);
+        assert_eq!(cluster.down(1), [Some(2); 2]);
+    }
+
+    #[test]
+    fn a_drained_node_gets_no_address_and_another_one_follows_if_the_first_cannot_take_it() {
+        let mut cluster = Cluster::new(Arbiter::SmbServer, r#"{ address = "192.0.2.10" }"#);
+        cluster.up(1);
+        for node in [2, 3] {
+            cluster.up(node);
+        }
+        let (address, from) = (PublicAddress::new("192.0.2.10"), Some(cluster.owner(1)));
+        cluster.apply(&Command::DrainNode { node: NodeId(1) });
+        cluster.apply(&Command::MoveAddress { address, from, to: None });
+        assert_eq!(cluster.next(1, Duration::MAX, false), None);
+        assert!(cluster.next(2, Duration::ZERO, false).is_some());
+        assert_eq!(cluster.next(3, Duration::ZERO, false), None);
+        assert!(cluster.next(3, NEXT_TAKES_AFTER, false).is_some());
+    }
+}

@@ -1,0 +1,112 @@
+//! The network interface that leads to clients, and the addresses on it.
+
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::sys::socket::LinkAddr;
+use tokio::process;
+use tokio::runtime::Builder;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::steering::idle_clients::ip_of;
+
+/// How long `ip` may take. It takes milliseconds.
+const IP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One `ip` runs at a time, so a disk that hangs takes one thread and not more each second.
+static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
+
+/// A network interface of this machine.
+#[derive(Clone, Debug)]
+pub(super) struct Interface {
+    pub(super) name: String,
+    /// Its hardware address. `None` if it has none.
+    pub(super) link: Option<LinkAddr>,
+}
+
+impl Interface {
+    /// The interface with another address in the same network.
+    pub(super) fn in_network_of(address: IpAddr) -> io::Result<Self> {
+        let all: Vec<_> = getifaddrs()?.collect();
+        let leads_there = |entry: &&InterfaceAddress| {
+            let own = entry.address.as_ref().and_then(ip_of).zip(entry.netmask.as_ref().and_then(ip_of));
+            let network = own.and_then(|(own, mask)| IpNet::with_netmask(own, mask).ok());
+            network.is_some_and(|network| network.addr() != address && network.contains(&address))
+        };
+        let found = all.iter().find(leads_there).ok_or_else(|| {
+            io::Error::other("no interface of this machine has an own address in the same network; add one")
+        })?;
+        // An IPv4 address with a label, such as eth0:1, is listed under the label.
+        let name = found.interface_name.split(':').next().unwrap_or_default().to_owned();
+        let same = all.iter().filter(|entry| entry.interface_name == name);
+        let link = same.filter_map(|entry| entry.address?.as_link_addr().copied()).next();
+        Ok(Self { name, link })
+    }
+
+    /// Adds an address, or extends its lifetime to so many seconds from now.
+    ///
+    /// The address gets no network of its own. So the machine does not use it for connections to others, and
+    /// the addresses that it has stay as they are.
+    pub(super) async fn extend(&self, address: IpAddr, lifetime: u64) -> io::Result<()> {
+        let lifetime = lifetime.to_string();
+        // Before it uses an IPv6 address, the kernel asks for a second whether another machine has it. The
+        // dead owner may still have it, and clients wait.
+        let (preferred, more): (&str, &[&str]) = match address {
+            IpAddr::V4(_) => (lifetime.as_str(), &[]),
+            IpAddr::V6(_) => ("0", &["nodad", "noprefixroute"]),
+        };
+        let lifetimes = ["valid_lft", &lifetime, "preferred_lft", preferred];
+        self.ip("replace", address, &[&lifetimes[..], more].concat()).await
+    }
+
+    /// Removes an address.
+    pub(super) async fn remove(&self, address: IpAddr) -> io::Result<()> {
+        self.ip("delete", address, &[]).await
+    }
+
+    /// Runs `ip address` of iproute2.
+    async fn ip(&self, verb: &str, address: IpAddr, more: &[&str]) -> io::Result<()> {
+        let address = IpNet::from(address).to_string();
+        let arguments = [&["address", verb, &address, "dev", &self.name][..], more].concat();
+        let command = format!("`ip {}`", arguments.join(" "));
+        let mut ip = process::Command::new("ip");
+        ip.args(&arguments).kill_on_drop(true);
+        let running = async {
+            let permit = ONE_AT_A_TIME.acquire().await;
+            // To start a program may take long, if the disk hangs.
+            let run = move || {
+                let _permit = permit;
+                // The runtime of the node stands still while it waits for this thread at its end.
+                let runtime = Builder::new_current_thread().enable_all().build()?;
+                runtime.block_on(async { timeout(IP_TIMEOUT, ip.output()).await })?
+            };
+            spawn_blocking(run).await.map_err(io::Error::other)?
+        };
+        let failure = match timeout(IP_TIMEOUT, running).await {
+            Ok(Ok(output)) if output.status.success() => return Ok(()),
+            Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+            Ok(Err(error)) => format!("{error}; install iproute2"),
+            Err(_) => format!("it has not ended within {IP_TIMEOUT:?}"),
+        };
+        Err(io::Error::other(format!("{command}: {failure}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interface_is_found_by_its_network() {
+        let of = |text: &str| Interface::in_network_of(text.parse().expect("an address"));
+        assert_eq!(of("127.9.9.9").expect("the loopback interface").name, "lo");
+        assert!(of("127.0.0.1").is_err(), "it is the only address of its network");
+        let missing = of("2001:db8::10").expect_err("this network is for examples").to_string();
+        assert!(missing.contains("own address in the same network"), "{missing}");
+    }
+}

@@ -1,0 +1,128 @@
+//! Finds another machine that answers for an IPv4 address of this one, by an ARP probe (RFC 5227, 2.1.1).
+//!
+//! IPv6 has no question without consequences. Its answer to a sender without an address goes to all machines,
+//! and they would use the other machine from then on (RFC 4861, 7.2.4).
+
+use std::io::{self, ErrorKind, Read};
+use std::net::Ipv4Addr;
+use std::os::fd::AsRawFd;
+use std::time::{Duration, Instant};
+
+use etherparse::{ArpEthIpv4Packet, ArpPacketSlice, Ethernet2Header};
+use nix::ifaddrs::getifaddrs;
+use nix::sys::socket::{LinkAddr, bind};
+use socket2::{Domain, Protocol, Socket, Type};
+
+use super::announce::{HardwareAddress, arp_request, send};
+use super::interface::Interface;
+
+/// How long to wait for an answer. It takes a fraction of a millisecond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The longest packet that matters: an ARP packet with its padding.
+const PACKET_LENGTH_MAX: usize = 64;
+
+/// The hardware address of another machine that has this address. Blocks for half a second if there is none.
+pub(super) fn find(address: Ipv4Addr, interface: &Interface) -> io::Result<Option<HardwareAddress>> {
+    let Some((link, own)) = interface.link.as_ref().and_then(|link| Some((link, link.addr()?))) else {
+        return Ok(None);
+    };
+    // Another interface of this machine may be in the same network, and answers, too.
+    let all_own = getifaddrs()?.filter_map(|entry| entry.address?.as_link_addr()?.addr());
+    let all_own: Vec<HardwareAddress> = all_own.collect();
+    let mut answers = arp_answers(link)?;
+    // The sender has no address. So other machines do not remember this one as its owner.
+    send(&arp_request(own, Ipv4Addr::UNSPECIFIED, address)?, link)?;
+    let (deadline, mut packet) = (Instant::now() + RESPONSE_TIMEOUT, [0; PACKET_LENGTH_MAX]);
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        // The kernel counts whole microseconds, and waits for ever if there are none.
+        if left < Duration::from_micros(1) {
+            return Ok(None);
+        }
+        answers.set_read_timeout(Some(left))?;
+        let length = match answers.read(&mut packet) {
+            Ok(length) => length,
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => continue,
+            Err(error) => return Err(error),
+        };
+        let owner = arp_sender(address, &packet[..length]);
+        if let Some(other) = owner.filter(|owner| !all_own.contains(owner)) {
+            return Ok(Some(other));
+        }
+    }
+}
+
+/// Receives all ARP packets of an interface.
+fn arp_answers(link: &LinkAddr) -> io::Result<Socket> {
+    let arp = u16::try_from(libc::ETH_P_ARP).map_err(io::Error::other)?;
+    let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(i32::from(arp.to_be()))))?;
+    bind(socket.as_raw_fd(), link)?;
+    Ok(socket)
+}
+
+/// The hardware address of the machine that has sent this packet, if it says that this address is its own.
+fn arp_sender(ip: Ipv4Addr, packet: &[u8]) -> Option<HardwareAddress> {
+    let arp = ArpPacketSlice::from_slice(packet.get(Ethernet2Header::LEN..)?).ok()?;
+    let arp = ArpEthIpv4Packet::try_from(arp.to_packet()).ok()?;
+    (arp.sender_ipv4 == ip.octets()).then_some(arp.sender_mac)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Child, Command, Stdio};
+    use std::thread::spawn;
+
+    use nix::sched::{CloneFlags, unshare};
+    use nix::unistd::Uid;
+
+    use super::*;
+
+    /// Connects this machine to another one, whose process has the id `$0`.
+    const NETWORK: &str = "ip link add eth0 type veth peer name eth0 netns $0; ip link set eth0 up
+        ip address add 192.0.2.1/24 dev eth0
+        ip address add 192.0.2.10/32 dev eth0
+        other() { nsenter --net=/proc/$0/ns/net ip $*; }
+        other link set eth0 up; other address add 192.0.2.2/24 dev eth0
+        other address add 192.0.2.11/32 dev eth0";
+
+    /// A process in a network of its own. It ends with this value.
+    struct OtherMachine(Child);
+
+    impl Drop for OtherMachine {
+        fn drop(&mut self) {
+            let _ = self.0.kill();
+            let _ = self.0.wait();
+        }
+    }
+
+    fn look_in_new_network() {
+        unshare(CloneFlags::CLONE_NEWNET).expect("root makes networks; a container needs CAP_SYS_ADMIN");
+        let mut other = Command::new("unshare");
+        other.args(["--net", "sh", "-c", "echo; exec sleep infinity"]).stdout(Stdio::piped());
+        let mut other = OtherMachine(other.spawn().expect("util-linux is installed"));
+        let mut started = [0];
+        let output = other.0.stdout.as_mut().expect("it is piped");
+        output.read_exact(&mut started).expect("it has its network now");
+        let mut network = Command::new("sh");
+        let made = network.args(["-ec", NETWORK, &other.0.id().to_string()]).status();
+        assert!(made.expect("there is a shell").success());
+
+        let look = |ip: Ipv4Addr| {
+            let interface = Interface::in_network_of(ip.into()).expect("it has an address in this network");
+            find(ip, &interface).expect("root may look")
+        };
+        assert_eq!(look(Ipv4Addr::new(192, 0, 2, 10)), None);
+        assert!(look(Ipv4Addr::new(192, 0, 2, 11)).is_some());
+    }
+
+    #[test]
+    fn another_machine_that_has_an_address_is_found() {
+        if !Uid::effective().is_root() {
+            eprintln!("skipped: only root can make networks");
+            return;
+        }
+        // Only this thread changes its network.
+        spawn(look_in_new_network).join().expect("the machine is found");
+    }
+}

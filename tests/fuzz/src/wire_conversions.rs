@@ -1,0 +1,359 @@
+//! Fuzzes the messages of all gRPC services and of the log, and their conversions to checked types.
+//!
+//! The first byte of an input is the position in `MESSAGES`. The rest is the message.
+
+use std::fmt::Debug;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use prost::Message;
+use proto::WireError;
+use proto::convert::{Attach, ReceivedRequest, answer};
+use proto::pb::events::v1 as events;
+use proto::pb::handles::v1 as handles;
+use proto::pb::ops::v1 as ops;
+use proto::pb::raft::v1 as raft;
+use proto::pb::smb::v1 as smb;
+use proto::pb::storage::v1 as storage;
+use statedb::{
+    Command, Create, Event, Limits, Lock, LogId, Open, OpenDescription, Outcome, Record, Rejection, Request,
+    State,
+};
+
+use crate::{Seed, sample_logs};
+
+/// Checks an encoded message.
+type Check = fn(&[u8]);
+
+macro_rules! messages {
+    ($($message:ty => $then:expr,)+) => {
+        /// Every message that is received or read by itself, and its additional check. The files of the
+        /// corpus contain positions in this list, so new messages must be added at the end.
+        const MESSAGES: &[(&str, Check)] =
+            &[$((stringify!($message), |bytes| message::<$message>(bytes, $then)),)+];
+    };
+}
+messages! {
+    storage::Command => converts::<_, Command>,
+    storage::Record => converts::<_, Record>,
+    storage::FromSmbServer => proposed_request_converts,
+    storage::LogEntry => entry_converts,
+    storage::AppliedMeta => drop,
+    smb::Outcome => converts::<_, Outcome>,
+    smb::Rejection => converts::<_, Rejection>,
+    smb::Open => converts::<_, Open>,
+    smb::OpenDescription => converts::<_, OpenDescription>,
+    smb::Create => converts::<_, Create>,
+    smb::Lock => converts::<_, Lock>,
+    raft::AppendRequest => |request| {
+        let payloads = request.entries.iter().map(|entry| storage::LogEntry::decode(&entry.payload[..]));
+        payloads.filter_map(Result::ok).for_each(entry_converts);
+    },
+    raft::AppendResponse => drop,
+    raft::VoteRequest => drop,
+    raft::VoteResponse => drop,
+    raft::SnapshotChunk => |chunk| {
+        if let Some(raft::snapshot_chunk::Chunk::Records(records)) = chunk.chunk {
+            records.records.into_iter().for_each(converts::<_, Record>);
+        }
+    },
+    raft::SnapshotResponse => drop,
+    raft::ProposeRequest => |request| request.command.into_iter().for_each(converts::<_, Command>),
+    raft::ProposeResponse => |response| {
+        if let Some(raft::propose_response::Result::Applied(applied)) = response.result {
+            applied.outcome.into_iter().for_each(converts::<_, Outcome>);
+        }
+    },
+    raft::Heartbeat => drop,
+    raft::HeartbeatResponse => drop,
+    raft::FormRequest => drop,
+    raft::FormResponse => drop,
+    ops::StatusResponse => drop,
+    ops::HandlesRequest => drop,
+    ops::HandlesResponse => |response| response.opens.into_iter().for_each(converts::<_, Open>),
+    handles::AttachRequest => |request| {
+        let _ = Attach::try_from(request);
+    },
+    handles::AttachEvent => drop,
+    handles::HandleRequest => asks,
+    handles::HandleResponse => |response| {
+        if let Some(handles::handle_response::Result::Answer(answer)) = response.result {
+            answer_converts(answer);
+        }
+    },
+    handles::Answer => answer_converts,
+    events::WatchRequest => drop,
+    events::WatchResponse => |response| match response.response {
+        Some(events::watch_response::Response::Event(event)) => converts::<_, Event>(event),
+        Some(events::watch_response::Response::OpenNow(open)) => converts::<_, Open>(*open),
+        _ => {}
+    },
+    raft::Hello => drop,
+    raft::HelloResponse => drop,
+    raft::RecallRequest => drop,
+    raft::RecallResponse => drop,
+    raft::ConfirmRequest => drop,
+    raft::ConfirmResponse => drop,
+    raft::CopyStateRequest => drop,
+    raft::ReportRequest => drop,
+    raft::ReportResponse => drop,
+    raft::HandOverRequest => drop,
+    ops::ExplainHandleResponse => |response| {
+        response.open.into_iter().for_each(converts::<_, Open>);
+        response.events.into_iter().for_each(converts::<_, Event>);
+    },
+    ops::FailoversResponse => drop,
+    raft::ListClientsRequest => drop,
+    ops::DrainNodeRequest => drop,
+    ops::DrainNodeResponse => drop,
+}
+
+/// Decodes the message of the type in the first byte.
+pub fn check(input: &[u8]) {
+    let Some((place, message)) = input.split_first() else { return };
+    if let Some((_, check)) = MESSAGES.get(usize::from(*place)) {
+        check(message);
+    }
+}
+
+/// Checks that a decoded message is the same after it was encoded and decoded again.
+fn message<M: Message + Default + Debug + PartialEq>(bytes: &[u8], then: impl FnOnce(M)) {
+    let Ok(message) = M::decode(bytes) else { return };
+    assert_eq!(M::decode(message.encode_to_vec().as_slice()).as_ref(), Ok(&message));
+    then(message);
+}
+
+/// Checks that a converted value is the same after it was converted back and again.
+fn converts<M, T>(message: M)
+where
+    M: Message + Default + for<'a> From<&'a T>,
+    T: TryFrom<M, Error = WireError> + Debug + PartialEq,
+{
+    match T::try_from(message) {
+        Ok(checked) => {
+            let again = proto::convert::decode::<M, T>("message", &M::from(&checked).encode_to_vec());
+            assert_eq!(again.as_ref(), Ok(&checked));
+        }
+        Err(error) => assert!(!error.to_string().is_empty()),
+    }
+}
+
+fn request_converts<M>(request: M)
+where
+    M: for<'a> From<&'a Request>,
+    Request: TryFrom<M, Error = WireError>,
+{
+    match Request::try_from(request) {
+        Ok(checked) => assert_eq!(Request::try_from(M::from(&checked)).as_ref(), Ok(&checked)),
+        Err(error) => assert!(!error.to_string().is_empty()),
+    }
+}
+
+fn proposed_request_converts(from: storage::FromSmbServer) {
+    from.request.into_iter().for_each(request_converts);
+}
+
+/// Messages of an SMB server are only converted in one direction, except for the request in them.
+fn asks(message: handles::HandleRequest) {
+    match ReceivedRequest::try_from(message) {
+        Ok(asked) => request_converts(handles::handle_request::Request::from(&asked.request)),
+        Err(error) => assert!(!error.to_string().is_empty()),
+    }
+}
+
+fn answer_converts(answer: handles::Answer) {
+    answer.outcome.into_iter().for_each(converts::<_, Outcome>);
+    answer.open.into_iter().for_each(converts::<_, OpenDescription>);
+}
+
+fn entry_converts(entry: storage::LogEntry) {
+    if let Some(storage::log_entry::Payload::Command(proposed)) = entry.payload {
+        proposed.command.into_iter().for_each(converts::<_, Command>);
+    }
+}
+
+/// The golden files, the messages of the sample logs, and one message of every other kind.
+#[must_use]
+pub fn seeds() -> Vec<Seed> {
+    let mut seeds = Seeds::default();
+    for (message, name, bytes) in golden_files() {
+        // The golden files do not distinguish between the packages of the stored messages.
+        let place = MESSAGES.iter().position(|(known, _)| {
+            let known = known.strip_prefix("storage::").or(known.strip_prefix("smb::"));
+            known.is_some_and(|known| known.eq_ignore_ascii_case(&message))
+        });
+        let place = place.unwrap_or_else(|| panic!("{message} is not among the messages"));
+        seeds.add_at(place, &name, &bytes);
+    }
+    for (name, log) in sample_logs::all() {
+        add_sample_log(&mut seeds, name, &log);
+    }
+    add_others(&mut seeds);
+    seeds.0
+}
+
+/// The commands of the sample logs, and their outcomes, events and records.
+fn add_sample_log(seeds: &mut Seeds, name: &str, log: &sample_logs::Log) {
+    let mut state = State::new(Limits::DEFAULT);
+    for (index, (at, command)) in (0..).zip(log) {
+        let name = format!("{name}-{index}");
+        seeds.add(&name, &storage::Command::from(command));
+        if let Command::FromSmbServer { origin, request } = command {
+            let request = Some(request.into());
+            let (incarnation, request_id) = (origin.owner.incarnation.0, origin.sequence);
+            seeds.add(&name, &handles::HandleRequest { incarnation, request_id, request });
+        }
+        let outcome = state.apply(LogId { term: 1, index }, *at, command);
+        seeds.add(&name, &answer(&outcome, None, *at));
+        for event in state.take_events() {
+            let response = Some(events::watch_response::Response::Event((&event).into()));
+            seeds.add(
+                &format!("{name}-{}", event.sequence),
+                &events::WatchResponse { now_ms: at.0, response },
+            );
+        }
+    }
+    for (index, record) in state.records().enumerate() {
+        seeds.add(&format!("{name}-{index}"), &storage::Record::from(&record));
+    }
+}
+
+/// Messages that are not stored and do not come from the state.
+fn add_others(seeds: &mut Seeds) {
+    let envelope = Some(raft::Envelope {
+        cluster: 7,
+        from: 1,
+        to: 2,
+        start: 1 << 32,
+        known_start: 0,
+        cluster_version: 1,
+        newest_version: 2,
+    });
+    let vote = Some(raft::Vote { term: 3, voted_for: 1, committed: true });
+    let log_id = Some(storage::LogId { term: 3, index: 99 });
+    let owner = Some(smb::Owner { node_id: 1, incarnation: 2 });
+    let command = storage::Command::from(&Command::ExpireOpens);
+    let proposed = storage::ProposedCommand {
+        proposed_at_ms: 1000,
+        command: Some(command.clone()),
+        unix_ms: 1_700_000_000_000,
+    };
+    let payload = storage::LogEntry { payload: Some(storage::log_entry::Payload::Command(proposed)) };
+    let entries = vec![raft::Entry { log_id, payload: payload.encode_to_vec() }];
+    seeds.add("sample", &raft::AppendRequest { vote, prev_log_id: log_id, entries, leader_commit: log_id });
+    seeds.add("sample", &raft::Hello { envelope, peer_stream: raft::PeerStream::Entries.into() });
+    seeds.add("sample", &raft::HelloResponse { refused_because: Some("a stranger".to_owned()) });
+    let appended = raft::append_response::Result::Appended(raft::Appended { upto: log_id });
+    seeds.add("sample", &raft::AppendResponse { result: Some(appended) });
+    seeds.add("sample", &raft::VoteRequest { envelope, vote, last_log_id: log_id });
+    seeds.add("sample", &raft::VoteResponse { vote, granted: true, last_log_id: log_id });
+    let meta = storage::record::Record::Meta(storage::StateMeta { applied: log_id, ..Default::default() });
+    let records = raft::SnapshotRecords { records: vec![storage::Record { record: Some(meta) }] };
+    seeds.add("sample", &raft::SnapshotChunk { chunk: Some(raft::snapshot_chunk::Chunk::Records(records)) });
+    seeds.add("sample", &raft::SnapshotResponse { vote });
+    seeds.add("sample", &raft::ProposeRequest { id: 9, command: Some(command) });
+    let applied = raft::Applied { log_id, outcome: Some((&Outcome::Granted).into()) };
+    let applied = raft::propose_response::Result::Applied(applied);
+    seeds.add("sample", &raft::ProposeResponse { id: 9, result: Some(applied) });
+    let state = Some(raft::PeerState {
+        votes: true,
+        last_log_id: log_id,
+        hears: vec![2],
+        sync_us: 400,
+        successor: Some(2),
+        state_digest: Some(raft::StateDigest { index: 99, sum: 5 }),
+        newest_version: 2,
+        is_recovering: false,
+    });
+    let beat = raft::Heartbeat { id: 1, leads_in: Some(3), service: owner, is_forwarded: false, state };
+    seeds.add("sample", &beat);
+    let service = Some(raft::heartbeat_response::Service::GoOn(raft::GoOn { quorum_age_us: 5, lease_us: 7 }));
+    seeds.add("sample", &raft::HeartbeatResponse { id: 1, follows: true, service });
+    seeds.add("sample", &raft::FormRequest { envelope, all_are_new: true });
+    seeds.add("sample", &raft::FormResponse { is_new: true });
+    seeds.add("sample", &raft::RecallRequest { envelope });
+    seeds.add("sample", &raft::RecallResponse { start: 1 << 32, known_start: 0, acknowledged: Some(99) });
+    seeds.add("sample", &raft::ConfirmRequest { envelope, term: 3 });
+    let confirmed = raft::ConfirmResponse {
+        is_recovering: false,
+        committed: log_id,
+        last: log_id,
+        start: 5,
+        leads: true,
+        needs_leader: false,
+    };
+    seeds.add("sample", &confirmed);
+    seeds.add("sample", &raft::CopyStateRequest { envelope });
+    seeds.add("sample", &raft::ReportRequest { envelope, with_opens_not_kept: true });
+    let report = ops::NodeReport { role: "leader".to_owned(), disk_bytes: 7, ..Default::default() };
+    seeds.add("sample", &raft::ReportResponse { report: Some(report) });
+    seeds.add("sample", &raft::HandOverRequest { envelope, to: Some(2) });
+    let clients = vec![raft::ConnectedClients { server: vec![1; 6], clients: vec![2; 12] }];
+    seeds.add("sample", &raft::ListClientsRequest { envelope, clients });
+
+    let share = ops::ShareStatus { share: "data".to_owned(), owner, opens: 1 };
+    let warnings = vec!["node 2 is down".to_owned()];
+    let status = ops::StatusResponse { node_id: 1, shares: vec![share], warnings, ..Default::default() };
+    seeds.add("sample", &status);
+    seeds.add("sample", &ops::ExplainHandleResponse { now_ms: 1000, ..Default::default() });
+    let failover = ops::Failover { id: 99, died: owner, reclaimed: 3, ..Default::default() };
+    seeds.add("sample", &ops::FailoversResponse { failovers: vec![failover] });
+    let drain = ops::DrainNodeRequest { node_id: 1, dry_run: true, force: true, opens_are_checked: true };
+    seeds.add("sample", &drain);
+    let open = ops::OpenNotKept { user: "S-1-5-7".to_owned(), path: "/srv/data/a.txt".to_owned() };
+    let opens_not_kept = Some(ops::OpensNotKept { number: 1, some: vec![open] });
+    seeds.add("sample", &ops::DrainNodeResponse { opens_not_kept, ..Default::default() });
+    seeds.add("sample", &ops::HandlesRequest { share: Some("data".to_owned()), ..Default::default() });
+
+    seeds.add(
+        "sample",
+        &handles::AttachRequest { instance: vec![19; 16], arbiter: smb::Arbiter::Cluster.into() },
+    );
+    let attached =
+        handles::Attached { incarnation: 2, lease_ms: 3000, node_id: 1, lease_until_monotonic_ns: 5 };
+    let event = Some(handles::attach_event::Event::Attached(attached));
+    seeds.add("sample", &handles::AttachEvent { event });
+    seeds.add("sample", &events::WatchRequest { after_sequence: Some(3), incarnation: Some(2) });
+}
+
+/// Seeds by the names of their messages.
+#[derive(Default)]
+struct Seeds(Vec<Seed>);
+
+impl Seeds {
+    fn add<M: Message>(&mut self, name: &str, message: &M) {
+        let full = std::any::type_name::<M>();
+        let place = MESSAGES.iter().position(|(known, _)| {
+            let (package, message) = known.split_once("::").unwrap_or_default();
+            full.ends_with(&format!("::{package}::v1::{message}"))
+        });
+        let place = place.unwrap_or_else(|| panic!("{full} is not among the messages"));
+        self.add_at(place, name, &message.encode_to_vec());
+    }
+
+    fn add_at(&mut self, place: usize, name: &str, message: &[u8]) {
+        let number = u8::try_from(place).expect("there are fewer than 256 messages");
+        let known = MESSAGES[place].0.replace("::", "-");
+        self.0.push((format!("{known}-{name}"), [&[number], message].concat()));
+    }
+}
+
+/// The golden files of the stored messages: the message in lower case, the name, and the bytes.
+pub(crate) fn golden_files() -> Vec<(String, String, Vec<u8>)> {
+    let entries = |directory: &Path| {
+        let entries =
+            fs::read_dir(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
+        entries.map(|entry| entry.expect("the directory can be read").path()).collect::<Vec<PathBuf>>()
+    };
+    let mut files = Vec::new();
+    for directory in entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto/testdata/v1")) {
+        for file in entries(&directory) {
+            let bytes = fs::read(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+            let [message, name] = [&directory, &file]
+                .map(|path| path.file_stem().unwrap_or_default().to_string_lossy().into_owned());
+            files.push((message, name, bytes));
+        }
+    }
+    files.sort();
+    files
+}
