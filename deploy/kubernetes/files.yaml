@@ -1,4 +1,4 @@
-# Three file servers, each with a Samba and its sidecar. README.md says how to use this file.
+# Three file servers, each with a Samba and its sidecar. See docs/operating/kubernetes.md.
 apiVersion: v1
 kind: ConfigMap
 metadata:

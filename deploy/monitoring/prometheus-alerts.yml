@@ -1,5 +1,5 @@
-# Alerts for Prometheus. Add this file to `rule_files` in prometheus.yml. docs/runbook.md has an entry for
-# each alert, with the next command to run.
+# Alerts for Prometheus. Add this file to `rule_files` in prometheus.yml. docs/operating/runbook.md
+# has an entry for each alert, with the next command to run.
 #
 # Each node knows the whole cluster. So most rules take the maximum over the nodes: a node that is cut off may
 # still have old values.
@@ -12,7 +12,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: No majority of the Holdfast nodes works together. Clients cannot open files durably.
-          runbook: docs/runbook.md#holdfastnomajority
+          runbook: docs/operating/runbook.md#holdfastnomajority
 
       - alert: HoldfastNotMeasured
         expr: absent(holdfast_build_info)
@@ -20,7 +20,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Prometheus gets no metrics from any Holdfast node.
-          runbook: docs/runbook.md#holdfastnotmeasured
+          runbook: docs/operating/runbook.md#holdfastnotmeasured
 
       - alert: HoldfastNodeSilent
         expr: max by (node) (holdfast_peer_up) == 0
@@ -28,7 +28,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: No other node hears node {{ $labels.node }}. One more failure may stop the cluster.
-          runbook: docs/runbook.md#holdfastnodesilent
+          runbook: docs/operating/runbook.md#holdfastnodesilent
 
       - alert: HoldfastSmbServiceDown
         expr: max by (node) (holdfast_smb_service_up) == 0
@@ -36,7 +36,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The SMB service of node {{ $labels.node }} has been down for 5 minutes.
-          runbook: docs/runbook.md#holdfastsmbservicedown
+          runbook: docs/operating/runbook.md#holdfastsmbservicedown
 
       - alert: HoldfastSmbdUnprotected
         expr: holdfast_smbd_protected == 0
@@ -44,7 +44,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: An smbd on {{ $labels.instance }} runs without protection.
-          runbook: docs/runbook.md#holdfastsmbdunprotected
+          runbook: docs/operating/runbook.md#holdfastsmbdunprotected
 
       - alert: HoldfastSharesUnprotected
         expr: holdfast_unprotected_shares > 0
@@ -52,49 +52,49 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} shares on {{ $labels.instance }} are not protected because of their options."
-          runbook: docs/runbook.md#holdfastsharesunprotected
+          runbook: docs/operating/runbook.md#holdfastsharesunprotected
 
       - alert: HoldfastFailover
         expr: max by (cause) (increase(holdfast_failovers_total{cause!="drained"}[5m])) > 0
         labels: { severity: info }
         annotations:
           summary: An SMB service was declared down ({{ $labels.cause }}). Its handles moved to others.
-          runbook: docs/runbook.md#holdfastfailover
+          runbook: docs/operating/runbook.md#holdfastfailover
 
       - alert: HoldfastHandlesLost
         expr: max by (result) (increase(holdfast_failover_opens_total{result=~"expired|taken|refused"}[10m])) > 0
         labels: { severity: warning }
         annotations:
           summary: After the death of a node, clients did not get all handles back ({{ $labels.result }}).
-          runbook: docs/runbook.md#holdfasthandleslost
+          runbook: docs/operating/runbook.md#holdfasthandleslost
 
       - alert: HoldfastFenced
         expr: increase(holdfast_fenced_total[10m]) > 0
         labels: { severity: warning }
         annotations:
           summary: The smbd of {{ $labels.instance }} was ended while it was running.
-          runbook: docs/runbook.md#holdfastfenced
+          runbook: docs/operating/runbook.md#holdfastfenced
 
       - alert: HoldfastContradiction
         expr: max(increase(holdfast_contradictions_total[10m])) > 0
         labels: { severity: critical }
         annotations:
           summary: SMB servers have granted opens that exclude each other. Two clients may change one file.
-          runbook: docs/runbook.md#holdfastcontradiction
+          runbook: docs/operating/runbook.md#holdfastcontradiction
 
       - alert: HoldfastConflictsRefused
         expr: max(increase(holdfast_conflicts_refused_total[10m])) > 0
         labels: { severity: warning }
         annotations:
           summary: Opens were refused because another node has the same file open.
-          runbook: docs/runbook.md#holdfastconflictsrefused
+          runbook: docs/operating/runbook.md#holdfastconflictsrefused
 
       - alert: HoldfastLeaderUnstable
         expr: max(increase(holdfast_leader_changes_total[15m])) > 3
         labels: { severity: warning }
         annotations:
           summary: The cluster has changed its leader {{ $value | printf "%.0f" }} times within 15 minutes.
-          runbook: docs/runbook.md#holdfastleaderunstable
+          runbook: docs/operating/runbook.md#holdfastleaderunstable
 
       - alert: HoldfastNodeBehind
         expr: scalar(max(holdfast_log_applied_index)) - holdfast_log_applied_index > 10000
@@ -102,14 +102,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The node {{ $labels.instance }} is {{ $value }} log entries behind the others.
-          runbook: docs/runbook.md#holdfastnodebehind
+          runbook: docs/operating/runbook.md#holdfastnodebehind
 
       - alert: HoldfastCertificateExpires
         expr: holdfast_certificate_remaining_seconds < 30 * 86400
         labels: { severity: warning }
         annotations:
           summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
-          runbook: docs/runbook.md#holdfastcertificateexpires
+          runbook: docs/operating/runbook.md#holdfastcertificateexpires
 
       - alert: HoldfastSlowDisk
         expr: histogram_quantile(0.99, rate(holdfast_log_sync_seconds_bucket[10m])) > 0.05
@@ -117,7 +117,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: One sync of the log in a hundred takes more than 50 ms on {{ $labels.instance }}.
-          runbook: docs/runbook.md#holdfastslowdisk
+          runbook: docs/operating/runbook.md#holdfastslowdisk
 
       - alert: HoldfastSlowOpens
         expr: histogram_quantile(0.99, rate(holdfast_commit_seconds_bucket[10m])) > 0.1
@@ -125,4 +125,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: One request in a hundred waits more than 100 ms for the cluster on {{ $labels.instance }}.
-          runbook: docs/runbook.md#holdfastslowopens
+          runbook: docs/operating/runbook.md#holdfastslowopens

@@ -78,9 +78,9 @@ fn documents(documented: &BTreeMap<String, BTreeSet<String>>, verb: &str, output
     documents
 }
 
-/// The fields of each command in `docs/command-line.md`.
+/// The fields of each command in `docs/operating/command-line.md`.
 fn documented_fields() -> BTreeMap<String, BTreeSet<String>> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/command-line.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operating/command-line.md");
     let page = fs::read_to_string(path).expect("the page exists");
     let mut fields: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let (mut verb, mut is_heading, mut column) = (None, false, 0);

@@ -1,5 +1,5 @@
-//! An administrator follows the guides in `deploy`, from the Debian package to an open file that survives its
-//! machine. The commands are read from the guides.
+//! An administrator follows the guides in `docs/operating`, from the Debian package to an open file that
+//! survives its machine. The commands are read from the guides.
 //!
 //! The three machines are copies of this one with a systemd of their own (`tests/machine/boot`).
 
@@ -156,7 +156,7 @@ struct Step {
 
 /// The steps of one section of a guide.
 fn steps(guide: &str, section: &str) -> Vec<Step> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(guide);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operating").join(guide);
     let guide = fs::read_to_string(path).unwrap();
     let (mut steps, mut heading, mut is_heading) = (Vec::new(), String::new(), false);
     let (mut text, mut block, mut is_block) = (String::new(), String::new(), false);
@@ -366,7 +366,7 @@ async fn install_and_use(samba: SambaTools) {
 
     let mut options = String::new();
 
-    for step in steps("README.md", "Install") {
+    for step in steps("install.md", "Install") {
         if step.block.contains("make deb") {
             continue;
         }

@@ -1,5 +1,5 @@
-//! A node loses its data directory. It is rebuilt from the others, as `deploy/README.md` advises, while they
-//! serve their clients.
+//! A node loses its data directory. It is rebuilt from the others, as `docs/operating/install.md` advises,
+//! while they serve their clients.
 
 use std::fs;
 

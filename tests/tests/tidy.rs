@@ -412,7 +412,7 @@ fn alerts_without_entry(rules: &str, runbook: &str) -> Vec<String> {
     let alerts = rules.split("- alert: ").skip(1).filter_map(|rule| Some((rule.lines().next()?, rule)));
     let has_entry = |alert: &str, rule: &str| {
         let entry = alert.to_lowercase();
-        entries.contains(&entry) && rule.contains(&format!("runbook: docs/runbook.md#{entry}\n"))
+        entries.contains(&entry) && rule.contains(&format!("runbook: docs/operating/runbook.md#{entry}\n"))
     };
     alerts.filter(|(alert, rule)| !has_entry(alert, rule)).map(|(alert, _)| alert.to_owned()).collect()
 }
@@ -434,13 +434,12 @@ fn alerts_and_dashboards_fit_the_metrics_and_the_runbook() {
     let source = read("node/src/api/metrics/exposition.rs");
     let rules = read("deploy/monitoring/prometheus-alerts.yml");
     assert!(rules.contains("- alert: "));
-    assert_eq!(alerts_without_entry(&rules, &read("docs/runbook.md")), [""; 0]);
+    assert_eq!(alerts_without_entry(&rules, &read("docs/operating/runbook.md")), [""; 0]);
     for text in [rules, read("deploy/monitoring/grafana-dashboard.json")] {
         assert!(text.contains("holdfast_has_quorum"));
         assert_eq!(unknown_metrics(&text, &source), BTreeSet::new());
     }
-    let rules =
-        "- alert: One\n  runbook: docs/runbook.md#one\n- alert: Two\n  runbook: docs/runbook.md#two\n";
+    let rules = "- alert: One\n  runbook: docs/operating/runbook.md#one\n- alert: Two\n  runbook: docs/operating/runbook.md#two\n";
     assert_eq!(alerts_without_entry(rules, "## One"), ["Two"]);
     let unknown = unknown_metrics("max(holdfast_a) > holdfast_b_sum + holdfast_a_b", "\"holdfast_a\"");
     assert_eq!(unknown.into_iter().collect::<Vec<_>>(), ["holdfast_a_b", "holdfast_b_sum"]);
@@ -454,7 +453,7 @@ fn wrong_patch(name: &str, patch: &str, evidence: &str) -> Option<String> {
     };
     let row = format!("| `{name}` | {what} | `{}` |", command.trim_start_matches("cargo test "));
     if !evidence.contains(&row) {
-        return Some(format!("docs/evidence.md lacks {row}"));
+        return Some(format!("docs/internals/evidence.md lacks {row}"));
     }
     if let Some(wrong) = wrong_command(command) {
         return Some(wrong);
@@ -471,7 +470,7 @@ fn wrong_patch(name: &str, patch: &str, evidence: &str) -> Option<String> {
 
 #[test]
 fn planted_bugs_fit_the_sources_and_are_in_the_evidence() {
-    let evidence = fs::read_to_string(root().join("docs/evidence.md")).unwrap();
+    let evidence = fs::read_to_string(root().join("docs/internals/evidence.md")).unwrap();
     let patches = files(&["patch"]);
     let wrong = patches.iter().filter_map(|(path, patch)| {
         let name = Path::new(path).file_stem().expect("it has one").to_str().expect("UTF-8");
@@ -480,7 +479,7 @@ fn planted_bugs_fit_the_sources_and_are_in_the_evidence() {
     assert_eq!(wrong.collect::<Vec<_>>(), [""; 0]);
     let section = evidence.split("\n## ").find(|section| section.starts_with("Planted bugs")).unwrap();
     let rows = section.lines().filter(|line| line.starts_with("| `"));
-    assert_eq!(rows.count(), patches.len(), "docs/evidence.md has rows without a patch");
+    assert_eq!(rows.count(), patches.len(), "docs/internals/evidence.md has rows without a patch");
 
     let patch =
         "It breaks.\ncargo test --test tidy\n--- a/Makefile\n+++ b/Makefile\n@@ -1,2 +1,1 @@\n-x\n y\n";

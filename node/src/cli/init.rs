@@ -336,7 +336,7 @@ mod tests {
         let timing = parsed(&init(&["--profile", "vm"]), 1).cluster.timing;
         let times = toml::Table::try_from(timing).expect("a table");
         assert_eq!(times.len(), VM_TIMES.len());
-        let guide = include_str!("../../../deploy/operating.md");
+        let guide = include_str!("../../../docs/operating/operating.md");
         for (name, time) in VM_TIMES {
             assert_eq!(times[name].to_string(), time.to_string(), "{name}");
             assert!(

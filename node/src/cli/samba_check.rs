@@ -231,7 +231,7 @@ impl Findings {
             match dfs::root(dfs, &conf) {
                 Ok(directory) => self.ok("DFS", format!("the links are in {}", directory.display())),
                 Err(problems) => problems.into_iter().for_each(|problem| {
-                    self.note("DFS", Verdict::Problem, problem, "deploy/dfs.md has an example");
+                    self.note("DFS", Verdict::Problem, problem, "docs/operating/dfs.md has an example");
                 }),
             }
         }

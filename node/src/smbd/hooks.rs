@@ -1,5 +1,5 @@
 //! Hooks: programs of the administrator that run when something happens to a node, for example to move its
-//! storage. `deploy/hooks/README.md` describes them for administrators.
+//! storage. `docs/operating/hooks.md` describes them for administrators.
 //!
 //! All programs in the directory `[node] hooks_dir` run for each event, one after the other, ordered by name.
 //! The arguments are the event, and what it is about. The first failure ends the run. What depends on an

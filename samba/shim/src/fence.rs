@@ -36,7 +36,7 @@
 //! - The clocks of a virtual machine that is paused, or restored with its memory, continue from their old
 //!   values. Nothing inside the machine can know that its lease has ended.
 //!
-//! In these cases, only the storage or the host can fence the node; `deploy/README.md` says how.
+//! In these cases, only the storage or the host can fence the node; `docs/operating/install.md` says how.
 //!
 //! SIGKILL does not reach a process with id 1 in its PID namespace. The thread ends it at its next check.
 //! This is the parent `smbd`, which does not serve clients.

@@ -47,7 +47,7 @@
 //!
 //! `holdfast` does less. A restarted node does not wait for such a majority, because one of three could then
 //! not take part while another one is down. It notices an old copy at its first contact with a peer that
-//! knows a later start (`docs/limits.md`).
+//! knows a later start (`docs/operating/limits.md`).
 //!
 //! # What the model simplifies
 //!

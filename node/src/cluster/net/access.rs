@@ -322,7 +322,7 @@ mod tests {
 
     use super::*;
 
-    const SECURITY: &str = include_str!("../../../../docs/security.md");
+    const SECURITY: &str = include_str!("../../../../docs/operating/security.md");
 
     fn caller(name: &str, remote: &str) -> Caller {
         let address = |text: &str| SocketAddr::new(text.parse().expect("an address"), 7400);
@@ -366,7 +366,10 @@ mod tests {
                 format!("| {}: {} | {} |", service.unwrap_or_default(), methods.join(", "), may.join(" | "));
             expected += &(row.replace("|  |", "| |").replace("|  |", "| |") + "\n");
         }
-        assert!(SECURITY.contains(&expected), "docs/security.md must contain this table:\n{expected}");
+        assert!(
+            SECURITY.contains(&expected),
+            "docs/operating/security.md must contain this table:\n{expected}"
+        );
     }
 
     #[test]

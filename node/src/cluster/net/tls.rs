@@ -358,7 +358,7 @@ pub(crate) fn end_of(
     }
 }
 
-/// The cryptography of all connections. See `docs/decisions.md` for the choice.
+/// The cryptography of all connections. See `docs/internals/decisions.md` for the choice.
 #[expect(deprecated, reason = "ring has no key exchange that resists quantum computers")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())

@@ -1,7 +1,7 @@
 //! The structures of `smbd` that a VFS module gets, and the functions of `smbd` that this library calls.
 //!
 //! The pointer types have safe methods. A value comes from Samba, and is used only while Samba's object
-//! exists. `docs/samba-versions.md` names the source of each structure and function.
+//! exists. `docs/internals/samba-versions.md` names the source of each structure and function.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fs;
