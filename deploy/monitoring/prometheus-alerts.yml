@@ -62,7 +62,7 @@ groups:
           runbook: docs/operating/runbook.md#holdfastfailover
 
       - alert: HoldfastHandlesLost
-        expr: max by (result) (increase(holdfast_failover_opens_total{result=~"expired|taken|refused"}[10m])) > 0
+        expr: max by (result) (increase(holdfast_failover_opens_total{result=~"expired|purged|refused"}[10m])) > 0
         labels: { severity: warning }
         annotations:
           summary: After the death of a node, clients did not get all handles back ({{ $labels.result }}).

@@ -355,8 +355,8 @@ struct PeerAnswers {
 }
 
 impl Answers for PeerAnswers {
-    async fn report(&self, with_opens_not_kept: bool) -> NodeReport {
-        self.reporter.report(with_opens_not_kept).await
+    async fn report(&self, with_non_durable_opens: bool) -> NodeReport {
+        self.reporter.report(with_non_durable_opens).await
     }
 
     async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {

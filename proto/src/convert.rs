@@ -19,7 +19,7 @@ use prost::Message;
 
 use crate::WireError;
 
-pub use handles::{Attach, ReceivedRequest, answer};
+pub use handles::{Attach, ReceivedRequest, final_response};
 
 /// Decodes a stored message.
 ///

@@ -68,7 +68,7 @@ pub struct Orphan<'a> {
 
 /// An open that ends with the connection of its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OpenNotKept {
+pub struct NonDurableOpen {
     /// The user's SID.
     pub user: String,
     /// The file on this machine.
@@ -77,7 +77,7 @@ pub struct OpenNotKept {
     pub made_by: (ServerId, UnixMicros),
 }
 
-impl OpenNotKept {
+impl NonDurableOpen {
     /// When the open was made, by the clock of this machine.
     #[must_use]
     pub fn made_at(&self) -> SystemTime {
@@ -172,7 +172,7 @@ impl LocalDatabases {
 
     /// The opens that are not durable, those of directories among them. Left out are those that only concern
     /// the attributes of a file: clients open them again unnoticed.
-    pub fn opens_not_kept(&mut self) -> Result<Vec<OpenNotKept>, PlaceError> {
+    pub fn non_durable_opens(&mut self) -> Result<Vec<NonDurableOpen>, PlaceError> {
         /// FILE_READ_DATA, FILE_WRITE_DATA, FILE_APPEND_DATA and FILE_EXECUTE.
         const CONTENT: u32 = 0x27;
 
@@ -195,7 +195,7 @@ impl LocalDatabases {
                 if let Some(user) = users.get(&made_by)
                     && self.store.is_alive(entry.server_id)?
                 {
-                    found.push(OpenNotKept { user: user.clone(), path: path.clone(), made_by });
+                    found.push(NonDurableOpen { user: user.clone(), path: path.clone(), made_by });
                 }
             }
         }
@@ -468,7 +468,7 @@ pub enum PlaceError {
     #[error(
         "open {id} has byte-range locks and no write caching; this version of Samba closes such an open when its connection ends"
     )]
-    NotKept {
+    NotPreserved {
         /// The open.
         id: DurableFileId,
     },

@@ -461,7 +461,7 @@ impl State {
 
     /// A break that is in progress.
     #[must_use]
-    pub fn break_under_way(&self, target: BreakTarget) -> Option<Break> {
+    pub fn break_in_progress(&self, target: BreakTarget) -> Option<Break> {
         self.breaks.get(target)
     }
 

@@ -187,7 +187,7 @@ fn random_logs_reach_every_answer() {
         }
     }
     let expected = [
-        "AnswerForgotten",
+        "ResponseEvicted",
         "BreakAcknowledged",
         "BreakPending",
         "Cancelled",

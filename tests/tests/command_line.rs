@@ -127,7 +127,7 @@ async fn every_command_answers_its_question() {
     let json = ["--output", "json"];
     let status = operator.ask(&cluster, 1, "status", &json);
     let status = &documents(&fields, "status", &status)[0];
-    assert_eq!((&status["protected"], &status["more_may_fail"]), (&true.into(), &1.into()), "{status:#}");
+    assert_eq!((&status["protected"], &status["failure_tolerance"]), (&true.into(), &1.into()), "{status:#}");
     assert_says(
         &text(&operator.ask(&cluster, 1, "status", &[]).stdout),
         &["Every durable handle is protected"],

@@ -44,7 +44,7 @@ pub enum Cause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StepKind {
     /// The leader heard the node for the last time.
-    LastHeard,
+    LastHeartbeat,
     /// Another node has become the leader.
     NewLeader,
     /// The SMB service was declared down.
@@ -90,11 +90,11 @@ pub struct OpensOfDead {
     pub expired: u64,
     /// They were closed before that: another client wanted the file, no node could place them, or an operator
     /// has closed them.
-    pub taken: u64,
+    pub purged: u64,
     /// They were dirty, or their reclaim was refused ([`CloseReason::is_refusal`]).
     pub refused: u64,
     /// They were closed at once: the protocol does not keep them.
-    pub not_kept: u64,
+    pub not_durable: u64,
 }
 
 impl OpensOfDead {
@@ -106,15 +106,15 @@ impl OpensOfDead {
             | TransitionKind::Claimed => &mut self.waiting,
             TransitionKind::Closed { reason: Some(reason), .. } if reason.is_refusal() => &mut self.refused,
             TransitionKind::Reclaimed { .. } => &mut self.reclaimed,
-            TransitionKind::Closed { loss: Loss::SmbService(_), .. } => &mut self.not_kept,
+            TransitionKind::Closed { loss: Loss::SmbService(_), .. } => &mut self.not_durable,
             TransitionKind::Closed { reason: Some(CloseReason::Expired), .. } => &mut self.expired,
-            TransitionKind::Closed { .. } => &mut self.taken,
+            TransitionKind::Closed { .. } => &mut self.purged,
         }
     }
 
     fn all(&self) -> u64 {
-        let Self { waiting, reclaimed, expired, taken, refused, not_kept } = self;
-        waiting + reclaimed + expired + taken + refused + not_kept
+        let Self { waiting, reclaimed, expired, purged, refused, not_durable } = self;
+        waiting + reclaimed + expired + purged + refused + not_durable
     }
 }
 
@@ -427,7 +427,7 @@ impl Kept {
             is_incomplete: false,
         };
         if let Some(Silence { lasted, leader, led_for }) = silence {
-            failover.note(StepKind::LastHeard, unix_ms.saturating_sub(lasted.0), None, 0);
+            failover.note(StepKind::LastHeartbeat, unix_ms.saturating_sub(lasted.0), None, 0);
             if led_for < lasted {
                 failover.note(StepKind::NewLeader, unix_ms.saturating_sub(led_for.0), Some(leader), 0);
             }
@@ -568,7 +568,7 @@ mod tests {
         assert_eq!(
             steps,
             [
-                (9_400, StepKind::LastHeard, None, 0),
+                (9_400, StepKind::LastHeartbeat, None, 0),
                 (9_700, StepKind::NewLeader, Some(2), 0),
                 (10_000, StepKind::DeclaredDown, None, 0),
                 (10_006, StepKind::Orphaned, None, 4),
@@ -578,7 +578,7 @@ mod tests {
                 (13_000, StepKind::LastReclaimed, Some(2), 2),
             ]
         );
-        let opens = OpensOfDead { waiting: 1, reclaimed: 2, not_kept: 1, ..OpensOfDead::default() };
+        let opens = OpensOfDead { waiting: 1, reclaimed: 2, not_durable: 1, ..OpensOfDead::default() };
         assert_eq!((failover.opens, failover.smallest_margin), (opens, Some(Millis(57_000))));
         assert_eq!(failover.reached_after(StepKind::LastReclaimed), Some(Millis(3_600)));
         assert_eq!(failover.reached_after(StepKind::Expired), None);

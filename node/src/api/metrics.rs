@@ -73,7 +73,7 @@ pub struct Reclaims {
     /// Closed because their clients did not reclaim them in time.
     pub expired: AtomicU64,
     /// Closed because another client wanted the file.
-    pub taken: AtomicU64,
+    pub purged: AtomicU64,
     /// Attempts to reclaim an open that the cluster has refused.
     pub refused: AtomicU64,
     /// The time that the clients had left when they reclaimed their opens.
@@ -85,7 +85,7 @@ impl Default for Reclaims {
         Self {
             reclaimed: Mutex::default(),
             expired: AtomicU64::default(),
-            taken: AtomicU64::default(),
+            purged: AtomicU64::default(),
             refused: AtomicU64::default(),
             margin: Histogram::new(MARGINS),
         }
@@ -118,7 +118,7 @@ impl Reclaims {
             }
             TransitionKind::Closed { reason: Some(reason), loss: Loss::Client } => match reason {
                 CloseReason::Expired => add_one(&self.expired),
-                CloseReason::Purged | CloseReason::AppInstanceReplaced => add_one(&self.taken),
+                CloseReason::Purged | CloseReason::AppInstanceReplaced => add_one(&self.purged),
                 // Refusals are counted with their failovers.
                 _ => {}
             },
@@ -200,7 +200,7 @@ mod tests {
             let subject = Subject::from(&fixtures::description(1));
             reclaims.add(&Transition { open: DurableFileId(1), kind, subject });
         }
-        let counts = [&reclaims.expired, &reclaims.taken, &reclaims.refused];
+        let counts = [&reclaims.expired, &reclaims.purged, &reclaims.refused];
         assert_eq!(counts.map(|count| count.load(Ordering::Relaxed)), [1, 1, 0]);
         assert_eq!(reclaims.reclaimed_through(by.node), 1);
         assert!(reclaims.margin.buckets().contains(&(60.0, 1)));

@@ -130,9 +130,9 @@ pub(super) fn failover_json(failover: &Failover) -> Value {
         "waiting": failover.waiting,
         "reclaimed": failover.reclaimed,
         "expired": failover.expired,
-        "taken": failover.taken,
+        "purged": failover.purged,
         "refused": failover.refused,
-        "not_kept": failover.not_kept,
+        "not_durable": failover.not_durable,
         "smallest_margin_ms": failover.smallest_margin_ms,
         "complete": !failover.is_incomplete,
         "handles": failover.opens.iter().map(handle).collect::<Vec<_>>(),
@@ -165,8 +165,8 @@ pub(super) fn result(failover: &Failover) -> String {
     let counts = [
         (failover.reclaimed, format!("reclaimed within {}", seconds(last))),
         (failover.waiting, "waiting".to_owned()),
-        (failover.expired + failover.taken + failover.refused, "lost".to_owned()),
-        (failover.not_kept, "not durable".to_owned()),
+        (failover.expired + failover.purged + failover.refused, "lost".to_owned()),
+        (failover.not_durable, "not durable".to_owned()),
     ];
     let counts = counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
     let counts = counts.collect::<Vec<_>>().join(", ");
@@ -218,7 +218,7 @@ fn sentence(failover: &Failover, step: &FailoverStep) -> String {
     let node = step.node_id.map_or("a node".to_owned(), |node| format!("node {node}"));
     let handles = number_of_handles(step.opens);
     match step.kind() {
-        FailoverStepKind::LastHeard => format!("node {died} is heard for the last time"),
+        FailoverStepKind::LastHeartbeat => format!("node {died} is heard for the last time"),
         FailoverStepKind::NewLeader => format!("{node} becomes the leader"),
         FailoverStepKind::DeclaredDown => format!("the SMB service of node {died} is declared down"),
         FailoverStepKind::Drained => format!("node {died} is drained: it gets no new clients"),
@@ -234,7 +234,7 @@ fn sentence(failover: &Failover, step: &FailoverStep) -> String {
 
 fn step_name(kind: FailoverStepKind) -> &'static str {
     match kind {
-        FailoverStepKind::LastHeard => "last-heard",
+        FailoverStepKind::LastHeartbeat => "last-heartbeat",
         FailoverStepKind::NewLeader => "new-leader",
         FailoverStepKind::DeclaredDown => "declared-down",
         FailoverStepKind::Drained => "drained",
@@ -276,8 +276,8 @@ fn subject(open: &FailoverOpen) -> Option<Subject> {
 
 /// All handles that the service had.
 fn opens(failover: &Failover) -> u64 {
-    let Failover { waiting, reclaimed, expired, taken, refused, not_kept, .. } = failover;
-    waiting + reclaimed + expired + taken + refused + not_kept
+    let Failover { waiting, reclaimed, expired, purged, refused, not_durable, .. } = failover;
+    waiting + reclaimed + expired + purged + refused + not_durable
 }
 
 /// The time since the first step, in ms.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use proto::pb::ops::v1::{
-    DrainNodeRequest, DrainNodeResponse, Failover, OpenNotKept, StatusRequest, StatusResponse,
+    DrainNodeRequest, DrainNodeResponse, Failover, NonDurableOpen, StatusRequest, StatusResponse,
     UndrainNodeRequest,
 };
 use serde_json::json;
@@ -126,7 +126,7 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
         },
     };
     match moved {
-        Some(moved) if moved.expired + moved.taken > 0 => Err(NeedsAttention::as_printed().into()),
+        Some(moved) if moved.expired + moved.purged > 0 => Err(NeedsAttention::as_printed().into()),
         Some(_) => Ok(()),
         None if dry_run && checked.warnings.is_empty() => Ok(()),
         None if dry_run => Err(NeedsAttention::as_printed().into()),
@@ -146,7 +146,7 @@ async fn all_handles_are_durable(node: &Connection, id: u64, output: Output) -> 
     loop {
         let request = DrainNodeRequest { node_id: id, dry_run: true, ..Default::default() };
         // Absent if the node does not say it now.
-        let left = request_drain(node, request).await?.opens_not_kept.map(|opens| opens.number);
+        let left = request_drain(node, request).await?.non_durable_opens.map(|opens| opens.number);
         if left == Some(0) {
             return Ok(());
         }
@@ -171,12 +171,12 @@ fn plan(id: u64, checked: &DrainNodeResponse, target: &Target) -> String {
         if targets.is_empty() { "no node".to_owned() } else { format!("node {}", targets.join(" or ")) };
     let mut text = format!("Node {id} serves {shares}, with {handles}. Its clients can go to {targets}.\n");
     text += &warning_lines(warnings);
-    let not_kept = checked.opens_not_kept.clone().unwrap_or_default();
-    if !not_kept.some.is_empty() {
+    let not_durable = checked.non_durable_opens.clone().unwrap_or_default();
+    if !not_durable.some.is_empty() {
         let mut names = user_names(target);
-        names.learn(not_kept.some.iter().map(|open| open.user.as_str()));
-        let row = |open: &OpenNotKept| [printable(&open.path), printable(names.of(&open.user))];
-        text += &Rows::new(["NOT DURABLE", "USER"], 0).page(not_kept.some.iter().map(row));
+        names.learn(not_durable.some.iter().map(|open| open.user.as_str()));
+        let row = |open: &NonDurableOpen| [printable(&open.path), printable(names.of(&open.user))];
+        text += &Rows::new(["NOT DURABLE", "USER"], 0).page(not_durable.some.iter().map(row));
     }
     text
 }
@@ -249,7 +249,7 @@ fn hooks_have_run(status: &StatusResponse, id: u64, drain: u64) -> bool {
 }
 
 fn drain_json(id: u64, checked: &DrainNodeResponse, moved: Option<&Failover>) -> serde_json::Value {
-    let file = |open: &OpenNotKept| json!({ "path": open.path, "user_sid": open.user });
+    let file = |open: &NonDurableOpen| json!({ "path": open.path, "user_sid": open.user });
     json!({
         "node_id": id,
         "drained": checked.drain.is_some(),
@@ -257,8 +257,8 @@ fn drain_json(id: u64, checked: &DrainNodeResponse, moved: Option<&Failover>) ->
         "opens": checked.opens,
         "shares": checked.shares,
         "targets": checked.targets,
-        "not_durable": checked.opens_not_kept.as_ref().map(|opens| opens.number),
-        "not_durable_files": checked.opens_not_kept.iter().flat_map(|opens| &opens.some).map(file).collect::<Vec<_>>(),
+        "not_durable": checked.non_durable_opens.as_ref().map(|opens| opens.number),
+        "not_durable_files": checked.non_durable_opens.iter().flat_map(|opens| &opens.some).map(file).collect::<Vec<_>>(),
         "failover": moved.map(failover_json),
     })
 }

@@ -62,7 +62,7 @@ pub(super) fn status_json(status: &StatusResponse) -> Value {
     json!({
         "protected": status.is_protected,
         "relaxed_shares": relaxed_shares(status),
-        "more_may_fail": status.more_may_fail,
+        "failure_tolerance": status.failure_tolerance,
         "has_quorum": status.has_quorum,
         "warnings": status.warnings,
         "notes": status.notes,
@@ -189,7 +189,7 @@ pub(super) fn lag(status: &StatusResponse, node: &NodeStatus) -> Option<u64> {
 
 /// How many more nodes may fail, in words.
 pub(super) fn failures_left(status: &StatusResponse) -> String {
-    match status.more_may_fail {
+    match status.failure_tolerance {
         0 => "no more node may fail".to_owned(),
         1 => "one more node may fail".to_owned(),
         more => format!("{more} more nodes may fail"),

@@ -222,7 +222,7 @@ impl Proposer {
                 () = self.ended.cancelled() => return Err(RequestError::Ended),
             };
             match outcome {
-                Outcome::Rejected(Rejection::AnswerForgotten { .. }) => return Err(RequestError::AnswerLost),
+                Outcome::Rejected(Rejection::ResponseEvicted { .. }) => return Err(RequestError::AnswerLost),
                 Outcome::BreakPending => {}
                 outcome => return Ok(FirstResponse::Decided((log_id, outcome))),
             }

@@ -254,7 +254,7 @@ impl Client {
         // In a later epoch, the client has dropped its cache.
         let held = held.filter(|held| Some(held.epoch) == promised.epoch);
         let caches = held.is_some_and(|held| held.state.0 & LeaseState::READ != 0);
-        let is_told = lease.is_some_and(|lease| state.break_under_way(BreakTarget::Lease(lease)).is_some());
+        let is_told = lease.is_some_and(|lease| state.break_in_progress(BreakTarget::Lease(lease)).is_some());
         match writes.iter().find(is_missed) {
             Some(write) if caches && !is_told => {
                 Err(format!("{self:?} may use what it has cached before {write:?}: {open:?}"))

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex as SyncMutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use frame::{NodeSlot, PageWriter, Reply, TdbError};
-use samba::databases::{LocalDatabases, OpenNotKept};
+use samba::databases::{LocalDatabases, NonDurableOpen};
 use statedb::{Instance, NodeId, NodeState, Owner, State};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, watch};
@@ -289,22 +289,24 @@ impl SmbService {
     /// The opens of `smbd` that are not durable. `None` if its databases cannot be read. A durable open is
     /// not durable either while its CREATE is in progress. So if one is new, the databases are read again
     /// later.
-    pub async fn opens_not_kept(&self) -> Option<Vec<OpenNotKept>> {
-        let before = self.read_opens_not_kept().await?;
-        let age = |open: &OpenNotKept| SystemTime::now().duration_since(open.made_at()).unwrap_or_default();
+    pub async fn non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
+        let before = self.read_non_durable_opens().await?;
+        let age =
+            |open: &NonDurableOpen| SystemTime::now().duration_since(open.made_at()).unwrap_or_default();
         let newest = before.iter().map(age).min().unwrap_or(CREATE_TIMEOUT);
         if newest >= CREATE_TIMEOUT {
             return Some(before);
         }
         let before: HashSet<_> = before.iter().map(|open| open.made_by).collect();
         tokio::time::sleep(CREATE_TIMEOUT - newest).await;
-        let mut opens = self.read_opens_not_kept().await?;
+        let mut opens = self.read_non_durable_opens().await?;
         opens.retain(|open| before.contains(&open.made_by));
         Some(opens)
     }
 
-    async fn read_opens_not_kept(&self) -> Option<Vec<OpenNotKept>> {
-        match with_databases(&self.smbd, &self.raft, &self.key_filter, LocalDatabases::opens_not_kept).await?
+    async fn read_non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
+        match with_databases(&self.smbd, &self.raft, &self.key_filter, LocalDatabases::non_durable_opens)
+            .await?
         {
             Ok(mut opens) => {
                 // With the databases closed: the storage may hang, and orphans have to be placed.

@@ -38,11 +38,11 @@ pub(crate) async fn ask(
     client: &mut HandleServiceClient<Channel>,
     incarnation: u64,
     wanted: Request,
-) -> Result<pb::Answer, Status> {
+) -> Result<pb::FinalResponse, Status> {
     let requests = tokio_stream::iter([request(incarnation, 1, Some(wanted))]);
     let response = client.handle(requests).await?.into_inner().message().await?;
     match response.and_then(|response| response.result) {
-        Some(Said::Answer(answer)) => Ok(answer),
+        Some(Said::FinalResponse(answer)) => Ok(answer),
         other => panic!("{other:?}"),
     }
 }
@@ -117,7 +117,9 @@ async fn a_stream_continues_after_an_invalid_request() {
     assert_says(&empty.reason, &["HandleRequest.request"]);
     assert_says(&create.reason, &["Create.client"]);
     assert_says(&large.reason, &["1048576"]);
-    let [(4, Said::Answer(close)), (5, Said::Answer(cancel))] = rest else { panic!("{rest:?}") };
+    let [(4, Said::FinalResponse(close)), (5, Said::FinalResponse(cancel))] = rest else {
+        panic!("{rest:?}")
+    };
     assert_ne!(close.ntstatus, 0);
     assert_says(&close.reason, &["4"]);
     assert_eq!(cancel.ntstatus, 0);

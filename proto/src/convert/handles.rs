@@ -47,12 +47,22 @@ impl TryFrom<pb::HandleRequest> for ReceivedRequest {
 /// The answer to a decided request. `open` is the open of an `Opened` that its server may not know yet. `now`
 /// is cluster time at this node.
 #[must_use]
-pub fn answer(outcome: &Outcome, open: Option<&OpenDescription>, now: Timestamp) -> pb::Answer {
+pub fn final_response(
+    outcome: &Outcome,
+    open: Option<&OpenDescription>,
+    now: Timestamp,
+) -> pb::FinalResponse {
     let (ntstatus, reason) = match outcome {
         Outcome::Rejected(rejection) => (rejection.ntstatus(), rejection.to_string()),
         _ => (STATUS_SUCCESS, String::new()),
     };
-    pb::Answer { outcome: Some(outcome.into()), ntstatus, reason, open: open.map(Into::into), now_ms: now.0 }
+    pb::FinalResponse {
+        outcome: Some(outcome.into()),
+        ntstatus,
+        reason,
+        open: open.map(Into::into),
+        now_ms: now.0,
+    }
 }
 
 /// The NTSTATUS of every outcome except a rejection (MS-ERREF 2.3.1).

@@ -39,7 +39,7 @@ oneofs! {
             // An open.
             AppInstanceNotLater ClientGuidMismatch CreateGuidInUse CreateGuidMismatch
             DurableFileIdInUse FileClosed HeldByPersistentOpen IdentityChanged InvalidLockRange
-            InvalidLockRequest LeaseContextMismatch LeaseKeyMismatch NotKept OpenBelowDirectory OpenChanged
+            InvalidLockRequest LeaseContextMismatch LeaseKeyMismatch NotPreserved OpenBelowDirectory OpenChanged
             OpenNotFound OplockLevelIsLease OplockLevelNotAccepted OplockNotBreaking PathMismatch
             PersistentFlagMismatch PersistentFlagMissing RangeNotLocked ReplayMismatch UserMismatch
             // A file.
@@ -49,7 +49,7 @@ oneofs! {
             // A node.
             NodeDrained NodeNotFound;
         one:
-            AnswerForgotten { sequence } = AnswerForgotten,
+            ResponseEvicted { sequence } = ResponseEvicted,
             SharingViolation { with } = SharingViolationWith,
             LockNotGranted { with } = LockNotGrantedWith,
             ResiliencyTooLong { limit } = ResiliencyTooLongLimitMs,

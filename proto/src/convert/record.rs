@@ -35,7 +35,7 @@ impl From<&Record> for PbRecord {
             }),
             Record::Open(open) => Self::Open(open.encode()),
             Record::Break(target, under_way) => {
-                Self::BreakUnderWay(pb::BreakRecord { target: target.encode(), ..under_way.into() })
+                Self::BreakInProgress(pb::BreakRecord { target: target.encode(), ..under_way.into() })
             }
             Record::Waiting(waiting) => Self::Waiting(waiting.encode()),
             Record::Delete(file, pending) => {
@@ -66,7 +66,7 @@ impl TryFrom<PbRecord> for Record {
                 Field::decode(record.directories, ("DirectoriesRecord", "directories"))?,
             ),
             PbRecord::Open(open) => Self::Open(Box::new((*open).try_into()?)),
-            PbRecord::BreakUnderWay(mut record) => {
+            PbRecord::BreakInProgress(mut record) => {
                 let target = Field::decode(record.target.take(), ("BreakRecord", "target"))?;
                 Self::Break(target, record.try_into()?)
             }
@@ -153,5 +153,5 @@ macro_rules! maps {
 maps! {
     Incarnation => Instance = pb::SupersededInstance { incarnation, instance }
     Incarnation => Timestamp = pb::DeadIncarnation { incarnation, since_ms }
-    u64 => Outcome = pb::Answered { sequence, outcome }
+    u64 => Outcome = pb::CachedResponse { sequence, outcome }
 }

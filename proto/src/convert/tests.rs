@@ -12,7 +12,7 @@ use statedb::{
     LeaseState, LeaseVersion, Lock, OpenDescription, Outcome, Record, Rejection, Timestamp,
 };
 
-use super::{Attach, ReceivedRequest, answer, decode};
+use super::{Attach, ReceivedRequest, decode, final_response};
 use crate::WireError;
 use crate::pb::{events::v1 as events, handles::v1 as handles, smb::v1 as smb, storage::v1 as storage};
 use strategies::{command, event, outcome, record, request};
@@ -92,13 +92,13 @@ fn the_cluster_decides_if_a_server_names_no_arbiter() {
 
 #[test]
 fn an_answer_has_the_status_and_open_for_the_client() {
-    let decided = answer(&Outcome::Proceed, None, Timestamp(5));
+    let decided = final_response(&Outcome::Proceed, None, Timestamp(5));
     assert_eq!((decided.ntstatus, decided.reason.as_str(), decided.now_ms), (0, "", 5));
     assert_eq!(decided.open, None);
 
     let rejection = Rejection::FileClosed(DurableFileId(3));
     let description = golden::first_description();
-    let rejected = answer(&Outcome::Rejected(rejection.clone()), Some(&description), Timestamp(6));
+    let rejected = final_response(&Outcome::Rejected(rejection.clone()), Some(&description), Timestamp(6));
     assert_eq!((rejected.ntstatus, rejected.reason), (rejection.ntstatus(), rejection.to_string()));
     assert_eq!(rejected.open.map(OpenDescription::try_from), Some(Ok(description)));
 }

@@ -141,7 +141,7 @@ impl LocalDatabases {
         }
         if !placing::keeps_open_with_locks(image) {
             self.remove(id, image.file())?;
-            return Err(PlaceError::NotKept { id });
+            return Err(PlaceError::NotPreserved { id });
         }
         let local = self.open_global(id)?;
         // Conflicts are looked for before anything is stored, and again under the record's lock. If the
@@ -361,8 +361,8 @@ impl LocalDatabases {
         let mut files: BTreeMap<FileKey, Vec<&mut Result<(), PlaceError>>> = BTreeMap::new();
         placed.for_each(|(file, result)| files.entry(file).or_default().push(result));
         let is_settled = |result: &&mut Result<(), _>| {
-            use PlaceError::{Contradicted, Ended, NotKept};
-            matches!(result, Ok(()) | Err(Ended { .. } | Contradicted { .. } | NotKept { .. }))
+            use PlaceError::{Contradicted, Ended, NotPreserved};
+            matches!(result, Ok(()) | Err(Ended { .. } | Contradicted { .. } | NotPreserved { .. }))
         };
         files.retain(|_, results| results.iter().all(is_settled));
         let removed = for_each(files.keys(), |file| self.remove_stale_entries(*file));

@@ -290,7 +290,7 @@ fn breaking_opens_have_a_break(state: &State, found: &mut Vec<String>) {
         let OpenDescription { oplock_state, durability, .. } = open.description;
         let is_breaking = oplock_state == OplockState::Breaking;
         let has_part = open.connected_through().is_some() || durability == Durability::Persistent;
-        let is_under_way = state.break_under_way(open.description.break_target()).is_some();
+        let is_under_way = state.break_in_progress(open.description.break_target()).is_some();
         if (is_breaking && !is_under_way) || (has_part && is_under_way && !is_breaking) {
             found.push(format!("open {} is {oplock_state}, the table of breaks disagrees", id(open)));
         }

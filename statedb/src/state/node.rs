@@ -110,7 +110,7 @@ impl Node {
     pub(super) fn advance_window(&mut self, origin: &Origin, outstanding_max: u64) -> Result<(), Rejection> {
         let sequence = origin.sequence;
         if sequence < self.first_outstanding {
-            return Err(Rejection::AnswerForgotten { sequence });
+            return Err(Rejection::ResponseEvicted { sequence });
         }
         // The proposer cannot have the answer to this request yet, whatever it says.
         let first_outstanding = origin.first_outstanding.min(sequence).max(self.first_outstanding);
@@ -277,7 +277,7 @@ mod tests {
         let mut node = Node::first(Instance([1; 16]), Arbiter::Cluster, 1);
         node.first_outstanding = 10;
         for (sequence, first_outstanding, expected, moved_to) in [
-            (9, 0, Err(Rejection::AnswerForgotten { sequence: 9 }), 10),
+            (9, 0, Err(Rejection::ResponseEvicted { sequence: 9 }), 10),
             (10, 0, Ok(()), 10),
             (13, 10, Ok(()), 10),
             (14, 10, Err(Rejection::TooManyOutstanding { limit: 4 }), 10),

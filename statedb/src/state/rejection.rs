@@ -73,7 +73,7 @@ with_ntstatus! {
         /// The sequence is below the proposer's window. The answer was acknowledged and is forgotten; or an
         /// earlier run of the sidecar has sent the request.
         #[error("the answer to request {sequence} is no longer stored")]
-        AnswerForgotten {
+        ResponseEvicted {
             /// The sequence of the request.
             sequence: u64,
         } => INTERNAL_ERROR,
@@ -123,7 +123,7 @@ with_ntstatus! {
         LeaseKeyMismatch(DurableFileId) => OBJECT_NAME_NOT_FOUND,
         /// The open does not outlive its connection: it is not durable, or has no handle caching.
         #[error("open {0} does not outlive its connection")]
-        NotKept(DurableFileId) => OBJECT_NAME_NOT_FOUND,
+        NotPreserved(DurableFileId) => OBJECT_NAME_NOT_FOUND,
         /// The open is persistent, and the request lacks the persistent flag.
         #[error("open {0} is persistent and the request does not say so")]
         PersistentFlagMissing(DurableFileId) => OBJECT_NAME_NOT_FOUND,

@@ -137,8 +137,8 @@ mod tests {
         let mut after_death = log.apply(0, verdict);
         after_death.sort_by_key(|(open, _)| *open);
         let orphaned = TransitionKind::Orphaned { from: OWNER };
-        let not_kept = closed(None, Loss::SmbService(OWNER));
-        assert_eq!(after_death, [(1, orphaned), (2, orphaned), (4, not_kept)]);
+        let not_durable = closed(None, Loss::SmbService(OWNER));
+        assert_eq!(after_death, [(1, orphaned), (2, orphaned), (4, not_durable)]);
 
         log.ask(0, OTHER, serve());
         let create_guid = description(1).create_guid;

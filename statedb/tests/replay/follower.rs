@@ -33,7 +33,7 @@ impl Follower {
             copy_row(&mut self.opens, id, state.open(*id).cloned());
         }
         for target in &changes.breaks {
-            copy_row(&mut self.breaks, target, state.break_under_way(*target));
+            copy_row(&mut self.breaks, target, state.break_in_progress(*target));
         }
         for index in &changes.waiting {
             copy_row(&mut self.waiting, index, state.waiting_request(*index).cloned());

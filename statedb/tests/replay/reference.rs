@@ -110,7 +110,7 @@ impl Reference {
         }
         let is_no_answer = matches!(
             outcome,
-            Outcome::Rejected(Rejection::AnswerForgotten { .. } | Rejection::TooManyOutstanding { .. })
+            Outcome::Rejected(Rejection::ResponseEvicted { .. } | Rejection::TooManyOutstanding { .. })
         );
         if is_no_answer {
             return;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 use proto::WireError;
-use proto::convert::{Attach, ReceivedRequest, answer};
+use proto::convert::{Attach, ReceivedRequest, final_response};
 use proto::pb::events::v1 as events;
 use proto::pb::handles::v1 as handles;
 use proto::pb::ops::v1 as ops;
@@ -77,11 +77,11 @@ messages! {
     handles::AttachEvent => drop,
     handles::HandleRequest => asks,
     handles::HandleResponse => |response| {
-        if let Some(handles::handle_response::Result::Answer(answer)) = response.result {
+        if let Some(handles::handle_response::Result::FinalResponse(answer)) = response.result {
             answer_converts(answer);
         }
     },
-    handles::Answer => answer_converts,
+    handles::FinalResponse => answer_converts,
     events::WatchRequest => drop,
     events::WatchResponse => |response| match response.response {
         Some(events::watch_response::Response::Event(event)) => converts::<_, Event>(event),
@@ -161,7 +161,7 @@ fn asks(message: handles::HandleRequest) {
     }
 }
 
-fn answer_converts(answer: handles::Answer) {
+fn answer_converts(answer: handles::FinalResponse) {
     answer.outcome.into_iter().for_each(converts::<_, Outcome>);
     answer.open.into_iter().for_each(converts::<_, OpenDescription>);
 }
@@ -204,7 +204,7 @@ fn add_sample_log(seeds: &mut Seeds, name: &str, log: &sample_logs::Log) {
             seeds.add(&name, &handles::HandleRequest { incarnation, request_id, request });
         }
         let outcome = state.apply(LogId { term: 1, index }, *at, command);
-        seeds.add(&name, &answer(&outcome, None, *at));
+        seeds.add(&name, &final_response(&outcome, None, *at));
         for event in state.take_events() {
             let response = Some(events::watch_response::Response::Event((&event).into()));
             seeds.add(
@@ -284,7 +284,7 @@ fn add_others(seeds: &mut Seeds) {
     };
     seeds.add("sample", &confirmed);
     seeds.add("sample", &raft::CopyStateRequest { envelope });
-    seeds.add("sample", &raft::ReportRequest { envelope, with_opens_not_kept: true });
+    seeds.add("sample", &raft::ReportRequest { envelope, with_non_durable_opens: true });
     let report = ops::NodeReport { role: "leader".to_owned(), disk_bytes: 7, ..Default::default() };
     seeds.add("sample", &raft::ReportResponse { report: Some(report) });
     seeds.add("sample", &raft::HandOverRequest { envelope, to: Some(2) });
@@ -300,9 +300,9 @@ fn add_others(seeds: &mut Seeds) {
     seeds.add("sample", &ops::FailoversResponse { failovers: vec![failover] });
     let drain = ops::DrainNodeRequest { node_id: 1, dry_run: true, force: true, opens_are_checked: true };
     seeds.add("sample", &drain);
-    let open = ops::OpenNotKept { user: "S-1-5-7".to_owned(), path: "/srv/data/a.txt".to_owned() };
-    let opens_not_kept = Some(ops::OpensNotKept { number: 1, some: vec![open] });
-    seeds.add("sample", &ops::DrainNodeResponse { opens_not_kept, ..Default::default() });
+    let open = ops::NonDurableOpen { user: "S-1-5-7".to_owned(), path: "/srv/data/a.txt".to_owned() };
+    let non_durable_opens = Some(ops::NonDurableOpens { number: 1, some: vec![open] });
+    seeds.add("sample", &ops::DrainNodeResponse { non_durable_opens, ..Default::default() });
     seeds.add("sample", &ops::HandlesRequest { share: Some("data".to_owned()), ..Default::default() });
 
     seeds.add(

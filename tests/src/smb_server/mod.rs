@@ -174,7 +174,7 @@ impl SmbServer {
     pub async fn create(&self, create: Create, interim: impl FnOnce()) -> Result<Granted, SmbServerError> {
         let answer = self.ask(&Request::Create(Box::new(create)), interim).await?;
         let open = answer.open.map(OpenDescription::try_from).transpose()?;
-        match required("Answer", "outcome", answer.outcome)?.try_into()? {
+        match required("FinalResponse", "outcome", answer.outcome)?.try_into()? {
             Outcome::Opened(opened) => Ok(Granted { opened, open }),
             Outcome::DeleteFirst { file } => Err(SmbServerError::DeleteFirst(file)),
             outcome => Err(SmbServerError::Unexpected(outcome)),
@@ -247,11 +247,15 @@ impl SmbServer {
     /// Sends any other request that never has to wait for a break.
     pub async fn decide(&self, request: Request) -> Result<Outcome, SmbServerError> {
         let answer = self.ask(&request, || {}).await?;
-        Ok(required("Answer", "outcome", answer.outcome)?.try_into()?)
+        Ok(required("FinalResponse", "outcome", answer.outcome)?.try_into()?)
     }
 
     /// Sends a request, and waits for the answer until the lease ends.
-    async fn ask(&self, request: &Request, interim: impl FnOnce()) -> Result<pb::Answer, SmbServerError> {
+    async fn ask(
+        &self,
+        request: &Request,
+        interim: impl FnOnce(),
+    ) -> Result<pb::FinalResponse, SmbServerError> {
         tokio::select! {
             biased;
             _ = self.stopped() => Err(SmbServerError::Stopped),
@@ -263,7 +267,7 @@ impl SmbServer {
         &self,
         request: &Request,
         interim: impl FnOnce(),
-    ) -> Result<pb::Answer, SmbServerError> {
+    ) -> Result<pb::FinalResponse, SmbServerError> {
         let (asked, reply) = self.asked(request.into());
         let mut given_up = GivenUp { node: self, request_id: Some(asked.request.request_id) };
         self.requests.send(asked).await.map_err(|_| SmbServerError::Stopped)?;
@@ -274,10 +278,12 @@ impl SmbServer {
         }
         given_up.request_id = None;
         match reply.map_err(|_| SmbServerError::AnswerLost)? {
-            Reply::Final(Said::Answer(pb::Answer { ntstatus, reason, .. })) if ntstatus != 0 => {
+            Reply::Final(Said::FinalResponse(pb::FinalResponse { ntstatus, reason, .. }))
+                if ntstatus != 0 =>
+            {
                 Err(SmbServerError::Rejected { ntstatus, reason })
             }
-            Reply::Final(Said::Answer(answer)) => Ok(answer),
+            Reply::Final(Said::FinalResponse(answer)) => Ok(answer),
             Reply::Final(Said::Refused(refused)) => Err(SmbServerError::Refused(refused.reason)),
             _ => Err(SmbServerError::Unexpected(Outcome::BreakPending)),
         }

@@ -134,7 +134,7 @@ async fn no_handle_is_lost_when_a_node_is_drained() {
     let moved = &report["failover"];
     assert!(moved["reclaimed"].as_u64() > Some(0), "{report:#}");
     assert_eq!(
-        (&moved["cause"], &moved["expired"], &moved["taken"]),
+        (&moved["cause"], &moved["expired"], &moved["purged"]),
         (&"drained".into(), &0.into(), &0.into())
     );
     assert_ne!(cluster.leader().await.unwrap(), one, "a drained node leads");

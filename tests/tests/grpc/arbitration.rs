@@ -682,14 +682,14 @@ async fn a_resilient_open_survives_its_node_without_oplock_or_lease() {
         async |alpha, machine| {
             let create = machine.create("resilient");
             let id = opened(alpha, &create).await;
-            let not_kept = opened(alpha, &machine.create("resilient-not")).await;
+            let not_durable = opened(alpha, &machine.create("resilient-not")).await;
             let (timeout, dialect) = (Millis(60_000), Dialect::Smb311);
             let resilient =
                 alpha.decide(Request::RequestResiliency { open: id, timeout, dialect }).await.unwrap();
             assert_eq!(resilient, Outcome::Resilient { timeout });
-            (create, id, not_kept)
+            (create, id, not_durable)
         },
-        async |beta, machine, (create, id, not_kept)| {
+        async |beta, machine, (create, id, not_durable)| {
             // With DHnC, because a resilient open has no CreateGuid.
             let reconnect = |open| Create {
                 client: machine.client.clone(),
@@ -698,7 +698,7 @@ async fn a_resilient_open_survives_its_node_without_oplock_or_lease() {
             };
             let after = open(beta, &reconnect(id)).await.unwrap().opened;
             assert_eq!((after.durable_file_id, after.how), (id, OpenedHow::Reconnected));
-            assert_refused(open(beta, &reconnect(not_kept)).await, NtStatus::OBJECT_NAME_NOT_FOUND);
+            assert_refused(open(beta, &reconnect(not_durable)).await, NtStatus::OBJECT_NAME_NOT_FOUND);
         },
     )
     .await;

@@ -104,7 +104,7 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     assert_eq!((failover.cause(), failover.waiting), (FailoverCause::Silent, 1));
     let steps: Vec<_> = failover.steps.iter().map(FailoverStep::kind).collect();
     let expected = [
-        FailoverStepKind::LastHeard,
+        FailoverStepKind::LastHeartbeat,
         FailoverStepKind::DeclaredDown,
         FailoverStepKind::Orphaned,
         FailoverStepKind::FirstReclaimed,

@@ -222,12 +222,12 @@ impl Scrape {
         let results = [
             ("reclaimed", Value::Counter(reclaims.reclaimed())),
             ("expired", Value::counter(&reclaims.expired)),
-            ("taken", Value::counter(&reclaims.taken)),
+            ("purged", Value::counter(&reclaims.purged)),
             ("refused", Value::counter(&reclaims.refused)),
         ];
         writer.each(
             "holdfast_reclaims_total",
-            "Disconnected opens by what has become of them: reclaimed by their clients, expired, or taken by \
+            "Disconnected opens by what has become of them: reclaimed by their clients, expired, or purged by \
              other clients. Also the refused attempts to reclaim one.",
             results.map(|(result, count)| ([("result", result.to_owned())], count)),
         )?;
@@ -264,9 +264,9 @@ impl Scrape {
         let results = [
             ("reclaimed", opens.reclaimed),
             ("expired", opens.expired),
-            ("taken", opens.taken),
+            ("purged", opens.purged),
             ("refused", opens.refused),
-            ("not-kept", opens.not_kept),
+            ("not_durable", opens.not_durable),
         ];
         writer.each(
             "holdfast_failover_opens_total",

@@ -28,7 +28,7 @@ impl Checks {
             ));
         }
         let report = nodes.iter().find(|node| node.node_id == drained).and_then(|node| node.report.as_ref());
-        match report.map(|report| (report.has_samba, &report.opens_not_kept)) {
+        match report.map(|report| (report.has_samba, &report.non_durable_opens)) {
             None => warnings.push(format!("node {drained} does not answer")),
             Some((true, None)) => {
                 warnings.push(format!("node {drained} cannot tell which of its handles are not durable"));
@@ -64,8 +64,8 @@ mod tests {
     use super::*;
 
     fn node(node_id: u64) -> pb::NodeStatus {
-        let opens_not_kept = Some(pb::OpensNotKept::default());
-        let report = Some(pb::NodeReport { has_samba: true, opens_not_kept, ..pb::NodeReport::default() });
+        let non_durable_opens = Some(pb::NonDurableOpens::default());
+        let report = Some(pb::NodeReport { has_samba: true, non_durable_opens, ..pb::NodeReport::default() });
         pb::NodeStatus { node_id, is_reachable: true, incarnation: 1, up: true, report, ..Default::default() }
     }
 
@@ -91,11 +91,11 @@ mod tests {
         for (report, warning) in [
             (None, "does not answer"),
             (Some(None), "cannot tell"),
-            (Some(Some(pb::OpensNotKept { number: 3, some: Vec::new() })), "3 of its handles"),
+            (Some(Some(pb::NonDurableOpens { number: 3, some: Vec::new() })), "3 of its handles"),
         ] {
-            let report = report.map(|opens_not_kept| pb::NodeReport {
+            let report = report.map(|non_durable_opens| pb::NodeReport {
                 has_samba: true,
-                opens_not_kept,
+                non_durable_opens,
                 ..pb::NodeReport::default()
             });
             let Checks { warnings, .. } =

@@ -14,7 +14,7 @@ pub(super) fn with_opens(failover: &Failover) -> pb::Failover {
 impl From<&Failover> for pb::Failover {
     fn from(failover: &Failover) -> Self {
         let steps = failover.steps().into_iter().map(Into::into).collect();
-        let OpensOfDead { waiting, reclaimed, expired, taken, refused, not_kept } = failover.opens;
+        let OpensOfDead { waiting, reclaimed, expired, purged, refused, not_durable } = failover.opens;
         Self {
             id: failover.id,
             died: Some(failover.died.into()),
@@ -23,9 +23,9 @@ impl From<&Failover> for pb::Failover {
             waiting,
             reclaimed,
             expired,
-            taken,
+            purged,
             refused,
-            not_kept,
+            not_durable,
             smallest_margin_ms: failover.smallest_margin.map(|margin| margin.0),
             is_incomplete: failover.is_incomplete,
             opens: Vec::new(),
@@ -75,7 +75,7 @@ impl From<Step> for pb::FailoverStep {
 impl From<StepKind> for pb::FailoverStepKind {
     fn from(kind: StepKind) -> Self {
         match kind {
-            StepKind::LastHeard => Self::LastHeard,
+            StepKind::LastHeartbeat => Self::LastHeartbeat,
             StepKind::NewLeader => Self::NewLeader,
             StepKind::DeclaredDown => Self::DeclaredDown,
             StepKind::Drained => Self::Drained,

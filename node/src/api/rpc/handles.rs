@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use prost::Message;
-use proto::convert::{Attach, ReceivedRequest, answer};
+use proto::convert::{Attach, ReceivedRequest, final_response};
 use proto::pb::handles::v1 as pb;
 use proto::pb::handles::v1::handle_response::Result as Said;
 use proto::pb::handles::v1::handle_service_server::{HandleService as Rpc, HandleServiceServer};
@@ -52,7 +52,11 @@ impl HandleService {
     }
 
     /// Encodes the answer, which includes the open if that was reclaimed or replayed.
-    async fn answer(&self, attached: &Attached, (log_id, outcome): Decided) -> Result<pb::Answer, Status> {
+    async fn answer(
+        &self,
+        attached: &Attached,
+        (log_id, outcome): Decided,
+    ) -> Result<pb::FinalResponse, Status> {
         let mut existed_before = None;
         if let Outcome::Opened(opened) = &outcome {
             // If the server calls Watch after this answer, the state that it gets must have the open: the
@@ -66,7 +70,7 @@ impl HandleService {
         }
         Ok(self.raft.read(|state| {
             let open = existed_before.and_then(|id| state.open(id));
-            answer(&outcome, open.map(|open| &open.description), state.now())
+            final_response(&outcome, open.map(|open| &open.description), state.now())
         }))
     }
 
@@ -176,7 +180,7 @@ impl HandleService {
             Some(sequence) => Box::pin(self.cancel(&attached, sequence)).await,
         };
         let said = match decided {
-            Ok(answer) => Ok(response(request_id, Said::Answer(answer))),
+            Ok(answer) => Ok(response(request_id, Said::FinalResponse(answer))),
             Err(NoAnswer::Refused(reason)) => Ok(response(request_id, Said::Refused(pb::Refused { reason }))),
             Err(NoAnswer::Ever(status)) => Err(status),
         };
@@ -195,7 +199,7 @@ impl HandleService {
         request: SmbRequest,
         room: &mut Option<Room>,
         pending: impl AsyncFnOnce(u64),
-    ) -> Result<pb::Answer, NoAnswer> {
+    ) -> Result<pb::FinalResponse, NoAnswer> {
         let failed = |error: RequestError| match error {
             RequestError::Refused { .. } => NoAnswer::Refused(error.to_string()),
             error => NoAnswer::Ever(self.no_answer(&error)),
@@ -234,11 +238,11 @@ impl HandleService {
         &self,
         attached: &Attached,
         sequence: oneshot::Receiver<u64>,
-    ) -> Result<pb::Answer, NoAnswer> {
+    ) -> Result<pb::FinalResponse, NoAnswer> {
         let Ok(sequence) = sequence.await else {
             // The other request is already decided.
             let now = self.raft.read(statedb::State::now);
-            return Ok(answer(&Outcome::Cancelled, None, now));
+            return Ok(final_response(&Outcome::Cancelled, None, now));
         };
         let decided = attached.proposer.propose(SmbRequest::Cancel { sequence }).await;
         let decided = decided.map_err(|error| NoAnswer::Ever(self.no_answer(&error)))?;

@@ -17,8 +17,8 @@ const BEHIND_MAX: u64 = 10_000;
 pub(super) struct Health {
     /// See `StatusResponse.is_protected`.
     pub(super) is_protected: bool,
-    /// See `StatusResponse.more_may_fail`.
-    pub(super) more_may_fail: u32,
+    /// See `StatusResponse.failure_tolerance`.
+    pub(super) failure_tolerance: u32,
     /// What needs attention, one sentence each.
     pub(super) warnings: Vec<String>,
 }
@@ -57,7 +57,7 @@ impl Health {
         }
         let healthy: Vec<_> = nodes.iter().filter(|node| participates(node) && !is_behind(node)).collect();
         let majority = nodes.len() / 2 + 1;
-        let more_may_fail = match (has_quorum, healthy.len().saturating_sub(majority)) {
+        let failure_tolerance = match (has_quorum, healthy.len().saturating_sub(majority)) {
             (false, _) | (_, 0) => 0,
             (true, spare) => {
                 let serving: Vec<_> = healthy.iter().filter(|node| can_serve(node)).collect();
@@ -74,8 +74,8 @@ impl Health {
         let has_problems =
             |node: &pb::NodeStatus| node.report.as_ref().is_some_and(|report| !report.problems.is_empty());
         Self {
-            is_protected: more_may_fail > 0 && !nodes.iter().any(has_problems),
-            more_may_fail: u32::try_from(more_may_fail).unwrap_or(u32::MAX),
+            is_protected: failure_tolerance > 0 && !nodes.iter().any(has_problems),
+            failure_tolerance: u32::try_from(failure_tolerance).unwrap_or(u32::MAX),
             warnings,
         }
     }
@@ -153,7 +153,8 @@ mod tests {
 
     #[test]
     fn a_healthy_cluster_survives_the_failure_of_a_minority() {
-        let healthy = |more_may_fail| Health { is_protected: true, more_may_fail, warnings: Vec::new() };
+        let healthy =
+            |failure_tolerance| Health { is_protected: true, failure_tolerance, warnings: Vec::new() };
         assert_eq!(judge(&[1, 2, 3].map(node)), healthy(1));
         assert_eq!(judge(&[1, 2, 3, 4, 5].map(node)), healthy(2));
         assert_eq!(judge(&[node(1), node(2), voter(3)]), healthy(1));
@@ -166,7 +167,7 @@ mod tests {
     #[test]
     fn a_silent_node_leaves_nothing_to_fail() {
         let health = judge(&[node(1), node(2), silent(3)]);
-        assert_eq!((health.is_protected, health.more_may_fail), (false, 0));
+        assert_eq!((health.is_protected, health.failure_tolerance), (false, 0));
         assert!(health.warnings[0].contains("node 3 has not answered for 12.3 s"), "{:?}", health.warnings);
     }
 
@@ -181,21 +182,21 @@ mod tests {
             |index| judge(&[has_applied(1, 50_000), has_applied(2, 49_990), has_applied(3, index)]);
         assert!(judge_last(50_000 - BEHIND_MAX).is_protected);
         let health = judge_last(7);
-        assert_eq!((health.is_protected, health.more_may_fail), (false, 0));
+        assert_eq!((health.is_protected, health.failure_tolerance), (false, 0));
         assert!(health.warnings[0].contains("node 3 does not have all changes"), "{:?}", health.warnings);
     }
 
     #[test]
     fn votes_alone_protect_nothing_if_no_other_node_can_serve() {
         let health = judge(&[node(1), voter(2), voter(3)]);
-        assert_eq!((health.is_protected, health.more_may_fail), (false, 0));
+        assert_eq!((health.is_protected, health.failure_tolerance), (false, 0));
         assert!(health.warnings[0].contains("take over from node 1"), "{:?}", health.warnings);
         let drained = pb::NodeStatus { drain: Some(7), ..node(2) };
         let health = judge(&[node(1), drained, voter(3)]);
-        assert_eq!((health.is_protected, health.more_may_fail), (false, 0));
+        assert_eq!((health.is_protected, health.failure_tolerance), (false, 0));
         assert!(health.warnings[0].contains("take over from node 1"), "{:?}", health.warnings);
         let health = judge(&[node(1), silent(2), voter(3), voter(4), voter(5)]);
-        assert_eq!((health.is_protected, health.more_may_fail), (false, 0));
+        assert_eq!((health.is_protected, health.failure_tolerance), (false, 0));
     }
 
     #[test]
@@ -229,7 +230,7 @@ mod tests {
     #[test]
     fn without_a_majority_nothing_is_protected() {
         let health = Health::of(&[node(1), silent(2), silent(3)], false, SYNC_MAX);
-        assert_eq!((health.is_protected, health.more_may_fail), (false, 0));
+        assert_eq!((health.is_protected, health.failure_tolerance), (false, 0));
         assert!(health.warnings[0].contains("2 of 2 other nodes do not answer"), "{:?}", health.warnings);
         assert!(!Health::of(&[1, 2, 3].map(node), false, SYNC_MAX).is_protected);
     }

@@ -135,13 +135,13 @@ impl OpsService {
         of_nodes
     }
 
-    /// Asks all nodes about themselves. Only the report of `with_opens_not_kept` has the opens that are not
+    /// Asks all nodes about themselves. Only the report of `with_non_durable_opens` has the opens that are not
     /// durable.
-    async fn new_reports(&self, with_opens_not_kept: Option<NodeId>) -> BTreeMap<NodeId, pb::NodeReport> {
+    async fn new_reports(&self, with_non_durable_opens: Option<NodeId>) -> BTreeMap<NodeId, pb::NodeReport> {
         let here = NodeId(self.config.node.id);
-        let own_opens = with_opens_not_kept == Some(here);
+        let own_opens = with_non_durable_opens == Some(here);
         let own = timeout(report_within(own_opens), self.reporter.report(own_opens));
-        let (own, mut reports) = tokio::join!(own, self.raft.reports(with_opens_not_kept));
+        let (own, mut reports) = tokio::join!(own, self.raft.reports(with_non_durable_opens));
         // A disk that hangs is no reason to say nothing of this node.
         reports.insert(here, own.unwrap_or_else(|_| self.reporter.without_disk()));
         reports
@@ -272,7 +272,7 @@ impl Ops for OpsService {
             // Set below: all that needs no look at the state is done without its lock.
             warnings: Vec::new(),
             is_protected: false,
-            more_may_fail: 0,
+            failure_tolerance: 0,
             process_nonce: self.process_nonce,
             waiting_requests: state.waiting_requests().len() as u64,
             breaks_in_progress: state.breaks().len() as u64,
@@ -287,7 +287,7 @@ impl Ops for OpsService {
         response.notes.extend(upgrade);
         let health = Health::of(&response.nodes, has_quorum, disk_sync_max);
         response.is_protected = health.is_protected;
-        response.more_may_fail = health.more_may_fail;
+        response.failure_tolerance = health.failure_tolerance;
         response.warnings = health.warnings;
         let free = self.raft.read(|state| self.addresses_at(state, None));
         if !free.is_empty() && response.nodes.iter().any(|node| node.up && node.drain.is_none()) {
@@ -362,9 +362,9 @@ impl Ops for OpsService {
         let looks_for_opens = !force && !opens_are_checked;
         let mut reports =
             if looks_for_opens { self.new_reports(Some(id)).await } else { self.reports().await };
-        let opens_not_kept = reports.get(&id).and_then(|report| report.opens_not_kept.clone());
+        let non_durable_opens = reports.get(&id).and_then(|report| report.non_durable_opens.clone());
         if let Some(report) = reports.get_mut(&id).filter(|_| !looks_for_opens) {
-            report.opens_not_kept.get_or_insert_default();
+            report.non_durable_opens.get_or_insert_default();
         }
         let peers = self.raft.liveness().peers();
         let answer = self.raft.read(|state| {
@@ -378,7 +378,7 @@ impl Ops for OpsService {
                 opens: connected_through(state, id, node) as u64,
                 shares: shares.map(|(share, _)| share.to_string()).collect(),
                 targets,
-                opens_not_kept,
+                non_durable_opens,
             })
         })?;
         if dry_run || answer.drain.is_some() || !(force || answer.warnings.is_empty()) {

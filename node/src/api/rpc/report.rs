@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::statvfs;
-use proto::pb::ops::v1::{self as ops, Bucket, Durations, NodeReport, OpensNotKept};
-use samba::databases::OpenNotKept;
+use proto::pb::ops::v1::{self as ops, Bucket, Durations, NodeReport, NonDurableOpens};
+use samba::databases::NonDurableOpen;
 use statedb::NodeId;
 use tokio::sync::Semaphore;
 
@@ -23,7 +23,7 @@ use crate::steering::public_addresses::{self, OwnAddresses};
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How many opens are named that are not durable. An operator reads them.
-const OPENS_NOT_KEPT_MAX: usize = 100;
+const NON_DURABLE_OPENS_MAX: usize = 100;
 
 /// Opens that are not durable are searched by one task at a time, which goes on when nobody waits for it any
 /// more. So storage that hangs takes one thread, and not one for each question.
@@ -78,7 +78,7 @@ impl Reporter {
                 .unwrap_or_default(),
             recovering: self.raft.recovery().map(|recovery| recovery.to_string()),
             commit: Some(self.raft.measured().commit.into()),
-            opens_not_kept: None,
+            non_durable_opens: None,
             public_addresses: public_addresses::config::text(&self.config.cluster.public_addresses),
             emptied_for: self.smb_service.get().map(|service| service.emptied_for()),
         }
@@ -104,13 +104,13 @@ impl Reporter {
     }
 
     /// The whole report. It only has the opens that are not durable if they are asked for.
-    pub async fn report(&self, with_opens_not_kept: bool) -> NodeReport {
-        let opens_not_kept = match self.smb_service.get().filter(|_| with_opens_not_kept) {
+    pub async fn report(&self, with_non_durable_opens: bool) -> NodeReport {
+        let non_durable_opens = match self.smb_service.get().filter(|_| with_non_durable_opens) {
             Some(service) => {
                 let (service, search) = (Arc::clone(service), ONE_SEARCH_AT_A_TIME.acquire().await);
                 let found = tokio::spawn(async move {
                     let _search = search;
-                    service.opens_not_kept().await
+                    service.non_durable_opens().await
                 });
                 found.await.ok().flatten().map(|opens| opens_to_pb(&opens))
             }
@@ -120,17 +120,17 @@ impl Reporter {
         // On another thread, because a disk that hangs would block all tasks.
         let space = tokio::task::spawn_blocking(move || disk_space(&data_dir)).await;
         let (disk_bytes, disk_free_bytes) = space.ok().flatten().unwrap_or_default();
-        NodeReport { disk_bytes, disk_free_bytes, opens_not_kept, ..self.without_disk() }
+        NodeReport { disk_bytes, disk_free_bytes, non_durable_opens, ..self.without_disk() }
     }
 }
 
-fn opens_to_pb(opens: &[OpenNotKept]) -> OpensNotKept {
-    let open = |open: &OpenNotKept| ops::OpenNotKept {
+fn opens_to_pb(opens: &[NonDurableOpen]) -> NonDurableOpens {
+    let open = |open: &NonDurableOpen| ops::NonDurableOpen {
         user: open.user.clone(),
         path: open.path.to_string_lossy().into_owned(),
     };
-    let some = opens.iter().take(OPENS_NOT_KEPT_MAX).map(open).collect();
-    OpensNotKept { number: opens.len() as u64, some }
+    let some = opens.iter().take(NON_DURABLE_OPENS_MAX).map(open).collect();
+    NonDurableOpens { number: opens.len() as u64, some }
 }
 
 /// The size and the free space of the file system with a directory, in bytes.

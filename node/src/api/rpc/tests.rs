@@ -173,19 +173,19 @@ impl SmbServer {
     }
 
     /// Makes one request on a stream of its own, and waits until it is decided.
-    async fn ask(&mut self, wanted: Wanted) -> pb::Answer {
+    async fn ask(&mut self, wanted: Wanted) -> pb::FinalResponse {
         let mut requests = self.handle().await;
         requests.ask(1, wanted).await;
         loop {
             match requests.hear().await {
                 (1, Said::Pending(_)) => {}
-                (1, Said::Answer(answer)) => return answer,
+                (1, Said::FinalResponse(answer)) => return answer,
                 other => panic!("{other:?}"),
             }
         }
     }
 
-    async fn create(&mut self, create: &Create) -> pb::Answer {
+    async fn create(&mut self, create: &Create) -> pb::FinalResponse {
         self.ask(Wanted::Create(Box::new(create.into()))).await
     }
 
@@ -198,7 +198,7 @@ impl SmbServer {
         requests
     }
 
-    async fn close(&mut self, open: u64) -> pb::Answer {
+    async fn close(&mut self, open: u64) -> pb::FinalResponse {
         self.ask(Wanted::Close(open)).await
     }
 
@@ -228,9 +228,9 @@ impl Requests {
         (response.request_id, response.result.expect("it says something"))
     }
 
-    async fn hear_answer(&mut self) -> (u64, pb::Answer) {
+    async fn hear_answer(&mut self) -> (u64, pb::FinalResponse) {
         match self.hear().await {
-            (request_id, Said::Answer(answer)) => (request_id, answer),
+            (request_id, Said::FinalResponse(answer)) => (request_id, answer),
             other => panic!("{other:?}"),
         }
     }
@@ -263,7 +263,7 @@ async fn within<T>(wait: impl Future<Output = T>) -> T {
     timeout(TIMEOUT, wait).await.expect("it takes far less")
 }
 
-fn opened(answer: &pb::Answer) -> u64 {
+fn opened(answer: &pb::FinalResponse) -> u64 {
     match answer.outcome.as_ref().and_then(|outcome| outcome.outcome.as_ref()) {
         Some(smb::outcome::Outcome::Opened(opened)) => opened.durable_file_id,
         other => panic!("{other:?}"),

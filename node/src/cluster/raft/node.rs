@@ -79,8 +79,8 @@ const REPORT_ON_OPENS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long a node may take to report on itself, with or without its opens that are not durable.
 #[must_use]
-pub fn report_within(with_opens_not_kept: bool) -> Duration {
-    if with_opens_not_kept { REPORT_ON_OPENS_TIMEOUT } else { REPORT_TIMEOUT }
+pub fn report_within(with_non_durable_opens: bool) -> Duration {
+    if with_non_durable_opens { REPORT_ON_OPENS_TIMEOUT } else { REPORT_TIMEOUT }
 }
 
 /// More opens are listed from a copy of the state, so that no command waits for the list.
@@ -778,14 +778,14 @@ impl RaftNode {
     }
 
     /// Asks all peers that are heard about themselves. A peer that does not answer in time is left out. Only
-    /// the report of `with_opens_not_kept` has the opens that are not durable.
-    pub async fn reports(&self, with_opens_not_kept: Option<NodeId>) -> BTreeMap<NodeId, NodeReport> {
+    /// the report of `with_non_durable_opens` has the opens that are not durable.
+    pub async fn reports(&self, with_non_durable_opens: Option<NodeId>) -> BTreeMap<NodeId, NodeReport> {
         let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
         let asked = heard.filter_map(|peer| self.peers.control(peer.node.0)).map(|mut peer| async move {
             let node = NodeId(peer.envelope.to);
-            let with_opens_not_kept = with_opens_not_kept == Some(node);
-            let request = pb::ReportRequest { envelope: Some(peer.envelope), with_opens_not_kept };
-            let within = report_within(with_opens_not_kept);
+            let with_non_durable_opens = with_non_durable_opens == Some(node);
+            let request = pb::ReportRequest { envelope: Some(peer.envelope), with_non_durable_opens };
+            let within = report_within(with_non_durable_opens);
             let answer = network::within(within, peer.client.report(request)).await;
             answer.ok()?.into_inner().report.map(|report| (node, report))
         });

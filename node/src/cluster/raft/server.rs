@@ -45,7 +45,7 @@ pub trait Answers: Send + Sync + 'static {
     fn is_settled(&self, open: DurableFileId, applied: u64) -> impl Future<Output = bool> + Send;
 
     /// What this node says about itself, for an operator.
-    fn report(&self, with_opens_not_kept: bool) -> impl Future<Output = NodeReport> + Send;
+    fn report(&self, with_non_durable_opens: bool) -> impl Future<Output = NodeReport> + Send;
 
     /// Remembers which clients are connected to the SMB service of another node.
     fn remember_clients(
@@ -337,7 +337,7 @@ impl<A: Answers> Raft for RaftService<A> {
     ) -> Result<Response<pb::ReportResponse>, Status> {
         let (caller, request) = of(request)?;
         self.check(&caller, request.envelope)?;
-        let report = self.answers.report(request.with_opens_not_kept).await;
+        let report = self.answers.report(request.with_non_durable_opens).await;
         Ok(Response::new(pb::ReportResponse { report: Some(report) }))
     }
 

@@ -617,7 +617,7 @@ impl Machine {
             )
         });
         let breaks = changes.breaks.iter().map(|target| {
-            let record = state.break_under_way(*target).map(|under_way| Record::Break(*target, under_way));
+            let record = state.break_in_progress(*target).map(|under_way| Record::Break(*target, under_way));
             (RecordKey::of_break(*target), record)
         });
         let waiting = changes.waiting.iter().map(|index| {

@@ -101,7 +101,7 @@ pub(super) fn place_all(
             Err(error) => Placed::Failed {
                 why: chain(&error).to_string(),
                 closed_after: match error {
-                    PlaceError::Contradicted { .. } | PlaceError::NotKept { .. } => Duration::ZERO,
+                    PlaceError::Contradicted { .. } | PlaceError::NotPreserved { .. } => Duration::ZERO,
                     // Until CTDB has recovered, no client can open any file.
                     PlaceError::Store(StoreError::Ctdb(_)) => Duration::MAX,
                     _ => CLOSED_AFTER,

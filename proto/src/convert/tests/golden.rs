@@ -380,7 +380,7 @@ fn fenced() -> Rejection {
 /// Every rejection except `Fenced`.
 fn rejections() -> Vec<Rejection> {
     vec![
-        Rejection::AnswerForgotten { sequence: 80 },
+        Rejection::ResponseEvicted { sequence: 80 },
         Rejection::TooManyOutstanding { limit: 81 },
         Rejection::OpenNotFound(OPEN),
         Rejection::DurableFileIdInUse(OPEN),
@@ -391,7 +391,7 @@ fn rejections() -> Vec<Rejection> {
         Rejection::ClientGuidMismatch(OPEN),
         Rejection::LeaseContextMismatch(OPEN),
         Rejection::LeaseKeyMismatch(OPEN),
-        Rejection::NotKept(OPEN),
+        Rejection::NotPreserved(OPEN),
         Rejection::PersistentFlagMissing(OPEN),
         Rejection::PersistentFlagMismatch(OPEN),
         Rejection::PathMismatch(OPEN),

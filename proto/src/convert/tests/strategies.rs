@@ -505,7 +505,7 @@ fn rejection() -> impl Strategy<Value = Rejection> {
         Rejection::ClientGuidMismatch,
         Rejection::LeaseContextMismatch,
         Rejection::LeaseKeyMismatch,
-        Rejection::NotKept,
+        Rejection::NotPreserved,
         Rejection::PersistentFlagMissing,
         Rejection::PersistentFlagMismatch,
         Rejection::PathMismatch,
@@ -541,7 +541,7 @@ fn rejection() -> impl Strategy<Value = Rejection> {
             proposer,
             current: current.map(Incarnation)
         }),
-        limit.prop_map(|sequence| Rejection::AnswerForgotten { sequence }),
+        limit.prop_map(|sequence| Rejection::ResponseEvicted { sequence }),
         limit.prop_map(|limit| Rejection::TooManyOutstanding { limit }),
         limit.prop_map(|limit| Rejection::TooManyOpens { limit }),
         limit.prop_map(|limit| Rejection::TooManyShares { limit }),

@@ -112,12 +112,12 @@ fn check_reconnect(
     }
     // From here on both versions are alike. Each can reclaim opens of either version.
     if description.durability == Durability::NotDurable {
-        return Err(Rejection::NotKept(description.durable_file_id));
+        return Err(Rejection::NotPreserved(description.durable_file_id));
     }
     check_session(open, create, reconnect)?;
     check_lease_context(description, create)?;
     if !description.outlives_its_connection() {
-        return Err(Rejection::NotKept(description.durable_file_id));
+        return Err(Rejection::NotPreserved(description.durable_file_id));
     }
     check_lease(description, create)?;
     if description.oplock.lease().is_some() && !is_delete_on_close && description.path != create.path {
@@ -295,7 +295,7 @@ mod tests {
                 Rejection::LeaseContextMismatch(_) => {
                     request.requested = lease_with(|lease| lease.key = LeaseKey([8; 16]));
                 }
-                Rejection::NotKept(_) => open.description.oplock = lease(7, RH),
+                Rejection::NotPreserved(_) => open.description.oplock = lease(7, RH),
                 Rejection::LeaseKeyMismatch(_) => request.requested = lease(7, RH),
                 Rejection::PathMismatch(_) => request.path = open.description.path.clone(),
                 Rejection::UserMismatch(_) => request.client.user = open.description.durable_owner.clone(),
@@ -309,7 +309,7 @@ mod tests {
             Rejection::CreateGuidMismatch(ID),
             Rejection::OpenConnected { open: ID, owner: OWNER },
             Rejection::LeaseContextMismatch(ID),
-            Rejection::NotKept(ID),
+            Rejection::NotPreserved(ID),
             Rejection::LeaseKeyMismatch(ID),
             Rejection::PathMismatch(ID),
             Rejection::UserMismatch(ID),
@@ -342,10 +342,10 @@ mod tests {
                     open.description.oplock_state = oplock_state;
                     let has_h = ["batch", "H", "RH", "WH", "RWH"].contains(&oplock.to_string().as_str());
                     let expected = match durability {
-                        Durability::NotDurable => Err(Rejection::NotKept(ID)),
+                        Durability::NotDurable => Err(Rejection::NotPreserved(ID)),
                         Durability::Resilient | Durability::Persistent => Ok(()),
                         _ if has_h && oplock_state == OplockState::Held => Ok(()),
-                        _ => Err(Rejection::NotKept(ID)),
+                        _ => Err(Rejection::NotPreserved(ID)),
                     };
                     for reconnect in reconnects {
                         assert_eq!(

@@ -73,7 +73,7 @@ impl Cluster {
             let real = state.opens_of_file(open.file).find(|other| caching_key(other) == open.holder);
             let has_lost_handle_caching =
                 real.is_some_and(|real| !Letters::from(real.description.oplock).has('H'));
-            let is_breaking = state.break_under_way(open.holder).is_some();
+            let is_breaking = state.break_in_progress(open.holder).is_some();
             open.until.is_some()
                 && is_durable
                 && state.open(open.id).is_none()
@@ -134,7 +134,7 @@ impl Cluster {
         let real = state.opens_of_file(caching.file).find(|open| caching_key(open) == holder);
         let real = real.ok_or_else(|| format!("{holder} is not there"))?;
         let has = Letters::from(real.description.oplock);
-        let under_way = state.break_under_way(holder);
+        let under_way = state.break_in_progress(holder);
 
         let rest = caching.breaking.as_ref().map_or(&had, |breaking| &breaking.required);
         let at_least = rest.after_losing(&possible_break);
