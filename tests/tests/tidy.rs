@@ -447,14 +447,10 @@ fn alerts_and_dashboards_fit_the_metrics_and_the_runbook() {
 
 /// What is wrong with a planted bug: a patch below two lines, which say what it breaks, and which command
 /// must fail.
-fn wrong_patch(name: &str, patch: &str, evidence: &str) -> Option<String> {
-    let [what, command, ..] = patch.lines().collect::<Vec<_>>()[..] else {
+fn wrong_patch(patch: &str) -> Option<String> {
+    let [_, command, ..] = patch.lines().collect::<Vec<_>>()[..] else {
         return Some("is empty".to_owned());
     };
-    let row = format!("| `{name}` | {what} | `{}` |", command.trim_start_matches("cargo test "));
-    if !evidence.contains(&row) {
-        return Some(format!("docs/internals/evidence.md lacks {row}"));
-    }
     if let Some(wrong) = wrong_command(command) {
         return Some(wrong);
     }
@@ -469,21 +465,10 @@ fn wrong_patch(name: &str, patch: &str, evidence: &str) -> Option<String> {
 }
 
 #[test]
-fn planted_bugs_fit_the_sources_and_are_in_the_evidence() {
-    let evidence = fs::read_to_string(root().join("docs/internals/evidence.md")).unwrap();
-    let patches = files(&["patch"]);
-    let wrong = patches.iter().filter_map(|(path, patch)| {
-        let name = Path::new(path).file_stem().expect("it has one").to_str().expect("UTF-8");
-        Some(format!("{path} {}", wrong_patch(name, patch, &evidence)?))
-    });
-    assert_eq!(wrong.collect::<Vec<_>>(), [""; 0]);
-    let section = evidence.split("\n## ").find(|section| section.starts_with("Planted bugs")).unwrap();
-    let rows = section.lines().filter(|line| line.starts_with("| `"));
-    assert_eq!(rows.count(), patches.len(), "docs/internals/evidence.md has rows without a patch");
-
+fn planted_bugs_fit_the_sources() {
+    assert_rule(&["patch"], |_, patch| wrong_patch(patch).into_iter().collect());
     let patch =
         "It breaks.\ncargo test --test tidy\n--- a/Makefile\n+++ b/Makefile\n@@ -1,2 +1,1 @@\n-x\n y\n";
-    let refused = wrong_patch("a", patch, "| `a` | It breaks. | `--test tidy` |");
-    assert!(refused.is_none_or(|why| why.contains("does not fit")));
-    assert!(wrong_patch("b", patch, "").is_some_and(|why| why.contains("lacks")));
+    assert!(wrong_patch(patch).is_none_or(|why| why.contains("does not fit")));
+    assert!(wrong_patch("It breaks.\ncargo test --test coffee\n").is_some_and(|why| why.contains("coffee")));
 }

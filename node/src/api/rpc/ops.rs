@@ -135,8 +135,8 @@ impl OpsService {
         of_nodes
     }
 
-    /// Asks all nodes about themselves. Only the report of `with_non_durable_opens` has the opens that are not
-    /// durable.
+    /// Asks all nodes about themselves. Only the report of `with_non_durable_opens` has the opens that are
+    /// not durable.
     async fn new_reports(&self, with_non_durable_opens: Option<NodeId>) -> BTreeMap<NodeId, pb::NodeReport> {
         let here = NodeId(self.config.node.id);
         let own_opens = with_non_durable_opens == Some(here);
