@@ -1,8 +1,6 @@
 //! What operators, monitoring and SMB servers without a shim ask of a node.
 
-pub mod failovers;
-pub mod history;
-pub mod http;
-pub mod metrics;
-pub mod readiness;
+pub(crate) mod http;
+pub(crate) mod parts;
+pub(crate) mod readiness;
 pub mod rpc;

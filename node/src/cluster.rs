@@ -1,5 +1,6 @@
 //! Raft, liveness and the network between the nodes. Nothing here knows Samba.
 
+pub mod config;
 pub mod events;
 pub mod leader_tasks;
 pub mod liveness;
@@ -7,5 +8,6 @@ pub mod net;
 pub mod proposer;
 pub mod raft;
 pub mod registration;
+pub mod replica;
 pub mod service_lease;
 pub mod settings;

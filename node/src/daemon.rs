@@ -2,7 +2,7 @@
 
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use frame::LeaseWriter;
@@ -11,41 +11,38 @@ use proto::WireError;
 use proto::pb::ops::v1::ops_client::OpsClient;
 use proto::pb::ops::v1::{NodeReport, StatusRequest};
 use proto::pb::raft::v1::ConnectedClients;
-use statedb::{ClusterVersion, DurableFileId, NodeId};
-use tokio::net::UnixListener;
+use statedb::{ClusterVersion, DurableFileId, NodeId, Owner};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::JoinSet;
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
 use tracing::{debug, info, warn};
 
-use crate::api::failovers;
-use crate::api::http;
-use crate::api::metrics::exposition::Sources;
-use crate::api::readiness::Readiness;
-use crate::api::rpc;
+use crate::api::parts::Parts;
 use crate::api::rpc::attach::AttachPoint;
 use crate::api::rpc::events::EventService;
 use crate::api::rpc::handles::HandleService;
 use crate::api::rpc::listen::{self, Sorted};
 use crate::api::rpc::ops::OpsService;
-use crate::api::rpc::report::Reporter;
-use crate::cluster::leader_tasks;
-use crate::cluster::liveness;
+use crate::api::{http, readiness, rpc};
 use crate::cluster::net::access::{CertificateName, Role};
 use crate::cluster::net::tls::Tls;
 use crate::cluster::net::transport::Transport;
 use crate::cluster::raft::{Answers, LogLimits, RaftNode, RaftNodeConfig};
+use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
-use crate::config::{Config, is_loopback};
+use crate::cluster::{leader_tasks, liveness};
+use crate::config::Config;
+use crate::history::History;
 use crate::smbd::hooks::Hooks;
-use crate::smbd::problems::Problems;
 use crate::smbd::processes::Processes;
-use crate::smbd::service::SmbService;
+use crate::smbd::service::{self, SmbService};
 use crate::steering::dfs;
-use crate::steering::idle_clients::IdleClients;
 use crate::steering::public_addresses::{self, OwnAddresses};
-use crate::support::os;
+use crate::support::config::is_loopback;
+use crate::support::health_warning::HealthWarning;
+use crate::support::tasks::{self, spawn_lasting};
+use crate::support::{metrics, os};
 
 /// How long this node's own address may take to answer. This process itself gives the answer.
 const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -84,11 +81,8 @@ fn raise_priority() {
     /// High enough to run before ordinary processes. -20 is the highest priority.
     const NICENESS: i32 = -10;
 
-    // SAFETY: takes numbers. Threads inherit the value from the one that starts them, which is this one.
-    #[expect(unsafe_code, reason = "no crate that is used here sets it")]
-    let set = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
-    if set != 0 {
-        let error = std::io::Error::last_os_error();
+    // Threads inherit the value from the one that starts them, which is this one.
+    if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
         debug!(%error, "this process keeps its normal priority; CAP_SYS_NICE or Nice= in its unit can raise it");
     }
 }
@@ -106,43 +100,81 @@ fn allow_all_descriptors() {
 async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    tokio::spawn(ignore_hang_ups(signal(SignalKind::hangup())?));
-    let process_nonce = rand::random();
+    spawn_lasting("sighup", ignore_hang_ups(signal(SignalKind::hangup())?));
     let listener = listen(&config)?;
     let transport = transport(&config)?;
     info!(node_id = config.node.id, address = %listener.local_addr()?, version = env!("HOLDFAST_VERSION"), "starting");
-
     let http_listener = match config.node.http {
         Some(address) => Some(http::listen(address).await?),
         None => None,
     };
+
     let lease = Arc::new(ServiceLease::new());
-    let lease_page = config.lease_page();
-    let resumed = match &lease_page {
-        Some(page) => lease.resume(page, NodeId(config.node.id))?,
-        None => None,
+    let resumed = resume_lease(&config, &lease)?;
+    let kept_addresses = resumed.map(|_| {
+        let configured = config.cluster.public_addresses.clone();
+        tasks::spawn("keep-addresses", public_addresses::keep(configured, Arc::clone(&lease)))
+    });
+    let parts = Arc::new(start_parts(config, transport, lease, newest_version).await?);
+    let stop = CancellationToken::new();
+    let point = attach_point(&parts, resumed, &stop)?;
+    let servers = serve_grpc(&parts, listener, &point, &stop).await?;
+    if let Some(listener) = http_listener {
+        info!(address = ?listener.local_addr().ok(), "serving health and metrics over HTTP");
+        spawn_lasting("http", http::serve(listener, Arc::clone(&parts), stop.clone()));
+    }
+    start_tasks(&parts, &stop);
+    kept_addresses.inspect(JoinHandle::abort);
+
+    let ended = tokio::select! {
+        biased;
+        // Before the tasks, because some of them end when Raft does.
+        failure = parts.raft.failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
+        failure = tasks::failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
+        _ = terminate.recv() => Ok("SIGTERM"),
+        _ = interrupt.recv() => Ok("SIGINT"),
+        error = serve_smb(&parts, &point, &stop) => Err(error),
     };
-    if let Some((owner, main_process)) = resumed
-        && let Some(ended) = Arc::new(Processes::new(main_process)).watch(main_process)?
-    {
-        let lease = Arc::clone(&lease);
-        tokio::spawn(async move {
+    stop.cancel();
+    // The caller reports an error.
+    if let Ok(reason) = &ended {
+        info!(reason, "shutting down");
+    }
+    if let Some(service) = parts.smb_service.get() {
+        service.settle().await;
+    }
+    parts.raft.shutdown().await;
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, futures::future::join_all(servers)).await.is_err() {
+        warn!("closing connections that are still open");
+    }
+    ended.map(drop)
+}
+
+/// Continues the lease of an SMB service that has outlived the previous sidecar, and returns its incarnation.
+fn resume_lease(config: &Config, lease: &Arc<ServiceLease>) -> anyhow::Result<Option<Owner>> {
+    let Some(page) = config.lease_page() else { return Ok(None) };
+    let Some((owner, main_process)) = lease.resume(&page, NodeId(config.node.id))? else { return Ok(None) };
+    if let Some(ended) = Arc::new(Processes::new(main_process)).watch(main_process)? {
+        let lease = Arc::clone(lease);
+        tasks::spawn("resumed-service", async move {
             ended.await;
             lease.end(owner);
         });
     }
-    let kept = resumed.map(|_| {
-        let configured = config.cluster.public_addresses.clone();
-        tokio::spawn(public_addresses::keep(configured, Arc::clone(&lease)))
-    });
+    Ok(Some(owner))
+}
+
+/// Starts Raft, and makes the parts that depend on it.
+async fn start_parts(
+    config: Arc<Config>,
+    transport: Transport,
+    lease: Arc<ServiceLease>,
+    newest_version: ClusterVersion,
+) -> anyhow::Result<Parts> {
+    let history = Arc::new(History::default());
     let raft = RaftNode::start(RaftNodeConfig {
         id: NodeId(config.node.id),
-        voters: config
-            .cluster
-            .nodes
-            .iter()
-            .map(|member| (NodeId(member.id), member.address.clone()))
-            .collect(),
+        voters: config.cluster.nodes.iter().map(|node| (NodeId(node.id), node.address.clone())).collect(),
         transport: transport.clone(),
         data_dir: config.node.data_dir.clone(),
         memory_dir: config.node.memory_dir.clone(),
@@ -152,65 +184,70 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
         fingerprint: config.cluster.fingerprint(),
         limits: config.cluster.limits.into(),
         newest_version,
+        observers: vec![Arc::clone(&history) as _],
     })
     .await
     .with_context(|| format!("cannot start on {}", config.node.data_dir.display()))?;
+    let replica = Replica::of(&raft);
+    let addresses = config.cluster.public_addresses.clone();
+    let own_addresses =
+        OwnAddresses::new(addresses, config.samba.is_some(), replica.clone(), Arc::clone(&lease));
+    let hooks = Arc::new(Hooks::new(config.node.hooks_dir.clone(), &config.node.data_dir, replica.clone()));
+    let (problems, waits) = (Arc::default(), metrics::latencies());
+    Ok(Parts {
+        smbd: service::Context { replica, lease, history, hooks, problems, waits, slot: config.slot() },
+        config,
+        started_at: Instant::now(),
+        transport,
+        raft,
+        smb_service: OnceLock::new(),
+        idle_clients: Arc::default(),
+        own_addresses: Arc::new(own_addresses),
+        dfs_warning: HealthWarning::default(),
+    })
+}
 
-    let stop = CancellationToken::new();
-    let point = AttachPoint::new(
-        Arc::clone(&raft),
-        Arc::clone(&lease),
-        NodeId(config.node.id),
-        config.samba.is_none(),
-        stop.clone(),
-    );
-    if config.samba.is_none()
-        && let Some(page) = &lease_page
-    {
-        lease.show_in(LeaseWriter::create(page, LEASE_PAGE_MODE)?);
+/// Where an SMB server without a shim attaches. `resumed` is one that has outlived the previous sidecar.
+fn attach_point(
+    parts: &Parts,
+    resumed: Option<Owner>,
+    stop: &CancellationToken,
+) -> anyhow::Result<AttachPoint> {
+    let Parts { config, raft, smbd: service::Context { lease, .. }, .. } = parts;
+    let is_open = config.samba.is_none();
+    let point = AttachPoint::new(Arc::clone(raft), Arc::clone(lease), raft.id(), is_open, stop.clone());
+    if let Some(page) = config.lease_page().filter(|_| is_open) {
+        lease.show_in(LeaseWriter::create(&page, LEASE_PAGE_MODE)?);
         match resumed {
-            Some((owner, _)) => {
+            Some(owner) => {
                 let point = point.clone();
-                tokio::spawn(async move { point.expect_back(owner).await });
+                tasks::spawn("expect-smb-server", async move { point.expect_back(owner).await });
             }
             None => lease.unbind(),
         }
     }
-    let smb_service = Arc::new(OnceLock::new());
-    let problems = Arc::new(Problems::default());
-    let idle_clients = Arc::new(IdleClients::default());
-    let own_addresses = Arc::new(OwnAddresses::new(
-        config.cluster.public_addresses.clone(),
-        config.samba.is_some(),
-        Arc::clone(&raft),
-        Arc::clone(&lease),
-    ));
-    let reporter = Reporter::new(
-        Arc::clone(&config),
-        Arc::clone(&raft),
-        transport.clone(),
-        Arc::clone(&problems),
-        Arc::clone(&idle_clients),
-        Arc::clone(&smb_service),
-        Arc::clone(&own_addresses),
-    );
-    let answers = PeerAnswers {
-        smb_service: Arc::clone(&smb_service),
-        reporter: reporter.clone(),
-        idle_clients: Arc::clone(&idle_clients),
-    };
-    let mut serving = JoinSet::new();
+    Ok(point)
+}
+
+/// Serves the port of this node and its unix sockets. The returned tasks end after `stop` is cancelled.
+async fn serve_grpc(
+    parts: &Arc<Parts>,
+    listener: TcpListener,
+    point: &AttachPoint,
+    stop: &CancellationToken,
+) -> anyhow::Result<Vec<JoinHandle<()>>> {
+    let Parts { config, transport, raft, .. } = &**parts;
     let Sorted { calls, peer_streams, beats } =
         listen::sorted(listener, transport.clone()).context("cannot start the listener thread")?;
     raft.liveness().serve(beats);
-    let serve_peer_streams = Arc::clone(&raft).serve_peer_streams(peer_streams);
-    tokio::spawn(stop.clone().run_until_cancelled_owned(serve_peer_streams));
-    let peers = raft.server(answers);
-    let handles = HandleService::server(Arc::clone(&raft), point.clone());
-    let events = EventService::server(Arc::clone(&raft), point.clone());
-    let ops = OpsService::new(Arc::clone(&config), Arc::clone(&raft), reporter, process_nonce).server();
-    let readiness = Readiness::new(Arc::clone(&raft), Arc::clone(&problems));
-    let health = readiness.clone().grpc(stop.clone()).await;
+    let serve_peer_streams = Arc::clone(raft).serve_peer_streams(peer_streams);
+    spawn_lasting("peer-streams", stop.clone().run_until_cancelled_owned(serve_peer_streams));
+    let process_nonce = rand::random();
+    let peers = raft.server(Arc::clone(parts));
+    let handles = HandleService::server(Arc::clone(raft), point.clone());
+    let events = EventService::server(Arc::clone(raft), point.clone());
+    let ops = OpsService::new(Arc::clone(parts), process_nonce).server();
+    let health = readiness::grpc(Arc::clone(parts), stop.clone()).await;
     // The same services at each socket: the role of a caller decides what it may use.
     let services = || {
         listen::server()
@@ -222,71 +259,35 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
             .add_service(ops.clone())
     };
     let stopped = || stop.clone().cancelled_owned();
-    serving.spawn(services().serve_with_incoming_shutdown(listen::calls(calls), stopped()));
-    require_to_be_alone(&config, &transport, process_nonce).await?;
-    let operator_socket = listen::for_operators(&config.node.operator_socket)?;
-    let operators = listen::incoming(operator_socket, Role::Operator);
-    serving.spawn(services().serve_with_incoming_shutdown(operators, stopped()));
+    let at_port = services().serve_with_incoming_shutdown(listen::calls(calls), stopped());
+    let mut servers = vec![spawn_lasting("grpc-port", at_port)];
+    require_to_be_alone(config, transport, process_nonce).await?;
+    let operators = listen::incoming(listen::for_operators(&config.node.operator_socket)?, Role::Operator);
+    servers
+        .push(spawn_lasting("grpc-operators", services().serve_with_incoming_shutdown(operators, stopped())));
     if let Some(path) = &config.node.handle_socket {
-        let servers = listen::incoming(listen::at_socket("handle_socket", path)?, Role::SmbServer);
-        serving.spawn(services().serve_with_incoming_shutdown(servers, stopped()));
+        let incoming = listen::incoming(listen::at_socket("handle_socket", path)?, Role::SmbServer);
+        servers.push(spawn_lasting(
+            "grpc-handles",
+            services().serve_with_incoming_shutdown(incoming, stopped()),
+        ));
         info!(path = %path.display(), "serving SMB servers on this machine at a unix socket");
     }
+    Ok(servers)
+}
 
-    if let Some(listener) = http_listener {
-        let (raft, lease, problems) = (Arc::clone(&raft), Arc::clone(&lease), Arc::clone(&problems));
-        let (idle_clients, own_addresses) = (Arc::clone(&idle_clients), Arc::clone(&own_addresses));
-        info!(address = ?listener.local_addr().ok(), "serving health and metrics over HTTP");
-        let sources = Sources { raft, lease, problems, idle_clients, own_addresses, transport };
-        let site = http::Monitoring { readiness, sources };
-        tokio::spawn(http::serve(listener, site, stop.clone()));
-    }
-    let node = NodeId(config.node.id);
-    tokio::spawn(failovers::report(Arc::clone(&raft), node, stop.clone()));
-    tokio::spawn(leader_tasks::run(Arc::clone(&raft), stop.clone()));
-    tokio::spawn(leader_tasks::hand_over_while_drained(Arc::clone(&raft), stop.clone()));
-    let hooks = Arc::new(Hooks::new(config.node.hooks_dir.clone(), &config.node.data_dir, Arc::clone(&raft)));
-    tokio::spawn(Arc::clone(&hooks).follow_nodes(stop.clone()));
-    tokio::spawn(Arc::clone(&own_addresses).run(stop.clone()));
-    if let Some(kept) = kept {
-        kept.abort();
-    }
-    tokio::spawn(liveness::lead(Arc::clone(&raft), stop.clone()));
-    tokio::spawn(idle_clients.run(Arc::clone(&raft), Arc::clone(&lease), stop.clone()));
-    let beside = tokio::spawn(serve(
-        Arc::clone(&config),
-        Arc::clone(&raft),
-        lease,
-        point,
-        Arc::clone(&smb_service),
-        (problems, hooks, own_addresses),
-        stop.clone(),
-    ));
-
-    let ended = tokio::select! {
-        _ = terminate.recv() => Ok("SIGTERM"),
-        _ = interrupt.recv() => Ok("SIGINT"),
-        failure = raft.failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
-        failure = beside => match failure {
-            Ok(Ok(())) => Ok("the end of the service"),
-            Ok(Err(error)) => Err(error),
-            Err(error) => Err(error.into()),
-        },
-    };
-    stop.cancel();
-    // The caller reports an error.
-    if let Ok(reason) = &ended {
-        info!(reason, "shutting down");
-    }
-    if let Some(service) = smb_service.get() {
-        service.settle().await;
-    }
-    raft.shutdown().await;
-    let served = async { while serving.join_next().await.is_some() {} };
-    if tokio::time::timeout(SHUTDOWN_TIMEOUT, served).await.is_err() {
-        warn!("closing connections that are still open");
-    }
-    ended.map(drop)
+/// Starts the lasting tasks that every node has, with or without Samba.
+fn start_tasks(parts: &Parts, stop: &CancellationToken) {
+    let raft = || Arc::clone(&parts.raft);
+    let service::Context { replica, lease, history, hooks, .. } = parts.smbd.clone();
+    spawn_lasting("leader-tasks", leader_tasks::run(raft(), stop.clone()));
+    spawn_lasting("drained-leader", leader_tasks::hand_over_while_drained(raft(), stop.clone()));
+    spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
+    spawn_lasting("public-addresses", Arc::clone(&parts.own_addresses).run(stop.clone()));
+    spawn_lasting("failure-detector", liveness::lead(raft(), stop.clone()));
+    spawn_lasting("idle-clients", Arc::clone(&parts.idle_clients).run(replica.clone(), lease, stop.clone()));
+    let report = async move { history.failovers.report(&replica).await };
+    spawn_lasting("failover-reports", stop.clone().run_until_cancelled_owned(report));
 }
 
 /// Logs each SIGHUP and ignores it. Tools send SIGHUP after they have rotated log files. By default it would
@@ -299,64 +300,42 @@ async fn ignore_hang_ups(mut hang_ups: Signal) {
     }
 }
 
-/// Serves the SMB service beside this node, Samba or another SMB server.
-async fn serve(
-    config: Arc<Config>,
-    raft: Arc<RaftNode>,
-    lease: Arc<ServiceLease>,
-    point: AttachPoint,
-    smb_service: Arc<OnceLock<Arc<SmbService>>>,
-    (problems, hooks, own_addresses): (Arc<Problems>, Arc<Hooks>, Arc<OwnAddresses>),
-    stop: CancellationToken,
-) -> anyhow::Result<()> {
-    let Some(samba) = &config.samba else {
+/// Serves the SMB service beside this node, Samba or another SMB server. Returns only if it cannot.
+async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationToken) -> anyhow::Error {
+    let lease = Arc::clone(&parts.smbd.lease);
+    let Some(samba) = &parts.config.samba else {
         info!("no [samba] section: this node votes, and accepts an SMB server over gRPC");
         lease.serves_again();
-        let fenced = lease.run_fencing(|owner| point.fence(owner));
-        let _ = stop.run_until_cancelled(fenced).await;
-        return Ok(());
+        let point = point.clone();
+        let fence = async move { lease.run_fencing(|owner| point.fence(owner)).await };
+        spawn_lasting("fence", stop.clone().run_until_cancelled_owned(fence));
+        return std::future::pending().await;
     };
-    // The restored state may be older than the answers that this node gave before its restart. So no request
-    // is answered from it.
-    tokio::select! {
-        () = raft.caught_up() => {}
-        () = stop.cancelled() => return Ok(()),
+    // The restored state may be older than the responses that this node gave before its restart.
+    parts.raft.caught_up().await;
+    let (service, listener) = match SmbService::prepare(samba, parts.smbd.clone(), stop).await {
+        Ok(prepared) => prepared,
+        Err(error) => return error.into(),
+    };
+    if let Some(source) = samba.dfs_source(parts.config.node.id) {
+        let parts = Arc::clone(parts);
+        let links = async move { dfs::run(source, &parts.smbd.replica, &parts.dfs_warning).await };
+        spawn_lasting("dfs", stop.clone().run_until_cancelled_owned(links));
     }
-    let (service, listener): (Arc<SmbService>, UnixListener) = SmbService::prepare(
-        &config,
-        samba,
-        Arc::clone(&raft),
-        Arc::clone(&lease),
-        Arc::clone(&problems),
-        hooks,
-        &stop,
-    )
-    .await?;
-    tokio::spawn(dfs::run(Arc::clone(&config), raft, problems, stop.clone()));
     // It is set only here.
-    let _ = smb_service.set(Arc::clone(&service));
+    let _ = parts.smb_service.set(Arc::clone(&service));
     lease.serves_again();
     info!(run_dir = %samba.run_dir.display(), "waiting for smbd");
-    let fenced = {
-        let service = Arc::clone(&service);
-        async move { lease.run_fencing(|owner| service.fence(owner)).await }
-    };
-    tokio::spawn(stop.clone().run_until_cancelled_owned(fenced));
-    service.run(listener, own_addresses, stop).await;
-    Ok(())
+    let fenced = Arc::clone(&service);
+    let fence = async move { lease.run_fencing(|owner| fenced.fence(owner)).await };
+    spawn_lasting("fence", stop.clone().run_until_cancelled_owned(fence));
+    spawn_lasting("smbd-socket", service.run(listener, Arc::clone(&parts.own_addresses), stop.clone()));
+    std::future::pending().await
 }
 
-/// Answers the questions of peers that do not concern Raft.
-struct PeerAnswers {
-    /// Set when the service for the Samba beside this node has started.
-    smb_service: Arc<OnceLock<Arc<SmbService>>>,
-    reporter: Reporter,
-    idle_clients: Arc<IdleClients>,
-}
-
-impl Answers for PeerAnswers {
+impl Answers for Arc<Parts> {
     async fn report(&self, with_non_durable_opens: bool) -> NodeReport {
-        self.reporter.report(with_non_durable_opens).await
+        Parts::report(self, with_non_durable_opens).await
     }
 
     async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
@@ -392,19 +371,19 @@ fn transport(config: &Config) -> anyhow::Result<Transport> {
 }
 
 fn listen(config: &Config) -> anyhow::Result<TcpListener> {
-    let member = config.member().context("the configuration does not name its own node")?;
+    let node = config.own_entry().context("the configuration does not name its own node")?;
     let address: SocketAddr = match config.node.listen {
         Some(address) => address,
         None => {
-            let address = member.address.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
+            let address = node.address.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
             let address = address.with_context(|| {
-                format!("cannot resolve the address of this node, {}; set [node] listen", member.address)
+                format!("cannot resolve the address of this node, {}; set [node] listen", node.address)
             })?;
             // Debian's installer writes such a line for the machine's own name.
-            if address.ip().is_loopback() && !is_loopback(&member.address) {
+            if address.ip().is_loopback() && !is_loopback(&node.address) {
                 bail!(
                     "{} is {address} on this machine, where no other node reaches it; correct /etc/hosts, or set [node] listen",
-                    member.address
+                    node.address
                 );
             }
             address
@@ -424,7 +403,7 @@ async fn require_to_be_alone(
     transport: &Transport,
     process_nonce: u64,
 ) -> anyhow::Result<()> {
-    let address = &config.member().context("the configuration does not name its own node")?.address;
+    let address = &config.own_entry().context("the configuration does not name its own node")?.address;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?
         .connect_timeout(SELF_CHECK_TIMEOUT)
         .timeout(SELF_CHECK_TIMEOUT);

@@ -13,14 +13,18 @@
 //! | [`config`] | the configuration file, assembled from the sections of the parts |
 //! | [`smbd`] | the Samba beside this node |
 //! | [`steering`] | leads clients to a node that serves: public addresses, tickles, DFS |
+//! | [`history`] | what has happened to opens and nodes, for operators |
 //! | [`cluster`] | Raft, liveness and the network between the nodes; knows nothing of Samba |
 //! | [`support`] | tasks, metrics and the operating system |
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]
 
 pub mod api;
 pub mod cli;
 pub mod cluster;
 pub mod config;
 pub mod daemon;
+pub mod history;
 #[cfg(test)]
 mod simulation;
 pub mod smbd;

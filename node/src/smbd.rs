@@ -26,6 +26,7 @@
 
 pub mod admission;
 pub mod capture;
+pub mod config;
 pub mod connection;
 pub mod ctdb;
 mod drain;

@@ -1,6 +1,9 @@
 //! What all parts of the sidecar use. Nothing here knows the cluster.
 
+pub mod config;
 pub(crate) mod error_chain;
-pub mod health_warning;
+pub(crate) mod health_warning;
+pub(crate) mod metrics;
 pub(crate) mod os;
+pub mod tasks;
 pub mod tcp_table;

@@ -417,13 +417,14 @@ fn alerts_without_entry(rules: &str, runbook: &str) -> Vec<String> {
     alerts.filter(|(alert, rule)| !has_entry(alert, rule)).map(|(alert, _)| alert.to_owned()).collect()
 }
 
-/// Metrics in a text for Prometheus or Grafana that no node has. `source` writes the metrics of a node.
+/// Metrics in a text for Prometheus or Grafana that no node has. `source` registers the metrics of a node.
 fn unknown_metrics(text: &str, source: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let is_unknown = |name: &&str| {
         // A histogram has several series.
-        let metric = ["_bucket", "_count", "_sum"].iter().find_map(|series| name.strip_suffix(series));
-        !source.contains(&format!("\"{}\"", metric.unwrap_or(name)))
+        let metric =
+            ["_bucket", "_count", "_sum", "_total"].iter().find_map(|series| name.strip_suffix(series));
+        !source.contains(&format!("\"{}\"", metric.unwrap_or(name).trim_start_matches("holdfast_")))
     };
     words.filter(|word| word.starts_with("holdfast_")).filter(is_unknown).map(str::to_owned).collect()
 }
@@ -431,7 +432,8 @@ fn unknown_metrics(text: &str, source: &str) -> BTreeSet<String> {
 #[test]
 fn alerts_and_dashboards_fit_the_metrics_and_the_runbook() {
     let read = |path: &str| fs::read_to_string(root().join(path)).unwrap();
-    let source = read("node/src/api/metrics/exposition.rs");
+    let sources = files(&["rs"]).into_values().filter(|text| text.contains("registry.register("));
+    let source: String = sources.collect();
     let rules = read("deploy/monitoring/prometheus-alerts.yml");
     assert!(rules.contains("- alert: "));
     assert_eq!(alerts_without_entry(&rules, &read("docs/operating/runbook.md")), [""; 0]);
@@ -441,7 +443,7 @@ fn alerts_and_dashboards_fit_the_metrics_and_the_runbook() {
     }
     let rules = "- alert: One\n  runbook: docs/operating/runbook.md#one\n- alert: Two\n  runbook: docs/operating/runbook.md#two\n";
     assert_eq!(alerts_without_entry(rules, "## One"), ["Two"]);
-    let unknown = unknown_metrics("max(holdfast_a) > holdfast_b_sum + holdfast_a_b", "\"holdfast_a\"");
+    let unknown = unknown_metrics("max(holdfast_a) > holdfast_b_sum + holdfast_a_b", "\"a\"");
     assert_eq!(unknown.into_iter().collect::<Vec<_>>(), ["holdfast_a_b", "holdfast_b_sum"]);
 }
 

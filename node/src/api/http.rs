@@ -24,13 +24,15 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use prometheus_client::encoding::prometheus_text;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::api::metrics::exposition::{self, Sources};
-use crate::api::readiness::Readiness;
+use super::parts::Parts;
+use super::readiness;
 use crate::cluster::net::connection_limits::ConnectionLimits;
+use crate::support::tasks;
 
 /// How long the header of the next request may take. An idle connection is closed after this time.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -44,35 +46,26 @@ const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// An answer that is sent as a whole.
-pub type Answer = Response<Full<Bytes>>;
+pub(crate) type Answer = Response<Full<Bytes>>;
 
 /// Listens at the address of `[node] http`.
 ///
 /// # Errors
 ///
 /// If the address cannot be used.
-pub async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
+pub(crate) async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
     let listener = TcpListener::bind(address).await;
     listener.with_context(|| format!("cannot listen on {address}, the address of [node] http"))
 }
 
 /// What is served at an address.
-pub trait Site: Send + Sync + 'static {
+pub(crate) trait Site: Send + Sync + 'static {
     /// The answer to a GET or HEAD.
     fn answer(&self, uri: &Uri) -> impl Future<Output = Answer> + Send;
 }
 
-/// Health and metrics of this node.
-#[derive(Debug)]
-pub struct Monitoring {
-    /// Whether this node can protect handles.
-    pub readiness: Readiness,
-    /// The values of the metrics.
-    pub sources: Sources,
-}
-
 /// Serves the requests of all connections until `stop` is cancelled.
-pub async fn serve(listener: TcpListener, site: impl Site, stop: CancellationToken) {
+pub(crate) async fn serve(listener: TcpListener, site: impl Site, stop: CancellationToken) {
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
     let (site, limits) = (Arc::new(site), ConnectionLimits::default());
     let accept = async {
@@ -86,7 +79,7 @@ pub async fn serve(listener: TcpListener, site: impl Site, stop: CancellationTok
                 }
             };
             let (site, stop, permit) = (Arc::clone(&site), stop.clone(), limits.admit(remote.ip()));
-            tokio::spawn(async move {
+            tasks::spawn("http-connection", async move {
                 tokio::select! {
                     _ = tokio::time::timeout(CONNECTION_TIMEOUT, converse(stream, site, is_loopback)) => {}
                     () = permit.lost() => debug!(%remote, "closing an HTTP connection to make room for another"),
@@ -136,15 +129,16 @@ fn names_loopback(headers: &HeaderMap) -> bool {
     host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
 }
 
-impl Site for Monitoring {
+/// Health and metrics of this node.
+impl Site for Arc<Parts> {
     async fn answer(&self, uri: &Uri) -> Answer {
         match uri.path() {
             "/livez" => text(StatusCode::OK, "ok\n"),
-            "/readyz" => match self.readiness.obstacles() {
-                obstacles if obstacles.is_empty() => text(StatusCode::OK, "ok\n"),
-                obstacles => text(StatusCode::SERVICE_UNAVAILABLE, obstacles.join("\n") + "\n"),
+            "/readyz" => match readiness::not_ready_because(self) {
+                reasons if reasons.is_empty() => text(StatusCode::OK, "ok\n"),
+                reasons => text(StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n") + "\n"),
             },
-            "/metrics" => content(StatusCode::OK, exposition::CONTENT_TYPE, self.sources.text().await),
+            "/metrics" => content(StatusCode::OK, prometheus_text::CONTENT_TYPE, self.metrics().await),
             _ => text(StatusCode::NOT_FOUND, "try /livez, /readyz or /metrics\n"),
         }
     }

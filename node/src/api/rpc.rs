@@ -11,8 +11,8 @@ pub mod handles;
 mod health;
 pub mod listen;
 mod listing;
-pub mod ops;
-pub mod report;
+pub(crate) mod ops;
+mod report;
 
 #[cfg(test)]
 mod tests;

@@ -16,7 +16,9 @@ use tonic::{Code, Status};
 
 use crate::cluster::net::tls::Tls;
 use crate::cluster::net::transport::Transport;
-use crate::config::{Config, is_host_and_port, is_loopback};
+use crate::config::Config;
+use crate::support::config::is_host_and_port;
+use crate::support::config::is_loopback;
 use crate::support::error_chain::chain;
 
 /// How long a command waits for a node that does not answer.

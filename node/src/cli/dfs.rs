@@ -69,7 +69,9 @@ fn show(query: &Query) -> anyhow::Result<()> {
 /// The namespace of this machine, and the services on which the order of its targets depends.
 fn namespace(query: &Query) -> anyhow::Result<(Namespace, Services)> {
     let file = &query.target.config;
-    let namespace = match Namespace::of(&Config::load(file)?) {
+    let config = Config::load(file)?;
+    let source = config.samba.as_ref().and_then(|samba| samba.dfs_source(config.node.id));
+    let namespace = match source.map(Namespace::read) {
         Some(Ok(namespace)) => namespace,
         Some(Err(problems)) => bail!("{}", problems.join("; ")),
         None => bail!("{} has no [samba.dfs], so this machine has no links", file.display()),

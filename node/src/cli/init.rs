@@ -20,8 +20,10 @@ use super::pki::VALID_FOR;
 use super::samba_check::{RUNNING_SMBD, SHIM};
 use crate::cluster::net::access::{CertificateName, Role};
 use crate::cluster::net::pki::Authority;
-use crate::config::{Config, Problems, is_host_and_port};
+use crate::config::Config;
 use crate::steering::idle_clients::own_addresses;
+use crate::support::config::Problems;
+use crate::support::config::is_host_and_port;
 
 /// The sample configuration.
 const SAMPLE: &str = include_str!("../../../deploy/holdfast.toml");
@@ -295,7 +297,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::config::Timing;
+    use crate::cluster::config::Timing;
 
     #[derive(Parser)]
     struct Line {

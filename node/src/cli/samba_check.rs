@@ -23,7 +23,9 @@ use serde::{Deserialize, Serialize};
 
 use super::findings::{Finding, Findings, NeedsAttention, Verdict, text};
 use super::output::{Output, print};
-use crate::config::{ClusterConfig, Config, SambaConfig};
+use crate::config::ClusterConfig;
+use crate::config::Config;
+use crate::smbd::config::SambaConfig;
 use crate::smbd::unprotected::Flaw;
 use crate::steering::dfs;
 use crate::telemetry::chain;

@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 use super::failovers;
 use super::output::{Reader, Rows, local_time, print, printable, terminal_width};
 use super::status::{fetch_from, headline, lag, sidecar, smb_service_in_table};
-use crate::api::history::unix_ms;
 use crate::cli::connect::{Connection, Target, ask};
+use crate::support::os::unix_ms;
 
 /// Moves the cursor to the top left, and clears the screen from there (ECMA-48: CUP, ED).
 const CLEAR: &str = "\x1b[H\x1b[J";

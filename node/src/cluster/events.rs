@@ -13,6 +13,8 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::registry::Registry;
 use proto::pb::events::v1 as pb;
 use statedb::{Event, EventKind};
 use tokio::sync::watch;
@@ -140,6 +142,17 @@ impl EventRing {
     #[must_use]
     pub fn troubles(&self) -> AnomalyCounts {
         self.kept().troubles
+    }
+
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let AnomalyCounts { conflicts_refused, contradictions } = self.troubles();
+        let help = "Opens that were refused because they conflict with an open of another SMB server";
+        registry.register("conflicts_refused", help, ConstCounter::new(conflicts_refused));
+        registry.register(
+            "contradictions",
+            "Pairs of granted opens that conflict",
+            ConstCounter::new(contradictions),
+        );
     }
 
     /// The kept events for which `is_wanted` returns true, in order. The thread that applies entries waits

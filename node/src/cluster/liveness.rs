@@ -41,6 +41,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
 use proto::pb::raft::v1 as pb;
 use statedb::{ClusterVersion, NodeId, Owner};
 use tokio::runtime::Handle;
@@ -50,13 +52,14 @@ use tracing::{debug, error, info, warn};
 
 use self::table::{PeerState, StepAside, Table};
 use self::verdicts::{Answer, Verdicts};
-use crate::api::metrics::Histogram;
 use crate::cluster::net::transport::{Arrival, Transport};
 use crate::cluster::raft::identity::Identity;
 use crate::cluster::raft::{RaftNode, StateDigest};
 use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
 use crate::cluster::settings::CurrentTimes;
+use crate::support::metrics::{Series, gauge, gauges, latencies};
 use crate::support::os;
+use crate::support::tasks;
 
 pub use self::verdicts::lead;
 
@@ -129,7 +132,7 @@ struct Shared {
     /// When the leader last answered the SMB service beside this node.
     answered_at: Mutex<Option<LeaseInstant>>,
     /// How long each peer takes to answer a heartbeat.
-    round_trips: BTreeMap<u64, Histogram>,
+    round_trips: Series<Histogram>,
     stop: CancellationToken,
 }
 
@@ -156,7 +159,7 @@ impl Liveness {
         }
         let peers = identity.peers.iter().copied();
         let table = Table::new(identity.id, peers, times.now());
-        let round_trips = identity.peers.iter().map(|peer| (*peer, Histogram::of_latencies())).collect();
+        let round_trips = Series::<Histogram>::new_with_constructor(latencies);
         let shared = Arc::new(Shared {
             identity,
             times,
@@ -177,7 +180,10 @@ impl Liveness {
         let thread = Arc::clone(&shared);
         let runtime = os::spawn_thread("liveness", raise_priority, async move {
             for (transport, peer, address, forwarded) in links {
-                tokio::spawn(heartbeats::speak(Arc::clone(&thread), transport, peer, address, forwarded));
+                tasks::spawn_lasting(
+                    "send-heartbeats",
+                    heartbeats::speak(Arc::clone(&thread), transport, peer, address, forwarded),
+                );
             }
             thread.run().await;
         })?;
@@ -195,11 +201,15 @@ impl Liveness {
     /// Answers the heartbeats of peers on the peer streams that they have opened.
     pub fn serve(&self, mut peer_streams: mpsc::Receiver<Arrival>) {
         let shared = Arc::clone(&self.shared);
-        self.runtime.spawn(async move {
+        let _runtime = self.runtime.enter();
+        tasks::spawn_lasting("accept-heartbeats", async move {
             while let Some((stream, caller)) = peer_streams.recv().await {
                 // A connection that is already broken is dropped.
                 if let Ok(stream) = stream.resume() {
-                    tokio::spawn(heartbeats::listen(Arc::clone(&shared), stream, caller));
+                    tasks::spawn(
+                        "receive-heartbeats",
+                        heartbeats::listen(Arc::clone(&shared), stream, caller),
+                    );
                 }
             }
         });
@@ -297,9 +307,13 @@ impl Liveness {
         self.shared.table().all_peers_participate(LeaseInstant::now())
     }
 
-    /// How long each peer takes to answer a heartbeat, by its id.
-    pub(crate) fn round_trips(&self) -> &BTreeMap<u64, Histogram> {
-        &self.shared.round_trips
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let help = "Whether a quorum of the nodes follows one leader. Without one, no open is granted";
+        registry.register("has_quorum", help, gauge(self.has_quorum()));
+        let up = self.peers().into_iter().map(|peer| (peer.node, peer.is_reachable));
+        registry.register("peer_up", "Whether a peer is reachable from this node", gauges("node", up));
+        let help = "How long a peer takes to respond to a heartbeat of this node";
+        registry.register("peer_round_trip_seconds", help, self.shared.round_trips.clone());
     }
 
     fn verdicts(&self) -> &Verdicts {
@@ -370,7 +384,7 @@ impl Shared {
             let last = raft.last_position();
             if self.table().should_stand(last, now) {
                 info!("no leader is heard, and a majority is ready to vote; standing for election");
-                tokio::spawn(async move { raft.campaign().await });
+                tasks::spawn("campaign", async move { raft.campaign().await });
             }
         }
     }

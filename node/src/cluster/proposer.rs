@@ -34,6 +34,7 @@ use tracing::debug;
 
 use crate::cluster::events::Subscription;
 use crate::cluster::raft::{ProposeError, RaftNode};
+use crate::support::tasks;
 
 /// How many later requests can be made before the cluster forgets the answer of a waiting request. Until then
 /// the cluster keeps all answers since that request, and each new request stores them again. For a few
@@ -107,8 +108,8 @@ impl Proposer {
         let events = raft.events().subscribe(next_event);
         let sequences = Mutex::new(Sequences::new(first_sequence, limits.outstanding_max));
         let proposer = Arc::new(Self { raft, owner, ended, sequences, abandoned });
-        tokio::spawn(Arc::clone(&proposer).listen(events));
-        tokio::spawn(Arc::clone(&proposer).cancel(to_cancel));
+        tasks::spawn("proposer-events", Arc::clone(&proposer).listen(events));
+        tasks::spawn("proposer-cancellations", Arc::clone(&proposer).cancel(to_cancel));
         proposer
     }
 
@@ -258,7 +259,7 @@ impl Proposer {
         };
         let asked_at = Instant::now();
         let answer = self.raft.propose_until(command, definite).await;
-        self.raft.measured().commit.add(asked_at.elapsed());
+        self.raft.commit_times().observe(asked_at.elapsed().as_secs_f64());
         answer
     }
 

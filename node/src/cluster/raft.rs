@@ -31,6 +31,7 @@ mod log_storage;
 mod network;
 mod node;
 mod own_requests;
+mod peer_client;
 pub(crate) mod peer_stream;
 mod propose;
 mod purge;
@@ -49,7 +50,8 @@ mod tests;
 
 pub use self::hand_over::HandOverError;
 pub use self::identity::TooOld;
-pub use self::node::{Leading, RaftFailed, RaftNode, RaftNodeConfig, RaftStatus, StartError, report_within};
+pub use self::node::{Leading, RaftFailed, RaftNode, RaftNodeConfig, RaftStatus, StartError};
+pub use self::peer_client::{PeerClient, report_within};
 pub use self::propose::ProposeError;
 pub use self::purge::LogLimits;
 pub use self::recovery::RecoveryStatus;
@@ -57,7 +59,7 @@ pub use self::recovery::RecoveryStatus;
 pub(crate) use self::server::NoPeerRequests;
 pub use self::server::{Answers, RaftService};
 pub use self::state_digest::StateDigest;
-pub use self::state_machine::{AppliedEntry, LoadError, StateChange};
+pub use self::state_machine::{AppliedEntry, LoadError, Observer, StateChange};
 
 /// The longest command in bytes, encoded as a log entry. An open takes at most 64 KiB, and an update has the
 /// opens of one SMB request.

@@ -11,7 +11,6 @@
 
 use std::ops::{Add, Sub};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -19,12 +18,13 @@ use std::{fs, io};
 use frame::page::now_ns;
 use frame::{BoundService, LeaseWriter, PageError};
 use nix::time::{ClockId, clock_gettime};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
 use samba::proc_stat::ProcStat;
 use statedb::{Incarnation, Instance, NodeId, Owner};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
-
-use crate::api::metrics::add_one;
 
 /// How long restarted sidecars may continue the lease of an SMB service without serving it. To load a million
 /// opens takes 10 s. If the sidecar cannot start, another node has to take over.
@@ -113,7 +113,7 @@ pub struct ServiceLease {
     until: watch::Sender<Option<LeaseInstant>>,
     /// The last incarnation that was declared down while it still asked for its lease.
     fenced: watch::Sender<Option<Owner>>,
-    times_fenced: AtomicU64,
+    times_fenced: Counter,
     /// The page from which the SMB service reads its lease. `None` until there is a service.
     page: Mutex<Option<Page>>,
     resumed: OnceLock<Resumed>,
@@ -182,7 +182,7 @@ impl ServiceLease {
             owner: watch::Sender::new(None),
             until: watch::Sender::new(None),
             fenced: watch::Sender::new(None),
-            times_fenced: AtomicU64::new(0),
+            times_fenced: Counter::default(),
             page: Mutex::new(None),
             resumed: OnceLock::new(),
         }
@@ -301,15 +301,25 @@ impl ServiceLease {
         let is_current = *self.owner.borrow() == Some(owner);
         self.end(owner);
         if is_current {
-            add_one(&self.times_fenced);
+            self.times_fenced.inc();
             self.fenced.send_replace(Some(owner));
         }
     }
 
-    /// How many incarnations the cluster has declared down while they still asked for their lease.
-    #[must_use]
-    pub fn times_fenced(&self) -> &AtomicU64 {
-        &self.times_fenced
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let help =
+            "How often the SMB service of this node was fenced because the cluster had declared it down";
+        registry.register("fenced", help, self.times_fenced.clone());
+        // Missing while no SMB service is registered here.
+        if let Some(until) = *self.until().borrow() {
+            let help =
+                "How long the SMB service of this node may still serve if the leader becomes unreachable";
+            registry.register(
+                "service_lease_remaining_seconds",
+                help,
+                ConstGauge::new(until.left().as_secs_f64()),
+            );
+        }
     }
 
     /// Extends the lease of `owner` by an answer of the leader.

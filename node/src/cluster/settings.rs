@@ -16,8 +16,9 @@ use statedb::{
 use tokio::sync::watch;
 use tracing::{debug, info};
 
+use crate::cluster::config::{self, LimitsConfig};
 use crate::cluster::raft::RaftNode;
-use crate::config::{self, ClusterConfig, LimitsConfig, Problems};
+use crate::support::config::Problems;
 
 /// Times and limits by their names in the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,12 +30,6 @@ pub struct Values {
 }
 
 impl Values {
-    /// The values of the configuration file.
-    #[must_use]
-    pub fn of_file(config: &ClusterConfig) -> Self {
-        Self { timing: config.timing, limits: config.limits }
-    }
-
     /// The values on which the cluster has agreed.
     #[must_use]
     pub fn of_cluster(settings: &Settings) -> Self {

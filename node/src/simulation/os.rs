@@ -158,7 +158,7 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 
 /// In a simulation, the thread is a task of the node.
 pub(crate) fn spawn_thread(
-    name: &str,
+    name: &'static str,
     prepare: fn(),
     run: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<Handle> {

@@ -16,12 +16,12 @@ use super::network;
 use super::os::Machine;
 use super::smb_server::{self, Answer, Ask, Serving};
 use crate::api::rpc::listen::{self, Sorted};
+use crate::cluster::config::Timing;
 use crate::cluster::leader_tasks;
 use crate::cluster::liveness;
 use crate::cluster::net::transport::Transport;
 use crate::cluster::raft::{LogLimits, NoPeerRequests, RaftNode, RaftNodeConfig};
 use crate::cluster::service_lease::ServiceLease;
-use crate::config::Timing;
 use crate::support::error_chain::chain;
 
 /// What is the same on all nodes of a cluster.
@@ -83,6 +83,7 @@ impl Process {
             fingerprint: 7,
             limits: Limits::DEFAULT,
             newest_version: ClusterVersion::NEWEST,
+            observers: Vec::new(),
         };
         let (runtime, started_at) = machine.run(now_ms, || {
             // Without I/O: a connection that passes around the simulated network would panic.

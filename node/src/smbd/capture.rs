@@ -38,6 +38,7 @@ use super::refused::Refused;
 use super::tree_connects::TreeConnect;
 use super::tree_connects::gate::{Gate, GateDecision};
 use crate::cluster::proposer::RequestError;
+use crate::support::tasks;
 
 /// How often a process is asked for records of one new open: share modes, then the lease, then nothing.
 const FETCH_ROUNDS_MAX: usize = 3;
@@ -182,7 +183,7 @@ impl Capture {
             (Some(local), Some(process)) => self.update_or_reclaim(local, value, process).await,
             (Some(local), None) => self.disconnected(local, value, connection.pid()).await,
             (None, Some(process)) => {
-                let known = self.opens.raft.read(|state| state.open(id).cloned());
+                let known = self.opens.replica.read(|state| state.open(id).cloned());
                 let Some(open) = known else {
                     return self.granted(value, image, process, new_open, connection).await;
                 };
@@ -208,7 +209,7 @@ impl Capture {
         process_of(record.holder()).is_some()
             && self.opens.index().get(id).is_none()
             && self.gate.share_of(&connect).is_some()
-            && self.opens.raft.read(|state| state.open(id).is_none())
+            && self.opens.replica.read(|state| state.open(id).is_none())
     }
 
     /// Whether a record comes from a second claim of an open that is connected.
@@ -234,7 +235,7 @@ impl Capture {
     }
 
     fn is_held_elsewhere(&self, id: DurableFileId) -> bool {
-        let holder = self.opens.raft.read(|state| state.open(id).and_then(Open::holder));
+        let holder = self.opens.replica.read(|state| state.open(id).and_then(Open::holder));
         holder.is_some_and(|owner| owner != self.opens.proposer.owner())
     }
 
@@ -327,7 +328,7 @@ impl Capture {
 
     /// Whether the open is closed, or its file may be deleted by now.
     fn is_of_deleted_file(&self, id: DurableFileId) -> bool {
-        self.opens.raft.read(|state| {
+        self.opens.replica.read(|state| {
             state.open(id).is_none_or(|open| {
                 let mut opens = state.opens_of_file(open.description.file);
                 opens.any(|open| open.description.deletes_its_file())
@@ -461,7 +462,7 @@ impl Capture {
         }
         let file = match self.opens.index().get(id) {
             Some(local) => Some(local.description.file),
-            None => self.opens.raft.read(|state| state.open(id).map(|open| open.description.file)),
+            None => self.opens.replica.read(|state| state.open(id).map(|open| open.description.file)),
         };
         let Some(file) = file else { return Ok(()) };
         let in_order = self.opens.lock_file(file).await;
@@ -474,7 +475,7 @@ impl Capture {
         if opens.index().get(id).is_some_and(|local| !local.description.deletes_its_file()) {
             opens.index().set_closing(id);
         }
-        tokio::spawn(async move {
+        tasks::spawn("capture-close", async move {
             let closed = opens.close(id).await;
             drop(in_order);
             if let Err(error @ (RequestError::Refused { .. } | RequestError::AnswerLost)) = closed {

@@ -29,6 +29,7 @@ pub(super) use self::recoveries::Loss;
 use super::orphans::crashed_processes::CrashedProcesses;
 use crate::cluster::service_lease::ServiceLease;
 use crate::support::os;
+use crate::support::tasks;
 
 /// How long the ctdbd of this node may take to answer, also for another ctdbd that it asks.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -47,11 +48,20 @@ pub(super) fn start(
     on_loss: impl Fn(Loss) + Send + 'static,
     stop: &CancellationToken,
 ) {
-    tokio::spawn(Arc::clone(open_lookup).run(stop.clone()));
-    tokio::spawn(stale_records::watch(socket.to_owned(), Arc::clone(lease), stop.clone()));
-    tokio::spawn(dead_peers::watch(Arc::clone(&open_lookup.raft), socket.to_owned(), stop.clone()));
+    tasks::spawn_lasting("ctdb-open-lookup", Arc::clone(open_lookup).run(stop.clone()));
+    tasks::spawn_lasting(
+        "ctdb-stale-records",
+        stale_records::watch(socket.to_owned(), Arc::clone(lease), stop.clone()),
+    );
+    tasks::spawn_lasting(
+        "ctdb-dead-peers",
+        dead_peers::watch(open_lookup.replica.clone(), socket.to_owned(), stop.clone()),
+    );
     let crashed_processes = Arc::clone(crashed_processes);
-    tokio::spawn(recoveries::watch(socket.to_owned(), crashed_processes, on_loss, stop.clone()));
+    tasks::spawn_lasting(
+        "ctdb-recoveries",
+        recoveries::watch(socket.to_owned(), crashed_processes, on_loss, stop.clone()),
+    );
 }
 
 /// Asks the ctdbd with this socket, on a thread that may block.

@@ -28,7 +28,7 @@ use tracing::{debug, error, info, warn};
 use super::incarnation::Incarnation;
 use super::service::SmbService;
 use crate::cluster::proposer::RequestError;
-use crate::cluster::raft::RaftNode;
+use crate::cluster::replica::Replica;
 use crate::smbd::hooks::{HookEvent, Hooks};
 use crate::steering::public_addresses::OwnAddresses;
 
@@ -93,7 +93,7 @@ struct Progress {
 /// Empties this node while it is drained, until `stop` is cancelled.
 pub(super) async fn run(
     service: Arc<SmbService>,
-    raft: Arc<RaftNode>,
+    replica: Replica,
     hooks: Arc<Hooks>,
     addresses: Arc<OwnAddresses>,
     stop: CancellationToken,
@@ -102,9 +102,9 @@ pub(super) async fn run(
     // An earlier run of this sidecar may have begun a drain that has ended since.
     let mut known_to_hooks = hooks.known_drain();
     let (mut ended, mut again_at) = (Ended::default(), Instant::now());
-    let serves = |state: &State| state.shares().any(|(_, serving)| serving.owner.node == raft.id());
+    let serves = |state: &State| state.shares().any(|(_, serving)| serving.owner.node == replica.id());
     while stop.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
-        let (drain, incarnation) = (drain_of(&raft), service.running());
+        let (drain, incarnation) = (drain_of(&replica), service.running());
         if drain.is_none() {
             addresses.withdraw(false).await;
             service.set_emptied_for(None);
@@ -134,7 +134,7 @@ pub(super) async fn run(
         }
         let Some(drain) = drain else { continue };
         // An smbd that runs is registered soon, and one that has ended is declared down.
-        if incarnation.is_none() && raft.read(|state| is_up(state, raft.id())) {
+        if incarnation.is_none() && replica.read(|state| is_up(state, replica.id())) {
             continue;
         }
         let running = incarnation.as_ref().map(|incarnation| incarnation.owner);
@@ -143,9 +143,9 @@ pub(super) async fn run(
             progress = Progress {
                 drain: Some(drain),
                 incarnation: running,
-                was_empty: !raft.read(serves)
+                was_empty: !replica.read(serves)
                     && incarnation.as_ref().is_none_or(|running| running.gate.keeps_clients_out()),
-                had_target: has_target(&raft),
+                had_target: has_target(&replica),
                 ..Progress::default()
             };
             again_at = Instant::now();
@@ -163,7 +163,7 @@ pub(super) async fn run(
                 hooks.run(&HookEvent::Draining).await && (!has_addresses || hooks.run_ctdb("disable").await);
             if !progress.is_prepared {
                 again_at = Instant::now() + AGAIN_AFTER;
-                hook_has_failed(&raft, &progress).await;
+                hook_has_failed(&replica, &progress).await;
             }
             // The drain may have ended meanwhile.
             continue;
@@ -177,24 +177,24 @@ pub(super) async fn run(
             if let Some(incarnation) = &incarnation {
                 incarnation.gate.lose_storage().await;
                 // That may have waited for a hook.
-                if drain_of(&raft) != Some(drain) {
+                if drain_of(&replica) != Some(drain) {
                     continue;
                 }
             }
             progress.is_released = hooks.run(&HookEvent::Released).await;
             if !progress.is_released {
                 again_at = Instant::now() + AGAIN_AFTER;
-                hook_has_failed(&raft, &progress).await;
+                hook_has_failed(&replica, &progress).await;
                 continue;
             }
         }
         if let Some(incarnation) = &incarnation
-            && empty(&service, incarnation, &raft, &progress).await.is_err()
+            && empty(&service, incarnation, &replica, &progress).await.is_err()
         {
             debug!("smbd has ended before its shares were released");
             continue;
         }
-        if progress.is_released && !has_clients && !raft.read(serves) {
+        if progress.is_released && !has_clients && !replica.read(serves) {
             addresses.free_all().await;
             service.set_emptied_for(Some(drain));
         }
@@ -202,8 +202,8 @@ pub(super) async fn run(
 }
 
 /// The present drain of this node: its [`drained_at`](statedb::Node::drained_at).
-fn drain_of(raft: &RaftNode) -> Option<u64> {
-    raft.read(|state| state.node(raft.id()).and_then(|node| node.drained_at))
+fn drain_of(replica: &Replica) -> Option<u64> {
+    replica.read(|state| state.node(replica.id()).and_then(|node| node.drained_at))
 }
 
 /// Whether the SMB service of a node is up.
@@ -212,9 +212,9 @@ fn is_up(state: &State, node: NodeId) -> bool {
 }
 
 /// Whether another node could serve the clients of this one.
-fn has_target(raft: &RaftNode) -> bool {
-    raft.read(|state| {
-        let mut others = state.nodes().filter(|(node, _)| *node != raft.id());
+fn has_target(replica: &Replica) -> bool {
+    replica.read(|state| {
+        let mut others = state.nodes().filter(|(node, _)| *node != replica.id());
         others.any(|(node, _)| is_up(state, node) && !state.is_drained(node))
     })
 }
@@ -230,26 +230,26 @@ async fn end(service: &SmbService, hooks: &Hooks, is_drained_again: bool, ended:
 }
 
 /// Ends the drain after a hook for it has failed, if that helps clients: this node still serves its shares.
-async fn hook_has_failed(raft: &RaftNode, progress: &Progress) {
+async fn hook_has_failed(replica: &Replica, progress: &Progress) {
     if progress.was_empty {
         warn!("a hook has failed on this drained node, and is repeated; see `holdfast events`");
     } else {
-        give_up(raft, progress, "a hook has failed").await;
+        give_up(replica, progress, "a hook has failed").await;
     }
 }
 
 /// Ends a drain of this node, which still serves its shares.
-async fn give_up(raft: &RaftNode, progress: &Progress, why: &str) {
+async fn give_up(replica: &Replica, progress: &Progress, why: &str) {
     // An operator may have ended this drain meanwhile, and begun another one.
-    raft.caught_up().await;
-    if drain_of(raft) != progress.drain {
+    replica.caught_up().await;
+    if drain_of(replica) != progress.drain {
         warn!("the drain is over already: {why}");
         return;
     }
     error!("this node ends its drain and serves its clients again: {why}; see `holdfast events`");
-    let undrained = raft.propose_until_answered(Command::UndrainNode { node: raft.id() }).await;
+    let undrained = replica.propose_until_answered(Command::UndrainNode { node: replica.id() }).await;
     if let Some((log_id, _)) = undrained {
-        raft.applied_through(log_id.index).await;
+        replica.applied_through(log_id.index).await;
     }
 }
 
@@ -257,7 +257,7 @@ async fn give_up(raft: &RaftNode, progress: &Progress, why: &str) {
 async fn empty(
     service: &SmbService,
     incarnation: &Incarnation,
-    raft: &RaftNode,
+    replica: &Replica,
     progress: &Progress,
 ) -> Result<(), RequestError> {
     let (gate, processes) = (&incarnation.gate, &incarnation.processes);
@@ -274,17 +274,17 @@ async fn empty(
         clients.truncate(CLIENTS_AT_A_TIME);
     }
     let led_elsewhere = async {
-        while raft.leading().is_some() {
+        while replica.is_leader() {
             sleep(POLL_INTERVAL).await;
         }
     };
     // If no other node can lead, this one still does.
     let _ = timeout(HAND_OVER_TIMEOUT, led_elsewhere).await;
-    if drain_of(raft) != progress.drain {
+    if drain_of(replica) != progress.drain {
         return Ok(());
     }
-    if progress.had_target && !has_target(raft) {
-        give_up(raft, progress, "no other node can serve the clients any more").await;
+    if progress.had_target && !has_target(replica) {
+        give_up(replica, progress, "no other node can serve the clients any more").await;
         return Ok(());
     }
     info!(clients = clients.len(), "this node is drained; disconnecting its clients");

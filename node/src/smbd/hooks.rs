@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
-use statedb::{ClusterVersion, Command, EventKind, HookReport, Incarnation, NodeId, ShareName, State};
+use statedb::{ClusterVersion, Command, EventKind, HookReport, Incarnation, NodeId, ShareName};
 use tokio::process;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::cluster::raft::RaftNode;
+use crate::cluster::replica::Replica;
 
 /// How long all hooks for one event may take together before clients are disconnected, or when nobody waits
 /// for them.
@@ -87,7 +87,7 @@ impl HookEvent {
 #[derive(Debug)]
 pub struct Hooks {
     dir: PathBuf,
-    raft: Arc<RaftNode>,
+    replica: Replica,
     /// The incarnation of this node's SMB service for which hooks have brought storage. Locked while they
     /// take the storage away or bring it back.
     storage: Mutex<Option<Incarnation>>,
@@ -100,10 +100,10 @@ pub struct Hooks {
 impl Hooks {
     /// The hooks in a directory, which need not exist. What must be known after a restart is in `data_dir`.
     #[must_use]
-    pub fn new(dir: PathBuf, data_dir: &Path, raft: Arc<RaftNode>) -> Self {
+    pub fn new(dir: PathBuf, data_dir: &Path, replica: Replica) -> Self {
         let has_storage = data_dir.join("has-storage");
         let storage = Mutex::new(noted(&has_storage).map(Incarnation));
-        Self { dir, raft, storage, has_storage, drained: data_dir.join("drained") }
+        Self { dir, replica, storage, has_storage, drained: data_dir.join("drained") }
     }
 
     /// Whether there are any.
@@ -173,7 +173,7 @@ impl Hooks {
         let (arguments, mut results) = (event.arguments(), Vec::new());
         for program in programs(&self.dir) {
             let result = match check_mode(&program) {
-                Ok(()) => run(&program, &arguments, deadline, self.raft.id()).await,
+                Ok(()) => run(&program, &arguments, deadline, self.replica.id()).await,
                 Err(why) => Err((why, String::new())),
             };
             let has_failed = result.is_err();
@@ -198,7 +198,7 @@ impl Hooks {
     /// False if it has failed. The result is reported as that of a hook.
     pub async fn run_ctdb(&self, command: &str) -> bool {
         let (ctdb, arguments) = (Path::new("ctdb"), [command.to_owned()]);
-        let result = run(ctdb, &arguments, Instant::now() + WITHIN, self.raft.id()).await;
+        let result = run(ctdb, &arguments, Instant::now() + WITHIN, self.replica.id()).await;
         self.report(ctdb, &arguments, result).await
     }
 
@@ -214,7 +214,7 @@ impl Hooks {
             Err((failure, output)) => (Some(failure), output),
         };
         let report = HookReport {
-            node: self.raft.id(),
+            node: self.replica.id(),
             program: program.file_name().unwrap_or_default().to_string_lossy().into(),
             event: arguments.join(" ").into(),
             failure: failure.map(Into::into),
@@ -225,8 +225,8 @@ impl Hooks {
             Some(_) => warn!(hook = %report, output = %report.output, "a hook has failed"),
         }
         let has_succeeded = report.failure.is_none();
-        if self.raft.times().version() >= ClusterVersion::DRAINS_NODES {
-            self.raft.propose_until_answered(Command::ReportHook(report)).await;
+        if self.replica.times().version() >= ClusterVersion::DRAINS_NODES {
+            self.replica.propose_until_answered(Command::ReportHook(report)).await;
         }
         has_succeeded
     }
@@ -234,10 +234,10 @@ impl Hooks {
     /// Runs the hooks for SMB services that go up or down, until `stop` is cancelled. What happened while
     /// this node was away is left out: a hook could end a server that works again.
     pub async fn follow_nodes(self: Arc<Self>, stop: CancellationToken) {
-        if stop.run_until_cancelled(self.raft.caught_up()).await.is_none() {
+        if stop.run_until_cancelled(self.replica.caught_up()).await.is_none() {
             return;
         }
-        let mut events = self.raft.events().subscribe(self.raft.read(State::next_event));
+        let mut events = self.replica.events();
         while stop.run_until_cancelled(sleep(READ_INTERVAL)).await.is_some() {
             let read = match stop.run_until_cancelled(events.read()).await {
                 Some(Ok(read)) => read,

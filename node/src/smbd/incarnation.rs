@@ -24,7 +24,7 @@ use super::refused::Refused;
 use super::tree_connects::TreeConnect;
 use super::tree_connects::gate::{Gate, GateDecision, HELD_MAX};
 use super::unconnected_processes::UnconnectedProcesses;
-use crate::api::history::Found;
+use crate::history::opens::Found;
 
 /// How long the other processes may take to exit when the whole service is dying. They get their signals
 /// within microseconds, and the last one exits within milliseconds.
@@ -136,8 +136,8 @@ impl Incarnation {
                         Reply::Proceed
                     }
                 };
-                let found = opens.raft.read(|state| Found::from(state.open(open)));
-                opens.raft.history().asked(open, connection.client_address(), found);
+                let found = opens.replica.read(|state| Found::from(state.open(open)));
+                opens.smbd.history.opens.asked(open, connection.client_address(), found);
                 return Ok(reply);
             }
             ShimRequest::BeforeTreeConnect => {

@@ -26,7 +26,8 @@ use super::key_filter::KeyFilter;
 use super::processes::{has_lost_client, is_ending_or_killed};
 use super::refused::Refused;
 use crate::cluster::proposer::{Decided, Proposer, RequestError};
-use crate::cluster::raft::{RaftNode, StateChange};
+use crate::cluster::raft::StateChange;
+use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
 
 pub use self::index::{LocalOpen, OpenIndex};
@@ -42,7 +43,7 @@ pub(super) const UNKNOWN_PROCESS: u32 = 0;
 #[derive(Debug)]
 pub struct LocalOpens {
     pub(super) proposer: Arc<Proposer>,
-    pub(super) raft: Arc<RaftNode>,
+    pub(super) replica: Replica,
     pub(super) smbd: Arc<SmbdSetup>,
     pub(super) key_filter: Arc<KeyFilter>,
     index: SyncMutex<OpenIndex>,
@@ -56,7 +57,7 @@ impl LocalOpens {
     #[must_use]
     pub fn new(
         proposer: Arc<Proposer>,
-        raft: Arc<RaftNode>,
+        replica: Replica,
         smbd: Arc<SmbdSetup>,
         key_filter: Arc<KeyFilter>,
         opens: Vec<Open>,
@@ -72,7 +73,7 @@ impl LocalOpens {
         }
         let stripes = std::array::from_fn(|_| Arc::default());
         let (index, group_commit) = (SyncMutex::new(index), GroupCommit::default());
-        Self { proposer, raft, smbd, key_filter, index, stripes, group_commit }
+        Self { proposer, replica, smbd, key_filter, index, stripes, group_commit }
     }
 
     /// Makes one of the frequent requests, for a CREATE, a LOCK or a CLOSE, and waits for its decision. It
@@ -96,7 +97,7 @@ impl LocalOpens {
     /// Whether a process serves an open whose changes are not on stable storage, as far as the cluster knows.
     pub(super) fn has_dirty_opens(&self, process: u32) -> bool {
         let served = self.index().of_process(process);
-        self.raft.read(|state| {
+        self.replica.read(|state| {
             served.iter().filter_map(|id| state.open(*id)).any(|open| open.description.is_dirty())
         })
     }
@@ -143,7 +144,7 @@ impl LocalOpens {
     pub fn forget_moved(&self, opens: impl Iterator<Item = DurableFileId>) {
         let me = Some(self.proposer.owner());
         for id in opens {
-            let holder = self.raft.read(|state| state.open(id).and_then(Open::holder));
+            let holder = self.replica.read(|state| state.open(id).and_then(Open::holder));
             let mut index = self.index();
             if holder != me && index.get(id).is_some_and(|local| local.process.is_none()) {
                 index.remove(id);
@@ -154,7 +155,7 @@ impl LocalOpens {
     /// Forgets disconnected opens that the cluster has closed, until the incarnation is over. `smbd` does not
     /// report the end of an open that has expired.
     pub async fn forget_closed(self: Arc<Self>) {
-        let mut changes = self.raft.state_changes();
+        let mut changes = self.replica.state_changes();
         let ended = self.proposer.ended().clone();
         while let Some(change) = ended.run_until_cancelled(changes.recv()).await {
             let changed: Vec<_> = match change.as_deref() {
@@ -167,7 +168,7 @@ impl LocalOpens {
                 |id: &DurableFileId| index.get(*id).is_some_and(|local| local.process.is_none());
             let disconnected: Vec<_> = changed.into_iter().filter(is_disconnected).collect();
             if !disconnected.is_empty() {
-                self.raft.read(|state| {
+                self.replica.read(|state| {
                     for id in disconnected.into_iter().filter(|id| state.open(*id).is_none()) {
                         index.remove(id);
                     }
@@ -181,7 +182,7 @@ impl LocalOpens {
     /// those for which `is_meant` is true are copied.
     pub(super) fn others_sharing(&self, record: SharedRecord, is_meant: impl Fn(&Open) -> bool) -> Vec<Open> {
         let (owner, is_common) = (self.proposer.owner(), self.smbd.topology.shares_records());
-        let mut others: Vec<Open> = self.raft.read(|state| {
+        let mut others: Vec<Open> = self.replica.read(|state| {
             let concerns = |open: &&Open| match is_common {
                 true => open.arbiter == Arbiter::SmbCluster,
                 false => open.holder().is_none() && state.serves_files_of(owner, &open.description.share),
@@ -212,7 +213,8 @@ impl LocalOpens {
             match self.update(vec![(local.committed, description.clone())]).await {
                 Ok(()) => return Ok(LocalOpen::committed(description, local.process)),
                 Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => {
-                    let known = self.raft.read(|state| state.open(id).map(|open| open.description.clone()));
+                    let known =
+                        self.replica.read(|state| state.open(id).map(|open| open.description.clone()));
                     let gone = Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id)));
                     local = LocalOpen::committed(known.ok_or(gone)?, local.process);
                 }
@@ -255,13 +257,13 @@ impl LocalOpens {
         if outcome == Outcome::Updated {
             return Ok(());
         }
-        self.raft.applied_through(log_id.index).await;
+        self.replica.applied_through(log_id.index).await;
         Err(Refused::Rejected(outcome))
     }
 
     /// Takes an open from the replicated state after another node has changed it or taken it over.
     pub(super) fn refresh(&self, id: DurableFileId) {
-        let known = self.raft.read(|state| state.open(id).cloned());
+        let known = self.replica.read(|state| state.open(id).cloned());
         let mut index = self.index();
         let process = index.get(id).and_then(|local| local.process);
         match known {

@@ -24,8 +24,6 @@ pub struct Problems {
     seen: Mutex<Vec<(String, Instant)>>,
     /// The current problems of single shares.
     in_shares: Mutex<ShareProblems>,
-    /// What keeps the links of the DFS namespace from being right. Handles are protected all the same.
-    of_dfs: Mutex<Vec<String>>,
 }
 
 impl Problems {
@@ -57,23 +55,6 @@ impl Problems {
             .filter(|problem| !is_known(problem))
             .for_each(|problem| warn!("{problem}"));
         *before = problems;
-    }
-
-    /// Replaces the problems of the DFS namespace, a sentence for each, and logs the new ones.
-    pub fn set_dfs_problems(&self, problems: Vec<String>) {
-        let mut before = self.of_dfs();
-        problems.iter().filter(|problem| !before.contains(problem)).for_each(|problem| warn!("{problem}"));
-        *before = problems;
-    }
-
-    /// The problems of the DFS namespace. They are not in [`Problems::list`].
-    #[must_use]
-    pub fn dfs_problems(&self) -> Vec<String> {
-        self.of_dfs().clone()
-    }
-
-    fn of_dfs(&self) -> MutexGuard<'_, Vec<String>> {
-        self.of_dfs.lock().expect("no holder of this lock can panic")
     }
 
     /// The number of shares that are not protected because of their options.

@@ -14,6 +14,8 @@ use std::sync::{Arc, Mutex as SyncMutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use frame::{NodeSlot, PageWriter, Reply, TdbError};
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
 use samba::databases::{LocalDatabases, NonDurableOpen};
 use statedb::{Instance, NodeId, NodeState, Owner, State};
 use tokio::net::{UnixListener, UnixStream};
@@ -41,14 +43,17 @@ use super::tree_connects::gate::Gate;
 use super::unconnected_processes::UnconnectedProcesses;
 use super::{ctdb, drain, storage, unprotected};
 use crate::cluster::proposer::Proposer;
-use crate::cluster::raft::RaftNode;
-use crate::cluster::registration::{self, Registered};
+use crate::cluster::registration::Registered;
+use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
-use crate::config::{Config, SambaConfig};
+use crate::history::History;
+use crate::smbd::config::SambaConfig;
 use crate::smbd::hooks::Hooks;
 use crate::steering::public_addresses::OwnAddresses;
 use crate::support::error_chain::chain;
+use crate::support::metrics::gauge;
 use crate::support::os;
+use crate::support::tasks;
 
 /// Pause after a connection could not be accepted.
 const ACCEPT_RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -82,10 +87,40 @@ const PENDING_HELLO_MAX: usize = 256;
 /// The directory, inside the private directory, that records the tree connects of each process.
 const TREE_CONNECTS_DIR: &str = "tree-connects";
 
+/// What the SMB service gets from the rest of the sidecar.
+#[derive(Clone, Debug)]
+pub struct Context {
+    /// The replicated state.
+    pub replica: Replica,
+    /// How long `smbd` may serve.
+    pub lease: Arc<ServiceLease>,
+    /// Gets the reclaim attempts at this node, and its steps in a failover.
+    pub history: Arc<History>,
+    /// The programs of the administrator.
+    pub hooks: Arc<Hooks>,
+    /// Gets what keeps `smbd` unprotected.
+    pub problems: Arc<Problems>,
+    /// Gets how long each request of `smbd` waits, in seconds.
+    pub waits: Histogram,
+    /// The position of this node among the ids of the cluster, which chooses its range of persistent ids.
+    pub slot: u8,
+}
+
+impl Context {
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let help = "0 if an smbd runs on this node that Holdfast does not protect";
+        registry.register("smbd_protected", help, gauge(!self.problems.are_of_smbd()));
+        let help = "Shares in use on this node that are not protected because of their options in smb.conf";
+        registry.register("unprotected_shares", help, gauge(self.problems.unprotected_shares()));
+        let help = "How long smbd waits for a response of this sidecar. Tree connects and reclaims may be held for seconds";
+        registry.register("smbd_wait_seconds", help, self.waits.clone());
+    }
+}
+
 /// The SMB service of this node.
 #[derive(Debug)]
 pub struct SmbService {
-    raft: Arc<RaftNode>,
+    replica: Replica,
     lease: Arc<ServiceLease>,
     key_filter: Arc<KeyFilter>,
     reconciled: Reconciled,
@@ -106,6 +141,7 @@ pub struct SmbService {
     ended: SyncMutex<BTreeSet<Instance>>,
     problems: Arc<Problems>,
     hooks: Arc<Hooks>,
+    waits: Histogram,
     run_dir: PathBuf,
     /// See [`SambaConfig::end_unprotected_smbd`].
     end_unprotected_smbd: bool,
@@ -120,17 +156,14 @@ impl SmbService {
     ///
     /// If this Samba cannot be served. The error says what to change.
     pub async fn prepare(
-        config: &Config,
         samba: &SambaConfig,
-        raft: Arc<RaftNode>,
-        lease: Arc<ServiceLease>,
-        problems: Arc<Problems>,
-        hooks: Arc<Hooks>,
+        context: Context,
         stop: &CancellationToken,
     ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
+        let Context { replica, lease, history, hooks, problems, waits, slot } = context;
         // smbd may answer slowly. Other tasks of this thread, such as Raft's, must not wait for it.
         let (of_samba, reported) = (samba.clone(), Arc::clone(&problems));
-        let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, reported)).await?);
+        let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, reported, history)).await?);
         let was_open = frame::make_private_dir(&samba.run_dir).map_err(|source| SmbServiceError::RunDir {
             operation: "make a private directory in",
             path: samba.run_dir.clone(),
@@ -140,7 +173,7 @@ impl SmbService {
             warn!(run_dir = %samba.run_dir.display(), "other users could enter the directory {} in the run directory; its permissions are corrected", frame::PRIVATE_DIR);
         }
         let run_dir_lock = lock_run_dir(&samba.run_dir)?;
-        let self_fence_after = raft.times().now().self_fence_after();
+        let self_fence_after = replica.times().now().self_fence_after();
         let limits = frame::Limits {
             // Often enough that a thread which gets no processor for most of a lease does not end its
             // process, and seldom enough for a thousand processes. At the end of a shorter lease the shim
@@ -157,16 +190,15 @@ impl SmbService {
         let key_filter = KeyFilter::new(page);
         // Nodes that share their records search one database for free ids.
         if !smbd.topology.shares_records() {
-            let slot =
-                NodeSlot::new(config.slot()).expect("a configuration has no more nodes than there are slots");
+            let slot = NodeSlot::new(slot).expect("a configuration has no more nodes than there are slots");
             key_filter.set_allocator(slot, &samba::allocator::in_use_record(smbd.layout))?;
         }
         let key_filter = Arc::new(key_filter);
-        let node = NodeId(config.node.id);
+        let node = replica.id();
         let crashed_processes = Arc::new(CrashedProcesses::default());
         let proposer = watch::Sender::default();
         let reconciler = Reconciler::new(
-            Arc::clone(&raft),
+            replica.clone(),
             Arc::clone(&key_filter),
             Arc::clone(&lease),
             Arc::clone(&crashed_processes),
@@ -174,16 +206,16 @@ impl SmbService {
             proposer.subscribe(),
         );
         // The reconciler is subscribed already, so it learns of every later change.
-        let (opens, tracking) = (raft.read(State::copy_opens), Arc::clone(&key_filter));
+        let (opens, tracking) = (replica.read(State::copy_opens), Arc::clone(&key_filter));
         os::run_blocking(move || tracking.replace_all(opens.iter().map(|open| &open.description))).await;
         let listener = listen(&samba.run_dir.join(frame::SOCKET_FILE))?;
         let (reconciled, found) = (reconciler.reconciled(), reconciler.found());
-        tokio::spawn(reconciler.run(stop.clone()));
+        tasks::spawn_lasting("reconciler", reconciler.run(stop.clone()));
         let open_lookup = smbd.topology.shares_records().then(|| {
-            Arc::new(OpenLookup::new(Arc::clone(&raft), node, Arc::clone(&key_filter), reconciled.clone()))
+            Arc::new(OpenLookup::new(replica.clone(), node, Arc::clone(&key_filter), reconciled.clone()))
         });
         let service = Self {
-            raft,
+            replica,
             lease,
             key_filter,
             reconciled,
@@ -198,6 +230,7 @@ impl SmbService {
             ended: SyncMutex::default(),
             problems,
             hooks,
+            waits,
             run_dir: samba.run_dir.clone(),
             end_unprotected_smbd: samba.end_unprotected_smbd,
             _run_dir_lock: run_dir_lock,
@@ -212,23 +245,29 @@ impl SmbService {
         addresses: Arc<OwnAddresses>,
         stop: CancellationToken,
     ) {
-        tokio::spawn(Arc::clone(&self).end_unclaimed_lease());
-        tokio::spawn(drain::run(
-            Arc::clone(&self),
-            Arc::clone(&self.raft),
-            Arc::clone(&self.hooks),
-            addresses,
-            stop.clone(),
-        ));
-        tokio::spawn(storage::run(Arc::clone(&self), Arc::clone(&self.hooks), stop.clone()));
+        tasks::spawn("unclaimed-lease", Arc::clone(&self).end_unclaimed_lease());
+        tasks::spawn_lasting(
+            "drain",
+            drain::run(
+                Arc::clone(&self),
+                self.replica.clone(),
+                Arc::clone(&self.hooks),
+                addresses,
+                stop.clone(),
+            ),
+        );
+        tasks::spawn_lasting(
+            "storage-hooks",
+            storage::run(Arc::clone(&self), Arc::clone(&self.hooks), stop.clone()),
+        );
         if let (Some(socket), Some(open_lookup)) = (self.smbd.topology.ctdbd_socket(), &self.open_lookup) {
             let service = Arc::clone(&self);
             let on_loss = move |loss| service.end_without_databases(loss);
             ctdb::start(socket, open_lookup, &self.lease, &self.crashed_processes, on_loss, &stop);
         }
         if self.smbd.shares.protect_any() {
-            tokio::spawn(Arc::clone(&self).watch_for_unprotected(stop.clone()));
-            tokio::spawn(Arc::clone(&self.smbd.shares).watch(stop.clone()));
+            tasks::spawn_lasting("unprotected-smbd", Arc::clone(&self).watch_for_unprotected(stop.clone()));
+            tasks::spawn_lasting("watch-smb-conf", Arc::clone(&self.smbd.shares).watch(stop.clone()));
         }
         let pending_hello = Arc::new(Semaphore::new(PENDING_HELLO_MAX));
         let accept = async || {
@@ -243,7 +282,7 @@ impl SmbService {
             match accepted {
                 Ok((stream, _)) => {
                     let service = Arc::clone(&self);
-                    tokio::spawn(async move {
+                    tasks::spawn("smbd-connection", async move {
                         if let Err(error) = service.serve(stream, permit).await {
                             warn!(error = %chain(&error), "closing a connection of smbd");
                         }
@@ -282,7 +321,7 @@ impl SmbService {
                 Err(_) => true,
             },
         };
-        let was_protected = || self.raft.read(|state| state.node(self.node).is_some());
+        let was_protected = || self.replica.read(|state| state.node(self.node).is_some());
         watch.run(was_protected, &self.problems, stop).await;
     }
 
@@ -305,7 +344,7 @@ impl SmbService {
     }
 
     async fn read_non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
-        match with_databases(&self.smbd, &self.raft, &self.key_filter, LocalDatabases::non_durable_opens)
+        match with_databases(&self.smbd, &self.replica, &self.key_filter, LocalDatabases::non_durable_opens)
             .await?
         {
             Ok(mut opens) => {
@@ -361,7 +400,7 @@ impl SmbService {
             // The next one is registered after its end.
             Ok(Some(_)) => true,
             // After a restart of this sidecar, it may not have connected yet.
-            Ok(None) => !self.raft.read(|state| state.is_up(owner)),
+            Ok(None) => !self.replica.read(|state| state.is_up(owner)),
             Err(_) => false,
         }
     }
@@ -436,7 +475,7 @@ impl SmbService {
         connection.reply(&Reply::Welcome).await?;
         drop(pending_hello);
         incarnation.unconnected.connected(pid);
-        let served = answer_questions(&incarnation, &mut connection).await;
+        let served = answer_questions(&incarnation, &mut connection, &self.waits).await;
         incarnation.unconnected.closed(pid);
         // The last request may have been decided after the process exited, which leaves an open without a
         // process. If the process is still exiting, its records are still those of a living process; its exit
@@ -495,10 +534,10 @@ impl SmbService {
             return Ok(None);
         }
         self.smbd.check_layout_of(&hello.samba_version)?;
-        let known = self.raft.read(|state| state.node(self.node).map(|node| (node.instance, node.state)));
+        let known = self.replica.read(|state| state.node(self.node).map(|node| (node.instance, node.state)));
         let reattaches = known == Some((instance, NodeState::Up));
         // No lease that a process may still hold is longer.
-        let fenced_within = self.raft.times().now().node_down_after();
+        let fenced_within = self.replica.times().now().node_down_after();
         match current.take() {
             Some(before) => {
                 self.mark_ended(&before);
@@ -528,21 +567,21 @@ impl SmbService {
                 return None;
             }
         };
-        let Some(registered) =
-            registration::register(&self.raft, self.node, instance, self.smbd.topology.arbiter()).await
-        else {
+        let Some(registered) = self.replica.register(instance, self.smbd.topology.arbiter()).await else {
             self.remember_ended(instance);
             return None;
         };
         let Registered { owner, proposer, ended } = registered;
-        let mine = self.raft.opens_of(owner).await;
+        let mine = self.replica.opens_of(owner).await;
         info!(incarnation = %owner.incarnation, opens = mine.len(), "smbd is registered");
         // After a restart of this sidecar there may be hundreds of thousands of opens, and other tasks need
         // this thread.
         let opens = {
-            let (proposer, raft) = (Arc::clone(&proposer), Arc::clone(&self.raft));
+            let (proposer, replica) = (Arc::clone(&proposer), self.replica.clone());
             let (smbd, key_filter) = (Arc::clone(&self.smbd), Arc::clone(&self.key_filter));
-            Arc::new(os::run_blocking(move || LocalOpens::new(proposer, raft, smbd, key_filter, mine)).await)
+            Arc::new(
+                os::run_blocking(move || LocalOpens::new(proposer, replica, smbd, key_filter, mine)).await,
+            )
         };
         let gate = Arc::new(Gate::new(
             Arc::clone(&opens),
@@ -572,7 +611,7 @@ impl SmbService {
         if let Some(open_lookup) = &self.open_lookup {
             open_lookup.begin(main_process, opens);
         }
-        tokio::spawn(Arc::clone(&incarnation.opens).forget_closed());
+        tasks::spawn("forget-closed", Arc::clone(&incarnation.opens).forget_closed());
         self.proposer.send_replace(Some(proposer));
         self.lease.begin(owner);
         let mut until = self.lease.until();
@@ -585,8 +624,8 @@ impl SmbService {
         if let Err(error) = self.watch_process(&incarnation, main_process) {
             warn!(main_process, %error, "the main process of smbd has already exited");
         }
-        tokio::spawn(Arc::clone(self).learn_processes(Arc::clone(&incarnation)));
-        tokio::spawn(Arc::clone(self).watch_until_end(Arc::clone(&incarnation)));
+        tasks::spawn("learn-processes", Arc::clone(self).learn_processes(Arc::clone(&incarnation)));
+        tasks::spawn("incarnation", Arc::clone(self).watch_until_end(Arc::clone(&incarnation)));
         Some(incarnation)
     }
 
@@ -634,14 +673,14 @@ impl SmbService {
                 warn!(incarnation = %owner.incarnation, "{why}; declaring this node down");
                 self.mark_ended(&incarnation);
                 // No process is left that could serve clients, so there is no lease to wait for.
-                registration::declare_down(&self.raft, owner).await;
+                self.replica.declare_down(owner).await;
             }
             () = incarnation.processes.children_hang(NEXT_CHILD_EXIT_TIMEOUT) => {
                 let left = incarnation.processes.ids();
                 warn!(incarnation = %owner.incarnation, ?left, "the main process of smbd has exited, but these children have not; killing them");
                 self.mark_ended(&incarnation);
-                incarnation.end_processes(self.raft.times().now().node_down_after()).await;
-                registration::declare_down(&self.raft, owner).await;
+                incarnation.end_processes(self.replica.times().now().node_down_after()).await;
+                self.replica.declare_down(owner).await;
             }
             () = incarnation.ended.cancelled() => {
                 self.mark_ended(&incarnation);
@@ -656,7 +695,7 @@ impl SmbService {
         match until.filter(|until| until.left().is_zero()) {
             // The lease counts from the moment at which a majority was last heard.
             Some(until) => {
-                let silence = self.raft.times().now().self_fence_after() + until.elapsed();
+                let silence = self.replica.times().now().self_fence_after() + until.elapsed();
                 format!("smbd was ended by its fence: no majority was reached for {} ms", silence.as_millis())
             }
             None => "the last smbd process has exited".to_owned(),
@@ -672,7 +711,7 @@ impl SmbService {
     fn watch_process(self: &Arc<Self>, incarnation: &Arc<Incarnation>, pid: u32) -> io::Result<()> {
         let Some(ended) = incarnation.processes.watch(pid)? else { return Ok(()) };
         let incarnation = Arc::clone(incarnation);
-        tokio::spawn(async move {
+        tasks::spawn("smbd-process", async move {
             ended.await;
             incarnation.process_has_ended(pid).await;
         });
@@ -692,11 +731,12 @@ impl SmbService {
 async fn answer_questions(
     incarnation: &Incarnation,
     connection: &mut SmbdConnection,
+    waits: &Histogram,
 ) -> Result<(), ConnectionError> {
     while let Some(question) = connection.next_question().await? {
         let asked_at = Instant::now();
         let decision = incarnation.decide(question, connection).await?;
-        incarnation.opens.raft.measured().smbd_wait.add(asked_at.elapsed());
+        waits.observe(asked_at.elapsed().as_secs_f64());
         connection.answer(decision).await?;
     }
     Ok(())

@@ -13,30 +13,34 @@ pub(crate) mod order;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use samba::config::SambaConfig;
 use statedb::{NodeId, NodeState, ShareName, State};
-use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use self::config::{DfsConfig, DfsLink};
 use self::order::{Services, Target};
-use crate::cluster::raft::RaftNode;
-use crate::config::Config;
-use crate::smbd::problems::Problems;
+use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
-
-/// How often to check whether services have changed. Until then, clients try the next target themselves.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+use crate::support::health_warning::HealthWarning;
+use crate::support::os;
 
 /// How often to check the links themselves. An administrator may have removed one.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The bits of a file mode that let others than the owner write.
 const WRITE_OF_OTHERS: u32 = 0o022;
+
+/// Where the namespace of a node is defined.
+#[derive(Clone, Debug)]
+pub(crate) struct DfsSource {
+    pub(crate) config: DfsConfig,
+    pub(crate) testparm: PathBuf,
+    pub(crate) smb_conf: PathBuf,
+    pub(crate) node: u64,
+}
 
 /// The DFS namespace of this node.
 #[derive(Clone, Debug)]
@@ -58,23 +62,17 @@ pub(crate) struct Link<'a> {
 }
 
 impl Namespace {
-    /// The namespace in this configuration, whose directory `smb.conf` names. `None` if it has none. Blocks
-    /// for at most ten seconds.
+    /// Finds the directory of a namespace in `smb.conf`. Blocks for at most ten seconds.
     ///
     /// # Errors
     ///
     /// All problems, a sentence for each.
-    pub(crate) fn of(config: &Config) -> Option<Result<Self, Vec<String>>> {
-        let samba = config.samba.as_ref()?;
-        let dfs = samba.dfs.as_ref()?;
-        let conf = SambaConfig::read(&samba.testparm, &samba.smb_conf);
-        let conf = conf.map_err(|error| vec![chain(&error).to_string()]);
-        let namespace = conf.and_then(|conf| root(dfs, &conf)).map(|directory| Self {
-            config: dfs.clone(),
-            site: dfs.site_of_node(config.node.id).to_owned(),
-            directory,
-        });
-        Some(namespace)
+    pub(crate) fn read(source: DfsSource) -> Result<Self, Vec<String>> {
+        let DfsSource { config, testparm, smb_conf, node } = source;
+        let conf =
+            SambaConfig::read(&testparm, &smb_conf).map_err(|error| vec![chain(&error).to_string()])?;
+        let (directory, site) = (root(&config, &conf)?, config.site_of_node(node).to_owned());
+        Ok(Self { config, site, directory })
     }
 
     /// All links that lead anywhere from this site, with their targets in order.
@@ -158,38 +156,22 @@ impl Services {
     }
 }
 
-/// Maintains the links until `stop` is cancelled. What prevents that is among the warnings of this node.
-pub(crate) async fn run(
-    config: Arc<Config>,
-    raft: Arc<RaftNode>,
-    problems: Arc<Problems>,
-    stop: CancellationToken,
-) {
+/// Maintains the links for ever. `warning` gets what prevents that.
+pub(crate) async fn run(source: DfsSource, replica: &Replica, warning: &HealthWarning) {
     let namespace = loop {
-        let config = Arc::clone(&config);
-        match tokio::task::spawn_blocking(move || Namespace::of(&config)).await {
-            Ok(Some(Ok(namespace))) => break namespace,
-            Ok(Some(Err(found))) => problems.set_dfs_problems(found),
-            // There is no namespace, or this process ends.
-            Ok(None) | Err(_) => return,
+        let source = source.clone();
+        match os::run_blocking(move || Namespace::read(source)).await {
+            Ok(namespace) => break namespace,
+            Err(problems) => warning.set(problems),
         }
-        if stop.run_until_cancelled(sleep(LINK_CHECK_INTERVAL)).await.is_none() {
-            return;
-        }
+        sleep(LINK_CHECK_INTERVAL).await;
     };
-    let mut done: Option<(Services, Instant)> = None;
-    while stop.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
-        let services = raft.read(|state| Services::in_state(state, &namespace.config));
-        let is_done =
-            |(known, at): &(Services, Instant)| *known == services && at.elapsed() < LINK_CHECK_INTERVAL;
-        if done.as_ref().is_some_and(is_done) {
-            continue;
-        }
+    let read = |state: &State| Services::in_state(state, &namespace.config);
+    loop {
+        let services = replica.read(read);
         // On another thread, because the file system may hang.
         let (namespace, current) = (namespace.clone(), services.clone());
-        let update = tokio::task::spawn_blocking(move || namespace.update(&current));
-        let Ok(found) = update.await else { return };
-        problems.set_dfs_problems(found);
-        done = Some((services, Instant::now()));
+        warning.set(os::run_blocking(move || namespace.update(&current)).await);
+        let _ = timeout(LINK_CHECK_INTERVAL, replica.changed(&services, read)).await;
     }
 }

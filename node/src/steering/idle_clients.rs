@@ -27,12 +27,13 @@ mod tickle;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
 use proto::WireError;
 use proto::pb::raft::v1::ConnectedClients;
 use statedb::NodeId;
@@ -42,7 +43,7 @@ use tracing::{debug, info};
 use self::arrivals::Arrivals;
 use self::connection::Connection;
 use self::own_clients::OwnClients;
-use crate::cluster::raft::RaftNode;
+use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
 use crate::support::health_warning::HealthWarning;
 use crate::support::tcp_table::{TcpCounters, TcpTable, sockets_of};
@@ -67,9 +68,9 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(5 * 60);
 pub struct IdleClients {
     /// The newest list of each other node, and when it came.
     lists: Mutex<BTreeMap<NodeId, (Instant, Vec<Connection>)>>,
-    told: AtomicU64,
+    told: Counter,
     /// Why this process cannot send tickle ACKs. Not known before it knows any clients.
-    obstacle: HealthWarning,
+    warning: HealthWarning,
 }
 
 impl IdleClients {
@@ -85,26 +86,19 @@ impl IdleClients {
         Ok(())
     }
 
-    /// How many clients of other nodes this one has told to reconnect.
-    #[must_use]
-    pub fn told(&self) -> &AtomicU64 {
-        &self.told
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let help = "Clients of other nodes that this node has sent a tickle ACK, because their server's address has moved here";
+        registry.register("clients_told_to_reconnect", help, self.told.clone());
     }
 
-    /// Why the clients of other nodes could not be told to reconnect, in one sentence. `None` if they could.
-    #[must_use]
-    pub fn obstacle(&self) -> Option<String> {
-        self.obstacle.get()
+    /// Why the clients of other nodes could not be told to reconnect.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.warning.get()
     }
 
     /// Tells the other nodes which clients this one has, and tells clients to reconnect whose address has
     /// moved here, until `stop` is cancelled.
-    pub async fn run(
-        self: Arc<Self>,
-        raft: Arc<RaftNode>,
-        lease: Arc<ServiceLease>,
-        stop: CancellationToken,
-    ) {
+    pub async fn run(self: Arc<Self>, replica: Replica, lease: Arc<ServiceLease>, stop: CancellationToken) {
         let (mut machine, mut listed) = (Machine::default(), BTreeMap::new());
         while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
             let (clients, smb_server) = (Arc::clone(&self), lease.main_process());
@@ -117,7 +111,7 @@ impl IdleClients {
             // It only fails at the end of the runtime.
             let Ok(looked) = looked.await else { return };
             machine = looked;
-            list_to_others(&raft, machine.own.list(), &mut listed).await;
+            list_to_others(&replica, machine.own.list(), &mut listed).await;
         }
     }
 
@@ -127,7 +121,7 @@ impl IdleClients {
 
     /// Tells the clients of these connections to reconnect.
     fn tell(&self, lost: &BTreeSet<Connection>) {
-        self.obstacle.set(tickle::send(lost).err().map(|error| {
+        self.warning.set(tickle::send(lost).err().map(|error| {
             format!(
                 "clients that are idle when their server dies are not told to reconnect, and may lose their handles: this sidecar may not send the packets for that ({error}); give it the capability CAP_NET_RAW"
             )
@@ -139,15 +133,14 @@ impl IdleClients {
 type Listed = BTreeMap<NodeId, (Arc<Vec<ConnectedClients>>, Instant)>;
 
 /// Sends the list of this node's clients to each peer that does not have it.
-async fn list_to_others(raft: &RaftNode, list: &Arc<Vec<ConnectedClients>>, listed: &mut Listed) {
+async fn list_to_others(replica: &Replica, list: &Arc<Vec<ConnectedClients>>, listed: &mut Listed) {
     let needs_it = |peer: &NodeId| match listed.get(peer) {
         None => !list.is_empty(),
         Some((known, _)) if !Arc::ptr_eq(known, list) => true,
         Some((_, since)) => !list.is_empty() && since.elapsed() >= LIST_AGAIN_AFTER,
     };
-    let heard = raft.liveness().peers().into_iter().filter(|peer| peer.is_reachable).map(|peer| peer.node);
-    let told: Vec<_> = heard.filter(needs_it).collect();
-    let telling = told.iter().map(|peer| raft.list_clients_to(*peer, list.to_vec()));
+    let told: Vec<_> = replica.peers().reachable().filter(needs_it).collect();
+    let telling = told.iter().map(|peer| replica.peers().list_clients_to(*peer, list.to_vec()));
     for (peer, has_it) in told.iter().zip(futures::future::join_all(telling).await) {
         if has_it {
             listed.insert(*peer, (Arc::clone(list), Instant::now()));
@@ -227,7 +220,7 @@ impl Machine {
                 clients = new,
                 "an address of another node has moved here; its clients are told to reconnect"
             );
-            clients.told.fetch_add(new, Ordering::Relaxed);
+            clients.told.inc_by(new);
         }
         Ok(())
     }

@@ -32,6 +32,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use prometheus_client::registry::Registry;
 use statedb::{Arbiter, ClusterVersion, Command, NodeState, Owner, ShareName, State};
 use tokio::select;
 use tokio::sync::Mutex;
@@ -43,10 +44,11 @@ use tracing::{debug, info};
 pub use self::config::PublicAddressConfig;
 use self::config::{AddressGroup, key};
 use self::interface::Interface;
-use crate::cluster::raft::RaftNode;
+use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
 use crate::steering::idle_clients;
 use crate::support::health_warning::HealthWarning;
+use crate::support::metrics::gauge;
 
 /// How often a node looks which addresses it has and which are free. Clients wait for it after a death.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -84,9 +86,9 @@ pub struct OwnAddresses {
     /// Whether `smb::drain` gives the addresses away. Otherwise the SMB server disconnects its clients
     /// itself, at any time.
     has_samba: bool,
-    raft: Arc<RaftNode>,
+    replica: Replica,
     lease: Arc<ServiceLease>,
-    obstacle: HealthWarning,
+    warning: HealthWarning,
     machine: Mutex<Machine>,
 }
 
@@ -129,30 +131,27 @@ impl OwnAddresses {
     pub fn new(
         configured: Vec<PublicAddressConfig>,
         has_samba: bool,
-        raft: Arc<RaftNode>,
+        replica: Replica,
         lease: Arc<ServiceLease>,
     ) -> Self {
-        let (obstacle, machine) = Default::default();
-        Self { configured, has_samba, raft, lease, obstacle, machine }
+        let (warning, machine) = Default::default();
+        Self { configured, has_samba, replica, lease, warning, machine }
     }
 
-    /// Why an address cannot be used here, in one sentence.
-    #[must_use]
-    pub fn obstacle(&self) -> Option<String> {
-        self.obstacle.get()
+    /// Why an address cannot be used here.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.warning.get()
     }
 
-    /// How many public addresses this node has.
-    #[must_use]
-    pub fn count(&self) -> usize {
-        self.own().len()
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        registry.register("public_addresses", "Public addresses that this node has", gauge(self.own().len()));
     }
 
     /// Gives this machine the addresses of its SMB service, takes away the others, and takes free ones, until
     /// `stop` is cancelled. The addresses stay for some seconds then, so that this process can be restarted.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         if self.configured.is_empty() {
-            return;
+            return stop.cancelled().await;
         }
         select! {
             () = self.keep_up_to_date(stop) => {}
@@ -177,7 +176,7 @@ impl OwnAddresses {
     fn own(&self) -> BTreeSet<IpAddr> {
         let Some(own) = self.serving() else { return BTreeSet::new() };
         let addresses = self.configured.iter().map(|address| address.address);
-        self.raft.read(|state| addresses.filter(|address| owner_of(state, address) == Some(own)).collect())
+        self.replica.read(|state| addresses.filter(|address| owner_of(state, address) == Some(own)).collect())
     }
 
     /// Removes the addresses of this node from the machine, or brings them back. They still belong to this
@@ -193,7 +192,7 @@ impl OwnAddresses {
     /// Lets other nodes take the addresses of this one. It must not serve any share.
     pub(crate) async fn free_all(&self) {
         let Some(own) = self.serving() else { return };
-        let had: Vec<_> = self.raft.read(|state| {
+        let had: Vec<_> = self.replica.read(|state| {
             let had = state.public_addresses().filter(|(_, owner)| *owner == own);
             had.map(|(address, _)| address.clone()).collect()
         });
@@ -212,8 +211,8 @@ impl OwnAddresses {
 
     async fn propose(&self, command: Command) {
         let applied = async {
-            let (log_id, _) = self.raft.propose(command).await?;
-            self.raft.applied_through(log_id.index).await;
+            let (log_id, _) = self.replica.propose(command).await?;
+            self.replica.applied_through(log_id.index).await;
             Ok::<_, crate::cluster::raft::ProposeError>(())
         };
         match timeout(PROPOSE_TIMEOUT, applied).await {
@@ -226,7 +225,7 @@ impl OwnAddresses {
     /// Adds the addresses of this node to the machine, or extends their lifetimes, and removes the others.
     async fn update(&self, machine: &mut Machine) {
         let Machine { held, is_withdrawn, failed, .. } = machine;
-        let is_drained = self.raft.read(|state| state.is_drained(self.raft.id()));
+        let is_drained = self.replica.read(|state| state.is_drained(self.replica.id()));
         let mut wanted = if *is_withdrawn { BTreeSet::new() } else { self.own() };
         // This process may have been restarted after the address had left.
         wanted.retain(|address| !is_drained || held.contains_key(address));
@@ -280,7 +279,7 @@ impl OwnAddresses {
 
     /// How long an address stays on an interface if it is not extended.
     fn lifetime(&self) -> Duration {
-        lifetime(self.raft.times().now().self_fence_after())
+        lifetime(self.replica.times().now().self_fence_after())
     }
 
     /// How long a new address is announced: longer than the kernel of its last machine may still have it.
@@ -320,7 +319,7 @@ impl OwnAddresses {
     fn check(&self, machine: &mut Machine) {
         machine.checked_at = Some(Instant::now());
         if self.configured.is_empty() || self.serving().is_none() {
-            return self.obstacle.set(None);
+            return self.warning.set(None);
         }
         let here = idle_clients::own_addresses().unwrap_or_default();
         machine.foreign.retain(|address, _| here.contains(address) && !machine.held.contains_key(address));
@@ -334,9 +333,9 @@ impl OwnAddresses {
                 machine.foreign.entry(address).or_insert_with(Instant::now);
             }
         }
-        let is_clustered = self
-            .raft
-            .read(|state| state.node(self.raft.id()).is_some_and(|node| node.arbiter == Arbiter::SmbCluster));
+        let is_clustered = self.replica.read(|state| {
+            state.node(self.replica.id()).is_some_and(|node| node.arbiter == Arbiter::SmbCluster)
+        });
         let is_foreign = |(address, since): (&IpAddr, &Instant)| {
             // An earlier run of this process has added it.
             let may_be_own = since.elapsed() <= self.lifetime() + EXTEND_INTERVAL;
@@ -345,7 +344,7 @@ impl OwnAddresses {
             })
         };
         let unreachable = machine.unreachable.iter().next();
-        let obstacle = is_clustered
+        let warning = is_clustered
             .then(|| {
                 "[cluster] public_addresses has no effect beside CTDB, which moves addresses itself: remove it"
                     .to_owned()
@@ -360,17 +359,17 @@ impl OwnAddresses {
             .or_else(|| machine.failed.values().next().map(|(_, why)| why.clone()))
             .or_else(|| machine.held.values().find_map(|held| held.duplicate.clone()))
             .or_else(|| machine.held.values().find_map(|held| held.not_announced.clone()));
-        self.obstacle.set(obstacle);
+        self.warning.set(warning);
     }
 
     /// What this node should propose now: to take a free address, or to free one that it cannot use.
     fn next_command(&self, machine: &mut Machine) -> Option<Command> {
-        let own = self.serving().filter(|_| self.raft.times().version() >= ClusterVersion::DRAINS_NODES);
+        let own = self.serving().filter(|_| self.replica.times().version() >= ClusterVersion::DRAINS_NODES);
         let Some(own) = own.filter(|_| machine.checked_at.is_some()) else {
             machine.free.clear();
             return None;
         };
-        self.raft.read(|state| {
+        self.replica.read(|state| {
             let is_drained = state.is_drained(own.node);
             let groups = groups(state, &self.configured);
             let has_failed = |group: &AddressGroup| {

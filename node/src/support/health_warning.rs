@@ -4,23 +4,21 @@ use std::sync::{Mutex, PoisonError};
 
 use tracing::warn;
 
-/// An obstacle that an operator can remove. `holdfast status` shows it, and the log names it once.
+/// Conditions that an operator can remove. `holdfast status` shows them, and the log names each once.
 #[derive(Debug, Default)]
-pub struct HealthWarning(Mutex<Option<String>>);
+pub(crate) struct HealthWarning(Mutex<Vec<String>>);
 
 impl HealthWarning {
-    /// Notes the present obstacle, a sentence that names the remedy, or `None` if there is none.
-    pub fn set(&self, obstacle: Option<String>) {
+    /// Replaces the conditions. Each is a sentence that names the remedy.
+    pub(crate) fn set(&self, conditions: impl IntoIterator<Item = String>) {
+        let conditions: Vec<_> = conditions.into_iter().collect();
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(obstacle) = obstacle.as_ref().filter(|_| *known != obstacle) {
-            warn!("{obstacle}");
-        }
-        *known = obstacle;
+        conditions.iter().filter(|new| !known.contains(new)).for_each(|new| warn!("{new}"));
+        *known = conditions;
     }
 
-    /// The present obstacle.
-    #[must_use]
-    pub fn get(&self) -> Option<String> {
+    /// The present conditions.
+    pub(crate) fn get(&self) -> Vec<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

@@ -4,6 +4,8 @@
 //! the code of a real one. So everything that the simulated part of a node needs of these things comes from
 //! here.
 
+use std::time::SystemTime;
+
 #[cfg(not(test))]
 pub(crate) use self::real::{LogStore, StdTcpStream, TcpStream, boot_id, spawn_blocking, spawn_thread};
 #[cfg(test)]
@@ -19,6 +21,12 @@ pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + S
         // The runtime is shutting down, and this task with it.
         Err(Err(_)) => std::future::pending().await,
     }
+}
+
+/// The time of day, in ms since 1970 (UTC). 0 if the clock is set to an earlier time.
+pub(crate) fn unix_ms() -> u64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    since.ok().and_then(|since| u64::try_from(since.as_millis()).ok()).unwrap_or(0)
 }
 
 /// What a real node uses.
@@ -45,13 +53,13 @@ pub(crate) mod real {
     /// Runs a future on a thread of its own, with a tokio runtime of its own. The thread first calls
     /// `prepare`.
     pub(crate) fn spawn_thread(
-        name: &str,
+        name: &'static str,
         prepare: fn(),
         run: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<Handle> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
-        std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        crate::support::tasks::spawn_thread(name, move || {
             prepare();
             runtime.block_on(run);
         })?;

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use node::config::Timing;
+use node::cluster::config::Timing;
 use proto::pb::ops::v1::StatusResponse;
 use tokio::{
     sync::{Mutex, OwnedMutexGuard},

@@ -118,7 +118,7 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
 
     cluster.kill(survivor).unwrap();
     until_metric(&cluster, leader, "holdfast_has_quorum", 0.0).await;
-    let unready = (503, "no leader with a majority of the nodes is heard\n".to_owned());
+    let unready = (503, "no leader with a quorum is reachable\n".to_owned());
     assert_eq!(get(&cluster, leader, "/readyz").await, unready);
     assert_eq!(get(&cluster, leader, "/livez").await.0, 200);
     let not_serving = async {

@@ -35,6 +35,7 @@ use crate::cluster::proposer::Proposer;
 use crate::cluster::raft::RaftNode;
 use crate::cluster::registration::{self, Registered};
 use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
+use crate::support::tasks;
 
 /// How many events may wait for an SMB server that does not read. One is sent with each heartbeat. If there
 /// is no more room, the stream counts as broken.
@@ -166,7 +167,7 @@ impl AttachPoint {
                 let (sender, streams) = mpsc::channel(STREAMS_LEN);
                 *place = Some(AttachedInstance { instance, streams: sender, attached: None });
                 let server = Server { instance, arbiter, process };
-                tokio::spawn(self.clone().serve(server, events, streams));
+                tasks::spawn("smb-server", self.clone().serve(server, events, streams));
             }
             Some(occupant) if occupant.instance == instance => {
                 occupant.streams.try_send(events).map_err(|_| {

@@ -14,6 +14,7 @@ use tower::Layer;
 
 use crate::cluster::net::access::{self, Caller};
 use crate::cluster::net::audit::{self, Changed};
+use crate::support::tasks;
 
 /// Adds [`Authorized`] to a gRPC server.
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +82,7 @@ where
         };
         // A task of its own: when the caller leaves, the returned future is dropped, and the change may be
         // made all the same.
-        let logged = tokio::spawn(answered.inspect(move |answered| _ = answered.as_ref().map(log)));
+        let logged = tasks::spawn("audit", answered.inspect(move |answered| _ = answered.as_ref().map(log)));
         let failed = |error: JoinError| Ok(Status::internal(error.to_string()).into_http());
         logged.map(move |answered| answered.unwrap_or_else(failed)).boxed()
     }

@@ -22,6 +22,7 @@ use super::attach::{AttachPoint, Attached};
 use crate::cluster::events::Subscription;
 use crate::cluster::net::access::Caller;
 use crate::cluster::raft::RaftNode;
+use crate::support::tasks;
 
 /// How many responses may wait for a caller that does not read. Further events wait in the
 /// [`EventRing`](crate::cluster::events::EventRing).
@@ -58,7 +59,7 @@ impl Rpc for EventService {
         let (responses, stream) = mpsc::channel(RESPONSES_LEN);
         let teller =
             EventSender { raft: Arc::clone(&self.raft), point: self.point.clone(), server, responses };
-        tokio::spawn(teller.run(after_sequence));
+        tasks::spawn("event-stream", teller.run(after_sequence));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

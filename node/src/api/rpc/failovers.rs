@@ -3,7 +3,7 @@
 use proto::pb::events::v1::CloseReason;
 use proto::pb::ops::v1 as pb;
 
-use crate::api::failovers::{Cause, Failover, FormerOrphan, OpensOfDead, OrphanEnd, Step, StepKind};
+use crate::history::failovers::{Cause, Failover, FormerOrphan, OpensOfDead, OrphanEnd, Step, StepKind};
 
 /// A failover with its opens.
 pub(super) fn with_opens(failover: &Failover) -> pb::Failover {

@@ -28,6 +28,7 @@ use super::delayed_reclaim;
 use crate::cluster::net::access::Caller;
 use crate::cluster::proposer::{Answer, Decided, RequestError};
 use crate::cluster::raft::{COMMAND_LEN_MAX, RaftNode};
+use crate::support::tasks;
 
 /// The longest message of an SMB server in bytes: the longest command and its framing. A longer message ends
 /// the stream.
@@ -86,10 +87,10 @@ impl HandleService {
     /// Serves a stream of requests until the caller closes it, or this process is shutting down.
     async fn serve(self, mut requests: Streaming<pb::HandleRequest>, responses: Responses) {
         let under_way = UnderWay::default();
-        let mut tasks = JoinSet::new();
+        let mut running = JoinSet::new();
         loop {
             // Removes finished tasks, so that there are no more tasks than requests in progress.
-            while tasks.try_join_next().is_some() {}
+            while running.try_join_next().is_some() {}
             let next = tokio::select! {
                 biased;
                 next = requests.message() => next,
@@ -104,17 +105,20 @@ impl HandleService {
             };
             match begun {
                 Ok(Some(request)) => {
-                    tasks.spawn(Box::pin(self.clone().attend(request, responses.clone())));
+                    running.spawn(tasks::supervised(
+                        "handle-request",
+                        Box::pin(self.clone().attend(request, responses.clone())),
+                    ));
                 }
                 Ok(None) => {}
                 Err(status) => {
-                    // This ends the stream. Dropping `tasks` ends the requests in progress.
+                    // This ends the stream. Dropping `running` ends the requests in progress.
                     let _ = responses.send(Err(status)).await;
                     return;
                 }
             }
         }
-        let answered = async { while tasks.join_next().await.is_some() {} };
+        let answered = async { while running.join_next().await.is_some() {} };
         tokio::select! {
             () = answered => {}
             () = responses.closed() => {}
@@ -359,7 +363,7 @@ impl Rpc for HandleService {
         request: Request<Streaming<pb::HandleRequest>>,
     ) -> Result<Response<Self::HandleStream>, Status> {
         let (responses, stream) = mpsc::channel(RESPONSES_LEN);
-        tokio::spawn(self.clone().serve(request.into_inner(), responses));
+        tasks::spawn("handle-stream", self.clone().serve(request.into_inner(), responses));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

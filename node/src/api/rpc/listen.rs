@@ -37,6 +37,7 @@ use crate::cluster::net::transport::{self, Arrival, Transport};
 use crate::cluster::raft::peer_stream::{HEARTBEATS_PREFACE, PREFACE};
 use crate::support::error_chain::chain;
 use crate::support::os;
+use crate::support::tasks;
 
 /// The pause after a failed attempt to accept a connection.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
@@ -155,7 +156,7 @@ pub fn sorted(listener: std::net::TcpListener, transport: Transport) -> io::Resu
         TcpListener::from_std(listener)?
     };
     let (sorted, accept) = sort_all(listener, transport);
-    std::thread::Builder::new().name("listener".to_owned()).spawn(move || runtime.block_on(accept))?;
+    tasks::spawn_thread("listener", move || runtime.block_on(accept))?;
     Ok(sorted)
 }
 
@@ -186,7 +187,7 @@ pub(crate) fn sort_all<L: Listener<Stream: Into<os::TcpStream> + Send>>(
             let Ok(remote) = stream.peer_addr() else { continue };
             let permit = limits.admit(remote.ip());
             let (transport, queues) = (transport.clone(), queues.clone());
-            tokio::spawn(async move {
+            tasks::spawn("handshake", async move {
                 if let Err(error) = sort(stream, permit, &transport, queues).await
                     && !has_left(&error)
                 {

@@ -17,6 +17,7 @@ use tonic::Status;
 use tracing::debug;
 
 use crate::cluster::raft::RaftNode;
+use crate::support::tasks;
 
 /// How many opens one message has. Most take 400 bytes. Reading them takes a fraction of a millisecond, in
 /// which commands wait.
@@ -107,7 +108,10 @@ impl Listings {
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
         };
         let (messages, receiver) = mpsc::channel(1);
-        tokio::spawn(list(Arc::clone(&self.raft), filter, (only, limit), self.read_within, messages, room));
+        tasks::spawn(
+            "list-opens",
+            list(Arc::clone(&self.raft), filter, (only, limit), self.read_within, messages, room),
+        );
         Ok(receiver)
     }
 }

@@ -24,14 +24,14 @@ use super::drain::Checks;
 use super::failovers::with_opens;
 use super::health::Health;
 use super::listing::{Listings, READ_TIMEOUT, without_image};
-use super::report::Reporter;
-use crate::api::history::Found;
+use crate::api::parts::Parts;
 use crate::cluster::liveness::PeerStatus;
 use crate::cluster::net::access::Caller;
 use crate::cluster::net::audit::Changed;
 use crate::cluster::raft::{HandOverError, RaftNode, report_within};
 use crate::cluster::settings::Values;
 use crate::config::Config;
+use crate::history::opens::Found;
 use crate::steering::public_addresses::config::key;
 
 /// How long the reports of the nodes are given to further callers. To ask all nodes for each call would let a
@@ -43,10 +43,10 @@ const EXPLAINED_MAX: usize = 100;
 
 /// The service for operators.
 #[derive(Clone, Debug)]
-pub struct OpsService {
+pub(crate) struct OpsService {
     config: Arc<Config>,
     raft: Arc<RaftNode>,
-    reporter: Reporter,
+    parts: Arc<Parts>,
     process_nonce: u64,
     listings: Listings,
     newest_reports: Arc<Mutex<Option<Reports>>>,
@@ -62,14 +62,15 @@ struct Reports {
 impl OpsService {
     /// `process_nonce` is a random number of this process.
     #[must_use]
-    pub fn new(config: Arc<Config>, raft: Arc<RaftNode>, reporter: Reporter, process_nonce: u64) -> Self {
+    pub(crate) fn new(parts: Arc<Parts>, process_nonce: u64) -> Self {
+        let (config, raft) = (Arc::clone(&parts.config), Arc::clone(&parts.raft));
         let listings = Listings::new(Arc::clone(&raft), READ_TIMEOUT);
-        Self { config, raft, reporter, process_nonce, listings, newest_reports: Arc::default() }
+        Self { config, raft, parts, process_nonce, listings, newest_reports: Arc::default() }
     }
 
     /// To be added to a gRPC server.
     #[must_use]
-    pub fn server(self) -> OpsServer<Self> {
+    pub(crate) fn server(self) -> OpsServer<Self> {
         OpsServer::new(self).max_decoding_message_size(REQUEST_LEN_MAX)
     }
 
@@ -79,7 +80,7 @@ impl OpsService {
         peers: &[PeerStatus],
         mut reports: BTreeMap<NodeId, pb::NodeReport>,
     ) -> Vec<pb::NodeStatus> {
-        let status = |member: &crate::config::Peer| {
+        let status = |member: &crate::cluster::config::Peer| {
             let id = NodeId(member.id);
             let node = state.node(id);
             let down_since_ms = match node.map(|node| node.state) {
@@ -102,7 +103,7 @@ impl OpsService {
                 sync_us: u64::try_from(sync.as_micros()).unwrap_or(u64::MAX),
                 refused_because: peer.and_then(|peer| peer.refused_because.clone()),
                 report: reports.remove(&id),
-                reclaimed: self.raft.measured().reclaims.reclaimed_through(id),
+                reclaimed: self.parts.smbd.history.reclaims.reclaimed_through(id),
                 drain: node.and_then(|node| node.drained_at),
                 public_addresses: self.addresses_at(state, Some(id)),
             }
@@ -126,7 +127,7 @@ impl OpsService {
             // What this node knows of itself takes no system call.
             if let Some(own) = reports.get_mut(&NodeId(self.config.node.id)) {
                 let (disk_bytes, disk_free_bytes) = (own.disk_bytes, own.disk_free_bytes);
-                *own = pb::NodeReport { disk_bytes, disk_free_bytes, ..self.reporter.without_disk() };
+                *own = pb::NodeReport { disk_bytes, disk_free_bytes, ..self.parts.without_disk() };
             }
             return reports;
         }
@@ -140,17 +141,17 @@ impl OpsService {
     async fn new_reports(&self, with_non_durable_opens: Option<NodeId>) -> BTreeMap<NodeId, pb::NodeReport> {
         let here = NodeId(self.config.node.id);
         let own_opens = with_non_durable_opens == Some(here);
-        let own = timeout(report_within(own_opens), self.reporter.report(own_opens));
-        let (own, mut reports) = tokio::join!(own, self.raft.reports(with_non_durable_opens));
+        let own = timeout(report_within(own_opens), self.parts.report(own_opens));
+        let (own, mut reports) = tokio::join!(own, self.raft.peer_client().reports(with_non_durable_opens));
         // A disk that hangs is no reason to say nothing of this node.
-        reports.insert(here, own.unwrap_or_else(|_| self.reporter.without_disk()));
+        reports.insert(here, own.unwrap_or_else(|_| self.parts.without_disk()));
         reports
     }
 
     /// Notes that need no action.
     fn notes(&self, state: &State) -> Vec<String> {
         let Some(settings) = state.settings() else { return Vec::new() };
-        let here = Values::of_file(&self.config.cluster);
+        let here = Values { timing: self.config.cluster.timing, limits: self.config.cluster.limits };
         let difference = here.difference_from(Values::of_cluster(settings));
         let difference = difference.map(|difference| {
             format!(
@@ -238,7 +239,7 @@ impl Ops for OpsService {
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let reports = match request.into_inner().with_reports {
             true => self.reports().await,
-            false => [(NodeId(self.config.node.id), self.reporter.without_disk())].into(),
+            false => [(NodeId(self.config.node.id), self.parts.without_disk())].into(),
         };
         let upgrade = self.upgrade_in_progress(&reports);
         let raft = self.raft.status();
@@ -412,7 +413,7 @@ impl Ops for OpsService {
         let id = DurableFileId(request.into_inner().durable_file_id);
         let (now, open) = self.raft.read(|state| (state.now(), state.open(id).map(without_image)));
         let events = newest(self.raft.events().find(|event| event.kind.is_about(id)));
-        let attempts = newest(self.raft.history().asked_for(id)).map(|asked| pb::ReclaimAttempt {
+        let attempts = newest(self.parts.smbd.history.opens.asked_for(id)).map(|asked| pb::ReclaimAttempt {
             unix_ms: asked.unix_ms,
             client_address: asked.client_address.to_string(),
             found: match asked.found {
@@ -422,7 +423,7 @@ impl Ops for OpsService {
             }
             .into(),
         });
-        let closed = self.raft.history().close_of(id).filter(|_| open.is_none());
+        let closed = self.parts.smbd.history.opens.close_of(id).filter(|_| open.is_none());
         Ok(Response::new(pb::ExplainHandleResponse {
             open: open.map(Into::into),
             now_ms: now.0,
@@ -466,7 +467,7 @@ impl Ops for OpsService {
         &self,
         request: Request<pb::FailoversRequest>,
     ) -> Result<Response<pb::FailoversResponse>, Status> {
-        let history = self.raft.failovers();
+        let history = &self.parts.smbd.history.failovers;
         let failovers = match request.into_inner().id {
             Some(id) => history.get(id).iter().map(with_opens).collect(),
             None => history.list(usize::MAX).iter().map(Into::into).collect(),

@@ -1,23 +1,21 @@
 //! What this node says about itself: to its own operators, and to the other nodes for theirs.
 
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
 use proto::pb::ops::v1::{self as ops, Bucket, Durations, NodeReport, NonDurableOpens};
 use samba::databases::NonDurableOpen;
 use statedb::NodeId;
 use tokio::sync::Semaphore;
 
-use crate::api::metrics::Histogram;
+use crate::api::parts::{Parts, text_of};
 use crate::cluster::net::transport::Transport;
-use crate::cluster::raft::RaftNode;
-use crate::config::Config;
-use crate::smbd::problems::Problems;
-use crate::smbd::service::SmbService;
-use crate::steering::idle_clients::IdleClients;
-use crate::steering::public_addresses::{self, OwnAddresses};
+use crate::steering::public_addresses;
+use crate::support::tasks;
 
 /// An upgrade of the cluster that takes longer is reported, because it was probably forgotten.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -29,37 +27,7 @@ const NON_DURABLE_OPENS_MAX: usize = 100;
 /// more. So storage that hangs takes one thread, and not one for each question.
 static ONE_SEARCH_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
-/// Reports on this node. Cheap to clone.
-#[derive(Clone, Debug)]
-pub struct Reporter {
-    config: Arc<Config>,
-    raft: Arc<RaftNode>,
-    transport: Transport,
-    problems: Arc<Problems>,
-    idle_clients: Arc<IdleClients>,
-    /// Set when the service for the Samba beside this node has started.
-    smb_service: Arc<OnceLock<Arc<SmbService>>>,
-    own_addresses: Arc<OwnAddresses>,
-    started_at: Instant,
-}
-
-impl Reporter {
-    /// `problems` has the problems of the `smbd` beside this node, and `smb_service` is set when the service
-    /// for that `smbd` has started.
-    #[must_use]
-    pub fn new(
-        config: Arc<Config>,
-        raft: Arc<RaftNode>,
-        transport: Transport,
-        problems: Arc<Problems>,
-        idle_clients: Arc<IdleClients>,
-        smb_service: Arc<OnceLock<Arc<SmbService>>>,
-        own_addresses: Arc<OwnAddresses>,
-    ) -> Self {
-        let started_at = Instant::now();
-        Self { config, raft, transport, problems, idle_clients, smb_service, own_addresses, started_at }
-    }
-
+impl Parts {
     /// The report without the space on the disk, which takes no system call.
     pub(super) fn without_disk(&self) -> NodeReport {
         NodeReport {
@@ -69,7 +37,7 @@ impl Reporter {
             has_samba: self.config.samba.is_some(),
             disk_bytes: 0,
             disk_free_bytes: 0,
-            problems: self.problems.list().into_iter().chain(self.raft.contradicting_states()).collect(),
+            problems: self.smbd.problems.list().into_iter().chain(self.raft.contradicting_states()).collect(),
             warnings: self.warnings(),
             relaxed_shares: self
                 .smb_service
@@ -77,7 +45,7 @@ impl Reporter {
                 .map(|service| service.relaxed_shares())
                 .unwrap_or_default(),
             recovering: self.raft.recovery().map(|recovery| recovery.to_string()),
-            commit: Some(self.raft.measured().commit.into()),
+            commit: Some(durations(self.raft.commit_times())),
             non_durable_opens: None,
             public_addresses: public_addresses::config::text(&self.config.cluster.public_addresses),
             emptied_for: self.smb_service.get().map(|service| service.emptied_for()),
@@ -89,9 +57,9 @@ impl Reporter {
             Transport::Tls(tls) => tls.warnings(),
             Transport::PlainText => Vec::new(),
         };
-        warnings.extend(self.idle_clients.obstacle());
-        warnings.extend(self.problems.dfs_problems());
-        warnings.extend(self.own_addresses.obstacle());
+        warnings.extend(self.idle_clients.warnings());
+        warnings.extend(self.dfs_warning.get());
+        warnings.extend(self.own_addresses.warnings());
         let old = self.raft.nodes_to_upgrade();
         let is_new = !old.is_empty() && !old.contains(&NodeId(self.config.node.id));
         if is_new && self.started_at.elapsed() >= UPGRADE_TIMEOUT {
@@ -104,11 +72,11 @@ impl Reporter {
     }
 
     /// The whole report. It only has the opens that are not durable if they are asked for.
-    pub async fn report(&self, with_non_durable_opens: bool) -> NodeReport {
+    pub(crate) async fn report(&self, with_non_durable_opens: bool) -> NodeReport {
         let non_durable_opens = match self.smb_service.get().filter(|_| with_non_durable_opens) {
             Some(service) => {
                 let (service, search) = (Arc::clone(service), ONE_SEARCH_AT_A_TIME.acquire().await);
-                let found = tokio::spawn(async move {
+                let found = tasks::spawn("non-durable-opens", async move {
                     let _search = search;
                     service.non_durable_opens().await
                 });
@@ -141,12 +109,30 @@ fn disk_space(directory: &Path) -> Option<(u64, u64)> {
     Some((bytes(statistics.blocks()), bytes(statistics.blocks_available())))
 }
 
-impl From<&Histogram> for Durations {
-    fn from(histogram: &Histogram) -> Self {
-        let bucket = |(bound, count): (f64, u64)| {
-            let bound = Duration::try_from_secs_f64(bound).ok();
-            Bucket { up_to_us: bound.and_then(|bound| u64::try_from(bound.as_micros()).ok()), count }
-        };
-        Self { buckets: histogram.buckets().into_iter().map(bucket).collect() }
+/// The buckets of a histogram in seconds. `prometheus-client` shows them only as text, and cumulative.
+fn durations(histogram: &Histogram) -> Durations {
+    let (mut registry, mut below) = (Registry::default(), 0_u64);
+    registry.register("durations", "", histogram.clone());
+    let bucket = |line: &str| {
+        let (bound, count) = line.strip_prefix("durations_bucket{le=\"")?.split_once("\"} ")?;
+        let bound = bound.parse().ok().and_then(|bound| Duration::try_from_secs_f64(bound).ok());
+        let (up_to_us, count) =
+            (bound.and_then(|bound| bound.as_micros().try_into().ok()), count.parse::<u64>().ok()?);
+        Some(Bucket { up_to_us, count: count - std::mem::replace(&mut below, count) })
+    };
+    Durations { buckets: text_of(&registry).lines().filter_map(bucket).collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_is_reported_in_the_first_bucket_that_contains_it() {
+        let histogram = Histogram::new([0.000_25, 0.01]);
+        [0.000_1, 0.000_25, 0.01, 0.011, 5.0, 6.0].into_iter().for_each(|seconds| histogram.observe(seconds));
+        let buckets: Vec<_> =
+            durations(&histogram).buckets.iter().map(|it| (it.up_to_us, it.count)).collect();
+        assert_eq!(buckets, [(Some(250), 2), (Some(10_000), 1), (None, 3)]);
     }
 }

@@ -33,13 +33,13 @@ use super::events::EventService;
 use super::handles::HandleService;
 use super::listen;
 use super::listing::Listings;
+use crate::cluster::config::Timing;
 use crate::cluster::leader_tasks;
 use crate::cluster::liveness;
 use crate::cluster::net::access::Role;
 use crate::cluster::net::transport::Transport;
 use crate::cluster::raft::{LogLimits, RaftNode, RaftNodeConfig};
 use crate::cluster::service_lease::ServiceLease;
-use crate::config::Timing;
 
 /// After this time a test hangs. Longer than any step takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -80,6 +80,7 @@ impl Sidecar {
             fingerprint: 7,
             limits,
             newest_version: ClusterVersion::NEWEST,
+            observers: Vec::new(),
         })
         .await
         .expect("it starts");

@@ -14,11 +14,11 @@ use tracing::{debug, info, warn};
 
 use super::verdicts::Answer;
 use super::{Forwarded, Shared};
+use crate::cluster::config::NODE_DOWN_AFTER_MAX;
 use crate::cluster::net::access::Caller;
 use crate::cluster::net::transport::{Stream, Transport};
 use crate::cluster::raft::peer_stream::{self, Frames, PeerStream, PeerStreamError};
 use crate::cluster::service_lease::LeaseInstant;
-use crate::config::NODE_DOWN_AFTER_MAX;
 use crate::support::error_chain::chain;
 
 /// How many questions of other nodes may wait to be forwarded to one peer. Each node has one SMB service.
@@ -142,9 +142,7 @@ async fn converse(
 }
 
 fn answered(shared: &Shared, peer: u64, sent: Sent, answer: pb::HeartbeatResponse) {
-    if let Some(round_trips) = shared.round_trips.get(&peer) {
-        round_trips.add(sent.at.elapsed());
-    }
+    shared.round_trips.get_or_create(&[("node", peer.to_string())]).observe(sent.at.elapsed().as_secs_f64());
     {
         let mut table = shared.table();
         table.heard(peer, LeaseInstant::now());

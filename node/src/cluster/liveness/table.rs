@@ -370,7 +370,7 @@ impl Table {
 mod tests {
 
     use super::*;
-    use crate::config::Timing;
+    use crate::cluster::config::Timing;
 
     const HEARTBEAT: Duration = Duration::from_millis(40);
     const LEASE: Duration = Duration::from_millis(120);

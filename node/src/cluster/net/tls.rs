@@ -47,6 +47,7 @@ use tracing::{info, warn};
 
 use crate::cluster::net::access::CertificateName;
 use crate::support::error_chain::chain;
+use crate::support::tasks;
 
 /// The file with the certificates of the CA.
 pub const CA_FILE: &str = "ca.pem";
@@ -230,7 +231,7 @@ impl Tls {
                 }
             }
         };
-        std::thread::Builder::new().name("certificates".to_owned()).spawn(follow).map(drop)
+        tasks::spawn_thread("certificates", follow)
     }
 
     fn load_again(&self) {

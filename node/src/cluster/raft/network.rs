@@ -45,6 +45,7 @@ use crate::cluster::liveness::Liveness;
 use crate::cluster::net::transport::Transport;
 use crate::support::error_chain::chain;
 use crate::support::os;
+use crate::support::tasks;
 
 /// A message of a snapshot is complete when it has this many bytes. One more record stays below
 /// [`MESSAGE_LEN_MAX`]: an open with its image and the largest number of locks takes less than 1 MiB.
@@ -500,7 +501,7 @@ pub(super) fn send_snapshot(
     };
     let snapshot = snapshot.snapshot.into_snapshot()?;
     let (chunks, receiver) = mpsc::channel(SNAPSHOT_CHUNKS_AHEAD);
-    tokio::spawn(async move {
+    tasks::spawn("send-snapshot", async move {
         // A blocking thread only fails while the runtime is shutting down.
         let records = os::spawn_blocking(move || snapshot_chunks(head, snapshot.into_records())).await;
         let Ok(mut rest) = records else { return };

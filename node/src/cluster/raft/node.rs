@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -12,7 +11,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{BasicNode, RaftMetrics, ServerState, SnapshotPolicy};
-use proto::pb::ops::v1::NodeReport;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
 use proto::pb::raft::v1 as pb;
 use proto::pb::raft::v1::raft_server::RaftServer;
 use statedb::store::StoreError;
@@ -21,8 +22,7 @@ use statedb::store::election::{self, ElectionStore};
 use statedb::store::log::Position;
 use statedb::store::tail::{LeftTail, Tail, Writer};
 use statedb::{
-    ClusterVersion, DurableFileId, Limits, LogId, Millis, NodeId, Open, OpenDescription, Owner, ShareName,
-    State, Timestamp,
+    ClusterVersion, Limits, LogId, Millis, NodeId, Open, OpenDescription, Owner, ShareName, State, Timestamp,
 };
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinSet;
@@ -35,27 +35,27 @@ use super::clock::LeaderClock;
 use super::identity::{Identity, TooOld};
 use super::log_storage::{LastPosition, LogStorage};
 use super::network::Peers;
+use super::peer_client::PeerClient;
 use super::purge::LogLimits;
 use super::recovery::RecoveryStatus;
 use super::revocations::NewestBarrier;
 use super::server::{Answers, RaftService};
 use super::state_digest::{Comparison, StateDigest};
-use super::state_machine::{AppliedState, LoadError, Raft, StateChange, StateMachine};
+use super::state_machine::{AppliedState, LoadError, Observer, Raft, StateChange, StateMachine};
 use super::sync_time::SyncTimes;
 use super::types::TypeConfig;
 use super::voting::Voting;
 use super::{applied_writer, network, peer_stream, recovery, state_digest, types, voting};
-use crate::api::failovers::FailoverHistory;
-use crate::api::history::History;
-use crate::api::metrics::{Histogram, Measured, add_one};
+use crate::cluster::config::Timing;
 use crate::cluster::events::EventRing;
 use crate::cluster::liveness::Liveness;
 use crate::cluster::net::transport::{Arrival, Transport};
 use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
 use crate::cluster::settings::{self, CurrentTimes, Times};
-use crate::config::Timing;
 use crate::support::error_chain::chain;
+use crate::support::metrics::{gauge, gauges, latencies};
 use crate::support::os::{self, LogStore};
+use crate::support::tasks;
 
 /// The pause between two attempts to form a new cluster.
 const FORM_AFTER: Duration = Duration::from_millis(200);
@@ -69,19 +69,6 @@ const FORM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often the stores and the digests of the states are looked at.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long a node may take to report on itself. It only reads a few values.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The same if it has to look for opens that are not durable, in the databases of a busy `smbd`. An operator
-/// waits for 5 s.
-const REPORT_ON_OPENS_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// How long a node may take to report on itself, with or without its opens that are not durable.
-#[must_use]
-pub fn report_within(with_non_durable_opens: bool) -> Duration {
-    if with_non_durable_opens { REPORT_ON_OPENS_TIMEOUT } else { REPORT_TIMEOUT }
-}
 
 /// More opens are listed from a copy of the state, so that no command waits for the list.
 const LISTED_MAX: usize = 10_000;
@@ -126,6 +113,8 @@ pub struct RaftNodeConfig {
     pub limits: Limits,
     /// The newest cluster version that this node supports.
     pub newest_version: ClusterVersion,
+    /// They see every applied entry.
+    pub observers: Vec<Arc<dyn Observer>>,
 }
 
 /// Why a node cannot start.
@@ -228,10 +217,8 @@ pub struct RaftNode {
     clock: Mutex<LeaderClock>,
     /// How long requests of the SMB service beside this node take until they are decided.
     commits: Histogram,
-    /// How long the processes of `smbd` wait for answers.
-    smbd_waits: Histogram,
     /// How often this node has learnt of a new leader.
-    leader_changes: Arc<AtomicU64>,
+    leader_changes: Counter,
     pub(super) liveness: Arc<Liveness>,
     pub(super) times: CurrentTimes,
     /// Ends the tasks of this node.
@@ -264,6 +251,7 @@ impl RaftNode {
             fingerprint,
             limits,
             newest_version,
+            observers,
         } = config;
         let voters: BTreeMap<_, _> = voters.into_iter().map(|(NodeId(id), address)| (id, address)).collect();
         let others: BTreeSet<_> = voters.keys().copied().filter(|peer| *peer != id).collect();
@@ -278,7 +266,7 @@ impl RaftNode {
         let liveness = Arc::new(liveness);
         let (log, state_machine, voting, tail) = {
             let (identity, data_dir) = (identity.clone(), data_dir.clone());
-            os::spawn_blocking(move || open(data_dir, memory_dir, limits, &identity))
+            os::spawn_blocking(move || open(data_dir, memory_dir, limits, &identity, observers))
                 .await
                 .map_err(|error| StartError::Raft(error.to_string()))??
         };
@@ -308,13 +296,13 @@ impl RaftNode {
         let metrics = raft.metrics();
         let (leader_sender, leader) = watch::channel(None);
         let (failure_sender, failure) = watch::channel(None);
-        let leader_changes = Arc::default();
+        let leader_changes = Counter::default();
         let publish = Publish {
             leader: leader_sender,
-            leader_changes: Arc::clone(&leader_changes),
+            leader_changes: leader_changes.clone(),
             failure: failure_sender,
         };
-        tokio::spawn(digest(metrics.clone(), publish, Arc::clone(&liveness)));
+        tasks::spawn_lasting("raft-metrics", digest(metrics.clone(), publish, Arc::clone(&liveness)));
         let clock = Mutex::default();
         let recovery = (!voting.state_is_intact()).then(RecoveryStatus::default);
         let node = Arc::new(Self {
@@ -339,16 +327,21 @@ impl RaftNode {
             unknown_starts: watch::Sender::new(others),
             recovery: watch::Sender::new(recovery),
             clock,
-            commits: Histogram::of_latencies(),
-            smbd_waits: Histogram::of_latencies(),
+            commits: latencies(),
             leader_changes,
             liveness,
             times,
             stop: CancellationToken::new(),
         });
         node.liveness.participate(&node);
-        tokio::spawn(report_progress(Arc::downgrade(&node.liveness), node.times.now().heartbeat_interval()));
-        tokio::spawn(settings::propose_changes(Arc::downgrade(&node), (first_timing, limits)));
+        tasks::spawn_lasting(
+            "progress",
+            report_progress(Arc::downgrade(&node.liveness), node.times.now().heartbeat_interval()),
+        );
+        tasks::spawn_lasting(
+            "settings",
+            settings::propose_changes(Arc::downgrade(&node), (first_timing, limits)),
+        );
         let tasks = {
             let node = Arc::clone(&node);
             async move {
@@ -361,9 +354,12 @@ impl RaftNode {
                 )
             }
         };
-        tokio::spawn(node.stop.clone().run_until_cancelled_owned(tasks));
+        tasks::spawn_lasting("raft-tasks", node.stop.clone().run_until_cancelled_owned(tasks));
         if node.voters.keys().next() == Some(&id) && node.is_new() {
-            tokio::spawn(node.stop.clone().run_until_cancelled_owned(Arc::clone(&node).form_cluster()));
+            tasks::spawn(
+                "form-cluster",
+                node.stop.clone().run_until_cancelled_owned(Arc::clone(&node).form_cluster()),
+            );
         }
         Ok(node)
     }
@@ -495,7 +491,7 @@ impl RaftNode {
                     Some((stream, caller)) => {
                         // A connection that is already broken is dropped.
                         if let Ok(stream) = stream.resume() {
-                            served.spawn(peer_stream::serve(Arc::clone(&self), stream, caller));
+                            served.spawn(tasks::supervised("peer-stream", peer_stream::serve(Arc::clone(&self), stream, caller)));
                         }
                     }
                     None => return,
@@ -597,35 +593,57 @@ impl RaftNode {
         self.applied.events()
     }
 
-    /// What this node has counted and measured since it started.
-    #[must_use]
-    pub fn measured(&self) -> Measured<'_> {
-        Measured {
-            commit: &self.commits,
-            smbd_wait: &self.smbd_waits,
-            log_sync: &self.sync_times.all,
-            peer_round_trip: self.liveness.round_trips(),
-            reclaims: self.applied.reclaims(),
-            leader_changes: &self.leader_changes,
-        }
+    /// How long the requests of this node's SMB service take until they are decided, in seconds.
+    pub(crate) fn commit_times(&self) -> &Histogram {
+        &self.commits
     }
 
-    /// What no event tells of single opens.
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        registry.register(
+            "is_leader",
+            "Whether this node leads the cluster",
+            gauge(self.leading().is_some()),
+        );
+        let help = "How often this node has learnt of a new leader";
+        registry.register("leader_changes", help, self.leader_changes.clone());
+        let last = self.status().last_log_index.unwrap_or(0);
+        registry.register("log_index", "The newest entry in the log of this node", gauge(last));
+        let help = "How long a request of this node's SMB service takes until the cluster has decided it";
+        registry.register("commit_seconds", help, self.commits.clone());
+        registry.register(
+            "log_sync_seconds",
+            "How long a sync of the log takes",
+            self.sync_times.all.clone(),
+        );
+        self.read(|state| {
+            let applied = state.applied().map_or(0, |applied| applied.index);
+            registry.register(
+                "log_applied_index",
+                "The newest entry that this node has applied",
+                gauge(applied),
+            );
+            let up = state.nodes().map(|(id, node)| (id, node.state == statedb::NodeState::Up));
+            let help = "Whether the SMB service of a node is up, as the cluster has decided";
+            registry.register("smb_service_up", help, gauges("node", up));
+            let help = "Requests that wait for an oplock or lease break";
+            registry.register("waiting_requests", help, gauge(state.waiting_requests().len()));
+            let help = "Oplock and lease breaks that are not acknowledged yet";
+            registry.register("breaks_in_progress", help, gauge(state.breaks().len()));
+        });
+        self.events().register_metrics(registry);
+        self.liveness.register_metrics(registry);
+    }
+
+    /// Sends requests that do not concern Raft to the other nodes.
     #[must_use]
-    pub fn history(&self) -> &History {
-        self.applied.history()
+    pub fn peer_client(&self) -> PeerClient<'_> {
+        PeerClient { peers: &self.peers, liveness: &self.liveness }
     }
 
     /// The id of this node.
     #[must_use]
     pub fn id(&self) -> NodeId {
         NodeId(self.id)
-    }
-
-    /// What has happened after each death of an SMB service.
-    #[must_use]
-    pub fn failovers(&self) -> &FailoverHistory {
-        self.applied.failovers()
     }
 
     /// The time of day at cluster time 0, in ms since 1970 (UTC). 0 if unknown. Converts the times of the
@@ -753,45 +771,6 @@ impl RaftNode {
         }
     }
 
-    /// Asks a peer whether the records of an open are settled ([`Answers::is_settled`]). Returns false if
-    /// there is no answer within `timeout`.
-    pub async fn is_settled_at(
-        &self,
-        peer: NodeId,
-        open: DurableFileId,
-        applied: u64,
-        timeout: Duration,
-    ) -> bool {
-        let Some(mut peer) = self.peers.control(peer.0) else { return false };
-        let envelope = Some(peer.envelope);
-        let request = pb::SettledRequest { envelope, durable_file_id: open.0, applied };
-        let response = network::within(timeout, peer.client.settled(request)).await;
-        response.is_ok_and(|response| response.into_inner().is_settled)
-    }
-
-    /// Tells a peer which clients are connected to the SMB service of this node
-    /// ([`Answers::remember_clients`]). Returns whether the peer has the list.
-    pub async fn list_clients_to(&self, peer: NodeId, clients: Vec<pb::ConnectedClients>) -> bool {
-        let Some(mut peer) = self.peers.bulk(peer.0) else { return false };
-        let request = pb::ListClientsRequest { envelope: Some(peer.envelope), clients };
-        network::within(REPORT_TIMEOUT, peer.client.list_clients(request)).await.is_ok()
-    }
-
-    /// Asks all peers that are heard about themselves. A peer that does not answer in time is left out. Only
-    /// the report of `with_non_durable_opens` has the opens that are not durable.
-    pub async fn reports(&self, with_non_durable_opens: Option<NodeId>) -> BTreeMap<NodeId, NodeReport> {
-        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
-        let asked = heard.filter_map(|peer| self.peers.control(peer.node.0)).map(|mut peer| async move {
-            let node = NodeId(peer.envelope.to);
-            let with_non_durable_opens = with_non_durable_opens == Some(node);
-            let request = pb::ReportRequest { envelope: Some(peer.envelope), with_non_durable_opens };
-            let within = report_within(with_non_durable_opens);
-            let answer = network::within(within, peer.client.report(request)).await;
-            answer.ok()?.into_inner().report.map(|report| (node, report))
-        });
-        futures::future::join_all(asked).await.into_iter().flatten().collect()
-    }
-
     fn clock(&self) -> std::sync::MutexGuard<'_, LeaderClock> {
         self.clock.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -897,7 +876,7 @@ impl RaftNode {
 /// Where [`digest`] publishes what it finds.
 struct Publish {
     leader: watch::Sender<Option<NodeId>>,
-    leader_changes: Arc<AtomicU64>,
+    leader_changes: Counter,
     failure: watch::Sender<Option<String>>,
 }
 
@@ -922,7 +901,7 @@ async fn digest(
             // A new leader sends heartbeats at once.
             liveness.look();
             if newest.is_some() {
-                add_one(&leader_changes);
+                leader_changes.inc();
             }
         }
         if fatal.is_some() {
@@ -951,6 +930,7 @@ pub(super) fn open(
     memory_dir: Option<PathBuf>,
     limits: Limits,
     identity: &Identity,
+    observers: Vec<Arc<dyn Observer>>,
 ) -> Result<(LogStore, StateMachine, Voting, Option<Tail>), StartError> {
     let failed = |operation| {
         let path = data_dir.clone();
@@ -970,7 +950,7 @@ pub(super) fn open(
     };
     let applied = AppliedStore::open(&data_dir.join("applied")).map_err(LoadError::Store)?;
     let log_state = log.state()?;
-    let state_machine = StateMachine::load(applied, limits, identity, &log_state)?;
+    let state_machine = StateMachine::load(applied, limits, identity, &log_state, observers)?;
     identity.supports(identity.times.version())?;
     let peers = identity.peers.clone();
     let voting = Voting::at_start(&data_dir, boot, &log_state, log_is_restored, peers)?;

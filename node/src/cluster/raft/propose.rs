@@ -12,7 +12,7 @@ use tracing::warn;
 
 use super::peer_stream::ForwardError;
 use super::{COMMAND_LEN_MAX, Leading, RaftNode, convert};
-use crate::api::history::unix_ms;
+use crate::support::os::unix_ms;
 
 /// After this time without an answer, the outcome of a proposal is unknown. Twice as long as it takes to
 /// replace a leader and commit an entry, with the slowest reasonable times.

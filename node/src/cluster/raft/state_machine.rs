@@ -35,9 +35,6 @@ use super::identity::Identity;
 use super::own_requests::OwnRequests;
 use super::state_digest::Digests;
 use super::types::{LogId, Payload, Proposed, StoredMembership, TypeConfig};
-use crate::api::failovers::FailoverHistory;
-use crate::api::history::History;
-use crate::api::metrics::Reclaims;
 use crate::cluster::events::EventRing;
 use crate::support::os;
 
@@ -109,6 +106,15 @@ impl AppliedEntry {
     }
 }
 
+/// Sees every applied entry before its proposer and all listeners do. It must not block.
+pub trait Observer: std::fmt::Debug + Send + Sync {
+    /// Some entries were applied, in order. `are_new` is false for those that were applied before a restart.
+    fn applied(&self, entries: &[AppliedEntry], are_new: bool);
+
+    /// The whole state was replaced by a snapshot.
+    fn replaced(&self);
+}
+
 pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The applied state, shared by all readers.
@@ -124,9 +130,7 @@ pub(super) struct AppliedState {
     up: Mutex<BTreeMap<NodeId, Incarnation>>,
     published: broadcast::Sender<Arc<StateChange>>,
     events: Arc<EventRing>,
-    history: History,
-    reclaims: Reclaims,
-    failovers: FailoverHistory,
+    observers: Vec<Arc<dyn Observer>>,
     /// The newest entry that was in the log when this process started. The entries up to here were counted
     /// before the restart.
     replays_through: Option<u64>,
@@ -279,19 +283,6 @@ impl AppliedState {
         &self.events
     }
 
-    pub(super) fn failovers(&self) -> &FailoverHistory {
-        &self.failovers
-    }
-
-    /// What has become of disconnected opens since this process started.
-    pub(super) fn reclaims(&self) -> &Reclaims {
-        &self.reclaims
-    }
-
-    pub(super) fn history(&self) -> &History {
-        &self.history
-    }
-
     pub(super) fn own_requests(&self) -> &OwnRequests {
         &self.own_requests
     }
@@ -327,6 +318,7 @@ impl StateMachine {
         limits: Limits,
         identity: &Identity,
         log: &LogState,
+        observers: Vec<Arc<dyn Observer>>,
     ) -> Result<Self, LoadError> {
         let log_begins = log.purged.map_or(0, |purged| purged.index + 1);
         let path = store.dir().to_owned();
@@ -351,9 +343,7 @@ impl StateMachine {
             up,
             published: broadcast::Sender::new(STATE_CHANGES_MAX),
             events,
-            history: History::default(),
-            reclaims: Reclaims::default(),
-            failovers: FailoverHistory::default(),
+            observers,
             replays_through: log.last.map(|last| last.index),
             identity: identity.clone(),
             digests: Arc::default(),
@@ -477,15 +467,10 @@ impl StateMachine {
         let are_new = applied.map(|applied| applied.index) > self.shared.replays_through;
         if are_new {
             self.shared.events.push(events, unix_origin_ms);
-            for entry in &applied_entries {
-                entry.transitions.iter().for_each(|transition| self.shared.reclaims.add(transition));
-                self.shared.reclaims.add_refused(entry.command(), &entry.outcome);
-            }
         } else {
             self.shared.events.replay(events, unix_origin_ms);
         }
-        self.shared.history.apply(&applied_entries);
-        self.shared.failovers.apply(&applied_entries, are_new);
+        self.shared.observers.iter().for_each(|observer| observer.applied(&applied_entries, are_new));
         let change = StateChange::Applied { upto: applied, entries: applied_entries, changes };
         self.shared.publish(applied, change);
         answers.into_iter().for_each(|(responder, outcome)| responder.send(outcome));
@@ -782,7 +767,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         drop(os::spawn_blocking(move || drop(before)));
         *self.shared.unwritten() = Some(Changes::default());
         self.shared.events.restart(next_event);
-        self.shared.failovers.replaced();
+        self.shared.observers.iter().for_each(|observer| observer.replaced());
         self.shared.publish(applied, StateChange::Replaced);
         Ok(())
     }

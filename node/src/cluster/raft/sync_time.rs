@@ -3,7 +3,9 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::api::metrics::Histogram;
+use prometheus_client::metrics::histogram::Histogram;
+
+use crate::support::metrics::latencies;
 
 /// How long a slow sync counts: between half of this time and all of it.
 const REMEMBERED_FOR: Duration = Duration::from_secs(20);
@@ -28,14 +30,14 @@ impl Default for SyncTimes {
     fn default() -> Self {
         let none =
             Halves { begun_at: Instant::now(), longest: Duration::ZERO, longest_before: Duration::ZERO };
-        Self { recent: Mutex::new(none), all: Histogram::of_latencies() }
+        Self { recent: Mutex::new(none), all: latencies() }
     }
 }
 
 impl SyncTimes {
     /// Adds the duration of a sync.
     pub(super) fn add(&self, length: Duration) {
-        self.all.add(length);
+        self.all.observe(length.as_secs_f64());
         self.at(Instant::now(), |halves| halves.longest = halves.longest.max(length));
     }
 

@@ -41,11 +41,11 @@ use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::*;
 use crate::api::rpc::listen::{self, Sorted};
+use crate::cluster::config::Timing;
 use crate::cluster::net::transport::Transport;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::service_lease::ServiceLease;
 use crate::cluster::settings::CurrentTimes;
-use crate::config::Timing;
 use crate::smbd::hooks::Hooks;
 use crate::support::os;
 
@@ -92,7 +92,8 @@ fn identity() -> Identity {
 
 async fn open_stores(dir: &Path) -> (LogStorage, StateMachine) {
     let (log, state_machine, voting, tail) =
-        open(dir.join("data"), Some(dir.join("memory")), Limits::DEFAULT, &identity()).expect("opens");
+        open(dir.join("data"), Some(dir.join("memory")), Limits::DEFAULT, &identity(), Vec::new())
+            .expect("opens");
     let log_storage =
         LogStorage::new(Arc::new(log), state_machine.writer(), Arc::clone(voting.store()), tail);
     (log_storage.await.expect("it can be read"), state_machine)
@@ -195,6 +196,7 @@ impl Cluster {
             fingerprint: 7,
             limits: Limits::DEFAULT,
             newest_version: self.newest_version,
+            observers: Vec::new(),
         }
     }
 
@@ -1257,8 +1259,9 @@ async fn a_failed_sync_ends_a_node_that_waits_for_others() {
 #[tokio::test]
 async fn a_data_directory_in_use_is_named() {
     let dir = tempfile::tempdir().expect("a directory");
-    let _first = open(dir.path().to_owned(), None, Limits::DEFAULT, &identity()).expect("opens");
-    let second = open(dir.path().to_owned(), None, Limits::DEFAULT, &identity()).expect_err("in use");
+    let _first = open(dir.path().to_owned(), None, Limits::DEFAULT, &identity(), Vec::new()).expect("opens");
+    let second =
+        open(dir.path().to_owned(), None, Limits::DEFAULT, &identity(), Vec::new()).expect_err("in use");
     assert!(matches!(second, StartError::Log(StoreError::Locked { .. })), "{second}");
 }
 
@@ -1417,7 +1420,7 @@ async fn hooks_do_not_run_for_what_a_node_has_missed() {
     std::fs::write(&hook, "#!/bin/sh\necho $2 >>$0.log\n").expect("a hook");
     std::fs::set_permissions(&hook, Permissions::from_mode(0o755)).expect("it is ours");
     cluster.restart(absent).await;
-    let raft = Arc::clone(&cluster.running[&absent].node);
+    let raft = crate::cluster::replica::Replica::of(&cluster.running[&absent].node);
     let hooks = Arc::new(Hooks::new(dir.path().to_owned(), dir.path(), raft));
     tokio::spawn(hooks.follow_nodes(CancellationToken::new()));
     let mut later = MISSED;

@@ -41,7 +41,7 @@ impl Capture {
     pub(super) async fn claim(&self, local: &LocalOpen) -> Result<(), Refused> {
         let (opens, id) = (&self.opens, local.description.durable_file_id);
         let reclaim = Reclaim { durable_file_id: id, create_guid: local.description.create_guid };
-        let deadline = opens.raft.read(|state| state.open(id).and_then(|open| open.deadline()));
+        let deadline = opens.replica.read(|state| state.open(id).and_then(|open| open.deadline()));
         let is_counted_later = opens.knows_file_states();
         let request = if is_counted_later { Request::Claim(reclaim) } else { Request::Reclaim(reclaim) };
         let (log_id, outcome) = opens.proposer.propose(request).await?;
@@ -57,9 +57,10 @@ impl Capture {
                 return Err(Refused::Rejected(outcome));
             }
         }
-        opens.raft.applied_through(log_id.index).await;
+        opens.replica.applied_through(log_id.index).await;
         let timeout = local.description.durable_open_timeout;
-        let left = deadline.map_or(timeout, |deadline| deadline.since(opens.raft.read(|state| state.now())));
+        let left =
+            deadline.map_or(timeout, |deadline| deadline.since(opens.replica.read(|state| state.now())));
         self.claims()
             .insert(id, Claim { left, away: Millis(timeout.0.saturating_sub(left.0)), is_counted_later });
         Ok(())
@@ -69,7 +70,7 @@ impl Capture {
     #[must_use]
     pub fn reclaiming(&self, id: DurableFileId) -> Reply {
         let Some(known) =
-            self.opens.raft.read(|state| state.open(id).map(|open| open.description.file_state))
+            self.opens.replica.read(|state| state.open(id).map(|open| open.description.file_state))
         else {
             return Reply::Proceed;
         };
@@ -126,9 +127,9 @@ impl Capture {
         opens.index().remove(open);
         drop(in_order);
         warn!(durable_file_id = %open, %share, %path, %reason, "reclaim refused; the handle is lost");
-        opens.raft.applied_through(log_id.index).await;
+        opens.replica.applied_through(log_id.index).await;
         // Before the client gets its response: its next request may be for the same file.
-        let removed = with_databases(&opens.smbd, &opens.raft, &opens.key_filter, move |databases| {
+        let removed = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, move |databases| {
             databases.remove(open, file)
         });
         if let Some(Err(error)) = removed.await {

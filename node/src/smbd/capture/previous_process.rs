@@ -77,7 +77,7 @@ impl Capture {
     /// The log index at which this sidecar last had to rewrite or remove the record of an open, or a lower
     /// one.
     fn record_changed_at(&self, id: DurableFileId) -> u64 {
-        let applied = self.opens.raft.read(|state| match state.open(id) {
+        let applied = self.opens.replica.read(|state| match state.open(id) {
             Some(_) => None,
             None => state.applied().map(|log_id| log_id.index),
         });

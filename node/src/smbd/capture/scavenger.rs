@@ -20,13 +20,13 @@ impl LocalOpens {
         let record = match question {
             ShimRequest::DeleteOpen(id) => {
                 let is_early = |state: &State| state.open(*id).is_some_and(|open| has_time_left(state, open));
-                return Ok(self.raft.read(is_early));
+                return Ok(self.replica.read(is_early));
             }
             ShimRequest::ChangeLocks { file, .. } => SharedRecord::Locks(*file),
             ShimRequest::ChangeShared { record, .. } => *record,
             _ => return Ok(false),
         };
-        let kept: Vec<Open> = self.raft.read(|state| {
+        let kept: Vec<Open> = self.replica.read(|state| {
             opens_sharing(state, record).filter(|open| has_time_left(state, open)).cloned().collect()
         });
         for Open { description, .. } in kept {

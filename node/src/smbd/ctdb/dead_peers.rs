@@ -24,7 +24,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::POLL_INTERVAL;
-use crate::cluster::raft::{RaftNode, StateChange};
+use crate::cluster::raft::StateChange;
+use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
 
 /// How long another node's ctdbd may take to answer through the ctdbd of this node. It takes milliseconds. A
@@ -41,8 +42,8 @@ const TRIED_FOR: Duration = Duration::from_secs(30);
 const OPENS_ASKED_MAX: usize = 64;
 
 /// Handles nodes that are declared down, until `stop` is cancelled.
-pub(super) async fn watch(raft: Arc<RaftNode>, socket: PathBuf, stop: CancellationToken) {
-    let mut state_changes = raft.state_changes();
+pub(super) async fn watch(replica: Replica, socket: PathBuf, stop: CancellationToken) {
+    let mut state_changes = replica.state_changes();
     loop {
         let received = tokio::select! {
             received = state_changes.recv() => received,
@@ -62,7 +63,7 @@ pub(super) async fn watch(raft: Arc<RaftNode>, socket: PathBuf, stop: Cancellati
                 if lost.is_empty() {
                     continue;
                 }
-                let images: Vec<_> = raft.read(|state| {
+                let images: Vec<_> = replica.read(|state| {
                     // If a node had many opens, the verdict lists none.
                     let left = state.opens_to_orphan(OPENS_ASKED_MAX);
                     let opens = lost.into_iter().flatten().chain(&left).take(OPENS_ASKED_MAX);

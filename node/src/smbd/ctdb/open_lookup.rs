@@ -35,7 +35,8 @@ use super::super::orphans::progress::Reconciled;
 use super::super::processes::is_ending_or_killed;
 use super::super::tree_connects::gate::HELD_MAX;
 use super::keeper::keeper_of_orphans;
-use crate::cluster::raft::{RaftNode, StateChange};
+use crate::cluster::raft::StateChange;
+use crate::cluster::replica::Replica;
 
 /// How long a client waits for a file that must be deleted now: as long as CTDB may need to recover. Another
 /// client may have the file open without a durable handle for hours.
@@ -48,7 +49,7 @@ const HEARTBEATS_MISSED_MAX: u32 = 2;
 /// Answers questions about the records of opens, from this node's `smbd` and from other nodes.
 #[derive(Debug)]
 pub struct OpenLookup {
-    pub(super) raft: Arc<RaftNode>,
+    pub(super) replica: Replica,
     node: NodeId,
     key_filter: Arc<KeyFilter>,
     reconciled: Reconciled,
@@ -69,14 +70,9 @@ struct Smbd {
 impl OpenLookup {
     /// Starts without an `smbd`.
     #[must_use]
-    pub fn new(
-        raft: Arc<RaftNode>,
-        node: NodeId,
-        key_filter: Arc<KeyFilter>,
-        reconciled: Reconciled,
-    ) -> Self {
+    pub fn new(replica: Replica, node: NodeId, key_filter: Arc<KeyFilter>, reconciled: Reconciled) -> Self {
         let (smbd, in_use) = (Mutex::default(), Mutex::default());
-        Self { raft, node, key_filter, reconciled, smbd, in_use }
+        Self { replica, node, key_filter, reconciled, smbd, in_use }
     }
 
     /// Sets the opens of a new incarnation of the SMB service, and its main process.
@@ -87,9 +83,9 @@ impl OpenLookup {
     /// Tells the shim whether this node may not know the newest opens, and makes this node forget its opens
     /// that have moved to other nodes. Ends when `stop` is cancelled.
     pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let mut interval = tokio::time::interval(self.raft.times().now().heartbeat_interval() / 2);
+        let mut interval = tokio::time::interval(self.replica.times().now().heartbeat_interval() / 2);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut state_changes = self.raft.state_changes();
+        let mut state_changes = self.replica.state_changes();
         loop {
             tokio::select! {
                 _ = interval.tick() => self.key_filter.set_ask_before_all_reads(self.may_have_missed()),
@@ -127,24 +123,24 @@ impl OpenLookup {
     /// Waits until the files are deleted that a dead node should have deleted: a returning client must not
     /// find them. After a timeout the client is let in all the same.
     pub async fn wait_for_deletions(&self) {
-        let waits_for_verdict = self.raft.times().now().verdict_within().min(HELD_MAX);
+        let waits_for_verdict = self.replica.times().now().verdict_within().min(HELD_MAX);
         if timeout(waits_for_verdict, self.wait_for_living_deleters()).await.is_err() {
             warn!(
                 "letting a client in before all pending deletions are confirmed; it may still see deleted files"
             );
         }
-        let due = self.raft.read(|state| self.due(state));
+        let due = self.replica.read(|state| self.due(state));
         if due.is_empty() {
             return;
         }
         // This runs for each waiting client with every applied entry, so it stops at the first file that is
         // left.
-        let deleted = self.raft.until(|state| {
+        let deleted = self.replica.until(|state| {
             let in_use = self.in_use();
             !due.iter().any(|file| is_due(state, *file) && !in_use.contains(file))
         });
         if timeout(DELETE_TIMEOUT, deleted).await.is_err() {
-            let left = self.raft.read(|state| self.due(state));
+            let left = self.replica.read(|state| self.due(state));
             debug!(files = left.len(), "letting a client in although files to be deleted are still open");
             self.in_use().extend(left.intersection(&due));
         }
@@ -154,11 +150,11 @@ impl OpenLookup {
     /// node of a crashed process deletes the file at once.
     async fn wait_for_living_deleters(&self) {
         if self.may_have_missed() {
-            self.raft.caught_up().await;
+            self.replica.caught_up().await;
         }
         let mut living = BTreeSet::new();
         loop {
-            let (asked, applied) = self.raft.read(|state| {
+            let (asked, applied) = self.replica.read(|state| {
                 let mut asked = BTreeMap::new();
                 for open in state.deleting_opens() {
                     let through = open.connected_through().map(|owner| owner.node);
@@ -173,8 +169,8 @@ impl OpenLookup {
             }
             let known_to_live = living.len();
             for (node, open) in asked {
-                let timeout = self.raft.times().now().heartbeat_interval();
-                if self.raft.is_settled_at(node, open, applied, timeout).await {
+                let timeout = self.replica.times().now().heartbeat_interval();
+                if self.replica.peers().is_settled_at(node, open, applied, timeout).await {
                     living.insert(node);
                 }
             }
@@ -198,14 +194,14 @@ impl OpenLookup {
     async fn wait_until_settled(&self, open: DurableFileId) {
         let mut has_caught_up = false;
         loop {
-            let (holder, keeper, applied) = self.raft.read(|state| {
+            let (holder, keeper, applied) = self.replica.read(|state| {
                 let holder = state.open(open).map(Open::holder);
                 (holder, keeper_of_orphans(state), state.applied().map_or(0, |log_id| log_id.index))
             });
             match holder {
                 None if has_caught_up || !self.may_have_missed() => return,
                 None => {
-                    self.raft.caught_up().await;
+                    self.replica.caught_up().await;
                     has_caught_up = true;
                 }
                 Some(Some(owner)) if self.running() == Some(owner) => return,
@@ -213,11 +209,11 @@ impl OpenLookup {
                     // This node is up, so there is always a keeper.
                     let node = owner.map(|owner| owner.node).or(keeper).unwrap_or(self.node);
                     // A living node answers within a heartbeat interval, unless it must wait itself.
-                    let timeout = self.raft.times().now().heartbeat_interval();
+                    let timeout = self.replica.times().now().heartbeat_interval();
                     let is_settled = if node == self.node {
                         self.is_settled(open, applied).await
                     } else {
-                        self.raft.is_settled_at(node, open, applied, timeout).await
+                        self.replica.peers().is_settled_at(node, open, applied, timeout).await
                     };
                     if is_settled {
                         return;
@@ -233,9 +229,9 @@ impl OpenLookup {
     /// The answer is based on the log up to `applied` at least: the asking node has applied that much.
     pub async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
         let settled = async {
-            self.raft.applied_through(applied).await;
+            self.replica.applied_through(applied).await;
             let smbd = self.smbd().clone().filter(|smbd| !smbd.opens.proposer.ended().is_cancelled())?;
-            let (found, keeper, index) = self.raft.read(|state| {
+            let (found, keeper, index) = self.replica.read(|state| {
                 let found = state.open(open).map(|open| (open.holder(), open.deadline().is_some()));
                 (found, keeper_of_orphans(state), state.applied().map_or(0, |log_id| log_id.index))
             });
@@ -248,7 +244,7 @@ impl OpenLookup {
             };
             // A client that has moved to the other node would be refused there: its old process still has the
             // open. The other node asks again.
-            let within = self.raft.times().now().heartbeat_interval() / 2;
+            let within = self.replica.times().now().heartbeat_interval() / 2;
             if is_ours && timeout(within, smbd.opens.is_client_leaving(open)).await == Ok(true) {
                 return None;
             }
@@ -257,13 +253,13 @@ impl OpenLookup {
             }
             is_ours.then_some(())
         };
-        matches!(timeout(self.raft.times().now().heartbeat_interval(), settled).await, Ok(Some(())))
+        matches!(timeout(self.replica.times().now().heartbeat_interval(), settled).await, Ok(Some(())))
     }
 
     /// Whether there may be granted opens that this node does not know yet.
     fn may_have_missed(&self) -> bool {
-        self.raft.liveness().heard_leader_at().is_none_or(|heard_at| {
-            heard_at.elapsed() > self.raft.times().now().heartbeat_interval() * HEARTBEATS_MISSED_MAX
+        self.replica.heard_leader_at().is_none_or(|heard_at| {
+            heard_at.elapsed() > self.replica.times().now().heartbeat_interval() * HEARTBEATS_MISSED_MAX
         })
     }
 

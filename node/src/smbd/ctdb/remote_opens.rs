@@ -62,7 +62,7 @@ pub(in super::super) async fn record_changed(
     loop {
         let Effects { changed, missing } = effects(local, record, value, connection.pid())?;
         if !missing.is_empty() && !has_caught_up {
-            local.raft.caught_up().await;
+            local.replica.caught_up().await;
             has_caught_up = true;
             continue;
         }
@@ -83,7 +83,7 @@ fn effects(
     process: u32,
 ) -> Result<Effects, Refused> {
     let layout = local.smbd.layout;
-    let opens: Vec<_> = local.raft.read(|state| {
+    let opens: Vec<_> = local.replica.read(|state| {
         let opens = opens_sharing(state, record).filter(|open| open.arbiter == Arbiter::SmbCluster);
         opens.map(|open| open.description.clone()).collect()
     });
@@ -219,6 +219,6 @@ fn live_holders(
 ) -> LiveHolders<impl Fn(ServerId) -> bool, impl Fn(DurableFileId) -> bool> {
     LiveHolders {
         is_alive: |process| !ended.contains(&process),
-        is_known: |id| local.raft.read(|state| state.open(id).is_some()),
+        is_known: |id| local.replica.read(|state| state.open(id).is_some()),
     }
 }

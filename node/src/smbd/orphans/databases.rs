@@ -10,7 +10,7 @@ use tracing::{debug, error};
 
 use super::super::installation::SmbdSetup;
 use super::super::key_filter::KeyFilter;
-use crate::cluster::raft::RaftNode;
+use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
 
 /// An orphan that cannot be placed for this long is closed before a client may enter its share here.
@@ -26,18 +26,18 @@ pub(super) const RECORD_LOCKED_AT_MOST: Duration = Duration::from_secs(2);
 /// Does `work` on the databases, on a thread that may block. `None` if they cannot be opened yet.
 pub(in crate::smbd) async fn with_databases<R: Send + 'static>(
     smbd: &Arc<SmbdSetup>,
-    raft: &Arc<RaftNode>,
+    replica: &Replica,
     key_filter: &Arc<KeyFilter>,
     work: impl FnOnce(&mut LocalDatabases) -> R + Send + 'static,
 ) -> Option<R> {
-    let (smbd, raft, key_filter) = (Arc::clone(smbd), Arc::clone(raft), Arc::clone(key_filter));
+    let (smbd, replica, key_filter) = (Arc::clone(smbd), replica.clone(), Arc::clone(key_filter));
     let work = move || {
         let _one_at_a_time = smbd.databases.lock().unwrap_or_else(PoisonError::into_inner);
         let (location, layout) = (smbd.topology.databases(), smbd.layout);
         // Closed after each use: as long as one is open, a new smbd cannot clear the databases of its
         // predecessor.
         let databases = LocalDatabases::open(&smbd.libtdb, location, layout, RECORD_LOCKED_AT_MOST)?;
-        let is_known = move |id| raft.read(|state| state.open(id).is_some());
+        let is_known = move |id| replica.read(|state| state.open(id).is_some());
         let shares = Arc::clone(&smbd.shares);
         // The key_filter knows an open from before it is granted, and the state of a follower only after
         // that.

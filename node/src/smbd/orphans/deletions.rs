@@ -32,6 +32,7 @@ use super::databases::with_databases;
 use crate::cluster::proposer::RequestError;
 use crate::cluster::raft::StateChange;
 use crate::support::error_chain::chain;
+use crate::support::tasks;
 
 /// A deleter that needs longer for one file hangs. Clients no longer wait for that file, and the others get
 /// another deleter.
@@ -102,12 +103,12 @@ impl Deletions {
     pub fn start(opens: Arc<LocalOpens>) -> Arc<Self> {
         let deletions = Arc::new(Self { opens, work: Mutex::default() });
         let (this, ended) = (Arc::clone(&deletions), deletions.opens.proposer.ended().clone());
-        tokio::spawn(async move { ended.run_until_cancelled(this.run()).await });
+        tasks::spawn("deletions", async move { ended.run_until_cancelled(this.run()).await });
         deletions
     }
 
     async fn run(&self) {
-        let mut changes = self.opens.raft.state_changes();
+        let mut changes = self.opens.replica.state_changes();
         loop {
             for file in self.refresh() {
                 error!(%file, "smbd-deleter has died during a pending delete-on-close; if the file still exists, delete it by hand");
@@ -154,7 +155,7 @@ impl Deletions {
 
     fn follow_state(&self) {
         let (due_here, mut work) = (DeleteState::Due(Some(self.opens.proposer.owner())), self.work());
-        let pending: BTreeMap<_, _> = self.opens.raft.read(|state| {
+        let pending: BTreeMap<_, _> = self.opens.replica.read(|state| {
             let of_samba = state.deletes_pending().filter(|(_, pending)| pending.arbiter != Arbiter::Cluster);
             of_samba
                 .map(|(file, pending)| (file, (pending.state == due_here).then(|| pending.share.clone())))
@@ -208,7 +209,7 @@ impl Deletions {
             };
             let Some(file) = next else { return Reply::Proceed };
             let opens = &self.opens;
-            let Some(pending) = opens.raft.read(|state| state.delete_pending(file).cloned()) else {
+            let Some(pending) = opens.replica.read(|state| state.delete_pending(file).cloned()) else {
                 continue;
             };
             let deletion = match describe(file, &pending) {
@@ -221,8 +222,8 @@ impl Deletions {
             // A new file with the same inode would inherit the records of the dead process, and smbd grants
             // no oplock while there is a lock, even a stale one. An entry counts as stale if its open is
             // unknown.
-            opens.raft.caught_up().await;
-            let cleaned = with_databases(&opens.smbd, &opens.raft, &opens.key_filter, move |databases| {
+            opens.replica.caught_up().await;
+            let cleaned = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, move |databases| {
                 databases.remove_stale_entries(file)
             });
             if let Some(Err(error)) = cleaned.await {
@@ -237,7 +238,7 @@ impl Deletions {
 
     /// Handles the result of a deletion. `status` is the NTSTATUS with which Samba has refused it.
     pub async fn ended(&self, file: FileKey, result: Deleted, status: u32) -> Result<(), RequestError> {
-        let pending = self.opens.raft.read(|state| state.delete_pending(file).cloned());
+        let pending = self.opens.replica.read(|state| state.delete_pending(file).cloned());
         let step = self.work().jobs.get_mut(&file).map(|job| {
             job.step = match result {
                 Deleted::InUse => Step::InUse { since: Instant::now() },
@@ -265,7 +266,7 @@ impl Deletions {
             }
         }
         let (log_id, _) = self.opens.proposer.propose(Request::FileDeleted(file)).await?;
-        self.opens.raft.applied_through(log_id.index).await;
+        self.opens.replica.applied_through(log_id.index).await;
         Ok(())
     }
 
@@ -273,7 +274,7 @@ impl Deletions {
     /// stays from then on.
     pub async fn may_open(&self, file: FileKey, path: &[u8], may_write: bool) -> Result<bool, RequestError> {
         let name_of = |path: &[u8]| path.rsplit(|byte| *byte == b'/').next().map(<[u8]>::to_vec);
-        let is_refused = self.opens.raft.read(|state| {
+        let is_refused = self.opens.replica.read(|state| {
             // The mark is for one name of the file. The share may be another one.
             let pending = state
                 .delete_pending(file)

@@ -37,7 +37,8 @@ use super::crashed_processes::CrashedProcesses;
 use super::databases::{CLOSED_AFTER, Placed, RECORD_LOCKED_AT_MOST, place_all, with_databases};
 use super::progress::{Awaited, Progress, Reconciled};
 use crate::cluster::proposer::Proposer;
-use crate::cluster::raft::{RaftNode, StateChange};
+use crate::cluster::raft::StateChange;
+use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
 use crate::support::error_chain::chain;
 
@@ -113,7 +114,7 @@ pub struct FoundOpens {
 
 /// The task that reconciles this node's databases with the replicated state.
 pub struct Reconciler {
-    raft: Arc<RaftNode>,
+    replica: Replica,
     key_filter: Arc<KeyFilter>,
     lease: Arc<ServiceLease>,
     crashed_processes: Arc<CrashedProcesses>,
@@ -195,7 +196,7 @@ impl Reconciler {
     /// A reconciler for the databases of the `smbd` on this node. It learns of every change from now on.
     #[must_use]
     pub fn new(
-        raft: Arc<RaftNode>,
+        replica: Replica,
         key_filter: Arc<KeyFilter>,
         lease: Arc<ServiceLease>,
         crashed_processes: Arc<CrashedProcesses>,
@@ -203,8 +204,8 @@ impl Reconciler {
         proposer: watch::Receiver<Option<Arc<Proposer>>>,
     ) -> Self {
         Self {
-            state_changes: raft.state_changes(),
-            raft,
+            state_changes: replica.state_changes(),
+            replica,
             key_filter,
             lease,
             crashed_processes,
@@ -281,7 +282,7 @@ impl Reconciler {
                 tokio::task::yield_now().await;
                 continue;
             }
-            self.raft.failovers().all_placed();
+            self.smbd.history.failovers.all_placed();
             try_again_at = self
                 .has_failed()
                 .then(|| try_again_at.unwrap_or_else(|| Instant::now() + self.retry_after()));
@@ -382,7 +383,7 @@ impl Reconciler {
             }
             Some(StateChange::Replaced) | None => {
                 let placed = self.held.iter().filter(|(_, held)| held.kind == HeldKind::Orphan);
-                let changed: Vec<_> = self.raft.read(|state| {
+                let changed: Vec<_> = self.replica.read(|state| {
                     placed.map(|(id, _)| *id).filter(|id| !self.is_unchanged_orphan(state, *id)).collect()
                 });
                 for id in changed {
@@ -401,7 +402,7 @@ impl Reconciler {
         let shares = std::mem::take(&mut self.to_check.shares);
         let all = std::mem::take(&mut self.to_check.all);
         if !all {
-            let is_large = self.raft.read(|state| {
+            let is_large = self.replica.read(|state| {
                 let is_large = |share: &ShareName| state.opens_in_share(share) > SHARE_LISTED_MAX;
                 let (large, small): (BTreeSet<_>, BTreeSet<_>) =
                     shares.iter().partition(|share| is_large(share));
@@ -414,7 +415,7 @@ impl Reconciler {
                 return;
             }
         }
-        let opens = self.raft.read(|state| {
+        let opens = self.replica.read(|state| {
             if all {
                 // The list of all opens covers every change up to here.
                 self.notified_index = state.applied().map(|log_id| log_id.index);
@@ -449,14 +450,14 @@ impl Reconciler {
             return true;
         };
         let own: Vec<_> = self
-            .raft
+            .replica
             .opens_of(incarnation)
             .await
             .iter()
             .map(|open| (open.description.durable_file_id, open.deadline().is_some()))
             .collect();
         let has_own = !own.is_empty();
-        let looked = with_databases(&self.smbd, &self.raft, &self.key_filter, move |databases| {
+        let looked = with_databases(&self.smbd, &self.replica, &self.key_filter, move |databases| {
             let records = own.into_iter().map(|(id, is_disconnected)| {
                 Ok::<_, PlaceError>((id, databases.open_global(id)?, is_disconnected))
             });
@@ -502,7 +503,7 @@ impl Reconciler {
             let cookie = record.backend_cookie?;
             let is_protected = self.smbd.shares.protect_path(&cookie.service_path);
             let id = record.open_persistent_id;
-            let kind = if self.raft.read(|state| self.is_unchanged_orphan(state, id)) {
+            let kind = if self.replica.read(|state| self.is_unchanged_orphan(state, id)) {
                 HeldKind::Orphan
             } else {
                 HeldKind::Disconnected
@@ -522,10 +523,10 @@ impl Reconciler {
 
     /// Compares the next opens with the databases, and notes what must be stored or removed.
     fn check_some(&mut self) {
-        let raft = Arc::clone(&self.raft);
+        let replica = self.replica.clone();
         let progress = self.progress.clone();
         progress.send_modify(|progress| {
-            raft.read(|state| {
+            replica.read(|state| {
                 if self.smbd.topology.shares_records() && self.has_lost_nodes(state) {
                     self.to_check.all = true;
                     self.to_check.records_are_lost = true;
@@ -604,8 +605,8 @@ impl Reconciler {
         if next.is_empty() {
             return;
         }
-        let raft = Arc::clone(&self.raft);
-        let plan = raft.read(|state| self.plan(state, &next));
+        let replica = self.replica.clone();
+        let plan = replica.read(|state| self.plan(state, &next));
         let Unfinished { unplaced, unremoved, to_close } = if plan.place.is_empty() && plan.remove.is_empty()
         {
             Unfinished::default()
@@ -630,7 +631,7 @@ impl Reconciler {
             if next.len() >= BATCH_MAX {
                 break;
             }
-            let share = self.raft.read(|state| state.open(id).map(|open| open.description.share.clone()));
+            let share = self.replica.read(|state| state.open(id).map(|open| open.description.share.clone()));
             if let Some(share) = share
                 && forget(&mut self.to_place, &share, id)
             {
@@ -659,7 +660,7 @@ impl Reconciler {
     fn take_with_file(&mut self, id: DurableFileId, next: &mut Vec<DurableFileId>) {
         next.push(id);
         let to_place = &mut self.to_place;
-        self.raft.read(|state| {
+        self.replica.read(|state| {
             let file = state.open(id).map(|open| open.description.file);
             for other in file.into_iter().flat_map(|file| state.opens_of_file(file)) {
                 let id = other.description.durable_file_id;
@@ -673,7 +674,7 @@ impl Reconciler {
         if !self.knows_all_opens().await {
             return self.stale_locks;
         }
-        match with_databases(&self.smbd, &self.raft, &self.key_filter, LocalDatabases::remove_stale_locks)
+        match with_databases(&self.smbd, &self.replica, &self.key_filter, LocalDatabases::remove_stale_locks)
             .await
         {
             None => self.stale_locks,
@@ -700,7 +701,7 @@ impl Reconciler {
             Ok(decided) => {
                 for (request, (log_id, outcome)) in requests.iter().zip(decided) {
                     debug!(%request, %outcome, "the cluster has decided about an orphan");
-                    self.raft.applied_through(log_id.index).await;
+                    self.replica.applied_through(log_id.index).await;
                 }
             }
             Err(error) => debug!(%error, "cannot close orphans"),
@@ -788,7 +789,7 @@ impl Reconciler {
         if !place.is_empty() && !self.knows_all_opens().await {
             return nothing_is_done;
         }
-        let done = with_databases(&self.smbd, &self.raft, &self.key_filter, move |databases| {
+        let done = with_databases(&self.smbd, &self.replica, &self.key_filter, move |databases| {
             let remove = remove.into_iter();
             let removed: Vec<_> = remove.map(|(id, file)| (id, databases.remove(id, file))).collect();
             (removed, place_all(databases, &place))
@@ -821,7 +822,7 @@ impl Reconciler {
         }
         let (mut unplaced, mut to_close) = (BTreeSet::new(), Vec::new());
         let here = placed.iter().filter(|(_, _, placed)| matches!(placed, Placed::Here)).map(|(id, ..)| *id);
-        self.raft.failovers().placed(here);
+        self.smbd.history.failovers.placed(here);
         for (id, file, placed) in placed {
             match placed {
                 Placed::Here => {
@@ -849,7 +850,7 @@ impl Reconciler {
     /// Notes that an orphan could not be placed. Returns whether it must be closed in the cluster, because it
     /// has failed for as long as `closed_after`. That is `None` if another node may still place the orphan.
     fn is_to_be_closed(&mut self, id: DurableFileId, why: &str, closed_after: Option<Duration>) -> bool {
-        let target = self.raft.read(|state| self.target_of(state, state.open(id)));
+        let target = self.replica.read(|state| self.target_of(state, state.open(id)));
         if !matches!(target, Target::Orphan { .. }) {
             debug!(durable_file_id = %id, error = why, "an orphan was claimed or closed before it was placed");
             return false;
@@ -873,7 +874,7 @@ impl Reconciler {
 
     /// Waits until this node has applied everything that is committed by now. False if that takes too long.
     async fn catch_up(&self) -> bool {
-        tokio::time::timeout(RECORD_LOCKED_AT_MOST, self.raft.caught_up()).await.is_ok()
+        tokio::time::timeout(RECORD_LOCKED_AT_MOST, self.replica.caught_up()).await.is_ok()
     }
 
     /// Waits until this node knows all opens, if it has to: in records that the nodes share, an entry or a

@@ -35,7 +35,7 @@ use super::super::orphans::progress::Reconciled;
 use super::mounts::Mounts;
 use super::{TreeConnect, TreeConnects};
 use crate::cluster::proposer::{Proposer, RequestError};
-use crate::cluster::raft::RaftNode;
+use crate::cluster::replica::Replica;
 use crate::smbd::hooks::{HookEvent, Hooks};
 use crate::support::os;
 
@@ -81,7 +81,7 @@ pub enum GateDecision {
 #[derive(Debug)]
 pub struct Gate {
     opens: Arc<LocalOpens>,
-    raft: Arc<RaftNode>,
+    replica: Replica,
     proposer: Arc<Proposer>,
     reconciled: Reconciled,
     smbd: Arc<SmbdSetup>,
@@ -143,12 +143,12 @@ impl Gate {
     ) -> Self {
         // An SMB service that starts on a drained node gets no clients at all. If only the sidecar was
         // restarted, its clients go on working until the hooks for the drain have run.
-        let drain = opens.raft.read(|state| drain_of(state, opens.proposer.owner()));
+        let drain = opens.replica.read(|state| drain_of(state, opens.proposer.owner()));
         let emptied = drain.filter(|_| tree_connects.processes().is_empty());
         Self {
             empties_for: AtomicU64::new(emptied.unwrap_or_default()),
             has_left_shares: AtomicBool::new(drain.is_some()),
-            raft: Arc::clone(&opens.raft),
+            replica: opens.replica.clone(),
             proposer: Arc::clone(&opens.proposer),
             reconciled,
             smbd: Arc::clone(&opens.smbd),
@@ -162,7 +162,7 @@ impl Gate {
     /// Whether an operator has drained this node.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        self.raft.read(|state| drain_of(state, self.proposer.owner()).is_some())
+        self.replica.read(|state| drain_of(state, self.proposer.owner()).is_some())
     }
 
     /// Lets no more clients in as long as this drain lasts.
@@ -174,7 +174,7 @@ impl Gate {
     /// the drain have run: no other node could serve them before.
     #[must_use]
     pub fn keeps_clients_out(&self) -> bool {
-        let drain = self.raft.read(|state| drain_of(state, self.proposer.owner()));
+        let drain = self.replica.read(|state| drain_of(state, self.proposer.owner()));
         drain == Some(self.empties_for.load(Ordering::Relaxed))
     }
 
@@ -186,14 +186,14 @@ impl Gate {
     /// `smbd` here still serves the same client, and does not answer.
     pub async fn wait_while_drained(&self, share: &ShareName) {
         if self.keeps_clients_out() && self.smbd.topology.has_serving_nodes() {
-            let within = self.raft.times().now().verdict_within().min(HELD_MAX);
+            let within = self.replica.times().now().verdict_within().min(HELD_MAX);
             let here = self.proposer.owner();
             let is_over =
                 |state: &State| !state.is_drained(here.node) || state.used_elsewhere(here, share).is_some();
             let _ = timeout(within, async {
                 // Clients reconnect at once. Until the node's address has moved, they reach this node again.
                 sleep(DRAINED_PAUSE).await;
-                self.raft.until(is_over).await;
+                self.replica.until(is_over).await;
             })
             .await;
         }
@@ -279,7 +279,7 @@ impl Gate {
         };
         if !self.smbd.shares.grant_durable_handles(share)
             && !self.smbd.shares.others_may_lead_to(&directories, share)
-            && self.raft.read(|state| state.shares_at(&directories).is_empty())
+            && self.replica.read(|state| state.shares_at(&directories).is_empty())
         {
             return Ok(self.admit(connect, share, Some(&root.directory)));
         }
@@ -321,8 +321,8 @@ impl Gate {
             let (log_id, outcome) = self.proposer.propose(serve).await?;
             match outcome {
                 Outcome::ShareServed => {
-                    self.raft.applied_through(log_id.index).await;
-                    let together = self.raft.read(|state| state.shares_at(directories));
+                    self.replica.applied_through(log_id.index).await;
+                    let together = self.replica.read(|state| state.shares_at(directories));
                     // Another node may have had these shares meanwhile, and changed their opens.
                     let disconnected = self.opens.index().disconnected_in(&together);
                     self.opens.forget_moved(disconnected.into_iter());
@@ -392,7 +392,7 @@ impl Gate {
         };
         held.is_for(owner);
         tokio::select! {
-            () = self.raft.until(is_released) => None,
+            () = self.replica.until(is_released) => None,
             refusal = self.goes_on_serving(owner, held) => {
                 warn!(%share, %used, served_by = %owner, "refusing a tree connect: another node serves the share, or another share with the same files");
                 Some(refusal)
@@ -405,7 +405,7 @@ impl Gate {
         let mut waits_since = held.owner.map_or(held.since, |(_, since)| since);
         loop {
             let (is_up, is_drained) =
-                self.raft.read(|state| (state.is_up(owner), state.is_drained(owner.node)));
+                self.replica.read(|state| (state.is_up(owner), state.is_drained(owner.node)));
             if held.since.elapsed() >= HELD_MAX {
                 return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
             }
@@ -415,7 +415,7 @@ impl Gate {
             }
             // By then, a silent node would have been declared down. A client that comes here within that time
             // has more likely lost its node than used a wrong address.
-            let verdict_within = self.raft.times().now().verdict_within();
+            let verdict_within = self.replica.times().now().verdict_within();
             let timeout = if held.has_moved { PASSING_CLIENT_TIMEOUT } else { verdict_within };
             if is_up && !is_drained && waits_since.elapsed() >= timeout {
                 return GateDecision::ServedBy(owner);
@@ -442,7 +442,7 @@ impl Gate {
     /// Whether a share has orphans or files to delete, and none of them has seen its root on this device.
     fn was_on_other_device(&self, share: &ShareName, root: &Root) -> bool {
         let Some(device) = root.device else { return false };
-        self.raft.read(|state| {
+        self.replica.read(|state| {
             let ids = state.has_orphans(share).then(|| state.ids_in_share(share)).into_iter().flatten();
             let orphans = ids.filter_map(|id| state.open(id)).filter(|open| open.holder().is_none());
             let deletes = state.deletes_pending().filter(|(_, pending)| pending.share == *share);
@@ -489,7 +489,7 @@ impl Gate {
         }
         match tree_connects.insert(connect, share, unserved_at) {
             Ok(()) => {
-                self.raft.failovers().admitted();
+                self.smbd.history.failovers.admitted();
                 GateDecision::Enter
             }
             Err(error) => {
@@ -524,7 +524,7 @@ impl Gate {
     /// no sidecar was running.
     pub async fn release_unused(&self) -> Result<(), RequestError> {
         let owner = self.proposer.owner();
-        let served = self.raft.read(|state| {
+        let served = self.replica.read(|state| {
             let served = state.shares().filter(|(_, serving)| serving.owner == owner);
             served.map(|(share, _)| share.clone()).collect()
         });
@@ -572,7 +572,7 @@ impl Gate {
             // An earlier run of this sidecar may have requested the share.
             let is_served =
                 |state: &State| state.serving_node(&share).is_some_and(|node| node.owner == owner);
-            if (!share_gate.served_at.is_empty() || self.raft.read(is_served))
+            if (!share_gate.served_at.is_empty() || self.replica.read(is_served))
                 && !self.tree_connects().has(&share)
             {
                 let (_, outcome) = self.proposer.propose(Request::ReleaseShare(share.clone())).await?;

@@ -17,6 +17,7 @@ use tracing::warn;
 
 use super::super::problems::Problems;
 use crate::support::error_chain::chain;
+use crate::support::tasks;
 
 /// The options of a share may be this old when a client enters it. If they are older, `testparm` runs first,
 /// which takes about 30 ms.
@@ -62,7 +63,10 @@ impl Shares {
     /// # Errors
     ///
     /// If `testparm` fails, or no share of this Samba can have durable handles.
-    pub fn read(config: &crate::config::SambaConfig, problems: Arc<Problems>) -> Result<Self, ConfigError> {
+    pub fn read(
+        config: &crate::smbd::config::SambaConfig,
+        problems: Arc<Problems>,
+    ) -> Result<Self, ConfigError> {
         let read = SambaConfig::read(&config.testparm, &config.smb_conf)?;
         let known = Known { config: Arc::new(read), read_at: Instant::now(), used: BTreeMap::new() };
         Ok(Self {
@@ -118,7 +122,7 @@ impl Shares {
         let after = if has_section { READ_AGAIN_AFTER } else { READ_UNKNOWN_AGAIN_AFTER };
         if self.known().read_at.elapsed() >= after {
             let this = Arc::clone(self);
-            let read = tokio::spawn(async move { this.read_again(after).await });
+            let read = tasks::spawn("read-smb-conf", async move { this.read_again(after).await });
             if timeout(READ_TIMEOUT, read).await.is_err() {
                 warn!(%share, "testparm takes too long; using the previous options of the share");
             }

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Peer, is_host};
+use crate::cluster::config::Peer;
+use crate::support::config::is_host;
 
 /// The links of a DFS namespace. Each node that serves the namespace maintains its own.
 #[derive(Clone, Debug, Deserialize, Serialize)]

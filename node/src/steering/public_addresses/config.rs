@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use statedb::{NodeId, PublicAddress, ShareName};
 
-use crate::config::Peer;
+use crate::cluster::config::Peer;
 
 /// An address to which clients connect.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]

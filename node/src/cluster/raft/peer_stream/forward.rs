@@ -13,6 +13,7 @@ use tracing::{debug, warn};
 use super::{PeerStream, PeerStreamError};
 use crate::cluster::net::transport::Transport;
 use crate::support::error_chain::chain;
+use crate::support::tasks;
 
 /// How many proposals may wait to be sent. Further callers wait until there is room.
 const QUEUE_LEN: usize = 256;
@@ -58,7 +59,7 @@ impl Forwarder {
         timeout: Duration,
     ) -> Self {
         let (queue, proposals) = mpsc::channel(QUEUE_LEN);
-        tokio::spawn(forward(transport, address, hello, timeout, proposals));
+        tasks::spawn("forward-proposals", forward(transport, address, hello, timeout, proposals));
         Self { queue }
     }
 

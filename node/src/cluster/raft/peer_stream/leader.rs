@@ -21,6 +21,7 @@ use super::super::convert::{self, Asked};
 use super::super::types::TypeConfig;
 use super::{PeerStream, PeerStreamError};
 use crate::cluster::net::transport::Transport;
+use crate::support::tasks;
 
 /// The peer stream to one follower. It is opened when it is needed, and again after it has failed.
 #[derive(Default)]
@@ -71,7 +72,7 @@ impl ReplicationStream {
     {
         if let Self::Closed = self {
             let opening = OpenPeerStream::open(transport.clone(), address.to_owned(), hello, timeout);
-            *self = Self::Opening(tokio::spawn(opening));
+            *self = Self::Opening(tasks::spawn("open-replication-stream", opening));
         }
         if let Self::Opening(opening) = self {
             // The task is only cancelled when this process ends.

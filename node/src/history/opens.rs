@@ -8,11 +8,11 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::SystemTime;
 
 use statedb::{CloseReason, DurableFileId, Open, Subject, TransitionKind};
 
 use crate::cluster::raft::AppliedEntry;
+use crate::support::os::unix_ms;
 
 /// How many entries of each kind are kept. With their names, they take some megabytes.
 const KEPT_MAX: usize = 16_384;
@@ -66,7 +66,7 @@ pub struct Closed {
 
 /// The history of single opens.
 #[derive(Debug, Default)]
-pub struct History(Mutex<Kept>);
+pub struct OpenHistory(Mutex<Kept>);
 
 #[derive(Debug, Default)]
 struct Kept {
@@ -74,7 +74,7 @@ struct Kept {
     asked: VecDeque<Asked>,
 }
 
-impl History {
+impl OpenHistory {
     /// Adds the opens that these entries have closed.
     pub(crate) fn apply(&self, entries: &[AppliedEntry]) {
         let closed = entries.iter().flat_map(|entry| {
@@ -132,12 +132,6 @@ impl History {
     }
 }
 
-/// The time of day, in ms since 1970 (UTC). 0 if the clock is set to an earlier time.
-pub(crate) fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    since.ok().and_then(|since| u64::try_from(since.as_millis()).ok()).unwrap_or(0)
-}
-
 #[cfg(test)]
 mod tests {
     use statedb::fixtures;
@@ -151,7 +145,7 @@ mod tests {
 
     #[test]
     fn only_the_newest_entries_are_kept() {
-        let history = History::default();
+        let history = OpenHistory::default();
         let all = KEPT_MAX as u64 + 10;
         history.closed((0..all).map(closed));
         assert_eq!(history.close_of(DurableFileId(9)), None);

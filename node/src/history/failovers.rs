@@ -9,17 +9,21 @@
 //! the newest entries of the log, which are applied again.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
 use statedb::{
     CloseReason, Command, DurableFileId, Loss, Millis, NodeId, Observation, ObservationKind, Owner, Silence,
     Subject, Transition, TransitionKind,
 };
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
-use tracing::{debug, info};
+use tracing::{info, warn};
 
-use crate::cluster::raft::{AppliedEntry, RaftNode};
+use crate::cluster::raft::AppliedEntry;
+use crate::cluster::replica::Replica;
+use crate::support::metrics::{Series, counters};
 
 /// How many failovers are kept: those of some months, if every node is updated once a week.
 const FAILOVERS_MAX: usize = 128;
@@ -271,7 +275,7 @@ pub struct FailoverCounts {
 #[derive(Debug, Default)]
 pub struct FailoverHistory {
     kept: Mutex<Kept>,
-    /// Wakes [`report`] when there are observations of this node.
+    /// Wakes [`Self::report`] when there are observations of this node.
     has_observed: Notify,
 }
 
@@ -396,9 +400,62 @@ impl FailoverHistory {
         self.kept().failovers.get(&id).cloned()
     }
 
-    /// What has happened since this process started.
-    #[must_use]
-    pub fn counts(&self) -> FailoverCounts {
+    /// Proposes the observations of this node, for ever.
+    pub async fn report(&self, replica: &Replica) {
+        loop {
+            self.has_observed.notified().await;
+            for (failover, kind) in self.take_unreported() {
+                let observation = Observation { failover, node: replica.id(), kind };
+                // There is no outcome while this node shuts down.
+                replica.propose_until_answered(Command::Observe(observation)).await;
+            }
+        }
+    }
+
+    pub(super) fn register_metrics(&self, registry: &mut Registry) {
+        let FailoverCounts { deaths, opens } = self.counts();
+        let causes = [
+            ("silent", Cause::Silent),
+            ("ended", Cause::Ended),
+            ("replaced", Cause::Replaced),
+            ("drained", Cause::Drained),
+        ];
+        registry.register(
+            "failovers",
+            "Failovers by cause: the node was unreachable, its SMB service ended or was replaced, or it was drained",
+            counters("cause", causes.map(|(name, cause)| (name, deaths.get(&cause).copied().unwrap_or(0)))),
+        );
+        let results = [
+            ("reclaimed", opens.reclaimed),
+            ("expired", opens.expired),
+            ("purged", opens.purged),
+            ("refused", opens.refused),
+            ("not_durable", opens.not_durable),
+        ];
+        registry.register(
+            "failover_opens",
+            "Opens in failovers by result. Refused ones were dirty, or their reclaim was refused",
+            counters("result", results),
+        );
+        let phases = Series::<Gauge<f64, AtomicU64>>::default();
+        let newest = self.list(1).pop();
+        for (name, kind) in [
+            ("declared-down", StepKind::DeclaredDown),
+            ("orphaned", StepKind::Orphaned),
+            ("placed", StepKind::Placed),
+            ("admitted", StepKind::Admitted),
+            ("first-reclaimed", StepKind::FirstReclaimed),
+            ("last-reclaimed", StepKind::LastReclaimed),
+        ] {
+            if let Some(Millis(after)) = newest.as_ref().and_then(|newest| newest.reached_after(kind)) {
+                phases.get_or_create(&[("phase", name.to_owned())]).set(after as f64 / 1000.0);
+            }
+        }
+        let help = "The newest failover: the time from the last heartbeat or the drain until each phase was complete";
+        registry.register("last_failover_seconds", help, phases);
+    }
+
+    fn counts(&self) -> FailoverCounts {
         self.kept().counts.clone()
     }
 
@@ -476,6 +533,10 @@ impl Kept {
         }
         if is_new {
             *self.counts.opens.of(kind) += 1;
+            if let TransitionKind::Closed { reason: Some(CloseReason::Dirty), .. } = kind {
+                let Subject { share, path, .. } = &transition.subject;
+                warn!(durable_file_id = %open, %share, %path, reason = %"dirty", "handle lost with unsynced changes");
+            }
         }
         if is_new && was_waiting && failover.opens.waiting == 0 {
             info!(
@@ -493,18 +554,6 @@ impl Kept {
                 failover.note(StepKind::Placed, unix_ms, Some(*node), *orphans)
             }
             ObservationKind::Admitted => failover.note(StepKind::Admitted, unix_ms, Some(*node), 0),
-        }
-    }
-}
-
-/// Puts the observations of this node into the log, until `stop` is cancelled.
-pub async fn report(raft: Arc<RaftNode>, node: NodeId, stop: CancellationToken) {
-    while stop.run_until_cancelled(raft.failovers().has_observed.notified()).await.is_some() {
-        for (failover, kind) in raft.failovers().take_unreported() {
-            let observation = Command::Observe(Observation { failover, node, kind });
-            if raft.propose_until_answered(observation).await.is_none() {
-                return debug!("this node ends before it has reported all that it has done in a failover");
-            }
         }
     }
 }

@@ -1,0 +1,273 @@
+//! The nodes, timeouts and limits in `[cluster]` of the configuration.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use statedb::{Limits, Millis};
+
+use crate::support::config::is_host_and_port;
+
+/// The largest `opens_max`. At 2 KiB each, so many opens take 8 GiB.
+const OPENS_MAX_MAX: u64 = 4_000_000;
+
+/// The largest `waiting_max`. At 2 KiB each, so many waiting CREATEs take 2 GiB.
+const WAITING_MAX_MAX: u64 = 1_000_000;
+
+/// The largest `locks_max`. So many locks take up to 0.9 MB of a log entry, which holds at most 1 MiB.
+const LOCKS_MAX_MAX: u64 = 32_768;
+
+/// The longest wait for the acknowledgement of a break. SMB clients wait for an answer for a few minutes at
+/// most.
+const BREAK_TIMEOUT_MAX_MS: u64 = 10 * 60 * 1000;
+
+/// The largest `node_down_after_ms`. No service lease is longer.
+pub(crate) const NODE_DOWN_AFTER_MAX: Duration = Duration::from_secs(60);
+
+/// One node of the cluster.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Peer {
+    /// Its id, 1 or more. An id is never given to another machine.
+    pub id: u64,
+    /// Where its peers and operators reach it: `host:port`.
+    pub address: String,
+}
+
+/// Times in milliseconds. With the defaults, a client can reclaim its handle within a second of a node's
+/// death. These are the first times of a new cluster. Those in effect are in
+/// [`crate::cluster::settings::Times`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Timing {
+    /// How often each node sends a heartbeat to every other node.
+    pub heartbeat_interval_ms: u64,
+    /// After a heartbeat of its leader, a follower votes for no other node for this time.
+    pub leader_lease_ms: u64,
+    /// How long one sync of the log may take. A slower disk is reported. If a leader dies, it may also end
+    /// the SMB services of other nodes.
+    pub disk_sync_max_ms: u64,
+    /// A node that has not reached a quorum for this time ends its SMB service.
+    pub self_fence_after_ms: u64,
+    /// How far the clocks of two nodes may drift apart within `node_down_after_ms`.
+    pub clock_skew_max_ms: u64,
+    /// The leader declares a node down after not hearing from it for this time.
+    pub node_down_after_ms: u64,
+}
+
+/// Limits of the replicated state, and how long the cluster waits for clients. See [`Limits`]. These are the
+/// first limits of a new cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct LimitsConfig {
+    /// Opens in the cluster.
+    pub opens_max: u64,
+    /// CREATEs in the cluster that wait for a break.
+    pub waiting_max: u64,
+    /// Byte-range locks of one open.
+    pub locks_max: u64,
+    /// How long a client may take to acknowledge a break. After this time, the break counts as acknowledged.
+    pub break_timeout_ms: u64,
+    /// The same for the oplock of a persistent open.
+    pub persistent_oplock_break_timeout_ms: u64,
+    /// The same for the lease of a persistent open.
+    pub persistent_lease_break_timeout_ms: u64,
+    /// The longest timeout that a client may request for a resilient open.
+    pub resiliency_timeout_max_ms: u64,
+}
+
+impl Peer {
+    /// Appends one message for each problem of the list of nodes.
+    pub(crate) fn problems(nodes: &[Self], problems: &mut Vec<String>) {
+        if !matches!(nodes.len(), 1 | 3 | 5 | 7) {
+            problems.push(format!(
+                "[cluster] nodes: {} given; use 3 or 5, which survive the loss of 1 or 2 nodes (1 and 7 are also allowed; an even number has no advantage)",
+                nodes.len()
+            ));
+        }
+        let mut seen = BTreeMap::new();
+        for node in nodes {
+            if node.id == 0 {
+                problems.push(format!("[cluster] nodes: {} has id 0; ids begin at 1", node.address));
+            }
+            if let Some(other) = seen.insert(node.id, &node.address) {
+                problems.push(format!(
+                    "[cluster] nodes: id {} is given to {other} and to {}",
+                    node.id, node.address
+                ));
+            }
+            if !is_host_and_port(&node.address) {
+                problems.push(format!(
+                    "[cluster] nodes: the address of node {}, {:?}, is not host:port",
+                    node.id, node.address
+                ));
+            }
+        }
+        let addresses: BTreeSet<_> = nodes.iter().map(|node| &node.address).collect();
+        if addresses.len() < nodes.len() {
+            problems.push("[cluster] nodes: two nodes have the same address".to_owned());
+        }
+    }
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self {
+            heartbeat_interval_ms: 40,
+            leader_lease_ms: 120,
+            disk_sync_max_ms: 100,
+            self_fence_after_ms: 530,
+            clock_skew_max_ms: 50,
+            node_down_after_ms: 600,
+        }
+    }
+}
+
+impl Default for LimitsConfig {
+    fn default() -> Self {
+        Limits::DEFAULT.into()
+    }
+}
+
+impl LimitsConfig {
+    /// Appends one message for each invalid value.
+    pub(crate) fn problems(&self, problems: &mut Vec<String>) {
+        let Self {
+            opens_max,
+            waiting_max,
+            locks_max,
+            break_timeout_ms,
+            persistent_oplock_break_timeout_ms,
+            persistent_lease_break_timeout_ms,
+            resiliency_timeout_max_ms,
+        } = *self;
+        for (name, value, max, why) in [
+            ("opens_max", opens_max, OPENS_MAX_MAX, "no node has the memory for more"),
+            ("waiting_max", waiting_max, WAITING_MAX_MAX, "no node has the memory for more"),
+            ("locks_max", locks_max, LOCKS_MAX_MAX, "a message between nodes holds no more"),
+            ("break_timeout_ms", break_timeout_ms, BREAK_TIMEOUT_MAX_MS, "waiting clients would give up"),
+            (
+                "persistent_oplock_break_timeout_ms",
+                persistent_oplock_break_timeout_ms,
+                BREAK_TIMEOUT_MAX_MS,
+                "waiting clients would give up",
+            ),
+            (
+                "persistent_lease_break_timeout_ms",
+                persistent_lease_break_timeout_ms,
+                BREAK_TIMEOUT_MAX_MS,
+                "waiting clients would give up",
+            ),
+            (
+                "resiliency_timeout_max_ms",
+                resiliency_timeout_max_ms,
+                Limits::DEFAULT.durable_open_timeout_max.0,
+                "no open outlives its connection for longer",
+            ),
+        ] {
+            if !(1..=max).contains(&value) {
+                problems.push(format!("[cluster.limits] {name} = {value}: must be 1 to {max}; {why}"));
+            }
+        }
+    }
+}
+
+impl Timing {
+    /// Appends one message for each invalid value.
+    pub(crate) fn problems(&self, problems: &mut Vec<String>) {
+        let mut require = |holds: bool, what: String| {
+            if !holds {
+                problems.push(format!("[cluster.timing] {what}"));
+            }
+        };
+        let Self {
+            heartbeat_interval_ms: heartbeat,
+            leader_lease_ms: lease,
+            disk_sync_max_ms: disk,
+            self_fence_after_ms: fence,
+            clock_skew_max_ms: skew,
+            node_down_after_ms: down,
+        } = *self;
+        require(heartbeat >= 5, format!("heartbeat_interval_ms = {heartbeat}: must be at least 5"));
+        require(
+            heartbeat.saturating_mul(3) <= lease,
+            format!(
+                "3 × heartbeat_interval_ms ({heartbeat}) ≤ leader_lease_ms ({lease}) does not hold: two lost heartbeats would start an election"
+            ),
+        );
+        require(
+            statedb::Timing::from(*self).leaderless_at_most().0 <= fence,
+            format!(
+                "leader_lease_ms ({lease}) + 5 × heartbeat_interval_ms ({heartbeat}) + 2 × disk_sync_max_ms ({disk}) ≤ self_fence_after_ms ({fence}) does not hold: the death of the leader would stop every other SMB service"
+            ),
+        );
+        require(
+            fence.saturating_add(skew) < down,
+            format!(
+                "self_fence_after_ms ({fence}) + clock_skew_max_ms ({skew}) < node_down_after_ms ({down}) does not hold: a node could still serve a file after another node has taken over its opens"
+            ),
+        );
+        require(
+            Duration::from_millis(down) <= NODE_DOWN_AFTER_MAX,
+            format!(
+                "node_down_after_ms = {down}: must be at most {}, or clients give up before their handle comes back",
+                NODE_DOWN_AFTER_MAX.as_millis()
+            ),
+        );
+    }
+}
+
+impl From<Timing> for statedb::Timing {
+    fn from(timing: Timing) -> Self {
+        Self {
+            heartbeat_interval: Millis(timing.heartbeat_interval_ms),
+            leader_lease: Millis(timing.leader_lease_ms),
+            disk_sync_max: Millis(timing.disk_sync_max_ms),
+            self_fence_after: Millis(timing.self_fence_after_ms),
+            clock_skew_max: Millis(timing.clock_skew_max_ms),
+            node_down_after: Millis(timing.node_down_after_ms),
+        }
+    }
+}
+
+impl From<statedb::Timing> for Timing {
+    fn from(timing: statedb::Timing) -> Self {
+        Self {
+            heartbeat_interval_ms: timing.heartbeat_interval.0,
+            leader_lease_ms: timing.leader_lease.0,
+            disk_sync_max_ms: timing.disk_sync_max.0,
+            self_fence_after_ms: timing.self_fence_after.0,
+            clock_skew_max_ms: timing.clock_skew_max.0,
+            node_down_after_ms: timing.node_down_after.0,
+        }
+    }
+}
+
+impl From<LimitsConfig> for Limits {
+    fn from(limits: LimitsConfig) -> Self {
+        Self {
+            opens_max: limits.opens_max,
+            waiting_max: limits.waiting_max,
+            locks_max: limits.locks_max,
+            break_timeout: Millis(limits.break_timeout_ms),
+            persistent_oplock_break_timeout: Millis(limits.persistent_oplock_break_timeout_ms),
+            persistent_lease_break_timeout: Millis(limits.persistent_lease_break_timeout_ms),
+            resiliency_timeout_max: Millis(limits.resiliency_timeout_max_ms),
+            ..Self::DEFAULT
+        }
+    }
+}
+
+impl From<Limits> for LimitsConfig {
+    fn from(limits: Limits) -> Self {
+        Self {
+            opens_max: limits.opens_max,
+            waiting_max: limits.waiting_max,
+            locks_max: limits.locks_max,
+            break_timeout_ms: limits.break_timeout.0,
+            persistent_oplock_break_timeout_ms: limits.persistent_oplock_break_timeout.0,
+            persistent_lease_break_timeout_ms: limits.persistent_lease_break_timeout.0,
+            resiliency_timeout_max_ms: limits.resiliency_timeout_max.0,
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! What has happened to opens and nodes, for operators. It observes the applied entries, is kept in memory,
+//! and decides nothing.
+
+pub mod failovers;
+pub mod opens;
+pub mod reclaims;
+
+use prometheus_client::registry::Registry;
+
+use self::failovers::FailoverHistory;
+use self::opens::OpenHistory;
+use self::reclaims::Reclaims;
+use crate::cluster::raft::{AppliedEntry, Observer};
+
+/// All that this node knows of the past.
+#[derive(Debug, Default)]
+pub struct History {
+    /// Closed opens, and reclaim attempts at this node: what `holdfast handles explain` prints.
+    pub opens: OpenHistory,
+    /// What `holdfast failovers` prints.
+    pub failovers: FailoverHistory,
+    /// Counts of reclaims.
+    pub reclaims: Reclaims,
+}
+
+impl History {
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        self.reclaims.register_metrics(registry);
+        self.failovers.register_metrics(registry);
+    }
+}
+
+impl Observer for History {
+    fn applied(&self, entries: &[AppliedEntry], are_new: bool) {
+        self.opens.apply(entries);
+        self.failovers.apply(entries, are_new);
+        for entry in entries.iter().filter(|_| are_new) {
+            entry.transitions.iter().for_each(|transition| self.reclaims.add(transition));
+            self.reclaims.add_refused(entry.command(), &entry.outcome);
+        }
+    }
+
+    fn replaced(&self) {
+        self.failovers.replaced();
+    }
+}

@@ -1,0 +1,76 @@
+//! Starts all tasks and threads of the sidecar, and supervises them.
+//!
+//! A sidecar without one of its tasks would keep its lease and say that it is ready, so no other node would
+//! take over. Therefore the panic of any task, and the end of a lasting one, ends the process: the daemon
+//! waits for [`failed`]. The supervisor belongs to the process, and so covers all its threads and runtimes.
+//! Clippy refuses `tokio::spawn` elsewhere in this crate.
+
+use std::any::Any;
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::LazyLock;
+use std::{io, thread};
+
+use futures::FutureExt;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+/// The first failure in this process.
+static FAILURE: LazyLock<watch::Sender<Option<TaskFailure>>> = LazyLock::new(watch::Sender::default);
+
+/// Why the process has to end.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TaskFailure {
+    /// A lasting task has returned.
+    #[error("task {0} ended unexpectedly; this is a bug in Holdfast")]
+    Ended(&'static str),
+    /// A task has panicked with this message.
+    #[error("task {0} panicked: {1}; this is a bug in Holdfast")]
+    Panicked(&'static str, String),
+}
+
+/// Waits until a task has failed. The caller stops waiting before it stops the lasting tasks.
+pub(crate) async fn failed() -> TaskFailure {
+    let failure = FAILURE.subscribe().wait_for(Option::is_some).await.ok().and_then(|first| first.clone());
+    failure.expect("the sender is never dropped")
+}
+
+/// Starts a task that runs until the daemon stops.
+pub fn spawn_lasting(name: &'static str, task: impl Future<Output: Send> + Send + 'static) -> JoinHandle<()> {
+    spawn(name, task.map(move |_| fail(TaskFailure::Ended(name))))
+}
+
+/// Starts a task that may end: one for a connection, a request or an incarnation.
+#[expect(clippy::disallowed_methods, reason = "the task is supervised")]
+pub(crate) fn spawn<T: Send + 'static>(
+    name: &'static str,
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    tokio::spawn(supervised(name, task))
+}
+
+/// Supervises a future that the caller starts itself, in a `JoinSet` or on another runtime. It may end.
+pub(crate) fn supervised<T>(name: &'static str, task: impl Future<Output = T>) -> impl Future<Output = T> {
+    AssertUnwindSafe(task)
+        .catch_unwind()
+        .map(move |result| result.unwrap_or_else(|panic| panicked(name, panic)))
+}
+
+/// Starts a thread that runs until the daemon stops.
+pub(crate) fn spawn_thread(name: &'static str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let run = move || match panic::catch_unwind(AssertUnwindSafe(run)) {
+        Ok(()) => fail(TaskFailure::Ended(name)),
+        Err(panic) => panicked(name, panic),
+    };
+    thread::Builder::new().name(name.to_owned()).spawn(run).map(drop)
+}
+
+fn panicked(name: &'static str, panic: Box<dyn Any + Send>) -> ! {
+    let message =
+        panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
+    fail(TaskFailure::Panicked(name, message.unwrap_or("no message").to_owned()));
+    panic::resume_unwind(panic)
+}
+
+fn fail(failure: TaskFailure) {
+    FAILURE.send_modify(|first| _ = first.get_or_insert(failure));
+}
