@@ -539,7 +539,7 @@ async fn deaths(mut trials: FailoverBenchmark, times: usize) -> Result<Value, Bo
 }
 
 async fn failover(program: PathBuf, tools: SambaTools, kills: usize) -> Result<Value, Box<dyn Error>> {
-    let mut demo = FailoverDemo::start(program, tools).await?;
+    let mut demo = FailoverDemo::start(program, Some(tools)).await?;
     let mut phases: Vec<(&'static str, Histogram<u64>)> = Vec::new();
     let (mut reclaimed, mut lost) = (0, 0);
     for kill in 0..kills {
@@ -547,7 +547,7 @@ async fn failover(program: PathBuf, tools: SambaTools, kills: usize) -> Result<V
             demo.start_again().await?;
         }
         let result = demo.kill_and_reclaim().await?;
-        for (phase, after) in result.phases() {
+        for &(phase, after) in &result.phases {
             let micros = u64::try_from(after.as_micros())?;
             match phases.iter_mut().find(|(known, _)| *known == phase) {
                 Some((_, histogram)) => histogram.record(micros)?,

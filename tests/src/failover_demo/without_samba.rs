@@ -1,20 +1,27 @@
 //! The demo without Samba: a simulated SMB server beside each sidecar. The client exists only in the requests
 //! of these servers.
 
-use std::{path::PathBuf, time::Instant};
+use std::{
+    mem,
+    time::{Duration, Instant},
+};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use statedb::{
-    Create, CreateContexts, Dialect, DurableFileId, Lock, LockElement, LockKind, LockSequence,
+    Create, CreateContexts, Dialect, DurableFileId, Instance, Lock, LockElement, LockKind, LockSequence,
     OpenDescription, OpenedHow, Oplock,
 };
+use tokio::time;
 
-use super::{DemoError, DemoResult, ReclaimedFile, StatusWatch};
+use super::{DemoError, ReclaimedFile};
 use crate::{
-    cluster::{Cluster, ClusterOptions},
+    cluster::Cluster,
     simulated_client::{RWH, SimulatedClient, durable_v2, lease},
     smb_server::{Granted, SmbServer, SmbServerError},
 };
+
+/// A server that has not reported the expiry of its service lease within this time still has the lease.
+const EXPIRY_CHECK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// A file that the client has open.
 #[derive(Debug)]
@@ -26,69 +33,69 @@ struct OpenFile {
     lock: Option<LockElement>,
 }
 
-/// Like [`super::FailoverDemo`], without Samba.
+/// A server for each node, and a client with open files.
 #[derive(Debug)]
-pub struct DemoWithoutSamba {
-    // Dropped first, so that no server outlives its sidecar.
+pub(super) struct SimulatedSmb {
     servers: Vec<SmbServer>,
-    cluster: Cluster,
     client: SimulatedClient,
-    victim: usize,
     files: Vec<OpenFile>,
 }
 
-impl DemoWithoutSamba {
-    /// Starts the cluster, attaches a server to each node, and opens the files at the leader's server.
-    pub async fn start(program: PathBuf) -> Result<Self, DemoError> {
-        let mut cluster = Cluster::start(ClusterOptions::without_samba(program)).await?;
-        let victim = cluster.leader().await?;
+impl SimulatedSmb {
+    /// Attaches a server to each node, and opens the files on `node`.
+    pub(super) async fn open_files(cluster: &Cluster, node: usize) -> Result<Self, DemoError> {
         let servers = cluster.attach_servers().await.map_err(cannot("attach"))?;
         let client = SimulatedClient::new();
         let files = stream::iter(planned_opens(&client));
-        let files = files.then(|planned| open(&servers[victim], planned)).try_collect().await?;
-        Ok(Self { servers, cluster, client, victim, files })
+        let files = files.then(|planned| open(&servers[node], planned)).try_collect().await?;
+        Ok(Self { servers, client, files })
     }
 
-    /// The node that will be killed.
-    pub fn victim(&self) -> usize {
-        self.victim
-    }
-
-    /// Path and description of each open.
-    pub fn files(&self) -> Vec<(String, String)> {
+    pub(super) fn files(&self) -> Vec<(String, String)> {
         let kind = |file: &OpenFile| {
             let version = if file.create.contexts.durable_request { "v1" } else { "v2" };
-            let lock = if file.lock.is_some() { ", bytes locked" } else { "" };
+            let lock = if file.lock.is_some() { ", byte-range lock" } else { "" };
             format!("durable {version}, {}{lock}", file.granted.opened.oplock)
         };
         self.files.iter().map(|file| (file.create.path.to_string(), kind(file))).collect()
     }
 
-    /// Kills the victim, and reclaims the client's files at the server of the next node.
-    pub async fn kill_and_reclaim(mut self) -> Result<DemoResult, DemoError> {
-        let survivor = (self.victim + 1) % self.cluster.len();
-        let watch = StatusWatch::start(self.cluster.operator(survivor).await?, self.victim);
-        let killed = Instant::now();
-        self.cluster.kill(self.victim)?;
-
+    /// Reclaims the files on `survivor`. Also returns when the new session was set up.
+    pub(super) async fn fail_over(
+        &mut self,
+        survivor: usize,
+    ) -> Result<(Instant, Vec<ReclaimedFile>), DemoError> {
         let server = &self.servers[survivor];
-        let client = self.client.in_new_session();
-        let previous = self.client.session();
-        let replaced = server.replace_session(previous, client.client.user.clone()).await;
+        let replaced = server.replace_session(self.client.session(), self.client.client.user.clone()).await;
         replaced.map_err(cannot("replace the client's session"))?;
-        let connected = killed.elapsed();
-        let mut files = Vec::new();
-        for file in &self.files {
+        self.client = self.client.in_new_session();
+        let (connected, mut results) = (Instant::now(), Vec::new());
+        for file in mem::take(&mut self.files) {
             let id = file.granted.opened.durable_file_id;
-            let reclaimed = server.create(client.reconnect(&file.create, id), || {}).await;
-            files.push(ReclaimedFile {
-                path: file.create.path.to_string(),
-                id: id.0,
-                difference: reclaimed
-                    .map_or_else(|error| Some(error.to_string()), |reclaimed| file.difference(&reclaimed)),
-            });
+            let reclaimed = server.create(self.client.reconnect(&file.create, id), || {}).await;
+            let difference = reclaimed
+                .map_or_else(|error| Some(error.to_string()), |reclaimed| file.difference(&reclaimed));
+            let path = file.create.path.to_string();
+            self.files.extend(difference.is_none().then_some(file));
+            results.push(ReclaimedFile { path, id: id.0, difference });
         }
-        Ok(watch.result(survivor, killed, connected, killed.elapsed(), files))
+        Ok((connected, results))
+    }
+
+    /// Waits until the service lease of a node's server has expired.
+    pub(super) async fn stopped(&self, node: usize) {
+        self.servers[node].stopped().await;
+    }
+
+    /// Replaces each server whose service lease has expired.
+    pub(super) async fn restart_servers(&mut self, cluster: &Cluster) -> Result<(), DemoError> {
+        for (node, server) in self.servers.iter_mut().enumerate() {
+            if time::timeout(EXPIRY_CHECK_TIMEOUT, server.stopped()).await.is_ok() {
+                let attached = SmbServer::attach(&cluster.sidecar(node), Instance(rand::random())).await;
+                *server = attached.map_err(cannot("attach"))?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -103,7 +110,7 @@ impl OpenFile {
             return Some(format!("its oplock or lease was {:?} and is {:?}", before.oplock, after.oplock));
         }
         let Some(OpenDescription { byte_range_locks, .. }) = &reclaimed.open else {
-            return Some("the answer does not describe the open".to_owned());
+            return Some("the response does not describe the open".to_owned());
         };
         let is_kept = match self.lock {
             None => byte_range_locks.is_empty(),

@@ -1,0 +1,139 @@
+//! `demo --keep`: the cluster and its client keep running, for commands from another terminal.
+//!
+//! A temporary directory holds two scripts. `holdfast` queries the node that is never killed. `kill-node`
+//! sends SIGUSR1 to the demo, which then kills the serving node and measures the failover.
+
+#![expect(clippy::print_stdout, reason = "the demo writes to the terminal")]
+
+use std::{env, fs, io, os::unix::fs::PermissionsExt, path::Path, process, time::Duration};
+
+use node::telemetry::chain;
+use tempfile::TempDir;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::{Instant, sleep_until},
+};
+
+use super::{DemoClient, DemoError, FailoverDemo, Transcript};
+use crate::{
+    cluster::{RUN_AS, RUN_AS_HOLDFAST, node_id},
+    samba::SHARE,
+    smb_client::Break,
+};
+
+/// How long a killed node stays down, so that the user can look at a degraded cluster.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
+
+/// Restarts the killed node, prints the commands to try, and serves them until SIGTERM or SIGHUP, or until
+/// the future is dropped.
+///
+/// # Errors
+/// If the scripts cannot be written, or a node cannot be killed or restarted.
+pub async fn keep_running(mut demo: FailoverDemo) -> Result<(), DemoError> {
+    let handle = |kind| signal(kind).map_err(DemoError::Commands);
+    let mut kill_requests = handle(SignalKind::user_defined1())?;
+    let (mut terminate, mut hangup) = (handle(SignalKind::terminate())?, handle(SignalKind::hangup())?);
+    let scripts = write_scripts(&demo).map_err(DemoError::Commands)?;
+    demo.restart_nodes().await?;
+    print_commands(&demo, scripts.path());
+
+    // Set while a node is down. A request to kill another one waits, so the cluster keeps its quorum.
+    let mut restart_at = None;
+    loop {
+        tokio::select! {
+            _ = terminate.recv() => return Ok(()),
+            _ = hangup.recv() => return Ok(()),
+            () = sleep_until(restart_at.unwrap_or_else(Instant::now)), if restart_at.is_some() => {
+                demo.restart_nodes().await?;
+                println!("\nNode {} has rejoined the cluster.", node_id(demo.standby));
+                restart_at = None;
+                continue;
+            }
+            _ = kill_requests.recv(), if restart_at.is_none() => {}
+            notification = next_break(&mut demo) => match (notification, &mut demo.client) {
+                (Some(notification), DemoClient::Samba(client)) => {
+                    if let Some(path) = client.close_after(notification).await {
+                        println!("\nAnother client has opened {path}, so the demo's client has closed it.");
+                    }
+                    continue;
+                }
+                _ => println!("\nThe client has lost its connection: its SMB server was killed or fenced."),
+            },
+        }
+        fail_over(&mut demo).await?;
+        restart_at = Some(Instant::now() + RESTART_DELAY);
+    }
+}
+
+/// Kills the serving node, and prints the result. A busy machine can fence the other nodes at any time:
+/// before the kill they are restarted, and afterwards the client's lost connection causes another failover.
+async fn fail_over(demo: &mut FailoverDemo) -> Result<(), DemoError> {
+    demo.restart_nodes().await?;
+    match demo.kill_and_reclaim().await {
+        Ok(result) => Transcript::default().failover(&result),
+        Err(error @ (DemoError::Client { .. } | DemoError::Server { .. })) => {
+            println!("\nThe failover has failed (is this machine overloaded?): {}", chain(&error));
+        }
+        Err(error) => return Err(error),
+    }
+    if let Some(command) = smbclient(demo) {
+        println!("\nThe share is now on node {}:\n\n    {command}", node_id(demo.serving));
+    }
+    Ok(())
+}
+
+/// Waits for a break of one of the client's oplocks or leases. `None`: the client has lost its server.
+async fn next_break(demo: &mut FailoverDemo) -> Option<Break> {
+    match &mut demo.client {
+        DemoClient::Samba(client) => client.next_break().await,
+        DemoClient::Simulated(client) => {
+            client.stopped(demo.serving).await;
+            None
+        }
+    }
+}
+
+fn write_scripts(demo: &FailoverDemo) -> io::Result<TempDir> {
+    let dir = tempfile::Builder::new().prefix("holdfast-demo-").tempdir()?;
+    let never_killed = (0..demo.cluster.len()).find(|node| ![demo.serving, demo.standby].contains(node));
+    let config = quoted(demo.cluster.config_file(never_killed.expect("there are three nodes")));
+    let program = quoted(&env::current_exe()?);
+    for (name, command) in [
+        ("holdfast", format!("{RUN_AS}={RUN_AS_HOLDFAST} HOLDFAST_CONFIG={config} exec {program} \"$@\"")),
+        ("kill-node", format!("kill -s USR1 {}", process::id())),
+    ] {
+        let script = dir.path().join(name);
+        fs::write(&script, format!("#!/bin/sh\n{command}\n"))?;
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
+    }
+    Ok(dir)
+}
+
+fn print_commands(demo: &FailoverDemo, scripts: &Path) {
+    println!("\nAll nodes are up again, and run until you press Ctrl-C. Try this in another terminal:\n");
+    println!("    export PATH={}:\"$PATH\"", quoted(scripts));
+    println!("    holdfast status\n    holdfast handles\n    holdfast failovers");
+    if let Some(command) = smbclient(demo) {
+        println!("    {command}");
+    }
+    println!("    kill-node\n    holdfast ui\n");
+    println!(
+        "`kill-node` kills the node that serves the client, now node {}. The node restarts after {} s.",
+        node_id(demo.serving),
+        RESTART_DELAY.as_secs()
+    );
+}
+
+/// The command that lists the share on the serving node. `None` without Samba or `smbclient`.
+fn smbclient(demo: &FailoverDemo) -> Option<String> {
+    let DemoClient::Samba(_) = demo.client else { return None };
+    demo.cluster.site().tools().program("smbclient").ok()?;
+    let (address, login) = (demo.cluster.smb_address(demo.serving), demo.cluster.credentials());
+    let (ip, port) = (address.ip(), address.port());
+    Some(format!("smbclient //{ip}/{SHARE} -p {port} -U {}%{} -c ls", login.user, login.password))
+}
+
+/// A path as one word for a shell.
+fn quoted(path: &Path) -> String {
+    format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
+}

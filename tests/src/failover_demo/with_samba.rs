@@ -1,0 +1,136 @@
+//! The demo with Samba: a real SMB client.
+
+use std::{
+    mem,
+    time::{Duration, Instant},
+};
+
+use super::{DemoError, ReclaimedFile};
+use crate::{
+    cluster::Cluster,
+    smb_client::{Break, Breaks, Client, CreateRequest, Lease, LeaseState, OplockLevel, Session, SmbError},
+    workload::{GrantedOpen, PlannedOpen},
+};
+
+/// A client with open files.
+#[derive(Debug)]
+pub(super) struct SambaClient {
+    client: Client,
+    session: Session,
+    breaks: Breaks,
+    /// Each open, with its description.
+    files: Vec<(GrantedOpen, &'static str)>,
+}
+
+impl SambaClient {
+    /// Connects a new client to a node, and opens the files.
+    pub(super) async fn open_files(cluster: &Cluster, node: usize) -> Result<Self, DemoError> {
+        Self::connect(Client::new(cluster.credentials()), cluster, node).await
+    }
+
+    /// The same for this client, in a new session.
+    pub(super) async fn reopen_files(&mut self, cluster: &Cluster, node: usize) -> Result<(), DemoError> {
+        *self = Self::connect(self.client.clone(), cluster, node).await?;
+        Ok(())
+    }
+
+    async fn connect(client: Client, cluster: &Cluster, node: usize) -> Result<Self, DemoError> {
+        let (session, share) = cluster.connect(&client, node).await.map_err(cannot("connect"))?;
+        let (breaks, mut files) = (session.breaks(), Vec::new());
+        for (planned, description) in planned_opens() {
+            files.push((planned.open(&share).await.map_err(cannot("open a file"))?, description));
+        }
+        Ok(Self { client, session, breaks, files })
+    }
+
+    pub(super) async fn disconnect(&self) {
+        self.session.drop_connection().await;
+    }
+
+    pub(super) fn files(&self) -> Vec<(String, String)> {
+        self.files.iter().map(|(file, text)| (file.open.path().to_owned(), (*text).to_owned())).collect()
+    }
+
+    /// Reclaims the files on `survivor`. Also returns when the tree connect succeeded.
+    pub(super) async fn fail_over(
+        &mut self,
+        cluster: &Cluster,
+        survivor: usize,
+    ) -> Result<(Instant, Vec<ReclaimedFile>), DemoError> {
+        let session = self.client.reconnect(cluster.smb_address(survivor), self.session.id()).await;
+        self.session = session.map_err(cannot("connect to the survivor"))?;
+        self.breaks = self.session.breaks();
+        let share = self.session.tree_connect(&cluster.share(survivor)).await;
+        let share = share.map_err(cannot("connect to the share on the survivor"))?;
+        let (connected, mut results) = (Instant::now(), Vec::new());
+        for (file, description) in mem::take(&mut self.files) {
+            let reclaimed = file.reclaim_and_lock(&share).await;
+            results.push(ReclaimedFile {
+                path: file.open.path().to_owned(),
+                id: file.open.file_id().persistent,
+                difference: reclaimed.as_ref().err().map(|error| error.what.clone()),
+            });
+            self.files.extend(reclaimed.ok().map(|file| (file, description)));
+        }
+        Ok((connected, results))
+    }
+
+    /// Waits for a break of an oplock or lease. `None`: the connection is lost. Cancel safe.
+    pub(super) async fn next_break(&mut self) -> Option<Break> {
+        loop {
+            tokio::select! {
+                biased;
+                _ = self.session.ended() => return None,
+                notification = self.breaks.next(Duration::from_secs(60)) => {
+                    if notification.is_some() {
+                        return notification;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Responds to a break by closing its file, so that the other client need not wait. Returns the path.
+    pub(super) async fn close_after(&mut self, notification: Break) -> Option<String> {
+        let position = self.files.iter().position(|(file, _)| match notification {
+            Break::Oplock { file_id, .. } => file.open.file_id() == file_id,
+            Break::Lease { key, .. } => file.open.response().lease.is_some_and(|lease| lease.key == key),
+        })?;
+        let (file, _) = self.files.remove(position);
+        // If the connection is lost meanwhile, the open expires.
+        let _ = file.open.close().await;
+        Some(file.open.path().to_owned())
+    }
+}
+
+/// The opens, each with its description.
+fn planned_opens() -> [(PlannedOpen, &'static str); 3] {
+    let leased = |path| CreateRequest::new(path).with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE));
+    let text = |text: &str| Some(text.as_bytes().to_vec());
+    [
+        (
+            PlannedOpen {
+                request: leased("report.docx").durable_v2(),
+                lock: false,
+                write: text("Second quarter: everything held."),
+            },
+            "durable v2, RWH lease, data written",
+        ),
+        (
+            PlannedOpen {
+                request: CreateRequest::new("ledger.db").with_oplock(OplockLevel::Batch).durable_v2(),
+                lock: true,
+                write: text("debit 17, credit 17"),
+            },
+            "durable v2, batch oplock, byte-range lock, data written",
+        ),
+        (
+            PlannedOpen { request: leased("notes.txt").durable_v1(), lock: false, write: None },
+            "durable v1, RWH lease",
+        ),
+    ]
+}
+
+fn cannot(what: &'static str) -> impl FnOnce(SmbError) -> DemoError {
+    move |source| DemoError::Client { what, source }
+}
