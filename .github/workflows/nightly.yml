@@ -1,0 +1,104 @@
+# What takes too long for the gate, and what can fail without a change.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  CARGO_INCREMENTAL: "0"
+  CARGO_PROFILE_DEV_DEBUG: none
+  DEBIAN_FRONTEND: noninteractive
+
+jobs:
+  samba:
+    name: Samba ${{ matrix.version }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        # The gate has 4.17. No Debian suite has the versions with a `source`.
+        include:
+          - { version: "4.19", source: 4.19.9 }
+          - { version: "4.21", source: 4.21.9 }
+          - { version: "4.22" }
+          - { version: "4.25" }
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --volume /dev:/dev
+    steps:
+      - uses: actions/checkout@v5
+      - run: git config --global --add safe.directory "$PWD"
+      - run: rustup component add clippy rustfmt
+      - name: Download Samba's source
+        if: matrix.source
+        run: |
+          curl -fsSL https://download.samba.org/pub/samba/stable/samba-${{ matrix.source }}.tar.gz | tar -xzC /opt
+          echo SAMBA_SOURCE=/opt/samba-${{ matrix.source }} >>"$GITHUB_ENV"
+      - run: tests/roots/make ${{ matrix.version }}
+      - run: tests/linux/make
+      # The gate also runs the tests of the Samba root and of the Linux client, now that they exist.
+      - run: .ci/run
+      - run: cargo run --bin conformance -- --samba ${{ matrix.version }} --logs /tmp/conformance
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: conformance-${{ matrix.version }}
+          path: /tmp/conformance
+
+  seeds:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v5
+      - name: Simulate 3,000 seeds that no earlier run has tried
+        run: |
+          HOLDFAST_SEEDS=$((GITHUB_RUN_NUMBER * 3000))..$((GITHUB_RUN_NUMBER * 3000 + 3000)) \
+            cargo test --release -p holdfast-node --lib simulation::no -- --nocapture
+      - name: Check the Raft model with its large bounds
+        if: ${{ !cancelled() }}
+        run: cargo test --release -p holdfast-raft-model -- --include-ignored --nocapture
+
+  fuzz:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v5
+      - run: cargo install --locked cargo-fuzz
+      - run: make fuzz FUZZ_SECONDS=1200
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: failing-inputs
+          path: tests/fuzz/artifacts
+
+  planted-bugs:
+    runs-on: ubuntu-latest
+    timeout-minutes: 360
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --volume /dev:/dev
+    env:
+      HOLDFAST_REQUIRE_SAMBA: "1"
+    steps:
+      - uses: actions/checkout@v5
+      - run: git config --global --add safe.directory '*'
+      - run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends samba samba-testsuite samba-vfs-modules smbclient ctdb \
+            tdb-tools e2fsprogs xfsprogs btrfs-progs iproute2
+      - run: make planted-bugs
+
+  deny:
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - uses: EmbarkStudios/cargo-deny-action@v2
