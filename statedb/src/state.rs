@@ -229,8 +229,7 @@ impl State {
             Command::OrphanOpens { opens } => Ok(self.orphan_opens(opens)),
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::CloseOpen { open } => self.close_by_operator(*open),
-            Command::Observe(_) => Ok(Outcome::Updated),
-            Command::ComputeDigest => Ok(Outcome::Updated),
+            Command::Observe(_) | Command::ComputeDigest | Command::Barrier => Ok(Outcome::Updated),
             Command::DrainNode { node } => self.drain_node(*node),
             Command::UndrainNode { node } => self.undrain_node(*node),
             Command::ReportHook(report) => {

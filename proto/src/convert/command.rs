@@ -38,7 +38,7 @@ impl From<pb::LogId> for Position {
 
 oneofs! {
     Command = PbCommand {
-        empty: ExpireOpens ComputeDigest;
+        empty: ExpireOpens ComputeDigest Barrier;
         value: ChangeSettings Observe ReportHook;
         one:
             CloseOpen { open } = CloseOpen, DrainNode { node } = DrainNode,

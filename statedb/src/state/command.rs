@@ -61,6 +61,9 @@ pub enum Command {
     /// Every replica computes a digest of its state after this entry, and they compare the digests. Changes
     /// nothing. Since [`ClusterVersion::COMPARES_STATES`](super::ClusterVersion::COMPARES_STATES).
     ComputeDigest,
+    /// Changes nothing. Its commit proves that a quorum follows the leader and has synced all earlier
+    /// entries. Every cluster version has it, because a node may need it before the version is agreed.
+    Barrier,
     /// An operator keeps clients away from a node: it gets no new ones, and disconnects those that it has.
     /// Holds until [`Self::UndrainNode`], also after a restart of the node. Since
     /// [`ClusterVersion::DRAINS_NODES`](super::ClusterVersion::DRAINS_NODES).
@@ -416,6 +419,7 @@ impl fmt::Display for Command {
                 ObservationKind::Admitted => write!(f, "observe failover={failover} node={node} admitted"),
             },
             Self::ComputeDigest => f.write_str("compute-digest"),
+            Self::Barrier => f.write_str("barrier"),
             Self::DrainNode { node } => write!(f, "drain-node {node}"),
             Self::UndrainNode { node } => write!(f, "undrain-node {node}"),
             Self::ReportHook(report) => write!(f, "report-hook {report}"),
@@ -665,6 +669,7 @@ mod tests {
             (Command::OrphanOpens { opens: vec![open, DurableFileId(8)] }, "orphan-opens 7 8"),
             (Command::CloseOpen { open }, "close-open 7"),
             (Command::ComputeDigest, "compute-digest"),
+            (Command::Barrier, "barrier"),
             (Command::DrainNode { node: NodeId(1) }, "drain-node 1"),
             (Command::UndrainNode { node: NodeId(1) }, "undrain-node 1"),
             (

@@ -136,6 +136,7 @@ fn oplocks() -> Log {
     log.ask(2, Request::ReplaceSession { previous: session(ALICE), user: user() });
     log.propose(Command::NodeDown { node: NodeId(1), incarnation: Incarnation(1), silence: None });
     log.ask(2, Request::Create(Box::new(create(BOB, NOTES, Some(DurableFileId(12)), Oplock::None))));
+    log.propose_after(LONG, Command::Barrier);
     log.propose_after(LONG, Command::ExpireOpens);
     log.entries
 }

@@ -611,7 +611,7 @@ mod tests {
     impl<'a> ToFollower<'a> {
         async fn new(cluster: &'a Cluster) -> Self {
             let (leader, follower) = (cluster.node(cluster.leader().await), cluster.follower().await);
-            let (newest, _) = leader.propose_until_answered(Command::ExpireOpens).await.unwrap();
+            let (newest, _) = leader.propose_until_answered(Command::Barrier).await.unwrap();
             let (connection, follower) = (leader.peers.connection(follower), cluster.node(follower));
             follower.applied_through(newest.index).await;
             // A busy machine must not end the wait for an answer.

@@ -88,7 +88,7 @@ mod tests {
         let command = close(1);
         let mut decided = std::pin::pin!(requests.decided(&command));
         assert_eq!(decided.as_mut().now_or_never(), None);
-        assert!(requests.take(&close(2)).is_none() && requests.take(&Command::ExpireOpens).is_none());
+        assert!(requests.take(&close(2)).is_none() && requests.take(&Command::Barrier).is_none());
         let answer = requests.take(&command).expect("it is expected");
         answer.send((LogId::default(), Outcome::Closed)).expect("it waits");
         assert_eq!(decided.await, (LogId::default(), Outcome::Closed));

@@ -219,7 +219,7 @@ impl RaftNode {
     /// To do so, it commits an entry of its own, which follows all of them. The commit index of a leader
     /// would not be enough: the message may have been sent before the restart.
     pub async fn caught_up(&self) {
-        match self.propose_until_answered(Command::ExpireOpens).await {
+        match self.propose_until_answered(Command::Barrier).await {
             Some((log_id, _)) => self.applied_through(log_id.index).await,
             None => std::future::pending().await,
         }

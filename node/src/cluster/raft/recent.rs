@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     fn entry(index: u64) -> Entry {
-        let proposed = proposed(Timestamp(index), 0, Command::ExpireOpens);
+        let proposed = proposed(Timestamp(index), 0, Command::Barrier);
         Entry {
             log_id: log_id(statedb::LogId { term: 1, index }),
             payload: Payload::Normal(std::sync::Arc::new(proposed)),

@@ -45,8 +45,7 @@ impl RaftNode {
     pub async fn synced_through(&self, index: u64) -> bool {
         let mut newest = self.newest_barrier.0.lock().await;
         if *newest < index {
-            // Every command is a barrier unless it is a request. This one only changes what is due anyway.
-            let Some((barrier, _)) = self.propose_until_answered(Command::ExpireOpens).await else {
+            let Some((barrier, _)) = self.propose_until_answered(Command::Barrier).await else {
                 return false;
             };
             *newest = barrier.index;

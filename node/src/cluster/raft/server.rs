@@ -409,12 +409,8 @@ impl<A: Answers> Raft for RaftService<A> {
         {
             self.node.step_down(request.term, from).await.map_err(Status::unavailable)?;
         }
-        let committed = if is_recovering {
-            None
-        } else {
-            // Any command would do. This one only changes what is due anyway.
-            self.node.propose_local(Command::ExpireOpens).await.ok()
-        };
+        let committed =
+            if is_recovering { None } else { self.node.propose_local(Command::Barrier).await.ok() };
         let last = self.node.last_position();
         if committed.is_none() {
             // The other node may wait for this entry, so it must not be lost.

@@ -1284,7 +1284,7 @@ async fn proposals_per_second_and_their_latency() {
                 let mut times = Vec::with_capacity(PROPOSALS / clients);
                 for _ in 0..PROPOSALS / clients {
                     let started = Instant::now();
-                    cluster.node(through).propose(Command::ExpireOpens).await.expect("an outcome");
+                    cluster.node(through).propose(Command::Barrier).await.expect("an outcome");
                     times.push(started.elapsed());
                 }
                 times
@@ -1355,7 +1355,7 @@ fn purged(node: &RaftNode) -> u64 {
 async fn commit_until(leader: &RaftNode, is_done: impl Fn(u64) -> bool) -> u64 {
     within(async || {
         loop {
-            let (log_id, _) = leader.propose_until_answered(Command::ExpireOpens).await.expect("it runs");
+            let (log_id, _) = leader.propose_until_answered(Command::Barrier).await.expect("it runs");
             if is_done(log_id.index) {
                 return log_id.index;
             }

@@ -316,6 +316,7 @@ fn commands() -> Named<Command> {
         ("settle-settings", change_settings(Some(96), SettingsChange::Settle)),
         ("close-open", Command::CloseOpen { open: OPEN }),
         ("compute-digest", Command::ComputeDigest),
+        ("barrier", Command::Barrier),
         ("drain-node", Command::DrainNode { node: NodeId(2) }),
         ("undrain-node", Command::UndrainNode { node: NodeId(2) }),
         ("report-hook", Command::ReportHook(hook)),
