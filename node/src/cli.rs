@@ -4,6 +4,7 @@
 //! codes. A verb reaches a node by [`crate::cli::connect`]. The node answers the calls of `ops.proto` in
 //! `rpc/ops.rs`.
 
+mod close_reasons;
 mod config;
 pub mod connect;
 mod dfs;

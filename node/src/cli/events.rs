@@ -123,7 +123,7 @@ pub(super) fn sentence(event: &Event) -> String {
             CloseReason::AppInstanceReplaced => format!("{open} is closed for a later application instance"),
             CloseReason::Reclaimed => format!("{open} continues in another session"),
             CloseReason::Operator => format!("{open} is closed by an operator"),
-            refusal => format!("{open} is lost: {}", super::handles::explained(*refusal)),
+            refusal => format!("{open} is lost: {}", super::close_reasons::explained(*refusal)),
         },
         EventKind::SessionReplaced { session } => format!("session {session} is replaced by its client"),
         EventKind::DeleteFile { share, path, .. } => format!("a file is deleted: {share}/{path}"),
@@ -153,9 +153,29 @@ pub(super) fn sentence(event: &Event) -> String {
 }
 
 fn event_json(event: &Event, unix_ms: u64) -> serde_json::Value {
-    let owner =
-        |owner: statedb::Owner| json!({ "node_id": owner.node.0, "incarnation": owner.incarnation.0 });
-    let (kind, what) = match &event.kind {
+    let (kind, what) = kind_json(&event.kind);
+    let subject = event.subject.as_ref();
+    json!({
+        "sequence": event.sequence,
+        "time": rfc3339(unix_ms),
+        "kind": kind,
+        "text": sentence(event),
+        "share": subject.map(|subject| subject.share.as_str()),
+        "path": subject.map(|subject| &*subject.path),
+        "user_sid": subject.map(|subject| &*subject.durable_owner.0),
+        "client_address": subject.map(|subject| &*subject.client_address),
+        "to": event.to.map(owner),
+        "what": what,
+    })
+}
+
+fn owner(owner: statedb::Owner) -> serde_json::Value {
+    json!({ "node_id": owner.node.0, "incarnation": owner.incarnation.0 })
+}
+
+/// The name of a kind of event, and its fields.
+fn kind_json(kind: &EventKind) -> (&'static str, serde_json::Value) {
+    match kind {
         EventKind::OplockBreak { open, to, ack_until } => (
             "oplock-break",
             json!({
@@ -213,18 +233,5 @@ fn event_json(event: &Event, unix_ms: u64) -> serde_json::Value {
         EventKind::Contradiction { open, with } => {
             ("contradiction", json!({ "id": open.to_string(), "with": with.to_string() }))
         }
-    };
-    let subject = event.subject.as_ref();
-    json!({
-        "sequence": event.sequence,
-        "time": rfc3339(unix_ms),
-        "kind": kind,
-        "text": sentence(event),
-        "share": subject.map(|subject| subject.share.as_str()),
-        "path": subject.map(|subject| &*subject.path),
-        "user_sid": subject.map(|subject| &*subject.durable_owner.0),
-        "client_address": subject.map(|subject| &*subject.client_address),
-        "to": event.to.map(owner),
-        "what": what,
-    })
+    }
 }

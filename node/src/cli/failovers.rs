@@ -9,7 +9,7 @@ use proto::pb::ops::v1::{
 use serde_json::{Value, json};
 use statedb::{DurableFileId, Subject};
 
-use super::handles::close_reason;
+use super::close_reasons::close_reason;
 use super::output::{Output, Rows, json_lines, local_time, number_of_handles, print, printable, rfc3339};
 use super::query::Query;
 use crate::cli::connect::{Connection, ask};

@@ -5,16 +5,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use proto::pb::events::v1 as events;
 use proto::pb::ops::v1::{
     CloseHandleRequest, ClosedHandle, ExplainHandleRequest, ExplainHandleResponse, Found, HandlesRequest,
     HandlesResponse, ReclaimAttempt,
 };
 use samba::user_names::UserNames;
 use serde_json::{Value, json};
-use statedb::{CloseReason, DurableFileId, Event, Open, OpenState, OplockState, Timestamp};
+use statedb::{DurableFileId, Event, Open, OpenState, OplockState, Timestamp};
 use tonic::Code;
 
+use super::close_reasons::{close_reason, explained};
 use super::events::sentence;
 use super::output::{
     Output, Reader, Rows, json_lines, length, local_time, number_of_handles, print, printable, rfc3339,
@@ -442,57 +442,6 @@ fn attempt_of_client(attempt: &ReclaimAttempt) -> String {
         Found::Unspecified => "and the answer is not known",
     };
     format!("{} asks this node for the handle, {found}", or_dash(&attempt.client_address))
-}
-
-/// `None` if the client has closed the handle.
-pub(super) fn close_reason(reason: events::CloseReason) -> Option<CloseReason> {
-    Some(match reason {
-        events::CloseReason::Unspecified => return None,
-        events::CloseReason::Expired => CloseReason::Expired,
-        events::CloseReason::Purged => CloseReason::Purged,
-        events::CloseReason::AppInstanceReplaced => CloseReason::AppInstanceReplaced,
-        events::CloseReason::Reclaimed => CloseReason::Reclaimed,
-        events::CloseReason::Operator => CloseReason::Operator,
-        events::CloseReason::Dirty => CloseReason::Dirty,
-        events::CloseReason::FileChanged => CloseReason::FileChanged,
-        events::CloseReason::FileRolledBack => CloseReason::FileRolledBack,
-        events::CloseReason::FileMissing => CloseReason::FileMissing,
-        events::CloseReason::OtherDevice => CloseReason::OtherDevice,
-        events::CloseReason::OtherSharePath => CloseReason::OtherSharePath,
-        events::CloseReason::SeveralOpens => CloseReason::SeveralOpens,
-        events::CloseReason::SambaRefused => CloseReason::SambaRefused,
-    })
-}
-
-/// Why a handle is gone, as a part of a sentence.
-pub(super) fn explained(reason: CloseReason) -> &'static str {
-    match reason {
-        CloseReason::Expired => "its client did not reclaim it in time",
-        CloseReason::Purged => {
-            "its client was disconnected, and another client wanted the file, or no node could place it"
-        }
-        CloseReason::AppInstanceReplaced => "a later instance of its application has opened the file",
-        CloseReason::Reclaimed => "its client has reclaimed it through another session",
-        CloseReason::Operator => "an operator has closed it",
-        CloseReason::Dirty => {
-            "it was dirty: its smbd has died before acknowledged changes were on stable storage"
-        }
-        CloseReason::FileChanged => "somebody else has changed its file, so the cache of its client is stale",
-        CloseReason::FileRolledBack => {
-            "its file has gone back to an older state; does the storage ignore syncs?"
-        }
-        CloseReason::FileMissing => "smbd did not find its file at the reclaim",
-        CloseReason::OtherDevice => {
-            "its file has another device number on the node of the reclaim; give the storage the same number on all nodes, or use Samba's module fileid"
-        }
-        CloseReason::OtherSharePath => "its share has another path on the node of the reclaim",
-        CloseReason::SeveralOpens => {
-            "its file has other opens, and Samba before 4.20.6 refuses a reclaim then"
-        }
-        CloseReason::SambaRefused => {
-            "Samba has refused the reclaim; its client may no longer open the file, and the log of smbd says more"
-        }
-    }
 }
 
 fn close(one: &One) -> anyhow::Result<()> {

@@ -46,6 +46,7 @@ use self::own_clients::OwnClients;
 use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
 use crate::support::health_warning::HealthWarning;
+use crate::support::os;
 use crate::support::tcp_table::{TcpCounters, TcpTable, sockets_of};
 
 /// How often this machine's addresses and connections are looked at.
@@ -102,15 +103,13 @@ impl IdleClients {
         let (mut machine, mut listed) = (Machine::default(), BTreeMap::new());
         while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
             let (clients, smb_server) = (Arc::clone(&self), lease.main_process());
-            let looked = tokio::task::spawn_blocking(move || {
+            let looked = os::run_blocking(move || {
                 if let Err(error) = machine.look(&clients, smb_server) {
                     debug!(%error, "cannot look at the connections of this machine");
                 }
                 machine
             });
-            // It only fails at the end of the runtime.
-            let Ok(looked) = looked.await else { return };
-            machine = looked;
+            machine = looked.await;
             list_to_others(&replica, machine.own.list(), &mut listed).await;
         }
     }

@@ -11,7 +11,7 @@
 //! A living node keeps an address that clients have used, even if it cannot use it any more. Its `smbd` would
 //! not notice that the clients have left, and its storage would stay, so another node would have to refuse
 //! them. Only a drain disconnects the clients, releases the shares and takes the storage away
-//! (`smb::drain`). While an address is about to leave, clients cannot connect to it.
+//! (`smbd::drain`). While an address is about to leave, clients cannot connect to it.
 //!
 //! The address has a short lifetime in the kernel, which is extended only while the service has a lease. So
 //! the address of a node that is cut off, or whose sidecar is gone, disappears by itself. That takes some
@@ -36,7 +36,6 @@ use prometheus_client::registry::Registry;
 use statedb::{Arbiter, ClusterVersion, Command, NodeState, Owner, ShareName, State};
 use tokio::select;
 use tokio::sync::Mutex;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
@@ -49,9 +48,10 @@ use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
 use crate::steering::idle_clients;
 use crate::support::health_warning::HealthWarning;
 use crate::support::metrics::gauge;
+use crate::support::os;
 
-/// How often a node looks which addresses it has and which are free. Clients wait for it after a death.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a node checks whether it is its turn, while an address is free. Clients wait for it.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How often the lifetimes of addresses are extended, and the interfaces are checked.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(1);
@@ -83,7 +83,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct OwnAddresses {
     configured: Vec<PublicAddressConfig>,
-    /// Whether `smb::drain` gives the addresses away. Otherwise the SMB server disconnects its clients
+    /// Whether `smbd::drain` gives the addresses away. Otherwise the SMB server disconnects its clients
     /// itself, at any time.
     has_samba: bool,
     replica: Replica,
@@ -154,22 +154,46 @@ impl OwnAddresses {
             return stop.cancelled().await;
         }
         select! {
-            () = self.keep_up_to_date(stop) => {}
+            () = stop.cancelled() => {}
+            never = self.keep_up_to_date() => match never {},
             never = self.look_for_duplicates() => match never {},
         }
     }
 
-    async fn keep_up_to_date(&self, stop: CancellationToken) {
-        while stop.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
-            let mut machine = self.machine.lock().await;
-            self.update(&mut machine).await;
-            if machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL) {
-                self.check(&mut machine);
-            }
-            if let Some(command) = self.next_command(&mut machine) {
-                self.propose(command).await;
+    async fn keep_up_to_date(&self) -> Infallible {
+        let (mut lease, mut owner) = (self.lease.until(), self.lease.owner());
+        let read = |state: &State| {
+            let owners: Vec<_> = self.configured.iter().map(|it| owner_of(state, &it.address)).collect();
+            (owners, state.is_drained(self.replica.id()), state.settings().copied())
+        };
+        loop {
+            lease.mark_unchanged();
+            let (known, was_serving) = (self.replica.read(read), self.serving().is_some());
+            let pause = self.do_what_is_due().await;
+            let lease_left = lease.borrow().map(LeaseInstant::left).filter(|_| was_serving);
+            select! {
+                () = sleep(lease_left.map_or(pause, |left| left.min(pause))) => {}
+                () = self.replica.changed(&known, read) => {}
+                Ok(()) = lease.changed(), if lease_left.is_none() => {}
+                Ok(()) = owner.changed() => {}
             }
         }
+    }
+
+    /// Returns how long nothing is due, unless the state or the lease changes.
+    async fn do_what_is_due(&self) -> Duration {
+        let mut machine = self.machine.lock().await;
+        self.update(&mut machine).await;
+        if machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL) {
+            self.check(&mut machine);
+        }
+        if let Some(command) = self.next_command(&mut machine) {
+            self.propose(command).await;
+            return RETRY_INTERVAL;
+        }
+        let done_at = machine.held.values().map(|held| held.extended_at).chain([machine.checked_at]);
+        let oldest = done_at.flatten().min().filter(|_| machine.free.is_empty());
+        oldest.map_or(RETRY_INTERVAL, |oldest| EXTEND_INTERVAL.saturating_sub(oldest.elapsed()))
     }
 
     /// The addresses that belong to the SMB service of this node, while it may serve.
@@ -303,7 +327,7 @@ impl OwnAddresses {
                 let IpAddr::V4(ip) = address else { continue };
                 let find = move || other_machines::find(ip, &Interface::in_network_of(address)?);
                 // What prevents this also prevents the announcement, which has a warning.
-                let Ok(Ok(found)) = spawn_blocking(find).await else { continue };
+                let Ok(found) = os::run_blocking(find).await else { continue };
                 let duplicate = found.map(|other| {
                     let other = other.map(|byte| format!("{byte:02x}")).join(":");
                     format!("clients may reach another machine at the public address {address}, because the one with the hardware address {other} has it, too: remove it there")

@@ -22,7 +22,7 @@ use super::attach::{AttachPoint, Attached};
 use crate::cluster::events::Subscription;
 use crate::cluster::net::access::Caller;
 use crate::cluster::raft::RaftNode;
-use crate::support::tasks;
+use crate::support::{os, tasks};
 
 /// How many responses may wait for a caller that does not read. Further events wait in the
 /// [`EventRing`](crate::cluster::events::EventRing).
@@ -142,7 +142,7 @@ impl EventSender {
         let next_sequence = resync.next_sequence;
         let its_own =
             move || opens.iter().filter(|open| open.holder() == Some(owner)).cloned().collect::<Vec<_>>();
-        let opens = tokio::task::spawn_blocking(its_own).await.map_err(|_| Gone)?;
+        let opens = os::run_blocking(its_own).await;
         events.continue_at(next_sequence);
         self.say(now, Told::Resync(resync)).await?;
         for open in &opens {

@@ -17,7 +17,7 @@ use tonic::Status;
 use tracing::debug;
 
 use crate::cluster::raft::RaftNode;
-use crate::support::tasks;
+use crate::support::{os, tasks};
 
 /// How many opens one message has. Most take 400 bytes. Reading them takes a fraction of a millisecond, in
 /// which commands wait.
@@ -135,7 +135,7 @@ async fn list(
                 ids.truncate(limit);
                 (ids, filter)
             };
-            let Ok(found) = tokio::task::spawn_blocking(find).await else { return };
+            let found = os::run_blocking(find).await;
             found
         }
     };

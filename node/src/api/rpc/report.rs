@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use crate::api::parts::{Parts, text_of};
 use crate::cluster::net::transport::Transport;
 use crate::steering::public_addresses;
-use crate::support::tasks;
+use crate::support::{os, tasks};
 
 /// An upgrade of the cluster that takes longer is reported, because it was probably forgotten.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -86,8 +86,8 @@ impl Parts {
         };
         let data_dir = self.config.node.data_dir.clone();
         // On another thread, because a disk that hangs would block all tasks.
-        let space = tokio::task::spawn_blocking(move || disk_space(&data_dir)).await;
-        let (disk_bytes, disk_free_bytes) = space.ok().flatten().unwrap_or_default();
+        let space = os::run_blocking(move || disk_space(&data_dir)).await;
+        let (disk_bytes, disk_free_bytes) = space.unwrap_or_default();
         NodeReport { disk_bytes, disk_free_bytes, non_durable_opens, ..self.without_disk() }
     }
 }

@@ -10,7 +10,6 @@ use nix::sys::socket::LinkAddr;
 use tokio::process;
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::steering::idle_clients::ip_of;
@@ -85,7 +84,7 @@ impl Interface {
                 let runtime = Builder::new_current_thread().enable_all().build()?;
                 runtime.block_on(async { timeout(IP_TIMEOUT, ip.output()).await })?
             };
-            spawn_blocking(run).await.map_err(io::Error::other)?
+            crate::support::os::run_blocking(run).await
         };
         let failure = match timeout(IP_TIMEOUT, running).await {
             Ok(Ok(output)) if output.status.success() => return Ok(()),
