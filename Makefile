@@ -1,14 +1,29 @@
-# What a developer runs. `make check` is the gate and writes nothing outside target/.
+# What a developer runs. `make check test-long` is the gate, and writes nothing outside target/.
 
-.PHONY: check fix test fuzz planted-bugs docs demo deb
+.PHONY: quick check lint test test-long fix fuzz planted-bugs docs demo deb
 
-check: test
+# After each small change: without the simulator, the model checker and the clusters of the Raft adapter.
+quick: lint
+	cargo test --workspace --exclude holdfast-raft-model --lib -- --quiet --skip simulation:: --skip raft::tests::
+
+check: lint
+	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
+	$(MAKE) test
+
+lint:
 	cargo fmt --all -- --check
 	cargo clippy --workspace --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 
 test:
 	cargo test --workspace
+
+# The long and the privileged tests, which `cargo test` ignores. As root, they mount file systems, create
+# networks and boot containers. The first command builds the programs that they start.
+test-long:
+	cargo test --workspace --no-run
+	@if [ "$$(id -u)" = 0 ]; then cargo test --workspace --lib -- --ignored ::as_root_; \
+	else echo "Left out: the unit tests that need root."; fi
+	cargo test --workspace --no-fail-fast --test acceptance --test bad_input --test shim -- --ignored
 
 # How long each fuzz target runs.
 FUZZ_SECONDS ?= 60
@@ -28,7 +43,7 @@ docs:
 	cargo doc --workspace --no-deps --open
 
 demo:
-	cargo run --release --bin demo
+	cargo run --bin demo
 
 # The package for Debian, in the directory above. Needs debhelper. Build it on the oldest Debian on which it
 # has to run. Rust is not checked for, because it comes from rustup.

@@ -12,29 +12,26 @@
 //! schedules do not contain these, and the model copies durability from the real state.
 //!
 //! Each run tries 256 schedules. The long version: `HOLDFAST_PROPTEST_CASES=100000 cargo test --release -p
-//! holdfast-statedb --test model`.
+//! holdfast-statedb --test state model::`.
 
-#[path = "common/random.rs"]
-mod random;
-
-mod model {
-    pub(crate) mod cluster;
-    pub(crate) mod letters;
-    pub(crate) mod locks;
-    pub(crate) mod schedule;
-    pub(crate) mod share_modes;
-}
+mod cluster;
+mod letters;
+mod locks;
+mod schedule;
+mod share_modes;
 
 use std::collections::BTreeMap;
 
-use model::cluster::{Cluster, RealResult};
-use model::schedule::{Clients, Event, Step, steps};
+use self::cluster::{Cluster, RealResult};
+use self::schedule::{Clients, Event, Step, steps};
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 use statedb::{
     Command, EventKind, Limits, LogId, Millis, Open, OpenDescription, Outcome, Owner, Request, State,
     Timestamp, state::invariants::violations,
 };
+
+use crate::common::random;
 
 const LIMITS: Limits = Limits {
     // So that a death takes several entries.

@@ -10,29 +10,24 @@
 //! reference checks the commands, answers and events.
 //!
 //! Each run tries 256 logs. The long version tries more than a million commands in about two minutes:
-//! `HOLDFAST_PROPTEST_CASES=20000 cargo test --release -p holdfast-statedb --test replay`.
+//! `HOLDFAST_PROPTEST_CASES=20000 cargo test --release -p holdfast-statedb --test state replay::`.
 
-mod common;
-#[path = "common/random.rs"]
-mod random;
-
-mod replay {
-    pub(crate) mod follower;
-    pub(crate) mod reference;
-    pub(crate) mod steps;
-    pub(crate) mod stepwise_node_down;
-}
+mod follower;
+mod reference;
+mod steps;
+mod stepwise_node_down;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use self::follower::Follower;
+use self::reference::Reference;
+use self::steps::{Proposers, Step, steps};
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
-use replay::follower::Follower;
-use replay::reference::Reference;
-use replay::steps::{Proposers, Step, steps};
-use replay::stepwise_node_down;
 use statedb::{Command, Limits, Millis, Outcome, Request, State, Timestamp};
+
+use crate::common::{self, random};
 
 /// Small enough to be reached.
 const LIMITS: Limits = Limits {

@@ -19,7 +19,7 @@ pub mod quantiles;
 pub mod relay;
 pub mod samba;
 pub mod simulated_client;
-mod slow_disk;
+pub mod slow_disk;
 pub mod smb_client;
 pub mod smb_server;
 pub mod smbtorture;

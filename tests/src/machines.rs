@@ -16,7 +16,6 @@ use std::{
 };
 
 use nix::sched::{CloneFlags, unshare};
-use nix::unistd::Uid;
 
 /// The first address of the network, 192.0.2.0/24, which is for examples (RFC 5737). It is that of the
 /// bridge, and so of the harness and its clients. The same numbers are used in 2001:db8::/64 (RFC 3849).
@@ -32,23 +31,19 @@ pub struct Machine {
 impl Machine {
     /// Moves the calling thread into a new network with this many machines. It has no other connection.
     /// Everything that this thread starts later is there, too, so an asynchronous test needs a runtime that
-    /// is started by this thread. `None`, with a message, if this user may not do that.
+    /// is started by this thread.
     ///
     /// # Panics
     /// If the machines cannot be connected.
-    pub fn connected_or_skip(count: u8) -> Option<Vec<Arc<Self>>> {
-        if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
-            assert!(!Uid::effective().is_root(), "a container needs CAP_SYS_ADMIN to make networks: {error}");
-            eprintln!("skipped: only root can make networks: {error}");
-            return None;
-        }
+    pub fn connected(count: u8) -> Vec<Arc<Self>> {
+        unshare(CloneFlags::CLONE_NEWNET).expect("root makes networks; a container needs CAP_SYS_ADMIN");
         let address = Self::address_of(HARNESS);
         run(Command::new("sh").arg("-ec").arg(format!(
             "ip link set lo up; ip link add bridge type bridge; ip address add {address}/24 dev bridge
              ip address add {}/64 dev bridge nodad; ip link set bridge up",
             Self::ipv6_address_of(HARNESS)
         )));
-        Some((HARNESS + 1..).take(count.into()).map(|number| Arc::new(Self::connect(number))).collect())
+        (HARNESS + 1..).take(count.into()).map(|number| Arc::new(Self::connect(number))).collect()
     }
 
     fn connect(number: u8) -> Self {

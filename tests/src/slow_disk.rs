@@ -34,7 +34,10 @@ pub(crate) fn delay_syncs(command: &mut Command, delay: Duration) {
 }
 
 /// A library that makes an `smbd` sync its files and directories more slowly, in all its threads.
-pub(crate) fn for_smbd(delay: Duration) -> io::Result<Preload> {
+///
+/// # Errors
+/// If it cannot be compiled.
+pub fn for_smbd(delay: Duration) -> io::Result<Preload> {
     let mut source = "#include <sys/syscall.h>\n#include <unistd.h>\n".to_owned();
     let micros = delay.as_micros();
     for sync in ["fsync", "fdatasync", "syncfs"] {
@@ -65,10 +68,6 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::{
-        samba::{SambaSite, SmbdOptions, samba_or_skip},
-        smb_client::{Client, CreateRequest},
-    };
 
     /// Set for the process in which this test syncs a file.
     const SYNCING: &str = "HOLDFAST_TEST_SYNCING";
@@ -90,22 +89,5 @@ mod tests {
         let output = command.env(SYNCING, "yes").args(["--exact", name]).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && printed.contains("1 passed"), "{printed}");
-    }
-
-    #[tokio::test]
-    async fn a_sync_by_smbd_takes_as_long_as_asked_for() {
-        let Some(tools) = samba_or_skip() else { return };
-        let (site, delay) = (SambaSite::new(tools).unwrap(), Duration::from_millis(200));
-        let slow = for_smbd(delay).unwrap();
-        let share_options = vec![("sync always".to_owned(), "yes".to_owned())];
-        let options = SmbdOptions { env: vec![slow.variable()], share_options, ..SmbdOptions::default() };
-        let mut smbd = site.smbd("alone", options).unwrap();
-        smbd.start().await.unwrap();
-        let session = Client::new(site.credentials()).connect(smbd.address()).await.unwrap();
-        let share = session.tree_connect(&smbd.share()).await.unwrap();
-        let open = share.create(CreateRequest::new("file")).await.unwrap();
-        let started = Instant::now();
-        open.write(0, b"data").await.unwrap();
-        assert!(started.elapsed() >= delay, "the write took {:?}", started.elapsed());
     }
 }

@@ -15,8 +15,6 @@ use crate::process::stdout_of;
 
 use nix::sched::{CloneFlags, unshare};
 
-use crate::samba::{REQUIRE_SAMBA, or_skip};
-
 /// The size of the file system in bytes, enough for a few small files.
 const LEN: u64 = 32 << 20;
 
@@ -30,12 +28,11 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Mounts a new file system on a directory. Every user may write to it. If this process may not mount,
-    /// prints a message and returns `None`.
+    /// Mounts a new file system on a directory. Every user may write to it.
     ///
     /// # Errors
-    /// If the image file cannot be created.
-    pub fn mount_or_skip(at: &Path) -> io::Result<Option<Self>> {
+    /// If this process may not mount, or the image file cannot be created.
+    pub fn mount(at: &Path) -> io::Result<Self> {
         let image = at.with_extension("image");
         fs::File::create(&image)?.set_len(LEN)?;
         let made = run("mkfs.ext4", [OsStr::new("-q"), image.as_os_str()]);
@@ -44,29 +41,20 @@ impl Storage {
         });
         // The mount keeps the image open.
         fs::remove_file(&image)?;
-        if let Err(error) = made {
-            eprintln!("skipped: a file system cannot be mounted here: {error}");
-            return Ok(None);
-        }
+        made?;
         fs::set_permissions(at, fs::Permissions::from_mode(0o777))?;
-        Ok(Some(Self { mounted_at: at.to_owned(), is_frozen: false, devices: Vec::new() }))
+        Ok(Self { mounted_at: at.to_owned(), is_frozen: false, devices: Vec::new() })
     }
 
-    /// Mounts a small file system in memory over a directory. If this process may not mount, prints a message
-    /// and returns `None`.
+    /// Mounts a small file system in memory over a directory.
     ///
     /// # Errors
-    /// Never, so far.
-    pub fn mount_small_or_skip(at: &Path, mebibytes: u32) -> io::Result<Option<Self>> {
+    /// If this process may not mount.
+    pub fn mount_small(at: &Path, mebibytes: u32) -> io::Result<Self> {
         let size = format!("size={mebibytes}m,mode=755");
         let options = ["-t", "tmpfs", "-o", &size, "tmpfs"].map(OsStr::new);
-        match run("mount", options.into_iter().chain([at.as_os_str()])) {
-            Ok(_) => Ok(Some(Self { mounted_at: at.to_owned(), is_frozen: false, devices: Vec::new() })),
-            Err(error) => {
-                eprintln!("skipped: a file system cannot be mounted here: {error}");
-                Ok(None)
-            }
-        }
+        run("mount", options.into_iter().chain([at.as_os_str()]))?;
+        Ok(Self { mounted_at: at.to_owned(), is_frozen: false, devices: Vec::new() })
     }
 
     /// Mounts the file system through its other device, like storage that has different device numbers on two
@@ -149,28 +137,24 @@ impl Mounted {
         Ok(Self(dir.to_owned()))
     }
 
-    /// Mounts a directory in a second place. If this process may not mount, prints a message and returns
-    /// `None`.
-    pub fn twice_or_skip(from: &Path, at: &Path) -> Option<Self> {
-        match run("mount", [OsStr::new("--bind"), from.as_os_str(), at.as_os_str()]) {
-            Ok(_) => Some(Self(at.to_owned())),
-            Err(error) => {
-                eprintln!("skipped in part: a directory cannot be mounted here: {error}");
-                None
-            }
-        }
+    /// Mounts a directory in a second place.
+    ///
+    /// # Errors
+    /// If this process may not mount.
+    pub fn twice(from: &Path, at: &Path) -> io::Result<Self> {
+        run("mount", [OsStr::new("--bind"), from.as_os_str(), at.as_os_str()])?;
+        Ok(Self(at.to_owned()))
     }
 }
 
 /// Gives this thread and the processes that it starts a mount namespace of their own, for mounts that would
-/// disturb other tests. Returns `None` with a message if this process may not do that.
+/// disturb other tests.
 ///
-/// # Panics
-/// If it may not although [`REQUIRE_SAMBA`] is set.
-pub fn private_mounts_or_skip() -> Option<()> {
-    let unshared = unshare(CloneFlags::CLONE_NEWNS).map_err(io::Error::from);
-    let made = unshared.and_then(|()| run("mount", ["--make-rprivate", "/"].map(OsStr::new)).map(drop));
-    or_skip(made.map_err(|error| format!("no mount namespace can be made here: {error}")), REQUIRE_SAMBA)
+/// # Errors
+/// If this process may not mount.
+pub fn private_mounts() -> io::Result<()> {
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    run("mount", ["--make-rprivate", "/"].map(OsStr::new)).map(drop)
 }
 
 /// A file for which every system call hangs, as on a cluster file system that waits for a dead client. It is
@@ -183,22 +167,19 @@ pub struct HangingFile {
 }
 
 impl HangingFile {
-    /// Covers a file. Returns `None` with a message if this process cannot use FUSE.
+    /// Covers a file.
     ///
-    /// # Panics
-    /// If it cannot although [`REQUIRE_SAMBA`] is set.
-    pub fn cover_or_skip(file: &Path) -> Option<Self> {
-        let cover = || {
-            let _server = fs::File::options().read(true).write(true).open("/dev/fuse")?;
-            let mut mount = Command::new("mount");
-            mount.args(["--internal-only", "--no-canonicalize", "--no-mtab", "-t", "fuse", "-o"]);
-            mount.args(["fd=0,rootmode=100000,user_id=0,group_id=0,allow_other", "hanging"]).arg(file);
-            match mount.stdin(_server.try_clone()?).status()? {
-                status if status.success() => Ok(Self { _server, _mounted: Mounted(file.to_owned()) }),
-                status => Err(io::Error::other(format!("mount: {status}"))),
-            }
-        };
-        or_skip(cover().map_err(|error| format!("FUSE cannot be used here: {error}")), REQUIRE_SAMBA)
+    /// # Errors
+    /// If this process cannot use FUSE.
+    pub fn cover(file: &Path) -> io::Result<Self> {
+        let _server = fs::File::options().read(true).write(true).open("/dev/fuse")?;
+        let mut mount = Command::new("mount");
+        mount.args(["--internal-only", "--no-canonicalize", "--no-mtab", "-t", "fuse", "-o"]);
+        mount.args(["fd=0,rootmode=100000,user_id=0,group_id=0,allow_other", "hanging"]).arg(file);
+        match mount.stdin(_server.try_clone()?).status()? {
+            status if status.success() => Ok(Self { _server, _mounted: Mounted(file.to_owned()) }),
+            status => Err(io::Error::other(format!("mount: {status}"))),
+        }
     }
 }
 

@@ -20,10 +20,7 @@ use std::{
 
 use nix::errno::Errno;
 
-use crate::{
-    samba::{REQUIRE_SAMBA, or_skip},
-    storage::{Mounted, run},
-};
+use crate::storage::{Mounted, run};
 
 /// The size of the sparse image in bytes. XFS needs 300 MiB.
 const LEN: u64 = 1 << 30;
@@ -43,15 +40,9 @@ pub enum FileSystem {
 }
 
 impl FileSystem {
-    /// This type, or `None` with a message if this process cannot make and mount it.
-    ///
-    /// # Panics
-    /// If it cannot although [`REQUIRE_SAMBA`] is set.
-    pub fn or_skip(self) -> Option<Self> {
-        let tried =
-            tempfile::tempdir().and_then(|dir| Volume::mount(self, &dir.path().join("volume")).map(drop));
-        let tried = tried.map_err(|error| format!("{self:?} cannot be mounted here: {error}"));
-        or_skip(tried.map(|()| self), REQUIRE_SAMBA)
+    /// Whether this process can make and mount this type.
+    pub(crate) fn can_be_mounted(self) -> bool {
+        tempfile::tempdir().is_ok_and(|dir| Volume::mount(self, &dir.path().join("volume")).is_ok())
     }
 
     fn mkfs(self) -> (&'static str, &'static [&'static str]) {
@@ -217,29 +208,4 @@ fn copy_sparse(from: &File, to: &File) -> io::Result<()> {
 
 fn mount(options: &str, source: &Path, at: &Path) -> io::Result<()> {
     run("mount", [OsStr::new("-o"), OsStr::new(options), source.as_os_str(), at.as_os_str()]).map(drop)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_power_cut_discards_what_was_not_synced_and_keeps_the_device_number() {
-        for file_system in [FileSystem::Ext4, FileSystem::Xfs].into_iter().filter_map(FileSystem::or_skip) {
-            let dir = tempfile::tempdir().unwrap();
-            let volume = Volume::mount(file_system, &dir.path().join("volume")).unwrap();
-            let file = volume.dir().join("file");
-            fs::write(&file, "synced").unwrap();
-            let flushes = volume.flushes().unwrap();
-            volume.sync().unwrap();
-            assert!(volume.flushes().unwrap() > flushes, "{file_system:?}");
-            let device = file.metadata().unwrap().dev();
-            io::Write::write_all(&mut File::options().write(true).open(&file).unwrap(), b"cached").unwrap();
-
-            volume.cut_power().unwrap();
-
-            assert_eq!(fs::read_to_string(&file).unwrap(), "synced", "{file_system:?}");
-            assert_eq!(file.metadata().unwrap().dev(), device, "{file_system:?}");
-        }
-    }
 }

@@ -3,13 +3,12 @@
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::{SambaSite, SmbdOptions, samba_in_root_or_skip, samba_or_skip},
+    samba::{SambaSite, SmbdOptions},
     smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement, Opened, Tree},
     workload::reclaim,
 };
 
-/// The program that can be `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::{PROGRAM, samba};
 
 /// Their entries in the file's share modes have more than 64 KiB together.
 const OPENS: usize = 520;
@@ -42,9 +41,9 @@ async fn use_database(share: &Tree) -> Opened {
     durable
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_durable_open_survives_beside_hundreds_of_opens_and_thousands_of_locks() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -57,10 +56,10 @@ async fn a_durable_open_survives_beside_hundreds_of_opens_and_thousands_of_locks
     durable.lock(&[LockElement::unlock(1, 1)]).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(SambaVersion("4.22"))]
 async fn all_clients_of_a_popular_file_get_their_handles_back() {
     // Older versions refuse to give a handle back while the file has another one.
-    let Some(tools) = samba_in_root_or_skip("4.22") else { return };
+    let tools = samba();
     let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -81,9 +80,9 @@ async fn all_clients_of_a_popular_file_get_their_handles_back() {
 }
 
 /// The control: a single smbd without Holdfast.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn without_holdfast_it_survives_the_loss_of_its_connection() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let site = SambaSite::new(tools).unwrap();
     let mut smbd = site.smbd("alone", SmbdOptions::default()).unwrap();
     smbd.start().await.unwrap();

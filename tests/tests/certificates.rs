@@ -38,8 +38,7 @@ use tokio_rustls::{
 };
 use tonic::{Code, Status, transport::Channel};
 
-/// A program that can run as `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::PROGRAM;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -50,7 +49,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const READ_AGAIN: &str = "the certificates were read again";
 
 /// One cluster for all steps, because it takes longer to start than to ask.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long)]
 async fn only_valid_certificates_are_accepted_and_they_change_while_the_nodes_run() {
     let options = ClusterOptions::without_samba(PROGRAM).patient().with_tls();
     let mut cluster = Cluster::start(options).await.unwrap();

@@ -3,11 +3,10 @@
 use harness::{
     chaos::{self, Options},
     cluster::ClusterOptions,
-    samba::{DurabilityMode, SambaTools, samba_or_skip},
+    samba::{DurabilityMode, SambaTools},
 };
 
-/// A program that can run as `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_chaos");
+use crate::{PROGRAM, samba};
 
 /// Fixed, so that a failure can be reproduced.
 const SEED: u64 = 4;
@@ -19,7 +18,7 @@ async fn assert_no_promise_is_broken(
     clients: usize,
     opens: usize,
 ) {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let evidence = format!("holdfast-chaos-test-{}-{shares}", std::process::id());
     let report = chaos::run(Options {
         seed: SEED,
@@ -39,18 +38,16 @@ async fn assert_no_promise_is_broken(
     eprintln!("{report}");
     assert!(report.all_kept(), "{report}");
     assert!(report.acknowledged() >= opens as u64 && report.reclaimed() > 0, "{report}");
-    assert!(report.power_cuts(DurabilityMode::Strict) > 0 || report.power_cuts_left_out, "{report}");
+    assert!(report.power_cuts(DurabilityMode::Strict) > 0, "{report}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes about two minutes; the long form is `cargo run --release --bin chaos`"]
+#[test(Samba, Ext4, Manual)]
 async fn no_promise_is_broken_over_three_deaths() {
     assert_no_promise_is_broken(|tools| ClusterOptions::with_samba(PROGRAM, tools), 2, 12, 150).await;
 }
 
 /// Here CTDB recovers, and may restore older records.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes about two minutes, most of which are CTDB's recoveries"]
+#[test(Samba, Ctdb, Ext4, Manual)]
 async fn no_promise_is_broken_over_three_deaths_in_a_ctdb_cluster() {
     assert_no_promise_is_broken(|tools| ClusterOptions::with_ctdb(PROGRAM, tools), 1, 6, 60).await;
 }

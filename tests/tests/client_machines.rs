@@ -3,14 +3,12 @@
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
+    samba::{SambaSite, Smbd, SmbdOptions},
     smb_client::{Client, ClientSystem, CreateRequest, Credentials, LockElement, Opened, Session, Tree},
     workload::reclaim,
 };
-use nix::unistd::Uid;
 
-/// The program that can be `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::{PROGRAM, samba};
 
 /// How often one user loses the connection while the others work.
 const TIMES: usize = 5;
@@ -26,15 +24,6 @@ async fn enter(client: &Client, smbd: &Smbd) -> (Session, Tree) {
     let session = client.connect(smbd.address()).await.unwrap();
     let share = session.tree_connect(&smbd.share()).await.unwrap();
     (session, share)
-}
-
-/// Versions of Samba that can be used here. Only root can serve several users.
-fn versions() -> Vec<SambaTools> {
-    if !Uid::effective().is_root() {
-        eprintln!("skipped: only root can serve several users");
-        return Vec::new();
-    }
-    SambaTools::all_there()
 }
 
 /// Users without an account are guests.
@@ -82,31 +71,29 @@ async fn lose_connections(users: &mut [User], smbd: &Smbd) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Root)]
 async fn all_users_of_a_machine_have_their_opens_back() {
-    for tools in versions() {
-        let cluster = ClusterOptions { users: 2, ..ClusterOptions::with_samba(PROGRAM, tools).patient() };
-        let mut cluster = Cluster::start(ClusterOptions { smbd: options(), ..cluster }).await.unwrap();
-        let mut users = come(&cluster.site(), cluster.smbd(0)).await;
-        lose_connections(&mut users, cluster.smbd(0)).await;
-        cluster.kill(0).unwrap();
+    let tools = samba();
+    let cluster = ClusterOptions { users: 2, ..ClusterOptions::with_samba(PROGRAM, tools).patient() };
+    let mut cluster = Cluster::start(ClusterOptions { smbd: options(), ..cluster }).await.unwrap();
+    let mut users = come(&cluster.site(), cluster.smbd(0)).await;
+    lose_connections(&mut users, cluster.smbd(0)).await;
+    cluster.kill(0).unwrap();
 
-        for user in &users {
-            let (_session, share) = enter(&user.client, cluster.smbd(1)).await;
-            let open = reclaim(&share, &user.open).await.unwrap();
-            open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
-        }
+    for user in &users {
+        let (_session, share) = enter(&user.client, cluster.smbd(1)).await;
+        let open = reclaim(&share, &user.open).await.unwrap();
+        open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
     }
 }
 
 /// The control: a single smbd without Holdfast.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Root)]
 async fn without_holdfast_they_have_their_opens_back_after_the_loss_of_their_connections() {
-    for tools in versions() {
-        let site = SambaSite::with_users(tools, 2).unwrap();
-        let mut smbd = site.smbd("alone", options()).unwrap();
-        smbd.start().await.unwrap();
-        let mut users = come(&site, &smbd).await;
-        lose_connections(&mut users, &smbd).await;
-    }
+    let tools = samba();
+    let site = SambaSite::with_users(tools, 2).unwrap();
+    let mut smbd = site.smbd("alone", options()).unwrap();
+    smbd.start().await.unwrap();
+    let mut users = come(&site, &smbd).await;
+    lose_connections(&mut users, &smbd).await;
 }

@@ -21,7 +21,7 @@ use serde_json::Value;
 use statedb::DurableFileId;
 use tempfile::TempDir;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::PROGRAM;
 
 /// Runs commands, and remembers which of them were run.
 #[derive(Default)]
@@ -112,7 +112,7 @@ fn leaves(command: &clap::Command, prefix: &str) -> BTreeSet<String> {
     verbs.iter().flat_map(|verb| leaves(verb, &format!("{prefix} {}", verb.get_name()))).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn every_command_answers_its_question() {
     let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM).patient()).await.unwrap();
     let servers = cluster.attach_servers().await.unwrap();

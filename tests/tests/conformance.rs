@@ -4,18 +4,16 @@ use harness::{
     cluster::Clustering,
     conformance::{self, Options, Promise, RECLAIM_TESTS, SUITES, ServerOptions, Servers, TestOutcome},
     proxy::Mode,
-    samba::samba_or_skip,
     smbtorture,
 };
 
-/// A program that can run as `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::{PROGRAM, samba};
 
 /// In each of these tests, a client loses its connection and reclaims its open on the next one. They pass on
 /// a single `smbd`. If the node is killed in between, they fail without Holdfast and pass with it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Smbtorture, Long, Alone)]
 async fn every_reclaim_test_of_smbtorture_passes_over_a_kill_and_fails_without_holdfast() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let installed = smbtorture::list(&tools, SUITES).unwrap();
     for test in RECLAIM_TESTS {
         assert!(installed.iter().any(|name| name == test), "this smbtorture has no {test}");

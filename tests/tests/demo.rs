@@ -1,15 +1,9 @@
 //! The demo, which is the first thing that new users run.
 
-use std::{process::Command, sync::Mutex};
-
-use harness::samba::samba_or_skip;
-
-/// The demo uses the default times. Two demos at once could be too much for a small, busy machine.
-static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+use std::process::Command;
 
 /// Runs the demo with these arguments. Returns its output and its JSON document.
 fn demo(arguments: &[&str]) -> (String, serde_json::Value) {
-    let _alone = ONE_AT_A_TIME.lock();
     let dir = tempfile::tempdir().unwrap();
     let json = dir.path().join("demo.json");
     let output =
@@ -26,16 +20,15 @@ fn assert_all_kept(document: &serde_json::Value) {
     assert_ne!(document["victim"], document["survivor"]);
 }
 
-#[test]
+#[test(Alone)]
 fn without_samba_the_demo_simulates_the_smb_servers() {
     let (printed, document) = demo(&["--without-samba"]);
     assert!(printed.contains("3 of 3 handles survived their node."), "{printed}");
     assert_all_kept(&document);
 }
 
-#[test]
+#[test(Samba, Alone)]
 fn with_samba_the_demo_kills_a_real_smbd() {
-    let Some(_) = samba_or_skip() else { return };
     let (printed, document) = demo(&[]);
     assert!(printed.contains("a real smbd"), "{printed}");
     assert_all_kept(&document);
@@ -43,10 +36,8 @@ fn with_samba_the_demo_kills_a_real_smbd() {
 
 /// The client opens the same files again after each death, and so purges the opens that it has left at a
 /// survivor.
-#[test]
+#[test(Samba, Long, Alone)]
 fn no_handle_is_lost_when_one_node_after_another_dies() {
-    let Some(_) = samba_or_skip() else { return };
-    let _alone = ONE_AT_A_TIME.lock();
     let bench =
         Command::new(env!("CARGO_BIN_EXE_bench")).args(["--only", "failover", "--kills", "6"]).output();
     let output = bench.unwrap();

@@ -16,7 +16,7 @@ use statedb::{
 };
 use tokio::time;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::PROGRAM;
 
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -102,7 +102,7 @@ async fn fill_all_disks(options: ClusterOptions) {
     let mut disks = Vec::new();
     for node in 0..cluster.len() {
         let data_dir = cluster.config_file(node).with_file_name("data");
-        let Some(disk) = Storage::mount_small_or_skip(&data_dir, DISK_MEBIBYTES).unwrap() else { return };
+        let disk = Storage::mount_small(&data_dir, DISK_MEBIBYTES).unwrap();
         disks.push(disk);
     }
     cluster.start_all().await.unwrap();
@@ -135,7 +135,7 @@ async fn fill_all_disks(options: ClusterOptions) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Mounts)]
 async fn a_cluster_with_full_disks_loses_nothing_and_recovers_when_there_is_space() {
     // With a `memory_dir`, only the memory may have the newest entries.
     for disks in [Disks::awaited(Duration::ZERO), Disks::USUAL] {
@@ -145,13 +145,13 @@ async fn a_cluster_with_full_disks_loses_nothing_and_recovers_when_there_is_spac
 
 /// Such a disk accepts a write, and fails at the sync. The page cache keeps the entry, so a restarted node
 /// finds it, and acknowledges it.
-#[test]
+#[test(Mounts, Ext4)]
 fn an_entry_whose_sync_has_failed_on_a_thin_provisioned_disk_is_on_disk_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(pool) = Storage::mount_small_or_skip(dir.path(), DISK_MEBIBYTES).unwrap() else { return };
+    let pool = Storage::mount_small(dir.path(), DISK_MEBIBYTES).unwrap();
     let log_dir = dir.path().join("disk");
     fs::create_dir(&log_dir).unwrap();
-    let Some(mut disk) = Storage::mount_or_skip(&log_dir).unwrap() else { return };
+    let mut disk = Storage::mount(&log_dir).unwrap();
     let log_dir = log_dir.join("log");
     let entry = Entry { position: Position { term: 1, index: 0 }, payload: vec![7; 100_000].into() };
 

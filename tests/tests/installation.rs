@@ -13,24 +13,14 @@ use std::{
 
 use harness::{
     process::ProcessGroup,
-    samba::{REQUIRE_SAMBA, SambaSite, SambaTools, samba_or_skip},
+    samba::{SambaSite, SambaTools},
     smb_client::{Client, CreateRequest, Credentials, Opened, Session, Tree},
     workload::reclaim,
 };
-use nix::{
-    sched::{CloneFlags, unshare},
-    unistd::Uid,
-};
+use nix::sched::{CloneFlags, unshare};
 use pulldown_cmark::{Event, Parser, Tag, TagEnd};
 
-/// What the test needs beside Samba. Debian has it in systemd, util-linux, iproute2 and debhelper.
-const PROGRAMS: [&str; 4] = ["/lib/systemd/systemd", "/usr/bin/unshare", "/usr/bin/setpriv", "/usr/bin/dh"];
-
-/// Mounts what a copy of this machine needs (`tests/machine/boot`), in a mount namespace.
-const TRY_MOUNTS: &str = "mount -t tmpfs tmpfs /mnt
-    mkdir /mnt/cgroup /mnt/upper /mnt/work /mnt/root
-    mount -t cgroup2 cgroup2 /mnt/cgroup
-    mount -t overlay overlay -o lowerdir=/,upperdir=/mnt/upper,workdir=/mnt/work /mnt/root";
+use crate::samba;
 
 /// The machines of the guide and their addresses.
 const MACHINES: [(&str, &str); 3] = [("files1", "192.0.2.1"), ("files2", "192.0.2.2"), ("vote", "192.0.2.3")];
@@ -247,7 +237,7 @@ fn package(dir: &Path) {
 
     // `make deb` also writes checksums for an archive, which takes as long as the rest.
     let made = Command::new("debian/rules")
-        .arg("binary")
+        .args(["clean", "binary"])
         .current_dir(&source)
         .env("HOLDFAST_BUILT", built)
         .env("DEB_BUILD_OPTIONS", "nostrip")
@@ -255,30 +245,6 @@ fn package(dir: &Path) {
         .output()
         .unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&[made.stdout, made.stderr].concat()));
-}
-
-/// The installed Samba, if this machine can start copies of itself.
-fn samba_and_tools_or_skip() -> Option<SambaTools> {
-    let samba = samba_or_skip()?;
-    if !Uid::effective().is_root() {
-        eprintln!("skipped: only root can start copies of this machine");
-        return None;
-    }
-    let missing: Vec<_> = PROGRAMS.into_iter().filter(|program| !Path::new(program).exists()).collect();
-    let mounted = Command::new("unshare").args(["--mount", "--cgroup", "sh", "-ec", TRY_MOUNTS]).output();
-    let mounted = mounted.unwrap();
-    let problem = if !missing.is_empty() {
-        format!("{missing:?} are missing")
-    } else if !mounted.status.success() {
-        let why = String::from_utf8_lossy(&mounted.stderr);
-        format!("this machine, perhaps a container, does not let root mount: {why}")
-    } else {
-        return Some(samba);
-    };
-    let is_required = env::var(REQUIRE_SAMBA).is_ok_and(|value| value == "1");
-    assert!(!is_required, "{REQUIRE_SAMBA}=1 is set, but {problem}");
-    eprintln!("skipped: {problem}");
-    None
 }
 
 async fn connect(client: &Client, address: &str) -> (Session, Tree) {
@@ -297,9 +263,8 @@ async fn connect(client: &Client, address: &str) -> (Session, Tree) {
     }
 }
 
-#[test]
+#[test(Samba, Smbclient, Networks, Systemd, Alone)]
 fn the_guides_lead_from_the_package_to_a_protected_file_and_back() {
-    let Some(samba) = samba_and_tools_or_skip() else { return };
     // This thread, and everything that it starts, gets a network of its own.
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
     // The last address is for a machine that gets another one.
@@ -308,7 +273,7 @@ fn the_guides_lead_from_the_package_to_a_protected_file_and_back() {
     let network = format!("ip link set lo up; {addresses}");
     assert!(Command::new("sh").args(["-ec", &network]).status().unwrap().success());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(install_and_use(samba));
+    runtime.block_on(install_and_use(samba()));
 }
 
 /// Waits until the link of the server that is `asked` leads a Linux client to `expected`. `smbclient` has the

@@ -5,47 +5,45 @@ use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::samba_or_skip,
     smb_client::{Client, CreateRequest},
     storage::{Mounted, Storage},
     workload::reclaim,
 };
 use tokio::time;
 
-/// The program that can be `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::{PROGRAM, samba};
 
 const SHARE: &str = "data";
 
 /// From the death of a node in a [`ClusterOptions::patient`] cluster: before and after the verdict.
 const MOUNTED_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Mounts, Ext4)]
 async fn opens_survive_if_the_storage_follows_after_the_first_clients() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut options = ClusterOptions::with_samba(PROGRAM, tools).patient();
     options.smbd.shares_apart.push(SHARE.to_owned());
     let mut cluster = Cluster::start(options).await.unwrap();
     let (storage, point) = (cluster.site().dir().join("storage"), cluster.site().dir_of_share_apart(SHARE));
     fs::create_dir(&storage).unwrap();
-    let Some(_storage) = Storage::mount_or_skip(&storage).unwrap() else { return };
+    let _storage = Storage::mount(&storage).unwrap();
     fs::set_permissions(&storage, fs::Permissions::from_mode(0o777)).unwrap();
     let client = Client::new(cluster.credentials());
     let mut node = 0;
-    let mut mounted = Mounted::twice_or_skip(&storage, &point);
+    let mut mounted = Mounted::twice(&storage, &point).unwrap();
     for after in MOUNTED_AFTER {
         let session = client.connect(cluster.smb_address(node)).await.unwrap();
         let share = session.tree_connect(&cluster.smbd(node).share_called(SHARE)).await.unwrap();
         let open = share.create(CreateRequest::durable_v2_with_lease(format!("{after:?}"))).await.unwrap();
         cluster.kill(node).unwrap();
-        drop(mounted.take());
+        drop(mounted);
         node += 1;
 
         let session = client.connect(cluster.smb_address(node)).await.unwrap();
         let share = cluster.smbd(node).share_called(SHARE);
         let entering = tokio::spawn(async move { session.tree_connect(&share).await });
         time::sleep(after).await;
-        mounted = Mounted::twice_or_skip(&storage, &point);
+        mounted = Mounted::twice(&storage, &point).unwrap();
         let share = entering.await.unwrap().unwrap();
         reclaim(&share, &open).await.unwrap_or_else(|lost| panic!("mounted after {after:?}: {lost:?}"));
         cluster.start_node(node - 1).await.unwrap();

@@ -3,21 +3,18 @@
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::SambaTools,
     smb_client::{Client, CreateRequest, OplockLevel},
     workload::reclaim,
 };
 
-/// The program that can be `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::{PROGRAM, samba};
 
 const OPENS_MAX: u64 = 5;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Long)]
 async fn a_refused_open_costs_no_other_open_and_locks_no_file() {
-    for tools in SambaTools::all_there() {
-        refuse_opens(ClusterOptions::with_samba(PROGRAM, tools).patient()).await;
-    }
+    let tools = samba();
+    refuse_opens(ClusterOptions::with_samba(PROGRAM, tools).patient()).await;
 }
 
 async fn refuse_opens(mut options: ClusterOptions) {

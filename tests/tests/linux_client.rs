@@ -1,18 +1,11 @@
 //! The SMB client of the Linux kernel keeps its handles when its node dies. It runs in a virtual machine,
-//! made by `tests/linux/make`. Without this machine the test is skipped, with a message.
+//! made by `tests/linux/make`.
 
-use std::{
-    collections::BTreeSet,
-    env, fs,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    process::Stdio,
-    time::Duration,
-};
+use std::{collections::BTreeSet, fs, net::SocketAddr, path::Path, process::Stdio, time::Duration};
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::{SHARE, SambaTools},
+    samba::SHARE,
     workload::idle_time,
 };
 use statedb::OpenDescription;
@@ -20,16 +13,9 @@ use tokio::{
     io::{AsyncBufReadExt, BufReader, Lines, copy_bidirectional},
     net::{TcpListener, TcpStream},
     process::{Child, ChildStdout, Command},
-    time::timeout,
 };
 
-/// The program that can be `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
-
-/// The directory of the machine; [`DEFAULT_MACHINE`] if it is not set.
-const MACHINE: &str = "HOLDFAST_LINUX_CLIENT";
-
-const DEFAULT_MACHINE: &str = "/var/cache/holdfast/linux-client";
+use crate::{PROGRAM, samba};
 
 /// The limit for the boot and for each step. The boot takes seconds, and a step takes a fraction of one.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -37,16 +23,6 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of lines that `tests/linux/init` writes, and the line after which it is idle.
 const LINES: usize = 60;
 const IDLE_AFTER: usize = 20;
-
-/// The directory of the machine, if there is one.
-fn machine_or_skip() -> Option<PathBuf> {
-    let machine = env::var_os(MACHINE).map_or_else(|| DEFAULT_MACHINE.into(), PathBuf::from);
-    if !machine.join("initramfs").is_file() {
-        eprintln!("skipped: there is no Linux client in {}; tests/linux/make makes it", machine.display());
-        return None;
-    }
-    Some(machine)
-}
 
 /// A virtual machine that writes its progress to the console.
 struct Machine {
@@ -91,41 +67,40 @@ impl Machine {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, LinuxClient)]
 async fn the_kernels_client_keeps_its_handles() {
-    let Some(machine) = machine_or_skip() else { return };
+    let machine = runner::linux_client_dir();
     let idle = idle_time(Duration::ZERO);
-    for tools in SambaTools::all_there() {
-        let (version, release) = (tools.version().unwrap(), tools.release());
-        let options = ClusterOptions::with_samba(PROGRAM, tools).patient();
-        let mut cluster = Cluster::start(options).await.unwrap();
-        let port = forward([cluster.smb_address(0), cluster.smb_address(1)]).await;
-        let credentials = cluster.credentials();
-        let (user, password) = (credentials.user, credentials.password);
-        let arguments =
-            format!("share={SHARE} port={port} user={user} password={password} idle={}", idle.as_secs());
-        let mut client = Machine::start(&machine, &arguments);
-        client.says(&format!("client: wrote {IDLE_AFTER}"), TIMEOUT).await;
-        tokio::time::sleep(idle).await;
+    let tools = samba();
+    let (version, release) = (tools.version().unwrap(), tools.release());
+    let options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let port = forward([cluster.smb_address(0), cluster.smb_address(1)]).await;
+    let credentials = cluster.credentials();
+    let (user, password) = (credentials.user, credentials.password);
+    let arguments =
+        format!("share={SHARE} port={port} user={user} password={password} idle={}", idle.as_secs());
+    let mut client = Machine::start(&machine, &arguments);
+    client.says(&format!("client: wrote {IDLE_AFTER}"), TIMEOUT).await;
+    tokio::time::sleep(idle).await;
 
-        // Newer versions break the handle caching of a file that is unlinked. Then its open is not kept for
-        // the client, and the client opens the file again.
-        let keeps_unlinked = release < (22, 0);
-        let before = handles(&cluster, 1).await;
-        assert_eq!(before.len(), if keeps_unlinked { 2 } else { 1 }, "Samba {version}: {before:?}");
-        cluster.kill(0).unwrap();
-        client.says(&format!("client: wrote {}", IDLE_AFTER + 20), TIMEOUT).await;
-        let after = handles(&cluster, 1).await;
-        assert!(before.is_subset(&after), "Samba {version}: {before:?} became {after:?}");
-        client.says("client: done", TIMEOUT).await;
+    // Newer versions break the handle caching of a file that is unlinked. Then its open is not kept for
+    // the client, and the client opens the file again.
+    let keeps_unlinked = release < (22, 0);
+    let before = handles(&cluster, 1).await;
+    assert_eq!(before.len(), if keeps_unlinked { 2 } else { 1 }, "Samba {version}: {before:?}");
+    cluster.kill(0).unwrap();
+    client.says(&format!("client: wrote {}", IDLE_AFTER + 20), TIMEOUT).await;
+    let after = handles(&cluster, 1).await;
+    assert!(before.is_subset(&after), "Samba {version}: {before:?} became {after:?}");
+    client.says("client: done", TIMEOUT).await;
 
-        let written = fs::read_to_string(cluster.site().share_dir().join("log")).unwrap();
-        let expected: String = (1..=LINES).map(|line| format!("line {line}\n")).collect();
-        assert_eq!(written, expected);
-        assert!(!keeps_unlinked || !cluster.site().share_dir().join("temporary").exists());
-        let status = cluster.status(1).await.unwrap();
-        assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
-    }
+    let written = fs::read_to_string(cluster.site().share_dir().join("log")).unwrap();
+    let expected: String = (1..=LINES).map(|line| format!("line {line}\n")).collect();
+    assert_eq!(written, expected);
+    assert!(!keeps_unlinked || !cluster.site().share_dir().join("temporary").exists());
+    let status = cluster.status(1).await.unwrap();
+    assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
 }
 
 /// Forwards a port of 127.0.0.1, which is all of this host that the machine can reach. The first connection

@@ -6,17 +6,15 @@ use std::time::Duration;
 use harness::{
     cluster::ClusterOptions,
     many_clients::{self, Options},
-    samba::samba_or_skip,
 };
 
-/// A program that can run as `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_chaos");
+use crate::{PROGRAM, samba};
 
 /// All clients of a dead node reclaim their files at the next one, and no other node loses its service lease.
 /// The control uses clients without files, which need little work of the sidecar.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long, Alone)]
 async fn a_node_dies_with_all_its_clients_and_no_other_node_loses_its_lease() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     for opens_each in [0, 3] {
         let report = many_clients::run(Options {
             clients: 60,

@@ -20,7 +20,7 @@ const OPERATORS: usize = 10;
 const MEMORY_MAX: u64 = 512 << 20;
 
 /// The times are the defaults, because longer leases would hide a problem.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long, Alone)]
 async fn listings_a_restarted_sidecar_and_a_dead_node_cost_no_other_server_its_lease() {
     for opens in [FEW, MANY] {
         let assert_kept = |step: Step| {

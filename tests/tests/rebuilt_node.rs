@@ -5,23 +5,21 @@ use std::fs;
 
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
-    samba::samba_or_skip,
     smb_client::{Client, CreateRequest},
     workload::reclaim,
 };
 use proto::pb::ops::v1::StatusResponse;
 
-/// The program that can be `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::{PROGRAM, samba};
 
 fn warns_of(status: &StatusResponse, what: &str) -> bool {
     status.warnings.iter().any(|warning| warning.contains(what))
 }
 
 /// The first round is the control: the node has its directory.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_node_with_an_empty_directory_is_rebuilt_and_counts_for_the_majority() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools).patient().with_wires();
     let mut cluster = Cluster::start(options).await.unwrap();
     let client = Client::new(cluster.credentials());

@@ -11,19 +11,15 @@ use harness::{
     smb_server::SmbServer,
 };
 use proto::pb::ops::v1::StatusResponse;
-use tokio::{sync::Mutex, time};
+use tokio::time;
 
-/// A program that can run as `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::PROGRAM;
 
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Several service leases: a server that is still attached after that has had its lease extended.
 const SEVERAL_LEASES: Duration = Duration::from_secs(3);
-
-/// Locked by each test. With the default times, a cluster needs two processors for itself.
-static ALONE: Mutex<()> = Mutex::const_new(());
 
 /// A cluster, with a server beside each sidecar.
 async fn start(options: ClusterOptions) -> (Cluster, Vec<SmbServer>) {
@@ -51,7 +47,6 @@ fn warns_of(status: &StatusResponse, what: &str) -> bool {
 
 /// Kills the leader's sidecar while every sync takes `sync_delay`.
 async fn lose_the_leader_on_disks_with(sync_delay: Duration) {
-    let _alone = ALONE.lock().await;
     let disks = Disks::awaited(sync_delay);
     let options = ClusterOptions { disks, ..ClusterOptions::without_samba(PROGRAM) };
     let (mut cluster, servers) = start(options).await;
@@ -71,20 +66,19 @@ async fn lose_the_leader_on_disks_with(sync_delay: Duration) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long, Alone)]
 async fn a_new_leader_is_elected_on_slow_disks_and_no_server_is_fenced() {
     lose_the_leader_on_disks_with(Duration::from_millis(100)).await;
 }
 
 /// The control.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long, Alone)]
 async fn a_new_leader_is_elected_on_fast_disks_and_no_server_is_fenced() {
     lose_the_leader_on_disks_with(Duration::ZERO).await;
 }
 
 /// Two nodes cannot reach each other, but both reach the third.
 async fn cut_one_link(of_the_leader: bool) {
-    let _alone = ALONE.lock().await;
     let (mut cluster, servers) = start(ClusterOptions::without_samba(PROGRAM).with_wires()).await;
     let leader = cluster.leader().await.unwrap();
     let [one, other] = [1, 2].map(|next| (leader + next) % cluster.len());
@@ -97,21 +91,20 @@ async fn cut_one_link(of_the_leader: bool) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long, Alone)]
 async fn a_broken_link_between_the_leader_and_a_follower_costs_no_lease() {
     cut_one_link(true).await;
 }
 
 /// The control.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long, Alone)]
 async fn a_broken_link_between_two_followers_costs_no_lease() {
     cut_one_link(false).await;
 }
 
 /// A node without a quorum cannot elect a leader. It reports the reason, and uses little processor time.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long, Alone)]
 async fn a_node_without_a_quorum_names_the_missing_nodes_and_waits_quietly() {
-    let _alone = ALONE.lock().await;
     /// How long the node is observed.
     const WATCHED: Duration = Duration::from_secs(5);
     /// Allowed elections in that time: a few, until the node has noticed that it is alone.

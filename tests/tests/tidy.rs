@@ -1,5 +1,11 @@
 //! Rules for code and documents that a machine can check. Each rule has a control: a text that breaks it.
 
+#[macro_use]
+extern crate runner;
+
+#[path = "tidy/imports.rs"]
+mod imports;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
@@ -14,6 +20,10 @@ use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 /// This file contains what it forbids, and so does the glossary.
 const EXCEPTIONS: [&str; 2] = ["tests/tests/tidy.rs", "docs/glossary.md"];
 
+fn main() -> std::process::ExitCode {
+    runner::main()
+}
+
 /// The root of the workspace.
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the workspace")
@@ -26,7 +36,10 @@ fn files(extensions: &[&str]) -> BTreeMap<String, String> {
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             let name = path.strip_prefix(root()).unwrap().to_str().expect("UTF-8").to_owned();
-            if path.is_dir() && !path.ends_with("target") && !path.ends_with(".git") {
+            // `make deb` leaves copies of the documents in directories below `debian`.
+            let is_generated =
+                path.ends_with("target") || path.ends_with(".git") || name.starts_with("debian/");
+            if path.is_dir() && !is_generated {
                 directories.push(path);
             } else if extensions.iter().any(|extension| path.extension().is_some_and(|own| own == *extension))
                 && !EXCEPTIONS.contains(&&*name)
@@ -60,7 +73,7 @@ struct Forbidden {
     words: &'static [&'static str],
 }
 
-const FORBIDDEN: [Forbidden; 5] = [
+const FORBIDDEN: [Forbidden; 9] = [
     // The replicated state is pure. These could give another result on another replica or at another time, or
     // are formats at rest.
     Forbidden {
@@ -92,6 +105,11 @@ const FORBIDDEN: [Forbidden; 5] = [
     // The store knows nothing of opens.
     Forbidden { below: "statedb/src/store", except: "nothing", words: &["crate::state", "OpenDescription"] },
     Forbidden { below: "", except: "node/src/cluster/raft", words: &["openraft::"] },
+    // These tests would never run: the programs have their own runner, or none.
+    Forbidden { below: "tests/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
+    Forbidden { below: "node/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
+    Forbidden { below: "samba/shim/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
+    Forbidden { below: "tests/src/bin", except: "nothing", words: &["#[test]", "tokio::test"] },
     // Nothing is left to be done later.
     Forbidden { below: "", except: "nothing", words: &["todo!(", "unimplemented!(", "dbg!("] },
 ];
@@ -117,9 +135,11 @@ fn code_contains_no_words_that_are_forbidden_there() {
 }
 
 /// The crates, each with all that it may depend on. `None`: anything.
-const LAYERS: [(&str, Option<&[&str]>); 9] = [
+const LAYERS: [(&str, Option<&[&str]>); 11] = [
     ("statedb", Some(&[])),
     ("tests/raft-model", Some(&[])),
+    ("tests/runner", Some(&[])),
+    ("tests/runner/macros", Some(&[])),
     ("samba/frame", Some(&[])),
     // Whatever smbd preloads must not surprise it.
     ("samba/shim", Some(&["frame"])),
@@ -158,27 +178,53 @@ fn crates_depend_on_each_other_in_one_direction() {
     assert_eq!(wrong_layers("[dependencies]\nnode.workspace = true", &["proto"]), ["node"]);
 }
 
-/// The layers of the preloaded library, from the top.
-const SHIM_LAYERS: [&str; 5] = ["records", "module", "connection", "fence", "abi"];
-
-/// The layers above its own that a file of the library names.
-fn layers_above(path: &str, text: &str) -> Vec<String> {
-    let layer = path.strip_prefix("samba/shim/src/").and_then(|path| path.split(['/', '.']).next());
-    let above = &SHIM_LAYERS[..SHIM_LAYERS.iter().position(|name| Some(*name) == layer).unwrap_or(0)];
-    let code = text.lines().filter(|line| !is_comment(line)).collect::<String>();
-    let roots = code.split("crate::").skip(1).flat_map(|rest| match rest.strip_prefix('{') {
-        Some(list) => list.split(';').next().unwrap_or(list).split(',').collect(),
-        None => vec![rest],
-    });
-    let names = roots.filter_map(|root| root.trim().split(|c: char| !c.is_alphabetic()).next());
-    names.filter(|name| above.contains(name)).map(str::to_owned).collect()
+/// Whether cargo would silently skip tests in this file: the folder's `main.rs` lacks the module, or the file
+/// has a doc test in a crate that sets `doctest = false`.
+fn tests_that_never_run(path: &str, text: &str) -> Vec<String> {
+    let read = |path: &Path| fs::read_to_string(root().join(path)).ok();
+    let module = Path::new(path.strip_suffix("/mod.rs").unwrap_or(path));
+    let name = module.file_stem().expect("it has one").display().to_string();
+    let main = read(&module.with_file_name("main.rs")).filter(|_| !path.contains("/src/") && name != "main");
+    if main.is_some_and(|main| !main.contains(&format!("mod {name};"))) {
+        return vec!["is missing in main.rs".to_owned()];
+    }
+    let manifest =
+        path.split_once("/src/").and_then(|(member, _)| read(&Path::new(member).join("Cargo.toml")));
+    let skips_doc_tests = manifest.is_some_and(|manifest| manifest.contains("doctest = false"));
+    let fences = text.lines().filter(|line| skips_doc_tests && is_comment(line) && line.contains(" ```"));
+    fences.step_by(2).filter(|opening| !opening.ends_with("```text")).map(str::to_owned).collect()
 }
 
 #[test]
-fn layers_of_the_library_use_only_those_below_them() {
-    assert_rule(&["rs"], layers_above);
-    let text = "use crate::{abi, module};\nfn f() { crate::records::g() }";
-    assert_eq!(layers_above("samba/shim/src/fence/instance.rs", text), ["module", "records"]);
+fn every_test_is_part_of_a_test_program() {
+    assert_rule(&["rs"], tests_that_never_run);
+    assert_eq!(tests_that_never_run("tests/tests/new.rs", ""), ["is missing in main.rs"]);
+    assert_eq!(
+        tests_that_never_run(
+            "node/src/new.rs",
+            "/// ```
+/// f();
+/// ```"
+        ),
+        ["/// ```"]
+    );
+}
+
+/// The crates that are linked along these kinds of dependencies, each with its features.
+fn linked_crates(kinds: &str) -> BTreeSet<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--offline", "--workspace", "--prefix=none", "--format={p} {f}"]).current_dir(root());
+    let output = cargo.arg(format!("--edges={kinds},no-proc-macro")).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).lines().map(|line| line.replace(" (*)", "")).collect()
+}
+
+/// If this fails, enable the additional feature at the end of `[dependencies]` in `tests/Cargo.toml`.
+#[test]
+fn the_tests_reuse_the_build_of_the_demo() {
+    let (of_demo, of_tests) = (linked_crates("normal"), linked_crates("normal,dev"));
+    assert!(of_demo.iter().any(|line| line.starts_with("tokio v")), "{of_demo:?}");
+    assert_eq!(Vec::from_iter(of_demo.difference(&of_tests)), [""; 0], "dev-dependencies add features");
 }
 
 const COLUMNS: usize = 110;
@@ -341,7 +387,10 @@ fn wrong_command(command: &str) -> Option<String> {
                 .map(|member| root().join(member));
             let is_there = |member: &PathBuf| {
                 let target = member.join(folder).join(name);
-                target.join("main.rs").exists() || target.with_extension("rs").exists()
+                let manifest = fs::read_to_string(member.join("Cargo.toml")).unwrap();
+                let is_declared = manifest.contains(&format!("[[test]]\nname = \"{name}\""));
+                let is_found = target.join("main.rs").exists() || target.with_extension("rs").exists();
+                is_declared || (is_found && !(*folder == "tests" && manifest.contains("autotests = false")))
             };
             (!members.iter().any(is_there)).then(|| format!("there is no {folder}/{name}"))
         }
@@ -363,6 +412,7 @@ fn commands_of_documents_exist() {
         "cargo run --release --bin coffee",
         "cargo run --release --bin chaos -- --coffee 3",
         "X=1 cargo test --test coffee",
+        "cargo test --test command_line",
         "holdfast coffee",
         "holdfast samba check --coffee",
     ] {
@@ -456,21 +506,20 @@ fn wrong_patch(patch: &str) -> Option<String> {
     if let Some(wrong) = wrong_command(command) {
         return Some(wrong);
     }
-    // Skipped without git.
     let mut git = Command::new("git");
     git.args(["apply", "--check", "-"]).current_dir(root()).stdin(Stdio::piped()).stderr(Stdio::piped());
-    let mut git = git.spawn().ok()?;
+    let mut git = git.spawn().expect("git is installed");
     git.stdin.take().expect("it is piped").write_all(patch.as_bytes()).expect("git reads it");
     let git = git.wait_with_output().expect("it ends");
     let error = String::from_utf8_lossy(&git.stderr);
     (!git.status.success()).then(|| format!("does not fit the sources any more: {error}"))
 }
 
-#[test]
+#[test(Git)]
 fn planted_bugs_fit_the_sources() {
     assert_rule(&["patch"], |_, patch| wrong_patch(patch).into_iter().collect());
     let patch =
         "It breaks.\ncargo test --test tidy\n--- a/Makefile\n+++ b/Makefile\n@@ -1,2 +1,1 @@\n-x\n y\n";
-    assert!(wrong_patch(patch).is_none_or(|why| why.contains("does not fit")));
+    assert!(wrong_patch(patch).is_some_and(|why| why.contains("does not fit")));
     assert!(wrong_patch("It breaks.\ncargo test --test coffee\n").is_some_and(|why| why.contains("coffee")));
 }

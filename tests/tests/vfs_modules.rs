@@ -10,16 +10,14 @@ use std::{
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
+    samba::{SambaSite, Smbd, SmbdOptions},
     smb_client::{
         Client, ClientSystem, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, Session,
     },
     workload::reclaim,
 };
-use nix::unistd::Uid;
 
-/// The program that can be `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::{PROGRAM, samba};
 
 /// Much longer than a client waits for its share after the verdict, and shorter than the 15 s after which a
 /// tree connect is refused.
@@ -112,15 +110,6 @@ impl Case {
     }
 }
 
-/// Versions of Samba that can be used here. Some of the modules need root.
-fn versions() -> Vec<SambaTools> {
-    if !Uid::effective().is_root() {
-        eprintln!("skipped: only root can use all these modules");
-        return Vec::new();
-    }
-    SambaTools::all_there()
-}
-
 fn options() -> SmbdOptions {
     let sections = CASES.iter().map(|case| format!("[{}]\n{}\n", case.share, case.options));
     SmbdOptions {
@@ -183,27 +172,26 @@ async fn reclaim_all(session: &Session, smbd: &Smbd, opens: &[Opens]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, VfsModules, Root)]
 async fn opens_survive_the_death_of_their_node_whatever_modules_their_share_has() {
-    for tools in versions() {
-        let cluster = ClusterOptions::with_samba(PROGRAM, tools).patient();
-        let mut cluster = Cluster::start(ClusterOptions { smbd: options(), ..cluster }).await.unwrap();
-        let site = cluster.site();
-        CASES.iter().for_each(|case| case.make_folder(&site));
-        let client = Client::new(cluster.credentials());
-        let session = client.connect(cluster.smb_address(0)).await.unwrap();
-        assert_one_serving_node(&cluster, TIME_MACHINE).await;
-        let opens = open_all(&session, cluster.smbd(0)).await;
-        let warnings = cluster.status(0).await.unwrap().warnings;
-        assert!(!warnings.iter().any(|warning| warning.contains(TIME_MACHINE)), "{warnings:?}");
-        cluster.kill(0).unwrap();
-        delete_missing(&site);
+    let tools = samba();
+    let cluster = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let mut cluster = Cluster::start(ClusterOptions { smbd: options(), ..cluster }).await.unwrap();
+    let site = cluster.site();
+    CASES.iter().for_each(|case| case.make_folder(&site));
+    let client = Client::new(cluster.credentials());
+    let session = client.connect(cluster.smb_address(0)).await.unwrap();
+    assert_one_serving_node(&cluster, TIME_MACHINE).await;
+    let opens = open_all(&session, cluster.smbd(0)).await;
+    let warnings = cluster.status(0).await.unwrap().warnings;
+    assert!(!warnings.iter().any(|warning| warning.contains(TIME_MACHINE)), "{warnings:?}");
+    cluster.kill(0).unwrap();
+    delete_missing(&site);
 
-        let session = client.connect(cluster.smb_address(1)).await.unwrap();
-        reclaim_all(&session, cluster.smbd(1), &opens).await;
-        let status = cluster.status(1).await.unwrap();
-        assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
-    }
+    let session = client.connect(cluster.smb_address(1)).await.unwrap();
+    reclaim_all(&session, cluster.smbd(1), &opens).await;
+    let status = cluster.status(1).await.unwrap();
+    assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
 }
 
 /// Otherwise a client of the second node could change a file that a client of the first one caches.
@@ -219,20 +207,19 @@ async fn assert_one_serving_node(cluster: &Cluster, share: &str) {
 }
 
 /// The control: a single smbd without Holdfast.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, VfsModules, Root)]
 async fn without_holdfast_such_opens_survive_the_loss_of_their_connection() {
-    for tools in versions() {
-        let site = SambaSite::new(tools).unwrap();
-        let mut smbd = site.smbd("alone", options()).unwrap();
-        smbd.start().await.unwrap();
-        CASES.iter().for_each(|case| case.make_folder(&site));
-        let client = Client::new(site.credentials());
-        let session = client.connect(smbd.address()).await.unwrap();
-        let opens = open_all(&session, &smbd).await;
-        smbd.lose_client(&session).await.unwrap();
-        delete_missing(&site);
+    let tools = samba();
+    let site = SambaSite::new(tools).unwrap();
+    let mut smbd = site.smbd("alone", options()).unwrap();
+    smbd.start().await.unwrap();
+    CASES.iter().for_each(|case| case.make_folder(&site));
+    let client = Client::new(site.credentials());
+    let session = client.connect(smbd.address()).await.unwrap();
+    let opens = open_all(&session, &smbd).await;
+    smbd.lose_client(&session).await.unwrap();
+    delete_missing(&site);
 
-        let session = client.connect(smbd.address()).await.unwrap();
-        reclaim_all(&session, &smbd, &opens).await;
-    }
+    let session = client.connect(smbd.address()).await.unwrap();
+    reclaim_all(&session, &smbd, &opens).await;
 }

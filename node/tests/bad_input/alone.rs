@@ -50,11 +50,11 @@ fn a_second_sidecar_with_the_same_id_is_refused() {
     running.assert_lives();
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_run_directory_in_use_is_refused() {
-    let Some(first) = Site::with_scripted_samba() else { return };
+    let first = Site::with_scripted_samba();
     let mut running = first.start();
-    let mut second = Site::with_scripted_samba().expect("there was one before");
+    let mut second = Site::with_scripted_samba();
     second.run_dir = first.run_dir.clone();
     let error = refused(second.run());
     assert_says(
@@ -65,9 +65,9 @@ fn a_run_directory_in_use_is_refused() {
     crate::smbd::Smbd::welcome(&first.run_dir);
 }
 
-#[test]
+#[test(Libtdb)]
 fn the_error_for_an_unusable_run_directory_names_it() {
-    let Some(mut site) = Site::with_scripted_samba() else { return };
+    let mut site = Site::with_scripted_samba();
     let file = site.path("a-file");
     std::fs::write(&file, "").expect("a file");
     site.run_dir = file.join("run");

@@ -81,7 +81,7 @@ fn a_node_is_found_by_its_configuration() {
 }
 
 /// Clients choose the names of files, so control characters in them must not reach the terminal.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn control_characters_of_names_do_not_reach_the_terminal() {
     let site = Site::alone();
     let sidecar = Sidecar::spawn(site.run());
@@ -105,7 +105,7 @@ async fn control_characters_of_names_do_not_reach_the_terminal() {
     assert_eq!(site.status()["shares"][0]["share"], "data");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn events_can_be_followed_and_continued() {
     let site = Site::alone();
     let sidecar = Sidecar::spawn(site.run());

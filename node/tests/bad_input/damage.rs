@@ -19,8 +19,8 @@ struct Stopped {
 }
 
 impl Stopped {
-    fn with_some_entries() -> Option<Self> {
-        let site = Site::with_scripted_samba()?;
+    fn with_some_entries() -> Self {
+        let site = Site::with_scripted_samba();
         let sidecar = site.start();
         let mut smbd = Smbd::welcome(&site.run_dir);
         for share in ["data", "home", "scans"] {
@@ -29,7 +29,7 @@ impl Stopped {
         let shares = site.status()["shares"].clone();
         assert_eq!(shares.as_array().map(Vec::len), Some(3));
         sidecar.stop();
-        Some(Self { site, shares })
+        Self { site, shares }
     }
 
     fn files(&self, part: &str) -> Vec<PathBuf> {
@@ -104,9 +104,9 @@ fn with_damage(file: &Path, offset: usize, look: impl FnOnce()) {
     handle.write_all_at(&byte, offset).expect("it is ours");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_changed_byte_of_the_log_is_reported() {
-    let Some(stopped) = Stopped::with_some_entries() else { return };
+    let stopped = Stopped::with_some_entries();
     for file in stopped.files("log") {
         for offset in offsets(&file) {
             with_damage(&file, offset, || match stopped.start(&file, &format!("byte {offset}")) {
@@ -120,9 +120,9 @@ fn a_changed_byte_of_the_log_is_reported() {
 /// The log is undamaged here, and the stored state may lag behind it. So if sled drops data with a wrong
 /// checksum, it is applied again from the log. Some bytes do not matter, such as the checksum of sled's own
 /// parameters. But the node must never serve a different state than before.
-#[test]
+#[test(Libtdb)]
 fn a_changed_byte_of_the_stored_state_is_reported_or_has_no_effect() {
-    let Some(stopped) = Stopped::with_some_entries() else { return };
+    let stopped = Stopped::with_some_entries();
     let mut refused = 0;
     for file in stopped.files("applied") {
         for offset in offsets(&file) {

@@ -54,10 +54,10 @@ fn assert_all_there(site: &Site, acknowledged: &BTreeSet<String>) {
     assert!(lost.is_empty(), "{} of {} acknowledged entries are lost", lost.len(), acknowledged.len());
 }
 
-#[test]
+#[test(Libtdb, Mounts)]
 fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
-    let Some(site) = Site::with_scripted_samba() else { return };
-    let Some(disk) = Disk::mount(&site.data_dir, "16m") else { return };
+    let site = Site::with_scripted_samba();
+    let disk = Disk::mount(&site.data_dir, "16m");
     let run = || Sidecar::spawn(disk.enter(&site.run()));
 
     let sidecar = run();
@@ -90,9 +90,9 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
     sidecar.stop();
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_limit_of_the_file_size_ends_the_node_and_loses_no_acknowledged_entry() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     // The unit is 512 bytes. SIGXFSZ is ignored, so that the node gets an error instead of being killed.
     let sidecar = Sidecar::spawn(site.run_after("trap '' XFSZ; ulimit -f 2048"));
     sidecar.wait_for_log("waiting for smbd");
@@ -112,8 +112,7 @@ struct Disk {
 }
 
 impl Disk {
-    /// `None`, with a notice, if this is not allowed, as for ordinary users and in most containers.
-    fn mount(path: &Path, size: &str) -> Option<Self> {
+    fn mount(path: &Path, size: &str) -> Self {
         fs::create_dir_all(path).expect("a directory");
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c"]);
@@ -123,11 +122,8 @@ impl Disk {
         let mut keeper = Sidecar::spawn(command);
         let is_mounted = |keeper: &Sidecar| keeper.log().lines().any(|line| line == "mounted");
         wait_until(|| is_mounted(&keeper) || keeper.has_ended(), || "neither mounted nor refused".to_owned());
-        if !is_mounted(&keeper) {
-            eprintln!("skipped: a small disk cannot be mounted: {}", keeper.log());
-            return None;
-        }
-        Some(Self { keeper, path: path.to_owned() })
+        assert!(is_mounted(&keeper), "{}", keeper.log());
+        Self { keeper, path: path.to_owned() }
     }
 
     /// The same command, run in the namespace of this disk.

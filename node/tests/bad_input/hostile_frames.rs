@@ -11,11 +11,14 @@ use std::time::{Duration, Instant};
 use frame::frame::{MAX_FRAME, PROTOCOL};
 use frame::{Database, Record, RecordKey, Reply, Request, TdbError};
 
-use crate::sidecar::{Sidecar, Site, assert_says, is_root};
+use crate::sidecar::{Sidecar, Site, assert_says};
 use crate::smbd::{INSTANCE, Smbd, encoded, hello, store};
 
 /// The environment variable with the run directory for the child of [`other_users_are_refused`].
 const STRANGER_RUN_DIR: &str = "HOLDFAST_TEST_STRANGER_RUN_DIR";
+
+/// Tells that process what to expect.
+const STRANGER_EXPECTS: &str = "HOLDFAST_TEST_STRANGER_EXPECTS";
 
 /// A correct process must be served within this time, even if many other connections are silent.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,9 +37,9 @@ fn assert_serves(sidecar: &mut Sidecar, site: &Site) {
     assert_eq!(smbd.tree_connect("data").expect("an answer"), Some(Reply::Proceed));
 }
 
-#[test]
+#[test(Libtdb)]
 fn an_invalid_frame_only_ends_its_connection() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let mut flags = encoded(&hello(PROTOCOL), 1);
     flags[5] = 1;
@@ -69,9 +72,9 @@ fn an_invalid_frame_only_ends_its_connection() {
     }
 }
 
-#[test]
+#[test(Libtdb)]
 fn an_incomplete_frame_is_ignored() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let frame = encoded(&hello(PROTOCOL), 1);
     for end in [1, 4, frame.len() - 1] {
@@ -81,9 +84,9 @@ fn an_incomplete_frame_is_ignored() {
     assert_serves(&mut sidecar, &site);
 }
 
-#[test]
+#[test(Libtdb)]
 fn another_version_of_the_protocol_is_refused_with_a_remedy() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let mut smbd = Smbd::connect(&site.run_dir).expect("it listens");
     let reply = smbd.ask(&hello(PROTOCOL + 1)).expect("an answer");
@@ -97,9 +100,9 @@ fn another_version_of_the_protocol_is_refused_with_a_remedy() {
     assert!(!warnings.contains("smbd"), "it is solved: {warnings}");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_process_with_a_false_hello_is_refused_with_a_remedy() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let (this, other) = (std::process::id(), sidecar.pid().as_raw().unsigned_abs());
     let hello = |main_pid, pid, samba_version: &str| {
@@ -143,9 +146,9 @@ fn a_process_with_a_false_hello_is_refused_with_a_remedy() {
     assert_eq!(sidecar.log().matches("smbd is registered").count(), 1, "{}", sidecar.log());
 }
 
-#[test]
+#[test(Libtdb)]
 fn messages_in_the_wrong_order_only_end_their_connection() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let record = Record { database: Database::Locking, key: vec![0; 24], value: None };
     let records = Request::Records { records: vec![record] };
@@ -159,9 +162,9 @@ fn messages_in_the_wrong_order_only_end_their_connection() {
     assert_serves(&mut sidecar, &site);
 }
 
-#[test]
+#[test(Libtdb)]
 fn changes_that_cannot_be_refused_are_always_allowed() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let mut smbd = Smbd::welcome(&site.run_dir);
     for message in [vec![], vec![0xff; 33], vec![0; 4096]] {
@@ -174,9 +177,9 @@ fn changes_that_cannot_be_refused_are_always_allowed() {
     assert_serves(&mut sidecar, &site);
 }
 
-#[test]
+#[test(Libtdb)]
 fn records_that_cannot_be_decoded_are_refused() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let mut smbd = Smbd::welcome(&site.run_dir);
     for database in [Database::OpenGlobal, Database::TconGlobal] {
@@ -200,9 +203,9 @@ fn records_that_cannot_be_decoded_are_refused() {
 
 /// `smbd` may find the records of an open that was purged, if a surviving node has just placed them. The
 /// answer must not depend on that.
-#[test]
+#[test(Libtdb)]
 fn a_claim_of_a_purged_open_is_refused() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let mut smbd = Smbd::welcome(&site.run_dir);
     assert_eq!(smbd.tree_connect("data").expect("an answer"), Some(Reply::Proceed));
@@ -228,9 +231,9 @@ fn a_claim_of_a_purged_open_is_refused() {
 }
 
 /// An open that the VFS module has not seen cannot be protected, and that must not stay unnoticed.
-#[test]
+#[test(Libtdb)]
 fn a_durable_open_without_a_tree_connect_is_refused() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let mut smbd = Smbd::welcome(&site.run_dir);
     assert_eq!(smbd.tree_connect("data").expect("an answer"), Some(Reply::Proceed));
@@ -257,55 +260,53 @@ fn open_global(situation: &str) -> Record {
 
 /// The permissions of the directory keep other users out. If they are changed, the sidecar refuses other
 /// users.
-#[test]
+#[test(Libtdb, Root)]
 fn other_users_are_refused() {
-    if !is_root() {
-        eprintln!("skipped: only root can switch to another user");
-        return;
+    match std::env::var(STRANGER_EXPECTS).as_deref() {
+        Ok("no connection") => return another_user_cannot_connect(),
+        Ok(_) => return another_user_who_can_connect_is_not_answered(),
+        Err(_) => {}
     }
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     assert_serves(&mut sidecar, &site);
     let private = site.run_dir.join(frame::PRIVATE_DIR);
-    as_nobody(&site, "another_user_cannot_connect");
+    as_nobody(&site, "no connection");
 
     // The permissions of the directory protect all files in it that contain the instance.
     fs::set_permissions(&private, Permissions::from_mode(0o755)).expect("it is ours");
     fs::set_permissions(site.run_dir.join(frame::SOCKET_FILE), Permissions::from_mode(0o777)).expect("ours");
-    as_nobody(&site, "another_user_who_can_connect_is_not_answered");
+    as_nobody(&site, "no answer");
     assert_says(&sidecar.log(), &["rejecting a connection from a process of another user"]);
     assert_serves(&mut sidecar, &site);
     sidecar.stop();
 
     let sidecar = site.start();
     assert_says(&sidecar.log(), &["its permissions are corrected"]);
-    as_nobody(&site, "another_user_cannot_connect");
+    as_nobody(&site, "no connection");
 }
 
-/// Runs one of the tests below as another user, in a separate process.
+/// Runs this test again as another user. The child inherits the variable that names the test.
 #[track_caller]
-fn as_nobody(site: &Site, test: &str) {
+fn as_nobody(site: &Site, expects: &str) {
     // The other user must be able to read the test binary.
     let program = site.path("stranger");
     if !program.exists() {
         fs::copy(std::env::current_exe().expect("this program"), &program).expect("a copy");
     }
     let mut child = Command::new(&program);
-    child.args(["--exact", &format!("hostile_frames::{test}"), "--ignored", "--nocapture"]);
+    child.env(STRANGER_EXPECTS, expects);
     child.env(STRANGER_RUN_DIR, &site.run_dir).current_dir("/").stdin(Stdio::null());
     let nobody = nix::unistd::User::from_name("nobody").expect("a user database").expect("nobody");
     child.gid(nobody.gid.as_raw()).uid(nobody.uid.as_raw());
     let output = child.output().expect("it can be started");
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && said.contains("1 passed"), "{said}");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 fn run_dir_of_stranger() -> PathBuf {
     std::env::var_os(STRANGER_RUN_DIR).expect("started by its test").into()
 }
 
-#[test]
-#[ignore = "runs as a child of other_users_are_refused"]
 fn another_user_cannot_connect() {
     let run_dir = run_dir_of_stranger();
     let denied = io::ErrorKind::PermissionDenied;
@@ -315,8 +316,6 @@ fn another_user_cannot_connect() {
     }
 }
 
-#[test]
-#[ignore = "runs as a child of other_users_are_refused"]
 fn another_user_who_can_connect_is_not_answered() {
     let run_dir = run_dir_of_stranger();
     let mut smbd = Smbd::connect(&run_dir).expect("the socket was opened to everybody");
@@ -326,9 +325,9 @@ fn another_user_who_can_connect_is_not_answered() {
     assert_eq!(page.expect_err("it shows a part of the instance").kind(), io::ErrorKind::PermissionDenied);
 }
 
-#[test]
+#[test(Libtdb)]
 fn silent_connections_do_not_block_others() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     // Fewer file descriptors than connections.
     let mut sidecar = Sidecar::spawn(site.run_after("ulimit -n 512"));
     sidecar.wait_for_log("waiting for smbd");
@@ -353,9 +352,9 @@ fn silent_connections_do_not_block_others() {
     sidecar.stop();
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_soft_limit_of_open_files_does_not_limit_the_smb_service() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     let mut sidecar = Sidecar::spawn(site.run_after("ulimit -Sn 64"));
     sidecar.wait_for_log("waiting for smbd");
     let welcome: Vec<_> = (0..100).map(|_| Smbd::welcome(&site.run_dir)).collect();

@@ -146,7 +146,7 @@ fn connections_with_another_protocol_are_closed() {
     node.assert_well();
 }
 
-#[tokio::test]
+#[test]
 async fn messages_from_strangers_are_refused_with_the_reason() {
     let node = Lonely::start();
     let mut peer = node.peer().await;
@@ -178,7 +178,7 @@ async fn messages_from_strangers_are_refused_with_the_reason() {
     node.assert_well();
 }
 
-#[tokio::test]
+#[test]
 async fn errors_for_invalid_messages_name_the_field() {
     let node = Lonely::start();
     let mut peer = node.peer().await;
@@ -219,7 +219,7 @@ async fn errors_for_invalid_messages_name_the_field() {
 
 /// Terms only grow, and each node stores the newest one. After the last term, no leader could be elected
 /// again.
-#[tokio::test]
+#[test]
 async fn a_term_that_no_cluster_can_have_reached_is_refused() {
     let node = Lonely::start();
     let term = || node.site.status()["term"].as_u64().expect("a number");
@@ -317,13 +317,13 @@ fn invalid_sequences_of_entries_are_refused() {
     node.assert_well();
 }
 
-#[tokio::test]
+#[test]
 async fn invalid_snapshots_are_refused() {
     use pb::snapshot_chunk::Chunk;
     let mut node = Lonely::start();
     let mut peer = node.peer().await;
     let voters = storage::VoterSet { node_ids: vec![1, 2, 3] };
-    let member = |node_id| storage::Peer { node_id, address: "127.0.0.1:1".to_owned() };
+    let member = |node_id| storage::Member { node_id, address: "127.0.0.1:1".to_owned() };
     let members = [1, 2, 3].map(member).to_vec();
     let membership = storage::Membership { configs: vec![voters], members };
     let head = |index| {

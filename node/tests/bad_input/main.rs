@@ -4,6 +4,9 @@
 //! Where Samba only has to exist, it is replaced by a script. [`samba`] and [`samba_check`] use the real
 //! Samba.
 
+#[macro_use]
+extern crate runner;
+
 mod alone;
 mod command_line;
 mod configuration;
@@ -16,3 +19,7 @@ mod samba_check;
 mod sidecar;
 mod smb_server;
 mod smbd;
+
+fn main() -> std::process::ExitCode {
+    runner::main()
+}

@@ -6,7 +6,7 @@ use frame::Database;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 
-use crate::sidecar::{Samba, Sidecar, Site, assert_says, holdfast, refused, skip_without_samba};
+use crate::sidecar::{Samba, Sidecar, Site, assert_says, holdfast, installed_smbd, refused};
 use crate::smbd::Smbd;
 
 /// Runs a node beside this `smbd`.
@@ -43,9 +43,9 @@ fn an_smbd_that_hangs_is_reported_after_a_timeout() {
 }
 
 /// A database of this `smbd` is a pipe, from which nothing can be read.
-#[test]
+#[test(Libtdb)]
 fn a_node_answers_while_its_search_for_opens_hangs() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     mkfifo(&site.path(Database::OpenGlobal.file_name()), Mode::S_IRWXU).expect("a pipe");
     let _sidecar = site.start();
     let _smbd = Smbd::welcome(&site.run_dir);
@@ -80,17 +80,15 @@ fn a_missing_testparm_is_reported() {
 }
 
 /// A node beside the real Samba of this machine.
-fn beside_real_samba() -> Option<Site> {
-    let found =
-        ["/usr/sbin/smbd", "/usr/local/sbin/smbd"].map(PathBuf::from).into_iter().find(|smbd| smbd.exists());
-    let Some(smbd) = found else { return skip_without_samba("no smbd: install samba") };
+fn beside_real_samba() -> Site {
+    let smbd = installed_smbd();
     let mut site = Site::alone();
     site.samba = Some(Samba { smbd, smb_conf: site.path("smb.conf") });
-    Some(site)
+    site
 }
 
-#[test]
+#[test(Samba)]
 fn a_missing_smb_conf_is_reported() {
-    let Some(site) = beside_real_samba() else { return };
+    let site = beside_real_samba();
     assert_says(&refused(site.run()), &["testparm", &site.path("smb.conf").display().to_string()]);
 }

@@ -8,15 +8,12 @@ use std::{fs, thread};
 
 use serde_json::Value;
 
-use crate::sidecar::{Ended, Samba, Site, assert_says, end, holdfast, skip_without_samba, wait_until};
+use crate::sidecar::{Ended, Samba, Site, assert_says, end, holdfast, installed_smbd, wait_until};
 use crate::smbd::Smbd;
 
 /// A node beside the real Samba of this machine. `shares` is the part of `smb.conf` with the shares.
-fn site(shares: &str) -> Option<Site> {
-    let smbd = PathBuf::from("/usr/sbin/smbd");
-    if !smbd.exists() {
-        return skip_without_samba("no smbd: install samba");
-    }
+fn site(shares: &str) -> Site {
+    let smbd = installed_smbd();
     let mut site = Site::alone();
     let smb_conf = site.path("smb.conf");
     let directories = ["lock", "private", "state", "cache", "pid"].map(|name| {
@@ -32,7 +29,7 @@ fn site(shares: &str) -> Option<Site> {
     );
     fs::write(&smb_conf, text + shares).expect("a configuration");
     site.samba = Some(Samba { smbd, smb_conf });
-    Some(site)
+    site
 }
 
 fn sound_share(site: &Site) -> String {
@@ -75,9 +72,9 @@ fn findings(report: &Value, what: &str) -> Vec<String> {
         .collect()
 }
 
-#[test]
+#[test(Samba)]
 fn a_correct_samba_passes_and_equals_itself() {
-    let Some(site) = site("") else { return };
+    let site = site("");
     let conf = site.path("smb.conf");
     fs::write(&conf, fs::read_to_string(&conf).expect("it is there") + &sound_share(&site))
         .expect("it is ours");
@@ -94,11 +91,9 @@ fn a_correct_samba_passes_and_equals_itself() {
     }
 }
 
-#[test]
+#[test(Samba)]
 fn all_problems_are_reported_with_advice() {
-    let Some(site) = site("[bad]\npath = /nonexistent\nkernel oplocks = yes\ndurable handles = no\n") else {
-        return;
-    };
+    let site = site("[bad]\npath = /nonexistent\nkernel oplocks = yes\ndurable handles = no\n");
     let conf = site.path("smb.conf");
     let clustered = fs::read_to_string(&conf).expect("it is there").replace(
         "[global]\n",
@@ -119,9 +114,9 @@ fn all_problems_are_reported_with_advice() {
     assert_says(&findings(&report, "share").concat(), &["warning", "/nonexistent"]);
 }
 
-#[test]
+#[test(Samba)]
 fn a_node_with_another_sid_is_reported() {
-    let Some(site) = site("") else { return };
+    let site = site("");
     let mut other = report(&check(&site, &library(), &[]));
     other["node"] = 2.into();
     other["machine_sid"] = "S-1-5-21-9-9-9".into();
@@ -135,9 +130,9 @@ fn a_node_with_another_sid_is_reported() {
     );
 }
 
-#[test]
+#[test(Samba)]
 fn an_invalid_report_is_refused_with_its_name() {
-    let Some(site) = site("") else { return };
+    let site = site("");
     let path = site.path("other.json");
     fs::write(&path, "{\"node\": \"two\"}").expect("a file");
     let ended = check(&site, &library(), &[&path]);
@@ -177,9 +172,9 @@ impl Drop for Sleeping {
     }
 }
 
-#[test]
+#[test(Samba)]
 fn an_unprotected_smbd_is_reported() {
-    let Some(site) = site("") else { return };
+    let site = site("");
     let found = || findings(&report(&check(&site, &library(), &[])), "running smbd").concat();
     let found_with = |environment: &[(&str, &Path)], expected: &[&str]| {
         let _running = Sleeping::start(&site, environment);
@@ -201,9 +196,9 @@ fn an_unprotected_smbd_is_reported() {
 
 /// As long as a node was never protected, its `smbd` may continue without Holdfast. After that, an
 /// unprotected `smbd` is ended, unless the configuration forbids it.
-#[test]
+#[test(Samba)]
 fn an_unprotected_smbd_is_ended_only_if_the_node_was_protected_before() {
-    let Some(mut site) = site("") else { return };
+    let mut site = site("");
     let smb_conf = site.samba.as_ref().expect("it has a Samba").smb_conf.clone();
     let text = fs::read_to_string(&smb_conf).expect("a configuration") + &sound_share(&site);
     fs::write(&smb_conf, text).expect("a configuration");

@@ -76,12 +76,8 @@ impl Site {
         }
     }
 
-    /// The only node of a cluster, beside a script that imitates Samba. `None`, with a notice, if there is no
-    /// libtdb.
-    pub(crate) fn with_scripted_samba() -> Option<Self> {
-        if let Err(error) = samba::tdb::Tdb::load() {
-            skip_without_samba(&format!("{error}: install libtdb1"))?;
-        }
+    /// The only node of a cluster, beside a script that imitates Samba.
+    pub(crate) fn with_scripted_samba() -> Self {
         let mut site = Self::alone();
         let smbd = site.script("smbd", "echo Version 4.17.12-Test");
         // Only the options that are read before smbd is served: the directory of the databases, and the
@@ -90,7 +86,7 @@ impl Site {
         let printed = format!("printf '[global]\\n\\tlock directory = {}\\n'", lock_directory.display());
         site.script("testparm", &printed);
         site.samba = Some(Samba { smbd, smb_conf: site.path("smb.conf") });
-        Some(site)
+        site
     }
 
     /// A path in this site's directory.
@@ -363,16 +359,12 @@ pub(crate) fn free_endpoint() -> SocketAddr {
     SocketAddr::new(IpAddr::V4(address), NEXT_PORT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Skips a test with a notice. Fails if the environment requires Samba.
-pub(crate) fn skip_without_samba<T>(why: &str) -> Option<T> {
-    assert_ne!(std::env::var("HOLDFAST_REQUIRE_SAMBA").as_deref(), Ok("1"), "Samba is required: {why}");
-    eprintln!("skipped: {why}");
-    None
-}
-
-/// Whether this test may mount file systems and switch to other users.
-pub(crate) fn is_root() -> bool {
-    nix::unistd::geteuid().is_root()
+/// The `smbd` of this machine.
+pub(crate) fn installed_smbd() -> PathBuf {
+    let found = Command::new("sh")
+        .args(["-c", "PATH=$PATH:/usr/sbin:/usr/local/sbin:/usr/local/samba/sbin; command -v smbd"])
+        .output();
+    String::from_utf8_lossy(&found.expect("there is a shell").stdout).trim().into()
 }
 
 /// Every file under a directory.

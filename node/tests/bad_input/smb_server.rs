@@ -52,7 +52,7 @@ fn request(incarnation: u64, request_id: u64, request: Option<Request>) -> pb::H
 }
 
 // Two threads: waiting for the log blocks one, and the connection needs the other.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn an_smb_server_that_may_not_attach_or_ask_is_told_why() {
     let site = Site::alone();
     let mut sidecar = Sidecar::spawn(site.run());
@@ -84,7 +84,7 @@ async fn an_smb_server_that_may_not_attach_or_ask_is_told_why() {
     sidecar.assert_lives();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn a_stream_continues_after_an_invalid_request() {
     let site = Site::alone();
     let mut sidecar = Sidecar::spawn(site.run());
@@ -126,7 +126,7 @@ async fn a_stream_continues_after_an_invalid_request() {
     sidecar.assert_lives();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn some_errors_end_the_stream_with_the_reason() {
     let site = Site::alone();
     let mut sidecar = Sidecar::spawn(site.run());
@@ -173,7 +173,7 @@ async fn some_errors_end_the_stream_with_the_reason() {
     sidecar.assert_lives();
 }
 
-#[tokio::test]
+#[test]
 async fn only_one_smb_server_can_wait_for_a_quorum() {
     let node = Lonely::start();
     let mut client = HandleServiceClient::new(node.site.connect().await);
@@ -189,9 +189,9 @@ async fn only_one_smb_server_can_wait_for_a_quorum() {
     node.assert_well();
 }
 
-#[tokio::test]
+#[test(Libtdb)]
 async fn a_sidecar_with_a_samba_refuses_other_smb_servers() {
-    let Some(site) = Site::with_scripted_samba() else { return };
+    let site = Site::with_scripted_samba();
     let _sidecar = site.start();
     let mut client = HandleServiceClient::new(site.connect().await);
     assert_refused(
@@ -201,7 +201,7 @@ async fn a_sidecar_with_a_samba_refuses_other_smb_servers() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn the_unix_socket_only_serves_smb_servers_and_survives_garbage() {
     let mut site = Site::alone();
     let path = site.path("handles.sock");

@@ -1,9 +1,11 @@
 //! Tests of the shim in a separate process, between a program that calls libtdb and a fake sidecar.
 
+#[macro_use]
+extern crate runner;
+
 mod support;
 
 use std::io::Read;
-use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use frame::frame::HEADER_LEN;
@@ -21,19 +23,13 @@ const FILE_ID: &str = "0102030405060708090a0b0c0d0e0f101112131415161718";
 const TCON: Database = Database::TconGlobal;
 const OPEN: Database = Database::OpenGlobal;
 
-/// Starts a rig, or ends the test if there is no libtdb.
-macro_rules! rig {
-    () => {
-        match Rig::start() {
-            Some(rig) => rig,
-            None => return,
-        }
-    };
+fn main() -> std::process::ExitCode {
+    runner::main()
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_tree_connect_is_stored_only_after_proceed() {
-    let rig = rig!();
+    let rig = Rig::start();
     let (mut program, mut observer) = (rig.program(), rig.observer());
     program.begin(&store(TCON, "00000001", "aabb"));
     rig.sidecar.welcome();
@@ -48,9 +44,9 @@ fn a_tree_connect_is_stored_only_after_proceed() {
     assert_eq!(observer.call(&format!("fetch {TCON} 00000001")), "aabb");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_delete_is_made_only_after_proceed() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let mut observer = rig.observer();
     program.begin(&format!("delete {TCON} 00000001"));
@@ -62,9 +58,9 @@ fn a_delete_is_made_only_after_proceed() {
     assert_eq!(observer.call(&format!("fetch {TCON} 00000001")), "-");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_value_in_pieces_is_asked_about_as_one() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     program.begin(&format!("storev {TCON} 00000002 01 - 020304"));
     let asked = rig.sidecar.next();
@@ -77,9 +73,9 @@ fn a_value_in_pieces_is_asked_about_as_one() {
     assert_eq!(program.call(&format!("fetch {TCON} 00000002")), "01020304");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_refused_store_is_not_made_and_tdb_error_says_why() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     for tdb_error in TdbError::ALL {
         program.begin(&store(TCON, "00000009", "ff"));
@@ -91,9 +87,9 @@ fn a_refused_store_is_not_made_and_tdb_error_says_why() {
     assert_eq!(rig.sidecar.proceed(&mut program, &store(TCON, "00000009", "ff")), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_change_that_is_skipped_is_not_made_and_succeeds() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let mut observer = rig.observer();
     rig.sidecar.page.set_id(7);
@@ -107,9 +103,9 @@ fn a_change_that_is_skipped_is_not_made_and_succeeds() {
     }
 }
 
-#[test]
+#[test(Libtdb)]
 fn what_does_not_concern_the_cluster_is_never_asked_about() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     assert_eq!(program.call(&store(OPEN, "00000007", "aa")), "ok");
     assert_eq!(program.call(&format!("delete {OPEN} 00000007")), "ok");
@@ -122,9 +118,9 @@ fn what_does_not_concern_the_cluster_is_never_asked_about() {
     assert!(matches!(rig.sidecar.next().request, Request::Store { database: TCON, .. }));
 }
 
-#[test]
+#[test(Libtdb)]
 fn tracked_keys_are_asked_about_from_the_moment_they_are_tracked() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let file_id: Vec<u8> = (1..=24).collect();
     rig.sidecar.page.set_id(7);
@@ -143,9 +139,9 @@ fn tracked_keys_are_asked_about_from_the_moment_they_are_tracked() {
     assert_eq!(program.call(&store(Database::Locking, FILE_ID, "aa")), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn needed_records_are_sent_as_they_are_stored() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     assert_eq!(program.call(&store(Database::Brlock, FILE_ID, "c0ffee")), "ok");
     let file_id: Vec<u8> = (1..=24).collect();
@@ -168,9 +164,9 @@ fn needed_records_are_sent_as_they_are_stored() {
     assert_eq!(program.answer(), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn the_shared_records_stored_last_are_sent_ahead_of_an_open() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let (file_id, lease_key): (Vec<u8>, Vec<u8>) = ((1..=24).collect(), vec![0x11; 32]);
     for (database, key, value) in [
@@ -195,9 +191,9 @@ fn the_shared_records_stored_last_are_sent_ahead_of_an_open() {
     assert_eq!(program.answer(), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn share_modes_that_stay_the_same_are_stored_without_a_question() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     rig.sidecar.page.set_file(&(1..=24).collect::<Vec<u8>>());
     rig.sidecar.page.set_locking_prelude(Prelude { fixed_len: 6, item_len: 2 });
@@ -214,9 +210,9 @@ fn share_modes_that_stay_the_same_are_stored_without_a_question() {
     assert_eq!(rig.sidecar.proceed(&mut program, &store(Database::Brlock, FILE_ID, empty)), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn needed_records_that_fit_no_frame_make_the_store_fail() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let half_a_frame = "00".repeat(frame::frame::MAX_FRAME / 2);
     for (database, key) in [(Database::Locking, FILE_ID), (Database::Leases, &"11".repeat(32))] {
@@ -233,18 +229,18 @@ fn needed_records_that_fit_no_frame_make_the_store_fail() {
     assert_eq!(program.answer(), format!("error {}", TdbError::Oom as u8));
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_value_that_fits_no_frame_is_refused() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let too_long = "00".repeat(frame::frame::MAX_FRAME);
     assert_eq!(program.call(&store(TCON, "00000005", &too_long)), format!("error {}", TdbError::Oom as u8));
     assert_eq!(program.call(&format!("fetch {TCON} 00000005")), "-");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_lost_connection_is_made_again_and_the_request_repeated() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, connection) = rig.bound_program(LONG);
     program.begin(&store(TCON, "00000004", "aa"));
     let first = rig.sidecar.next();
@@ -258,9 +254,9 @@ fn a_lost_connection_is_made_again_and_the_request_repeated() {
     assert_eq!(program.answer(), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_reply_cut_short_or_damaged_is_a_lost_connection() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, connection) = rig.bound_program(LONG);
     program.begin(&store(TCON, "00000004", "aa"));
     let asked = rig.sidecar.next();
@@ -284,9 +280,9 @@ fn a_reply_cut_short_or_damaged_is_a_lost_connection() {
     assert_eq!(program.answer(), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_reply_to_another_request_is_ignored() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     program.begin(&store(TCON, "00000004", "aa"));
     let asked = rig.sidecar.next();
@@ -296,9 +292,9 @@ fn a_reply_to_another_request_is_ignored() {
     assert_eq!(program.answer(), format!("error {}", TdbError::Lock as u8));
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_process_that_was_refused_the_hello_refuses_its_stores() {
-    let rig = rig!();
+    let rig = Rig::start();
     let mut program = rig.program();
     program.begin(&store(TCON, "00000004", "aa"));
     // The fence's thread says hello too, and its refusals are ignored. In the end, the call gets a refusal.
@@ -312,9 +308,9 @@ fn a_process_that_was_refused_the_hello_refuses_its_stores() {
     assert_eq!(answer, format!("error {}", TdbError::RdOnly as u8));
 }
 
-#[test]
+#[test(Libtdb)]
 fn an_idle_process_finds_a_restarted_sidecar() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     rig.sidecar.stop();
     rig.sidecar.listen();
@@ -323,9 +319,9 @@ fn an_idle_process_finds_a_restarted_sidecar() {
     assert_eq!(rig.sidecar.proceed(&mut program, &store(TCON, "00000002", "bb")), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_process_started_before_its_sidecar_finds_it() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     rig.sidecar.stop();
     let mut program = rig.program();
     program.begin(&store(TCON, "00000002", "bb"));
@@ -336,9 +332,9 @@ fn a_process_started_before_its_sidecar_finds_it() {
     assert_eq!(program.answer(), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_process_that_is_not_bound_gives_up_after_a_while_and_then_at_once() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     rig.sidecar.stop();
     let mut program = rig.program();
     let io = format!("error {}", TdbError::Io as u8);
@@ -357,9 +353,9 @@ fn a_process_that_is_not_bound_gives_up_after_a_while_and_then_at_once() {
 }
 
 /// A client that reconnects at once must not be faster than the end of its old process's connection.
-#[test]
+#[test(Libtdb)]
 fn the_sidecar_hears_of_the_end_of_a_process_before_its_client() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     for _ in 0..50 {
         let (mut program, mut client) = Program::start_with_client(rig.path());
         rig.open_databases(&mut program);
@@ -372,9 +368,9 @@ fn the_sidecar_hears_of_the_end_of_a_process_before_its_client() {
     }
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_stopped_process_ends_at_its_deadline() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(SHORT);
     let began = Instant::now();
     program.signal(SIGSTOP);
@@ -382,9 +378,9 @@ fn a_stopped_process_ends_at_its_deadline() {
     assert!(began.elapsed() > SHORT / 2, "too early");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_process_without_its_sidecar_ends_at_its_deadline() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(SHORT);
     rig.sidecar.stop();
     program.begin(&store(TCON, "00000002", "bb"));
@@ -392,9 +388,9 @@ fn a_process_without_its_sidecar_ends_at_its_deadline() {
     assert_eq!(rig.observer().call(&format!("fetch {TCON} 00000002")), "-");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_process_whose_lease_is_extended_continues() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(SHORT);
     let began = Instant::now();
     while began.elapsed() < 4 * SHORT {
@@ -407,26 +403,26 @@ fn a_process_whose_lease_is_extended_continues() {
 
 /// The control of the next two tests: only the end of the lease ends a process, however long its system calls
 /// take.
-#[test]
+#[test(Libtdb)]
 fn a_process_in_a_long_system_call_lives_as_long_as_its_lease_is_extended() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(SHORT);
     program.begin(&format!("block {}", (3 * SHORT).as_millis()));
     assert_eq!(rig.answer_while_leased(&mut program, SHORT), "ok");
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_process_in_a_long_system_call_ends_with_its_lease() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(SHORT);
     program.begin(&format!("block {}", LONG.as_millis()));
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_forked_child_in_a_long_system_call_lives_and_ends_with_its_lease() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(SHORT);
     program.begin("fork");
     let child = rig.answer_while_leased(&mut program, SHORT);
@@ -438,14 +434,10 @@ fn a_forked_child_in_a_long_system_call_lives_and_ends_with_its_lease() {
 
 /// Only the user that started `smbd` has access to the sidecar's directory, and `smbd` acts as its client's
 /// user when it has to reconnect.
-#[test]
+#[test(Libtdb, Root)]
 fn a_process_that_has_become_another_user_connects_again() {
     const NOBODY: u32 = 65_534;
-    let mut rig = rig!();
-    if std::fs::metadata(rig.path()).expect("just made").uid() != 0 {
-        eprintln!("skipped: only root can become another user");
-        return;
-    }
+    let mut rig = Rig::start();
     let private = rig.path().join(frame::PRIVATE_DIR).join("any.tdb");
     for change_user in ["become", "seteuid"] {
         let (mut program, _connection) = rig.bound_program(LONG);
@@ -459,25 +451,25 @@ fn a_process_that_has_become_another_user_connects_again() {
     }
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_process_ends_when_another_instance_is_bound() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     rig.sidecar.page.lease().bind(&service([0xEE; 16]), u64::MAX);
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_process_ends_when_its_lease_is_withdrawn() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     rig.sidecar.page.lease().unbind();
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_process_that_is_told_to_end_stores_nothing_more() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     program.begin(&store(TCON, "00000002", "bb"));
     let asked = rig.sidecar.next();
@@ -486,18 +478,18 @@ fn a_process_that_is_told_to_end_stores_nothing_more() {
     assert_eq!(rig.observer().call(&format!("fetch {TCON} 00000002")), "-");
 }
 
-#[test]
+#[test(Libtdb)]
 fn an_idle_process_is_ended_by_the_answer_to_its_hello() {
-    let rig = rig!();
+    let rig = Rig::start();
     let mut program = rig.program();
     let hello = rig.sidecar.hello();
     hello.connection.reply(hello.request_id, Reply::Fence);
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_process_that_is_not_bound_is_not_fenced() {
-    let rig = rig!();
+    let rig = Rig::start();
     let mut program = rig.program();
     rig.sidecar.welcome();
     rig.sidecar.page.lease().bind(&service([0xEE; 16]), 1);
@@ -505,9 +497,9 @@ fn a_process_that_is_not_bound_is_not_fenced() {
     assert_eq!(program.call("pid"), program.pid().to_string());
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_forked_child_has_its_own_connection_and_the_same_instance() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, parent_connection) = rig.bound_program(LONG);
     let child = program.call("fork");
     let hello = rig.sidecar.welcome();
@@ -522,18 +514,18 @@ fn a_forked_child_has_its_own_connection_and_the_same_instance() {
     assert_eq!(program.answer(), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_forked_child_is_fenced_like_its_parent() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(SHORT);
     let child = program.call("fork");
     assert_eq!(program.ended_by(), Some(SIGKILL));
     wait_until_ended(&child);
 }
 
-#[test]
+#[test(Libtdb)]
 fn ids_of_other_nodes_and_ids_in_use_look_taken() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let slot = NodeSlot::new(3).expect("slot");
     assert_eq!(program.call(&format!("parse {OPEN} 00000004")), "-");
@@ -550,9 +542,9 @@ fn ids_of_other_nodes_and_ids_in_use_look_taken() {
     assert_eq!(program.call(&format!("parse {OPEN} 00000004")), "dd", "what is there is shown");
 }
 
-#[test]
+#[test(Libtdb)]
 fn needed_records_are_the_real_ones() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     rig.sidecar.page.set_allocator(NodeSlot::new(3).expect("slot"), b"in use").expect("fits");
     program.begin(&store(TCON, "00000002", "bb"));
@@ -564,9 +556,9 @@ fn needed_records_are_the_real_ones() {
     assert_eq!(rig.sidecar.next().request, Request::Records { records });
 }
 
-#[test]
+#[test(Libtdb)]
 fn what_ctdb_puts_before_a_value_is_not_sent() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_clustered_program(LONG);
     let (leases, key) = (clustered(Database::Leases), "11".repeat(32));
     rig.sidecar.page.set_lease(&[0x11; 32]);
@@ -587,9 +579,9 @@ fn what_ctdb_puts_before_a_value_is_not_sent() {
     }
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_value_of_nothing_but_what_ctdb_puts_there_is_a_delete() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_clustered_program(LONG);
     let open = clustered(OPEN);
     rig.sidecar.page.set_id(5);
@@ -602,18 +594,18 @@ fn a_value_of_nothing_but_what_ctdb_puts_there_is_a_delete() {
     }
 }
 
-#[test]
+#[test(Libtdb)]
 fn the_length_of_an_open_counts_without_what_ctdb_puts_before_it() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_clustered_program(LONG);
     let store = |length| format!("store {} 00000006 {CTDB_HEADER}{}", clustered(OPEN), "cc".repeat(length));
     assert_eq!(program.call(&store(support::DURABLE_LEN as usize - 1)), "ok");
     assert_eq!(rig.sidecar.proceed(&mut program, &store(support::DURABLE_LEN as usize)), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn needed_records_come_without_what_ctdb_puts_before_them() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_clustered_program(LONG);
     let open = clustered(OPEN);
     assert_eq!(program.call(&format!("store {open} 00000001 {CTDB_HEADER}dd")), "ok");
@@ -627,9 +619,9 @@ fn needed_records_come_without_what_ctdb_puts_before_them() {
     assert_eq!(rig.sidecar.next().request, Request::Records { records });
 }
 
-#[test]
+#[test(Libtdb)]
 fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_clustered_program(LONG);
     let open = clustered(OPEN);
     let (lock, unlock) = (format!("lock {open} 00000007"), format!("unlock {open} 00000007"));
@@ -651,9 +643,9 @@ fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
     assert_eq!((program.call(&lock), program.call(&unlock)), ("ok".into(), "ok".into()), "its own");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_new_tree_connect_of_a_ctdb_cluster_is_asked_about_before_its_lock_is_taken() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_clustered_program(LONG);
     let tcon = clustered(TCON);
     let (lock, unlock) = (format!("lock {tcon} 00000007"), format!("unlock {tcon} 00000007"));
@@ -669,9 +661,9 @@ fn a_new_tree_connect_of_a_ctdb_cluster_is_asked_about_before_its_lock_is_taken(
     assert_eq!((program.call(&lock), program.call(&unlock)), ("ok".into(), "ok".into()), "it is there");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_refused_look_takes_no_lock_and_a_fenced_one_ends_the_process() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_clustered_program(LONG);
     let lock = format!("lock {} 00000007", clustered(OPEN));
     rig.sidecar.page.set_ask_before_all_reads(true);
@@ -686,9 +678,9 @@ fn a_refused_look_takes_no_lock_and_a_fenced_one_ends_the_process() {
     assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_process_asks_before_it_locks_the_record_of_an_open_that_another_one_has_made() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let mut another = rig.observer();
     for key in ["00000007", "00000008"] {
@@ -723,9 +715,9 @@ fn a_process_asks_before_it_locks_the_record_of_an_open_that_another_one_has_mad
     assert_eq!(program.answer(), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn no_look_is_requested_under_a_lock() {
-    let mut rig = rig!();
+    let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_clustered_program(LONG);
     let (open, locking) = (clustered(OPEN), clustered(Database::Locking));
     rig.sidecar.page.mark_remote_open(7);
@@ -740,16 +732,16 @@ fn no_look_is_requested_under_a_lock() {
     assert_eq!(program.answer(), "ok");
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_program_that_is_executed_belongs_to_no_instance() {
-    let rig = rig!();
+    let rig = Rig::start();
     let mut program = rig.program();
     assert_eq!(program.call(&format!("printenv {}", frame::RUN_DIR_ENV)), "-");
 }
 
-#[test]
+#[test(Libtdb)]
 fn without_a_run_directory_everything_passes() {
-    let rig = rig!();
+    let rig = Rig::start();
     let mut program = Program::start_unprotected();
     let path = rig.path().join(TCON.file_name());
     assert_eq!(program.call(&format!("open {}", path.display())), "ok");
@@ -757,9 +749,9 @@ fn without_a_run_directory_everything_passes() {
     assert_eq!(program.call(&format!("fetch {TCON} 00000001")), "aa");
 }
 
-#[test]
+#[test(Libtdb)]
 fn with_an_unusable_run_directory_no_client_is_served() {
-    let rig = rig!();
+    let rig = Rig::start();
     for run_dir in ["", "not/absolute", &format!("/{}", "too-long/".repeat(20))] {
         let mut program = Program::start(run_dir.as_ref());
         let path = rig.path().join(TCON.file_name());

@@ -5,8 +5,9 @@ use std::{fmt, mem, time::Instant};
 use rand::{RngExt, rngs::StdRng};
 
 use super::{
+    excuse::Excuse,
     files::{KnownFile, Presence},
-    oracle::{Excuse, History, ViolationKind},
+    oracle::{History, ViolationKind},
     shared_state::{Connected, Interrupted, SharedState, answer},
     storage::{Changes, Unsynced},
 };

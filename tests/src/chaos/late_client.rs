@@ -13,8 +13,9 @@ use rand::RngExt;
 use tokio::time;
 
 use super::{
+    excuse::Excuse,
     files::{KnownFile, Presence},
-    oracle::{Excuse, History, ViolationKind, is_gone},
+    oracle::{History, ViolationKind, is_gone},
     shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
     storage::{Changes, Unsynced},
 };

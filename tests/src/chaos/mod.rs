@@ -14,6 +14,7 @@
 //! The test does not judge speed: a late answer is right, a wrong one is not. The report contains the times.
 
 mod conflicting_requests;
+mod excuse;
 mod files;
 mod handle;
 mod late_client;
@@ -37,14 +38,15 @@ use std::{
 use futures::{StreamExt, future::join_all, stream};
 use tokio::{net::TcpStream, task::JoinHandle, time};
 
-pub use oracle::{Excuse, Tally, Violation, ViolationKind};
+pub use excuse::Excuse;
+pub use oracle::{Tally, Violation, ViolationKind};
 pub use report::Report;
 pub use schedule::{Fault, Round};
 
 use self::{
+    excuse::InjectedFault,
     files::{KnownFile, Presence},
     late_client::LateClient,
-    oracle::InjectedFault,
     rivals::{Register, Rival},
     shared_state::{ClientState, Connected, Known, Phase, ReconnectingClient, SharedState, share_at},
     stale_cache::{Page, Reader, Writer},
@@ -161,7 +163,7 @@ pub enum ChaosError {
 pub async fn run(options: Options) -> Result<Report, ChaosError> {
     let rounds = schedule::schedule(options.seed, options.rounds, &options.only);
     let has_power_cuts = rounds.iter().any(|round| round.fault == Fault::PowerCut);
-    let file_system = has_power_cuts.then(|| FileSystem::Ext4.or_skip()).flatten();
+    let file_system = (has_power_cuts && FileSystem::Ext4.can_be_mounted()).then_some(FileSystem::Ext4);
     let power_cuts_left_out = has_power_cuts && file_system.is_none();
     if power_cuts_left_out && options.only == [Fault::PowerCut] {
         return Err(ChaosError::NoPowerCut);

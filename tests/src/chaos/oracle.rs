@@ -15,7 +15,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{schedule::Fault, storage::Changes};
+use super::{
+    excuse::{Excuse, InjectedFault},
+    schedule::Fault,
+    storage::Changes,
+};
 use crate::{
     samba::DurabilityMode,
     smb_client::{NtStatus, SmbError},
@@ -53,42 +57,6 @@ impl fmt::Display for History {
             writeln!(f, "  {:>9.3} s  {event}", after.as_secs_f64())?;
         }
         Ok(())
-    }
-}
-
-/// Why an acknowledged open may be refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Excuse {
-    /// The open was not durable: its lease had no HANDLE caching.
-    NeverDurable,
-    /// A CLOSE was in flight.
-    CloseUnderWay,
-    /// Its timeout had passed.
-    Expired,
-    /// Its file was to be deleted at the close. Samba closes such an open when the connection is lost.
-    DeletedOnClose,
-    /// Other clients had the file open too, and this version of Samba never reclaims such an open.
-    OthersHadItOpen,
-    /// A conflicting open was or may have been granted while its client was disconnected.
-    Intruder,
-    /// Its share is relaxed, and it had changed its file without a FLUSH shortly before its `smbd` died.
-    Dirty,
-    /// A power cut may have undone an unsynced change that an earlier open of its file had made.
-    EarlierChangeUndone,
-}
-
-impl fmt::Display for Excuse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::NeverDurable => "never durable",
-            Self::CloseUnderWay => "close in flight",
-            Self::Expired => "expired",
-            Self::DeletedOnClose => "deleted on close",
-            Self::OthersHadItOpen => "others had it open",
-            Self::Intruder => "conflicting open",
-            Self::Dirty => "dirty",
-            Self::EarlierChangeUndone => "earlier change undone",
-        })
     }
 }
 
@@ -156,14 +124,6 @@ pub struct Tally {
     pub times: Vec<Duration>,
     /// How long each client was without an open: from the loss of its connection until all were reclaimed.
     pub waits: Vec<Duration>,
-}
-
-/// The fault of this round, to attribute losses to it.
-#[derive(Clone, Debug)]
-pub(super) struct InjectedFault {
-    pub(super) fault: Fault,
-    pub(super) at: Instant,
-    pub(super) victims: Vec<usize>,
 }
 
 /// See the module.

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 use super::{
     Options,
-    oracle::{Account, Excuse, Violation, ViolationKind},
+    excuse::Excuse,
+    oracle::{Account, Violation, ViolationKind},
 };
 use crate::{
     quantiles::{quantiles, quantiles_json},

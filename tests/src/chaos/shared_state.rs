@@ -17,9 +17,11 @@ use super::{
     files::KnownFile,
     oracle::{Oracle, ViolationKind},
     storage::Storage,
-    worker::APPLICATIONS,
 };
 use crate::smb_client::{Client, CreateRequest, Credentials, Session, SmbError, Tree};
+
+/// Applications on each machine.
+pub(super) const APPLICATIONS: usize = 3;
 
 /// What all clients should do now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::oracle::{Excuse, InjectedFault};
+use super::excuse::{Excuse, InjectedFault};
 use crate::samba::DurabilityMode;
 
 /// How long an open in a relaxed share may stay dirty after its last change. The background sync starts after

@@ -18,12 +18,11 @@ use super::{
     files::{KnownFile, Presence},
     handle::{Claim, Handle, Kind},
     oracle::ViolationKind,
-    shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
+    shared_state::{
+        APPLICATIONS, Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer,
+    },
 };
 use crate::smb_client::{CreateRequest, NtStatus, ShareAccess};
-
-/// Applications on each machine.
-pub(super) const APPLICATIONS: usize = 3;
 
 /// Claims that one application has in flight.
 const PIPELINED: usize = 4;

@@ -21,11 +21,7 @@ use std::{
 };
 
 pub use databases::images_of_opens;
-pub(crate) use tools::or_skip;
-pub use tools::{
-    REQUIRE_SAMBA, REQUIRE_SAMBA_ROOTS, ROOT_VERSIONS, SAMBA_ROOTS, SambaTools, samba_in_root_or_skip,
-    samba_or_skip, samba_with_ctdb_or_skip,
-};
+pub use tools::{SAMBA_ROOTS, SambaTools};
 
 use nix::{
     sys::signal::{Signal, kill},

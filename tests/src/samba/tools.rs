@@ -16,12 +16,6 @@ use tempfile::TempDir;
 
 use super::{SambaError, prepare, symbolic};
 
-/// If this is 1, a missing Samba fails the tests, as in continuous integration. Otherwise they are skipped.
-pub const REQUIRE_SAMBA: &str = "HOLDFAST_REQUIRE_SAMBA";
-
-/// The same for the versions made by `tests/roots/make`.
-pub const REQUIRE_SAMBA_ROOTS: &str = "HOLDFAST_REQUIRE_SAMBA_ROOTS";
-
 /// Where distributions install servers. An ordinary user's PATH does not contain these directories.
 const SERVER_DIRS: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/usr/local/samba/sbin"];
 
@@ -29,9 +23,6 @@ const SERVER_DIRS: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/usr/local/samb
 pub const SAMBA_ROOTS: &str = "HOLDFAST_SAMBA_ROOTS";
 
 const DEFAULT_ROOTS: &str = "/var/cache/holdfast/samba-roots";
-
-/// The versions that can be in a root directory. `tests/roots/make` makes it.
-pub const ROOT_VERSIONS: [&str; 4] = ["4.19", "4.21", "4.22", "4.25"];
 
 /// The programs that tests run from a root directory.
 const ROOT_PROGRAMS: [&str; 7] = ["smbd", "ctdbd", "ctdb", "net", "pdbedit", "smbtorture", "testparm"];
@@ -75,15 +66,6 @@ impl SambaTools {
             return Err(SambaError::RootEntry { version: version.to_owned() });
         }
         Self::at(Home::Root { commands: Arc::new(commands_of(&root, version)?), root })
-    }
-
-    /// All versions that can be used here, the installed one first. Prints a line for each missing one.
-    ///
-    /// # Panics
-    /// Like [`samba_or_skip`] and [`samba_in_root_or_skip`].
-    pub fn all_there() -> Vec<Self> {
-        let in_roots = ROOT_VERSIONS.into_iter().filter_map(samba_in_root_or_skip);
-        samba_or_skip().into_iter().chain(in_roots).collect()
     }
 
     fn at(home: Home) -> Result<Self, SambaError> {
@@ -208,43 +190,4 @@ fn commands_of(root: &Path, version: &str) -> Result<TempDir, SambaError> {
         }
     }
     Ok(commands)
-}
-
-/// The installed Samba. If it is missing, prints a line and returns `None`, and the test is skipped.
-///
-/// # Panics
-/// If Samba is missing although [`REQUIRE_SAMBA`] is set.
-pub fn samba_or_skip() -> Option<SambaTools> {
-    or_skip(SambaTools::find(), REQUIRE_SAMBA)
-}
-
-/// The same for tests that also need CTDB, which Debian has in a separate package.
-///
-/// # Panics
-/// Like [`samba_or_skip`].
-pub fn samba_with_ctdb_or_skip() -> Option<SambaTools> {
-    let found = SambaTools::find().and_then(|tools| tools.program("ctdbd").map(|_| tools));
-    or_skip(found, REQUIRE_SAMBA)
-}
-
-/// The same for a version in a root directory, including CTDB.
-///
-/// # Panics
-/// If it is missing although [`REQUIRE_SAMBA_ROOTS`] is set.
-pub fn samba_in_root_or_skip(version: &str) -> Option<SambaTools> {
-    or_skip(SambaTools::in_root(version), REQUIRE_SAMBA_ROOTS)
-}
-
-/// What a test needs, or `None` with a message. Panics instead if the variable `required` is 1.
-pub(crate) fn or_skip<T>(found: Result<T, impl std::fmt::Display>, required: &str) -> Option<T> {
-    match found {
-        Ok(found) => Some(found),
-        Err(err) if env::var(required).is_ok_and(|value| value == "1") => {
-            panic!("{required}=1 is set, but {err}")
-        }
-        Err(err) => {
-            eprintln!("skipped: {err}");
-            None
-        }
-    }
 }

@@ -12,30 +12,14 @@ use super::{
     error::{NtStatus, SmbError},
     ntlm,
     types::{
-        ClientGuid, Command, CreateAction, CreateRequest, CreateResponse, Durability, FileAttributes, FileId,
-        LeaseKey, LeaseState, LockElement, LockSequence, OplockLevel,
+        ClientGuid, Command, CreateAction, CreateRequest, CreateResponse, Credentials, Durability,
+        FileAttributes, FileId, LeaseKey, LeaseState, LockElement, LockSequence, OplockLevel,
     },
     wire,
 };
 
 /// Longer than a conflicting open waits for a break that is not acknowledged (35 s).
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
-
-/// A user and its password.
-#[derive(Clone, Debug)]
-pub struct Credentials {
-    /// The user's name, without a domain.
-    pub user: String,
-    /// The password.
-    pub password: String,
-}
-
-impl Credentials {
-    /// Credentials of a user.
-    pub fn new(user: impl Into<String>, password: impl Into<String>) -> Self {
-        Self { user: user.into(), password: password.into() }
-    }
-}
 
 /// One client machine: an identity that outlives its connections.
 #[derive(Clone, Debug)]

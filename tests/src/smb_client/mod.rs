@@ -40,11 +40,11 @@ mod ntlm;
 mod types;
 mod wire;
 
-pub use client::{Client, Credentials, Opened, Session, Tree};
+pub use client::{Client, Opened, Session, Tree};
 pub use connection::Breaks;
 pub use error::{NtStatus, SmbError, WireError};
 pub use types::{
     AccessMask, Break, ClientGuid, ClientSystem, Command, CreateAction, CreateDisposition, CreateGuid,
-    CreateOptions, CreateRequest, CreateResponse, Durability, DurableV2Response, FileAttributes, FileId,
-    Lease, LeaseKey, LeaseState, LeaseVersion, LockElement, LockSequence, OplockLevel, ShareAccess,
+    CreateOptions, CreateRequest, CreateResponse, Credentials, Durability, DurableV2Response, FileAttributes,
+    FileId, Lease, LeaseKey, LeaseState, LeaseVersion, LockElement, LockSequence, OplockLevel, ShareAccess,
 };

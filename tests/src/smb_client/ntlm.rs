@@ -6,7 +6,7 @@ use std::error::Error;
 
 use ntlmclient::{Flags, Message, NegotiateMessage, OsVersion, TargetInfoEntry};
 
-use super::{client::Credentials, error::SmbError};
+use super::{error::SmbError, types::Credentials};
 
 /// The flags of both messages.
 const FLAGS: Flags = Flags::NEGOTIATE_UNICODE

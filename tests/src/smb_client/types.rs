@@ -2,6 +2,22 @@
 
 use std::{fmt, ops, time::Duration};
 
+/// A user and its password.
+#[derive(Clone, Debug)]
+pub struct Credentials {
+    /// The user's name, without a domain.
+    pub user: String,
+    /// The password.
+    pub password: String,
+}
+
+impl Credentials {
+    /// Credentials of a user.
+    pub fn new(user: impl Into<String>, password: impl Into<String>) -> Self {
+        Self { user: user.into(), password: password.into() }
+    }
+}
+
 /// An SMB2 command (MS-SMB2 2.2.1.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u16)]

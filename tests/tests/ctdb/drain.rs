@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::samba_or_skip,
     smb_client::{Client, CreateRequest},
     workload::reclaim,
 };
 use tokio::time;
 
-use crate::PROGRAM;
+use crate::{PROGRAM, samba};
 
 /// Time limit for `ctdb enable`, which is repeated after 10 s.
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -18,9 +17,9 @@ const ENABLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// CTDB moves the addresses away from the drained node, and takes it into account again afterwards. The
 /// client reclaims its opens at another node, and at the first one when that is drained. `ctdb enable` is
 /// repeated if it fails.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ctdb, Long)]
 async fn a_client_has_its_opens_back_when_its_node_is_drained() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = Cluster::start(ClusterOptions::with_ctdb(PROGRAM, tools).patient()).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (mut session, share) = cluster.connect(&client, 0).await.unwrap();

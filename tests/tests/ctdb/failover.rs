@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::{SambaTools, samba_or_skip},
+    samba::SambaTools,
     smb_client::{
         AccessMask, Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, OplockLevel,
         Session, ShareAccess, SmbError, Tree,
@@ -17,11 +17,11 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::PROGRAM;
+use crate::{PROGRAM, samba};
 
-async fn cluster() -> Option<Cluster> {
-    let options = ClusterOptions::with_ctdb(PROGRAM, samba_or_skip()?).patient();
-    Some(Cluster::start(options).await.unwrap())
+async fn cluster() -> Cluster {
+    let options = ClusterOptions::with_ctdb(PROGRAM, samba()).patient();
+    Cluster::start(options).await.unwrap()
 }
 
 /// A client that is connected to the share.
@@ -113,9 +113,9 @@ fn stat(path: &str) -> CreateRequest {
 /// Node 0 dies while clients are in different situations. Each of the functions below prepares one of them,
 /// and returns what its clients do after the death. All of them continue at once, before the death is
 /// noticed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ctdb, Long)]
 async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     assert_ctdb_settings_are_judged(&cluster, "ok");
 
     let at_once = all_opens_are_reclaimed_at_once(&cluster).await;
@@ -382,9 +382,9 @@ fn assert_ctdb_settings_are_judged(cluster: &Cluster, verdict: &str) {
     assert_eq!((&of("topology")["verdict"], &of("shim")["verdict"]), (&"ok".into(), &"ok".into()));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ctdb, Long)]
 async fn samba_check_warns_if_ctdb_has_no_cluster_lock_and_no_bans() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let options = ClusterOptions::with_ctdb(PROGRAM, tools).with_wires().patient();
     let options = ClusterOptions { ctdb_tunables: vec![("EnableBans", 0)], ..options };
     assert_ctdb_settings_are_judged(&Cluster::start(options).await.unwrap(), "warning");
@@ -392,9 +392,9 @@ async fn samba_check_warns_if_ctdb_has_no_cluster_lock_and_no_bans() {
 
 /// Nodes die one after the other. The client comes to a node that does not place the orphans, and moves on
 /// when that node dies too.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ctdb, Long)]
 async fn a_client_has_its_opens_back_again_and_again() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let mut owner = ConnectedClient::connect(&cluster, 2).await;
     let open = owner.open("file").await;
     for (dies, node) in [(2, 1), (1, 0), (0, 2)] {
@@ -407,9 +407,9 @@ async fn a_client_has_its_opens_back_again_and_again() {
 
 /// For each record, the newest copy that is left has another age. So the records contradict each other, and
 /// contain opens that were closed later.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ctdb, Long)]
 async fn a_client_has_its_opens_back_from_records_of_different_ages() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let mut owner = ConnectedClient::connect(&cluster, 0).await;
     let (closed, open, locked) =
         (owner.open("closed").await, owner.open("open").await, owner.open("locked").await);
@@ -453,9 +453,9 @@ async fn cluster_with_a_node_that_may_hang(
 
 /// A node hangs, and the others continue without it. Later its ctdbd continues with old records, which CTDB
 /// might take for the newest ones.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ctdb, Long)]
 async fn a_node_that_has_hung_brings_no_record_back() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 3)];
     let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tools, tunables).await;
     let third = (hung + 1) % 3;
@@ -488,13 +488,9 @@ async fn a_node_that_has_hung_brings_no_record_back() {
 
 /// A node that hangs or loses power does not close its connections. CTDB alone would wait for minutes, but
 /// the cluster knows earlier that the node is down.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ctdb, Root)]
 async fn ctdb_does_not_wait_for_a_node_that_has_died_without_a_word() {
-    let Some(tools) = samba_or_skip() else { return };
-    if !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: closing the connections of a ctdbd needs root's rights");
-        return;
-    }
+    let tools = samba();
     let tunables = vec![("KeepaliveInterval", 60), ("KeepaliveLimit", 5)];
     let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tools, tunables).await;
     let mut owner = ConnectedClient::connect(&cluster, hung).await;
@@ -513,9 +509,9 @@ async fn ctdb_does_not_wait_for_a_node_that_has_died_without_a_word() {
 
 /// The other nodes recover without a ctdbd that hangs. Its `smbd` would not notice that, and would continue
 /// with old records, so it has to be fenced before.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ctdb, Long)]
 async fn a_ctdbd_that_hangs_alone_takes_its_smbd_along() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 6)];
     let (mut cluster, [living, hung]) = cluster_with_a_node_that_may_hang(tools, tunables).await;
     let mut owner = ConnectedClient::connect(&cluster, hung).await;
@@ -540,9 +536,9 @@ async fn a_ctdbd_that_hangs_alone_takes_its_smbd_along() {
     other.share.create(alone("in use")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ctdb, Long)]
 async fn a_close_that_was_never_committed_leaves_nothing_behind() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let options = ClusterOptions::with_ctdb(PROGRAM, tools).with_time_for_sidecars();
     uncommitted_closes::check(Cluster::start(options).await.unwrap()).await;
 }

@@ -7,7 +7,7 @@ use std::{
 
 use frame::Database;
 use harness::{
-    samba::{SambaSite, Smbd, SmbdOptions, images_of_opens, samba_with_ctdb_or_skip},
+    samba::{SambaSite, Smbd, SmbdOptions, images_of_opens},
     smb_client::{Client, CreateRequest, Tree},
 };
 use samba::{
@@ -20,7 +20,10 @@ use samba::{
 };
 use statedb::ShareAccess;
 
-use crate::ctdbds::{Ctdbds, TIMEOUT, this_process};
+use crate::{
+    ctdb::ctdbds::{Ctdbds, TIMEOUT, this_process},
+    samba,
+};
 
 /// A cluster with an `smbd` beside node 1, which has created the databases.
 struct Cluster {
@@ -32,8 +35,8 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start() -> Option<Self> {
-        let tools = samba_with_ctdb_or_skip()?;
+    async fn start() -> Self {
+        let tools = samba();
         let (mut ctdbds, layout) = (Ctdbds::start(&tools, 3, ""), tools.layout());
         ctdbds.all_healthy().await;
         let site = SambaSite::new(tools).unwrap();
@@ -41,7 +44,7 @@ impl Cluster {
         let mut smbd = site.smbd("clustered", options).unwrap();
         site.create_clustered_users(&smbd).unwrap();
         smbd.start().await.unwrap();
-        Some(Self { smbd, ctdbds, site, layout })
+        Self { smbd, ctdbds, site, layout }
     }
 
     /// Connects a client to an `smbd` of the site.
@@ -97,9 +100,9 @@ fn orphan(image: &OpenImage) -> Orphan<'_> {
 /// How many orphans are placed at once.
 const MANY: usize = 1000;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ctdb, Long)]
 async fn orphans_are_placed_found_purged_and_removed_on_all_nodes() {
-    let Some(mut cluster) = Cluster::start().await else { return };
+    let mut cluster = Cluster::start().await;
     // The images are those of opens at an smbd without CTDB, which are closed again.
     let mut separate = cluster.site.smbd("separate", SmbdOptions::default()).unwrap();
     separate.start().await.unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use harness::samba::{SambaTools, samba_with_ctdb_or_skip};
+use harness::samba::SambaTools;
 use samba::{
     CtdbError, LocalDatabases, Location, StoreError,
     ctdb::{ClusterDatabase, Connection, DatabaseId, Membership, Pnn},
@@ -11,7 +11,10 @@ use samba::{
     tdb::Tdb,
 };
 
-use crate::ctdbds::{Ctdbds, TIMEOUT, this_process};
+use crate::{
+    ctdb::ctdbds::{Ctdbds, TIMEOUT, this_process},
+    samba,
+};
 
 const DATABASE: &str = "records.tdb";
 
@@ -37,9 +40,9 @@ fn fetch((connection, database): &mut Node, key: &[u8]) -> Option<Vec<u8>> {
     database.fetch(connection, key, deadline()).expect("it can be fetched")
 }
 
-#[test]
+#[test(Samba, Ctdb, Long)]
 fn one_node_returns_its_databases_and_records_and_refuses_what_it_does_not_know() {
-    let Some(tools) = samba_with_ctdb_or_skip() else { return };
+    let tools = samba();
     let ctdbds = Ctdbds::start(&tools, 1, "");
     let mut node = ctdbds.attach(0, DATABASE);
     let (connection, database) = &mut node;
@@ -85,9 +88,9 @@ fn databases_that_no_smbd_has_attached_are_not_made(ctdbds: &Ctdbds, tools: &Sam
     assert!(matches!(error, Some(StoreError::Ctdb(CtdbError::NoSuchDatabase { .. }))), "{error:?}");
 }
 
-#[test]
+#[test(Samba, Ctdb, Long)]
 fn records_move_between_nodes_and_outlive_them() {
-    let Some(tools) = samba_with_ctdb_or_skip() else { return };
+    let tools = samba();
     let mut ctdbds = Ctdbds::start(&tools, 3, "");
     let (mut here, there) = (ctdbds.connect(0), ctdbds.connect(1));
     a_process_of_another_node_exists_while_it_is_connected(&mut here);
@@ -177,9 +180,9 @@ fn a_process_of_another_node_exists_while_it_is_connected(here: &mut Connection)
 
 /// The records of a banned node do not count any more. These `ctdbd`s open their databases without mutexes,
 /// and a process that expects mutexes cannot open such a file.
-#[test]
+#[test(Samba, Ctdb, Long)]
 fn node_that_was_banned_forgets_its_records() {
-    let Some(tools) = samba_with_ctdb_or_skip() else { return };
+    let tools = samba();
     let ctdbds = Ctdbds::start(&tools, 2, "[database]\n\ttdb mutexes = false\n");
     let (mut node, mut other) = (ctdbds.attach(1, DATABASE), ctdbds.attach(0, DATABASE));
     assert_eq!(store(&mut node, b"key", b"known to this node only"), None);

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::{SambaTools, samba_in_root_or_skip, samba_with_ctdb_or_skip},
+    samba::SambaTools,
     smb_client::{Client, CreateRequest, NtStatus, Opened, ShareAccess, SmbError, Tree},
 };
 
-use crate::PROGRAM;
+use crate::{PROGRAM, samba};
 
 /// Time limit for CTDB's recovery on a busy machine, if the peers notice the loss of the node at once.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,49 +36,45 @@ async fn create_after_recovery(share: &Tree, request: CreateRequest) -> Result<O
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Ctdb, Long)]
 async fn clustered_smbds_see_each_others_opens_lose_a_node_with_its_opens_and_get_it_back() {
-    for tools in SambaTools::all_there() {
-        if tools.program("ctdbd").is_err() {
-            continue;
-        }
-        let version = tools.version();
-        let mut cluster = Cluster::start(options(tools)).await.unwrap();
-        // Two clients, because a clustered Samba ends a client's connection to one node when the client
-        // connects to another.
-        let [client, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
-        let (_at_0, share_0) = cluster.connect(&client, 0).await.unwrap();
-        let (at_1, share_1) = cluster.connect(&other, 1).await.unwrap();
-        let open = share_0.create(alone("file")).await.unwrap();
-        let refusal = share_1.create(alone("file")).await.unwrap_err();
-        assert_eq!(refusal.status(), Some(NtStatus::SHARING_VIOLATION), "{version:?}: {refusal}");
-        let durable = share_0.create(CreateRequest::durable_v2_with_lease("durable")).await.unwrap();
-        assert!(durable.is_durable());
+    let tools = samba();
+    let version = tools.version();
+    let mut cluster = Cluster::start(options(tools)).await.unwrap();
+    // Two clients, because a clustered Samba ends a client's connection to one node when the client
+    // connects to another.
+    let [client, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
+    let (_at_0, share_0) = cluster.connect(&client, 0).await.unwrap();
+    let (at_1, share_1) = cluster.connect(&other, 1).await.unwrap();
+    let open = share_0.create(alone("file")).await.unwrap();
+    let refusal = share_1.create(alone("file")).await.unwrap_err();
+    assert_eq!(refusal.status(), Some(NtStatus::SHARING_VIOLATION), "{version:?}: {refusal}");
+    let durable = share_0.create(CreateRequest::durable_v2_with_lease("durable")).await.unwrap();
+    assert!(durable.is_durable());
 
-        let generation = cluster.ctdbd(1).unwrap().status().await.unwrap().generation;
-        cluster.kill(0).unwrap();
-        drop(open);
-        create_after_recovery(&share_1, alone("file")).await.unwrap();
-        let (_at_2, share_2) = cluster.connect(&client, 2).await.unwrap();
-        let lost = share_2.create(durable.reconnect_request()).await.unwrap_err();
-        assert_eq!(lost.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{version:?}: {lost}");
-        cluster.ctdb_recovered().await.unwrap();
-        let status = cluster.ctdbd(1).unwrap().status().await.unwrap();
-        assert_eq!(status.healthy, [false, true, true]);
-        assert_ne!(status.generation, generation, "no recovery");
+    let generation = cluster.ctdbd(1).unwrap().status().await.unwrap().generation;
+    cluster.kill(0).unwrap();
+    drop(open);
+    create_after_recovery(&share_1, alone("file")).await.unwrap();
+    let (_at_2, share_2) = cluster.connect(&client, 2).await.unwrap();
+    let lost = share_2.create(durable.reconnect_request()).await.unwrap_err();
+    assert_eq!(lost.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{version:?}: {lost}");
+    cluster.ctdb_recovered().await.unwrap();
+    let status = cluster.ctdbd(1).unwrap().status().await.unwrap();
+    assert_eq!(status.healthy, [false, true, true]);
+    assert_ne!(status.generation, generation, "no recovery");
 
-        cluster.start_node(0).await.unwrap();
-        let (_at_0, share_0) = cluster.connect(&client, 0).await.unwrap();
-        let refusal = share_0.create(alone("file")).await.unwrap_err();
-        assert_eq!(refusal.status(), Some(NtStatus::SHARING_VIOLATION), "{version:?}: {refusal}");
-        at_1.echo().await.unwrap();
-    }
+    cluster.start_node(0).await.unwrap();
+    let (_at_0, share_0) = cluster.connect(&client, 0).await.unwrap();
+    let refusal = share_0.create(alone("file")).await.unwrap_err();
+    assert_eq!(refusal.status(), Some(NtStatus::SHARING_VIOLATION), "{version:?}: {refusal}");
+    at_1.echo().await.unwrap();
 }
 
 /// The persistent handles of Samba 4.25 itself, for comparison.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(SambaVersion("4.25"))]
 async fn a_persistent_handle_of_samba_itself_survives_its_node() {
-    let Some(tools) = samba_in_root_or_skip("4.25") else { return };
+    let tools = samba();
     let mut options = options(tools);
     options.smbd = options.smbd.continuously_available();
     let mut cluster = Cluster::start(options).await.unwrap();
@@ -101,9 +97,9 @@ async fn a_persistent_handle_of_samba_itself_survives_its_node() {
 }
 
 /// CTDB notices a node that is cut off by its missing keepalives.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ctdb, Long)]
 async fn a_ctdbd_that_is_cut_off_is_given_up_by_the_others_and_taken_back() {
-    let Some(tools) = samba_with_ctdb_or_skip() else { return };
+    let tools = samba();
     let mut options = options(tools).with_wires();
     options.ctdb_tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 3)];
     let mut cluster = Cluster::start(options).await.unwrap();
@@ -123,9 +119,9 @@ async fn a_ctdbd_that_is_cut_off_is_given_up_by_the_others_and_taken_back() {
 }
 
 /// The persistent databases of CTDB contain the users and identities, but not the opens.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ctdb, Long)]
 async fn all_nodes_may_be_lost_and_started_again() {
-    let Some(tools) = samba_with_ctdb_or_skip() else { return };
+    let tools = samba();
     let mut cluster = Cluster::start(options(tools)).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();

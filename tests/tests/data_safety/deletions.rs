@@ -5,14 +5,17 @@ use std::{fs, path::Path, time::Duration};
 use futures::future::join_all;
 use harness::{
     cluster::ClusterOptions,
-    samba::{SHARE, SambaTools, samba_or_skip},
+    samba::SHARE,
     smb_client::{CreateDisposition, CreateOptions, CreateRequest, NtStatus, SmbError},
-    storage::{HangingFile, private_mounts_or_skip},
+    storage::{HangingFile, private_mounts},
 };
 use tokio::time::{sleep, timeout};
 
-use crate::scene::{
-    Mode, NEW, OLD, Scene, TIMEOUT, Visitor, assert_none, eventually, reading, set_mode, sharing,
+use crate::{
+    data_safety::scene::{
+        Mode, NEW, OLD, Scene, TIMEOUT, Visitor, assert_none, eventually, reading, set_mode, sharing,
+    },
+    samba,
 };
 
 /// How long a test waits for a deletion that must not happen.
@@ -35,54 +38,53 @@ async fn save(client: &Visitor, path: &str) -> Result<(), SmbError> {
 
 /// Alice's open deletes the file at its close, and Bob's open delays that. Carol either cannot save under
 /// that name until Bob's open has ended, or her file stays.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Long)]
 async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
     const BOBS_TIMEOUT: Duration = Duration::from_secs(3);
     const FILES: [&str; 2] = ["Bob returns", "Bob stays away"];
-    for tools in SambaTools::all_there() {
-        for mode in [Mode::Plain, Mode::Strict] {
-            let mut scene = Scene::start(mode, &tools).await;
-            let (alice, bob) = (scene.client().await, scene.client().await);
-            let mut of_bob = Vec::new();
-            for path in FILES {
-                alice.write(path, OLD).await;
-                of_bob.push(bob.durable(reading(path).durable_v2_for(BOBS_TIMEOUT)).await);
-                let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
-                alice.durable(CreateRequest { options, ..sharing(path) }).await;
-            }
+    let tools = samba();
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &tools).await;
+        let (alice, bob) = (scene.client().await, scene.client().await);
+        let mut of_bob = Vec::new();
+        for path in FILES {
+            alice.write(path, OLD).await;
+            of_bob.push(bob.durable(reading(path).durable_v2_for(BOBS_TIMEOUT)).await);
+            let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
+            alice.durable(CreateRequest { options, ..sharing(path) }).await;
+        }
 
-            // In the other order, Bob would be asked to close his handle.
-            scene.fail([&bob, &alice]).await;
-            let bob = scene.again(&bob).await;
-            let reclaimed = bob.reclaim(&of_bob[0]).await;
-            let carol = scene.client().await;
-            let mut postponed = Vec::new();
-            for path in FILES {
-                if let Err(error) = save(&carol, path).await {
-                    assert_eq!(error.status(), Some(NtStatus::DELETE_PENDING), "{mode:?}, {path}: {error}");
-                    postponed.push(path);
-                }
+        // In the other order, Bob would be asked to close his handle.
+        scene.fail([&bob, &alice]).await;
+        let bob = scene.again(&bob).await;
+        let reclaimed = bob.reclaim(&of_bob[0]).await;
+        let carol = scene.client().await;
+        let mut postponed = Vec::new();
+        for path in FILES {
+            if let Err(error) = save(&carol, path).await {
+                assert_eq!(error.status(), Some(NtStatus::DELETE_PENDING), "{mode:?}, {path}: {error}");
+                postponed.push(path);
             }
-            if let Ok(open) = reclaimed {
-                open.close().await.unwrap();
-            }
-            for path in postponed {
-                eventually("the end of the deletion", async || save(&carol, path).await.is_ok()).await;
-            }
-            sleep(BOBS_TIMEOUT + NO_DELETION_WITHIN).await;
+        }
+        if let Ok(open) = reclaimed {
+            open.close().await.unwrap();
+        }
+        for path in postponed {
+            eventually("the end of the deletion", async || save(&carol, path).await.is_ok()).await;
+        }
+        sleep(BOBS_TIMEOUT + NO_DELETION_WITHIN).await;
 
-            for path in FILES {
-                let found = fs::read(scene.path(path)).ok();
-                assert_eq!(found.as_deref(), Some(NEW), "{mode:?}, {:?}: {path}", tools.release());
-            }
+        for path in FILES {
+            let found = fs::read(scene.path(path)).ok();
+            assert_eq!(found.as_deref(), Some(NEW), "{mode:?}, {:?}: {path}", tools.release());
         }
     }
 }
 
 /// The file keeps its inode, because the program writes before any client is back.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode, &tools).await;
         let client = scene.client().await;
@@ -101,9 +103,9 @@ async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() 
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, VfsModules, Long)]
 async fn a_pending_deletion_goes_through_the_recycle_bin_and_the_audit_log() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start_with(mode, &tools, |mut options| {
             options.smbd.log_level = 1;
@@ -136,13 +138,13 @@ async fn a_pending_deletion_goes_through_the_recycle_bin_and_the_audit_log() {
 }
 
 /// `streams_depot` keeps streams in files of their own.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, VfsModules, Long)]
 async fn a_pending_deletion_takes_the_streams_of_the_file_with_it() {
     fn count_files(dir: &Path) -> usize {
         let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         paths.map(|path| if path.is_dir() { count_files(&path) } else { 1 }).sum()
     }
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let with_depot = |options: ClusterOptions| options.with_share_option("vfs objects", "streams_depot");
         let mut scene = Scene::start_with(mode, &tools, with_depot).await;
@@ -158,9 +160,9 @@ async fn a_pending_deletion_takes_the_streams_of_the_file_with_it() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_pending_deletion_has_only_the_rights_of_its_user() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode, &tools).await;
         let client = scene.client().await;
@@ -181,9 +183,9 @@ async fn a_pending_deletion_has_only_the_rights_of_its_user() {
 }
 
 /// Only the forced user may delete the file, and only the user who logs on may enter the share.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Root)]
 async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
-    let Some(tools) = samba_or_skip().filter(|_| nix::unistd::Uid::effective().is_root()) else { return };
+    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start_with(mode, &tools, |options| {
             options.with_share_option("force user", "root").with_share_option("invalid users", "root")
@@ -203,9 +205,9 @@ async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
 }
 
 /// Only an open that may really write keeps the file.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_refused_open_does_not_cancel_a_pending_deletion() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut scene = Scene::start(Mode::Strict, &tools).await;
     let (alice, bob) = (scene.client().await, scene.client().await);
     alice.write("file", OLD).await;
@@ -221,9 +223,10 @@ async fn a_refused_open_does_not_cancel_a_pending_deletion() {
     eventually("the deletion", async || !scene.path("file").exists()).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Mounts, Fuse)]
 async fn a_deletion_that_hangs_delays_no_other_handle() {
-    let (Some(tools), Some(())) = (samba_or_skip(), private_mounts_or_skip()) else { return };
+    let tools = samba();
+    private_mounts().unwrap();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start_with(mode, &tools, |mut options| {
             options.smbd.shares_apart.push("other".to_owned());
@@ -234,7 +237,7 @@ async fn a_deletion_that_hangs_delays_no_other_handle() {
         mark(&deleting, "hanging").await;
         let clients = [scene.client_of(SHARE).await, scene.client_of("other").await];
         let opens = [clients[0].open("in the same share").await, clients[1].open("in another share").await];
-        let Some(_hanging) = HangingFile::cover_or_skip(&scene.path("hanging")) else { return };
+        let _hanging = HangingFile::cover(&scene.path("hanging")).unwrap();
 
         scene.fail(&clients).await;
         deleting.tree.session().drop_connection().await;

@@ -9,12 +9,15 @@ use std::{
 };
 
 use harness::{
-    samba::{SHARE, samba_or_skip},
-    storage::{Mounted, private_mounts_or_skip},
+    samba::SHARE,
+    storage::{Mounted, private_mounts},
     volume::{FileSystem, Volume},
 };
 
-use crate::scene::{Mode, Scene, assert_none, set_mode};
+use crate::{
+    data_safety::scene::{Mode, Scene, assert_none, set_mode},
+    samba,
+};
 
 fn run(program: &str, arguments: &[&str], paths: &[&Path]) {
     let output = Command::new(program).args(arguments).args(paths).output().unwrap();
@@ -22,10 +25,10 @@ fn run(program: &str, arguments: &[&str], paths: &[&Path]) {
 }
 
 /// Each user has a directory with a device number of its own, and they return one after the other.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Btrfs)]
 async fn files_on_other_devices_than_the_root_of_their_share_keep_their_handles() {
     const SUBVOLUMES: [&str; 3] = ["alice", "bob", "bob/nested"];
-    let (Some(tools), Some(btrfs)) = (samba_or_skip(), FileSystem::Btrfs.or_skip()) else { return };
+    let (tools, btrfs) = (samba(), FileSystem::Btrfs);
     for (mode, is_drained) in [(Mode::Plain, false), (Mode::Strict, false), (Mode::Strict, true)] {
         let mut scene = Scene::start_with(mode, &tools, |mut options| {
             options.smbd.global_options.push(("smb1 unix extensions".to_owned(), "no".to_owned()));
@@ -66,10 +69,11 @@ async fn files_on_other_devices_than_the_root_of_their_share_keep_their_handles(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Mounts)]
 async fn a_thousand_bind_mounts_of_a_share_delay_no_tree_connect() {
     const ENTER_TIMEOUT: Duration = Duration::from_secs(2);
-    let (Some(tools), Some(())) = (samba_or_skip(), private_mounts_or_skip()) else { return };
+    let tools = samba();
+    private_mounts().unwrap();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode, &tools).await;
         let mounts = scene.cluster.site().dir().join("mounts");

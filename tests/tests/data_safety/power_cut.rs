@@ -13,13 +13,16 @@ use std::{
 
 use futures::future::join_all;
 use harness::{
-    samba::{ROOT_VERSIONS, SambaTools, samba_in_root_or_skip, samba_or_skip},
+    samba::SambaTools,
     smb_client::{CreateDisposition, CreateOptions, CreateRequest, FileAttributes, Opened},
     volume::FileSystem,
 };
 use rustix::fs::{fgetxattr, flistxattr};
 
-use crate::scene::{LONG_AGO, Mode, NEW, Scene, Visitor, assert_none, reading};
+use crate::{
+    data_safety::scene::{LONG_AGO, Mode, NEW, Scene, Visitor, assert_none, reading},
+    samba,
+};
 
 /// The file that each share has at first, and its size.
 const FILE: &str = "file";
@@ -241,13 +244,10 @@ async fn wrong_outcomes(
     file_systems: &[FileSystem],
     is_wrong: fn(&Outcome) -> bool,
 ) -> Vec<String> {
-    let file_systems = file_systems.iter().filter_map(|file_system| file_system.or_skip());
-    let cases =
-        file_systems.flat_map(|on| Change::ALL.map(|change| (change, on, format!("{change:?}-{on:?}"))));
+    let cases = file_systems
+        .iter()
+        .flat_map(|&on| Change::ALL.map(|change| (change, on, format!("{change:?}-{on:?}"))));
     let cases: Vec<_> = cases.collect();
-    if cases.is_empty() {
-        return Vec::new();
-    }
     let mut scene = Scene::start_with(mode, tools, |mut options| {
         for (change, file_system, share) in &cases {
             options = options.with_volume(share, *file_system);
@@ -289,34 +289,32 @@ async fn wrong_outcomes(
 
 const BOTH: [FileSystem; 2] = [FileSystem::Ext4, FileSystem::Xfs];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, VfsModules, Ext4, Xfs)]
 async fn every_acknowledged_change_and_its_handle_survive_a_power_cut() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     assert_none(
         "lost",
         &wrong_outcomes(Mode::Strict, &tools, &BOTH, Outcome::breaks_strict_durability).await,
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(OtherSambas, Ext4)]
 async fn they_survive_with_other_versions_of_samba_too() {
-    for tools in ROOT_VERSIONS.into_iter().filter_map(samba_in_root_or_skip) {
-        let wrong =
-            wrong_outcomes(Mode::Strict, &tools, &[FileSystem::Ext4], Outcome::breaks_strict_durability);
-        assert_none(&format!("lost with {:?}", tools.version()), &wrong.await);
-    }
+    let tools = samba();
+    let wrong = wrong_outcomes(Mode::Strict, &tools, &[FileSystem::Ext4], Outcome::breaks_strict_durability);
+    assert_none(&format!("lost with {:?}", tools.version()), &wrong.await);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, VfsModules, Ext4, Xfs)]
 async fn with_relaxed_durability_no_handle_comes_back_without_its_changes() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     assert_none("silent", &wrong_outcomes(Mode::Relaxed, &tools, &BOTH, Outcome::is_silent_loss).await);
 }
 
 /// The control. It also shows that the power cut takes each of these changes unless it is synced.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, VfsModules, Ext4, Xfs)]
 async fn without_holdfast_a_power_cut_takes_each_change_and_the_reclaim_is_refused() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     // Samba compares only metadata, so it can miss a loss of data alone.
     let is_wrong =
         |outcome: &Outcome| outcome.is_kept || (outcome.is_silent_loss() && !outcome.change.commits_times());

@@ -3,12 +3,12 @@
 
 use std::fs;
 
-use harness::{
-    samba::{SambaTools, samba_or_skip},
-    smb_client::{CreateRequest, LeaseState, NtStatus, Opened},
-};
+use harness::smb_client::{CreateRequest, LeaseState, NtStatus, Opened};
 
-use crate::scene::{Mode, OLD, Scene, Visitor, close_reason, eventually, id_of, reading, set_mode};
+use crate::{
+    data_safety::scene::{Mode, OLD, Scene, Visitor, close_reason, eventually, id_of, reading, set_mode},
+    samba,
+};
 
 /// Two clients that read one file. Samba before 4.20.6 refuses a reclaim while the file has two opens.
 async fn two_readers(scene: &Scene) -> Vec<(Visitor, Opened)> {
@@ -37,44 +37,40 @@ async fn assert_no_contradiction(scene: &Scene) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Long)]
 async fn only_reclaims_that_samba_has_granted_are_reported_as_reclaimed() {
-    for tools in SambaTools::all_there() {
-        for mode in [Mode::Plain, Mode::Strict] {
-            let mut scene = Scene::start(mode, &tools).await;
-            let mut opens = two_readers(&scene).await;
-            for path in ["sound", "removed", "changed", "forbidden"] {
-                let client = scene.client().await;
-                let open = if path == "forbidden" {
-                    forbidden(&scene, &client).await
-                } else {
-                    client.open(path).await
-                };
-                opens.push((client, open));
-            }
+    let tools = samba();
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &tools).await;
+        let mut opens = two_readers(&scene).await;
+        for path in ["sound", "removed", "changed", "forbidden"] {
+            let client = scene.client().await;
+            let open =
+                if path == "forbidden" { forbidden(&scene, &client).await } else { client.open(path).await };
+            opens.push((client, open));
+        }
 
-            scene.fail(opens.iter().map(|(client, _)| client)).await;
-            for (client, _) in &mut opens {
-                *client = scene.again(client).await;
+        scene.fail(opens.iter().map(|(client, _)| client)).await;
+        for (client, _) in &mut opens {
+            *client = scene.again(client).await;
+        }
+        fs::remove_file(scene.path("removed")).unwrap();
+        fs::write(scene.path("changed"), OLD).unwrap();
+        let (mut granted, mut refused) = (Vec::new(), Vec::new());
+        for (client, open) in &opens {
+            match client.reclaim(open).await {
+                Ok(_) => granted.push(open.path()),
+                Err(_) => refused.push(open),
             }
-            fs::remove_file(scene.path("removed")).unwrap();
-            fs::write(scene.path("changed"), OLD).unwrap();
-            let (mut granted, mut refused) = (Vec::new(), Vec::new());
-            for (client, open) in &opens {
-                match client.reclaim(open).await {
-                    Ok(_) => granted.push(open.path()),
-                    Err(_) => refused.push(open),
-                }
-            }
+        }
 
-            let case = format!("{mode:?}, {:?}", tools.release());
-            let others: Vec<_> = granted.iter().filter(|path| **path != "shared").collect();
-            assert_eq!(others, [&"sound"], "{case}");
-            let has_both_readers = granted.len() == 3;
-            assert_eq!(has_both_readers, tools.release() >= (20, 6) && tools.release() != (21, 0), "{case}");
-            if mode != Mode::Plain {
-                assert_reported(&mut scene, &granted, &refused).await;
-            }
+        let case = format!("{mode:?}, {:?}", tools.release());
+        let others: Vec<_> = granted.iter().filter(|path| **path != "shared").collect();
+        assert_eq!(others, [&"sound"], "{case}");
+        let has_both_readers = granted.len() == 3;
+        assert_eq!(has_both_readers, tools.release() >= (20, 6) && tools.release() != (21, 0), "{case}");
+        if mode != Mode::Plain {
+            assert_reported(&mut scene, &granted, &refused).await;
         }
     }
 }
@@ -111,9 +107,9 @@ async fn assert_reported(scene: &mut Scene, granted: &[&str], refused: &[&Opened
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_refused_open_costs_no_later_handle_of_its_file() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode, &tools).await;
         let mut readers = two_readers(&scene).await;
@@ -141,9 +137,9 @@ async fn a_refused_open_costs_no_later_handle_of_its_file() {
 }
 
 /// No node dies here.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_client_with_two_opens_of_a_file_causes_no_contradiction_by_a_lost_connection() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let scene = Scene::start(mode, &tools).await;
         let client = scene.client().await;
@@ -167,9 +163,9 @@ async fn a_client_with_two_opens_of_a_file_causes_no_contradiction_by_a_lost_con
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_refused_open_keeps_neither_its_file_nor_its_share() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode, &tools).await;
         let client = scene.client().await;
@@ -192,9 +188,9 @@ async fn a_refused_open_keeps_neither_its_file_nor_its_share() {
 }
 
 /// With a lease, `smbd` refuses a reclaim by a wrong name and keeps the open.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_attempt_after_which_samba_keeps_the_open_is_neither_a_reclaim_nor_a_loss() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode, &tools).await;
         let client = scene.client().await;

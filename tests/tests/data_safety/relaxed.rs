@@ -3,17 +3,20 @@
 use std::{fs, time::Duration};
 
 use harness::{
-    samba::{SHARE, samba_or_skip},
+    samba::SHARE,
     smb_client::{CreateRequest, NtStatus, Opened},
     volume::FileSystem,
 };
 use tokio::time::sleep;
 
-use crate::scene::{Mode, NEW, OLD, Scene, close_reason, eventually, id_of};
+use crate::{
+    data_safety::scene::{Mode, NEW, OLD, Scene, close_reason, eventually, id_of},
+    samba,
+};
 
-async fn scene(mode: Mode) -> Option<Scene> {
-    let (tools, ext4) = (samba_or_skip()?, FileSystem::Ext4.or_skip()?);
-    Some(Scene::start_with(mode, &tools, |options| options.with_volume(SHARE, ext4)).await)
+async fn scene(mode: Mode) -> Scene {
+    let (tools, ext4) = (samba(), FileSystem::Ext4);
+    Scene::start_with(mode, &tools, |options| options.with_volume(SHARE, ext4)).await
 }
 
 /// What `holdfast handles` says.
@@ -29,9 +32,9 @@ async fn make_dirty(scene: &Scene, open: &Opened) {
 }
 
 /// The page cache survives here, so nothing about the file can be the reason for the refusal.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ext4)]
 async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
-    let Some(mut scene) = scene(Mode::Relaxed).await else { return };
+    let mut scene = scene(Mode::Relaxed).await;
     let client = scene.client().await;
     client.write("clean", OLD).await;
     let (clean, dirty) = (client.open("clean").await, client.open("dirty").await);
@@ -51,9 +54,9 @@ async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
     assert_eq!(close_reason(&failover, &dirty), "dirty", "{failover:#}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ext4)]
 async fn an_open_is_clean_after_a_flush_after_the_background_sync_and_after_a_disconnect() {
-    let Some(mut scene) = scene(Mode::Relaxed).await else { return };
+    let mut scene = scene(Mode::Relaxed).await;
     let (client, leaving) = (scene.client().await, scene.client().await);
     let idle = client.open("idle").await;
     let disconnected = leaving.open("disconnected").await;
@@ -77,9 +80,9 @@ async fn an_open_is_clean_after_a_flush_after_the_background_sync_and_after_a_di
 }
 
 /// Linux reports a failed write-back once, so a second sync succeeds although the data is lost.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ext4)]
 async fn an_open_whose_file_cannot_be_synced_is_lost_with_its_connection() {
-    let Some(mut scene) = scene(Mode::Relaxed).await else { return };
+    let mut scene = scene(Mode::Relaxed).await;
     let client = scene.client().await;
     client.write("file", OLD).await;
     let open = client.open("file").await;
@@ -95,9 +98,9 @@ async fn an_open_whose_file_cannot_be_synced_is_lost_with_its_connection() {
 }
 
 /// The grant of the second open says only of that one that it is dirty.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ext4)]
 async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
-    let Some(scene) = scene(Mode::Relaxed).await else { return };
+    let scene = scene(Mode::Relaxed).await;
     let (client, request) = (scene.client().await, CreateRequest::durable_v2_with_lease("file"));
     let again = CreateRequest { lease: request.lease, ..CreateRequest::durable_v2_with_lease("file") };
     let first = client.durable(request).await;
@@ -110,10 +113,10 @@ async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
 }
 
 /// The node is switched off as soon as it has no client.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ext4)]
 async fn a_drain_loses_no_handle_and_no_change_in_either_mode() {
     for mode in [Mode::Strict, Mode::Relaxed] {
-        let Some(mut scene) = scene(mode).await else { return };
+        let mut scene = scene(mode).await;
         let client = scene.client().await;
         let open = client.open("file").await;
         open.write(0, NEW).await.unwrap();

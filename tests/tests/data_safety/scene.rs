@@ -16,8 +16,7 @@ use serde_json::Value;
 use statedb::{ClusterVersion, DurableFileId};
 use tokio::time::sleep;
 
-/// A program that can run as `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::PROGRAM;
 
 /// Much longer than a failover takes on a busy machine, and shorter than the timeouts of SMB.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(12);

@@ -9,13 +9,16 @@ use std::{
 
 use harness::{
     cluster::ClusterOptions,
-    samba::{SHARE, SambaTools, samba_or_skip},
+    samba::SHARE,
     smb_client::{CreateRequest, NtStatus, Opened},
     volume::FileSystem,
 };
 use tokio::time::sleep;
 
-use crate::scene::{Mode, NEW, OLD, Scene, Visitor, assert_none, close_reason, sharing};
+use crate::{
+    data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, assert_none, close_reason, sharing},
+    samba,
+};
 
 /// Opens two files: one that the client only reads, and one that it writes.
 async fn read_and_written(client: &Visitor, prefix: &str) -> [Opened; 2] {
@@ -42,9 +45,9 @@ async fn assert_all_refused(scene: &Scene, client: &Visitor, opens: &[Opened]) {
 }
 
 /// The other client writes at a third node, which does not serve the first share.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_write_through_a_hard_link_in_another_share_costs_the_handle() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start_with(mode, &tools, |mut options| {
             options.smbd.shares_apart.push("other".to_owned());
@@ -74,9 +77,9 @@ async fn a_write_through_a_hard_link_in_another_share_costs_the_handle() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_write_through_an_unprotected_share_costs_the_handle() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start_with(mode, &tools, |mut options| {
             options.smbd.global_options.push(("smb1 unix extensions".to_owned(), "no".to_owned()));
@@ -107,36 +110,38 @@ async fn a_write_through_an_unprotected_share_costs_the_handle() {
 }
 
 /// Older versions of Samba refuse a reclaim while the file has two opens.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Long)]
 async fn a_change_by_a_client_that_was_back_first_costs_the_other_one_its_handle() {
-    for tools in SambaTools::all_there().into_iter().filter(|tools| tools.release() > (21, 0)) {
-        for mode in [Mode::Plain, Mode::Strict] {
-            let mut scene = Scene::start(mode, &tools).await;
-            let (early, late) = (scene.client().await, scene.client().await);
-            let (mut of_early, mut of_late) = (Vec::new(), Vec::new());
-            for path in ["copied", "zeroed", "written", "truncated", "untouched"] {
-                early.write(path, OLD).await;
-                of_early.push(early.durable(sharing(path)).await);
-                of_late.push(late.durable(sharing(path)).await);
-            }
-
-            scene.fail([&early, &late]).await;
-            let early = scene.again(&early).await;
-            for open in of_early {
-                let open = early.reclaim(&open).await.unwrap();
-                match open.path() {
-                    "copied" => open.copy_chunk(&open, 4, 0, 3).await.unwrap(),
-                    "zeroed" => open.set_zero_data(0, 3).await.unwrap(),
-                    "written" => open.write(0, NEW).await.map(drop).unwrap(),
-                    "truncated" => open.set_end_of_file(3).await.unwrap(),
-                    _ => {}
-                }
-            }
-
-            let late = scene.again(&late).await;
-            late.reclaim(&of_late.pop().unwrap()).await.unwrap();
-            assert_all_refused(&scene, &late, &of_late).await;
+    let tools = samba();
+    if tools.release() <= (21, 0) {
+        runner::ignore("needs Samba newer than 4.21.0");
+    }
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &tools).await;
+        let (early, late) = (scene.client().await, scene.client().await);
+        let (mut of_early, mut of_late) = (Vec::new(), Vec::new());
+        for path in ["copied", "zeroed", "written", "truncated", "untouched"] {
+            early.write(path, OLD).await;
+            of_early.push(early.durable(sharing(path)).await);
+            of_late.push(late.durable(sharing(path)).await);
         }
+
+        scene.fail([&early, &late]).await;
+        let early = scene.again(&early).await;
+        for open in of_early {
+            let open = early.reclaim(&open).await.unwrap();
+            match open.path() {
+                "copied" => open.copy_chunk(&open, 4, 0, 3).await.unwrap(),
+                "zeroed" => open.set_zero_data(0, 3).await.unwrap(),
+                "written" => open.write(0, NEW).await.map(drop).unwrap(),
+                "truncated" => open.set_end_of_file(3).await.unwrap(),
+                _ => {}
+            }
+        }
+
+        let late = scene.again(&late).await;
+        late.reclaim(&of_late.pop().unwrap()).await.unwrap();
+        assert_all_refused(&scene, &late, &of_late).await;
     }
 }
 
@@ -159,7 +164,7 @@ fn truncate(file: &Path) {
     fs::write(file, "").unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Long)]
 async fn a_change_by_a_program_on_the_server_costs_the_handle() {
     let changes = [
         ("overwritten", overwrite as fn(&Path)),
@@ -167,34 +172,33 @@ async fn a_change_by_a_program_on_the_server_costs_the_handle() {
         ("appended", append),
         ("truncated", truncate),
     ];
-    for tools in SambaTools::all_there() {
-        for mode in [Mode::Plain, Mode::Strict] {
-            let mut scene = Scene::start(mode, &tools).await;
-            let client = scene.client().await;
-            let mut opens = Vec::new();
-            for (name, _) in changes {
-                opens.push(read_and_written(&client, name).await);
-            }
-            let untouched = read_and_written(&client, "untouched").await;
+    let tools = samba();
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &tools).await;
+        let client = scene.client().await;
+        let mut opens = Vec::new();
+        for (name, _) in changes {
+            opens.push(read_and_written(&client, name).await);
+        }
+        let untouched = read_and_written(&client, "untouched").await;
 
-            scene.fail([&client]).await;
-            let client = scene.again(&client).await;
-            for ((_, change), opens) in changes.iter().zip(&opens) {
-                opens.iter().for_each(|open| change(&scene.path(open.path())));
-            }
+        scene.fail([&client]).await;
+        let client = scene.again(&client).await;
+        for ((_, change), opens) in changes.iter().zip(&opens) {
+            opens.iter().for_each(|open| change(&scene.path(open.path())));
+        }
 
-            assert_all_refused(&scene, &client, opens.as_flattened()).await;
-            for open in untouched {
-                client.reclaim(&open).await.unwrap();
-            }
+        assert_all_refused(&scene, &client, opens.as_flattened()).await;
+        for open in untouched {
+            client.reclaim(&open).await.unwrap();
         }
     }
 }
 
 /// The survivor gets an older snapshot of the storage, in which each file has the same inode and size.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ext4)]
 async fn a_file_that_has_gone_back_to_an_older_state_costs_the_handle() {
-    let (Some(tools), Some(ext4)) = (samba_or_skip(), FileSystem::Ext4.or_skip()) else { return };
+    let (tools, ext4) = (samba(), FileSystem::Ext4);
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start_with(mode, &tools, |options| options.with_volume(SHARE, ext4)).await;
         let client = scene.client().await;
@@ -221,9 +225,9 @@ async fn a_file_that_has_gone_back_to_an_older_state_costs_the_handle() {
 
 /// Two failovers in a row, with writes before each. Samba 4.17 sets the write time two seconds after the
 /// first write of an open, and the first power cut comes later than that.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Xfs)]
 async fn access_times_block_counts_and_the_clients_own_writes_cost_no_handle() {
-    let (Some(tools), Some(xfs)) = (samba_or_skip(), FileSystem::Xfs.or_skip()) else { return };
+    let (tools, xfs) = (samba(), FileSystem::Xfs);
     let mut scene = Scene::start_with(Mode::Strict, &tools, |options| options.with_volume(SHARE, xfs)).await;
     let mut client = scene.client().await;
     let request = CreateRequest::durable_v2_with_lease("same lease");
@@ -253,9 +257,9 @@ async fn access_times_block_counts_and_the_clients_own_writes_cost_no_handle() {
 }
 
 /// The control.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Xfs)]
 async fn without_holdfast_a_new_access_time_costs_the_handle() {
-    let (Some(tools), Some(xfs)) = (samba_or_skip(), FileSystem::Xfs.or_skip()) else { return };
+    let (tools, xfs) = (samba(), FileSystem::Xfs);
     let mut scene = Scene::start_with(Mode::Plain, &tools, |options| options.with_volume(SHARE, xfs)).await;
     let client = scene.client().await;
     client.write("file", OLD).await;

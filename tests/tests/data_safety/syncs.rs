@@ -2,18 +2,16 @@
 
 use std::{fs, os::unix::fs::MetadataExt, time::Duration};
 
-use harness::{
-    cluster::ClusterOptions,
-    preload::Preload,
-    samba::{SHARE, samba_or_skip},
-    volume::FileSystem,
+use harness::{cluster::ClusterOptions, preload::Preload, samba::SHARE, volume::FileSystem};
+
+use crate::{
+    data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, eventually, reading, set_mode},
+    samba,
 };
 
-use crate::scene::{LONG_AGO, Mode, NEW, OLD, Scene, eventually, reading, set_mode};
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ext4)]
 async fn a_sync_that_fails_is_an_error_for_the_client() {
-    let (Some(tools), Some(ext4)) = (samba_or_skip(), FileSystem::Ext4.or_skip()) else { return };
+    let (tools, ext4) = (samba(), FileSystem::Ext4);
     // A file system gives up after its first error, so each request has its own.
     let requests = ["write", "extend", "rename"];
     for mode in [Mode::Plain, Mode::Strict] {
@@ -41,9 +39,9 @@ async fn a_sync_that_fails_is_an_error_for_the_client() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ext4)]
 async fn an_open_that_only_reads_causes_no_sync() {
-    let (Some(tools), Some(ext4)) = (samba_or_skip(), FileSystem::Ext4.or_skip()) else { return };
+    let (tools, ext4) = (samba(), FileSystem::Ext4);
     for mode in [Mode::Plain, Mode::Strict, Mode::Relaxed] {
         let scene = Scene::start_with(mode, &tools, |options| options.with_volume(SHARE, ext4)).await;
         let (client, volume) = (scene.client().await, scene.cluster.volume(SHARE));
@@ -82,10 +80,10 @@ fn slow_syncs(delay: Duration) -> Preload {
 
 /// ext4 and XFS commit the directory of a file with the file, so no power cut here shows a missing sync of a
 /// directory. The audit log of the share does.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, VfsModules, Long)]
 async fn syncs_of_files_and_directories_go_through_the_modules_of_the_share() {
     const WRITES: usize = 32;
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let slow = slow_syncs(Duration::from_millis(200));
     let scene = Scene::start_with(Mode::Strict, &tools, |mut options| {
         options.smbd.log_level = 1;
@@ -121,9 +119,9 @@ async fn syncs_of_files_and_directories_go_through_the_modules_of_the_share() {
 }
 
 /// Samba panics if a tree connect ends while one of its files has an operation in progress.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_client_can_leave_its_share_during_a_sync_in_the_background() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let slow = slow_syncs(Duration::from_secs(3));
     let scene = Scene::start_with(Mode::Relaxed, &tools, |mut options| {
         options.smbd.env.push(slow.variable());
@@ -140,9 +138,9 @@ async fn a_client_can_leave_its_share_during_a_sync_in_the_background() {
 }
 
 /// This module of Samba ends its syncs only in the main loop.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, VfsModules, Ext4)]
 async fn changes_are_synced_in_a_share_with_io_uring() {
-    let (Some(tools), Some(ext4)) = (samba_or_skip(), FileSystem::Ext4.or_skip()) else { return };
+    let (tools, ext4) = (samba(), FileSystem::Ext4);
     let with_io_uring = |options: ClusterOptions| {
         options.with_volume(SHARE, ext4).with_share_option("vfs objects", "streams_xattr io_uring")
     };
@@ -160,9 +158,9 @@ async fn changes_are_synced_in_a_share_with_io_uring() {
 }
 
 /// macOS writes this stream for almost every file. Samba panics at a sync of it with these options.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, VfsModules, Long)]
 async fn finder_info_can_be_written_beside_a_durable_open() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let finder_info = [&b"AFP\0\0\0\x01\0"[..], &[0; 8], b"TEXTabcd", &[0; 36]].concat();
     let modules = ["fruit streams_xattr", "fruit streams_depot"];
     let scene = Scene::start_with(Mode::Strict, &tools, |mut options| {
@@ -199,9 +197,9 @@ const LATE_WRITE: &str = r#"
     ssize_t pwrite(int fd, const void *data, size_t len, long offset) __attribute__((alias("pwrite64")));"#;
 
 /// The write takes longer than one announcement reaches.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let late = Preload::compile(LATE_WRITE).unwrap();
     let mut scene = Scene::start_with(Mode::Strict, &tools, |mut options| {
         options.smbd.env.push(late.variable());
@@ -223,9 +221,9 @@ async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
 }
 
 /// Samba sets a sticky write time once more when it loses the client. No client is told of that.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_clean_open_with_a_sticky_write_time_stays_clean_while_it_is_disconnected() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let slow = slow_syncs(Duration::from_secs(2));
     let mut scene = Scene::start_with(Mode::Relaxed, &tools, |mut options| {
         options.smbd.env.push(slow.variable());

@@ -2,44 +2,40 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use harness::samba::SambaTools;
+use crate::{
+    data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene},
+    samba,
+};
 
-use crate::scene::{LONG_AGO, Mode, NEW, OLD, Scene};
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Long)]
 async fn a_write_time_that_the_client_has_set_survives_with_its_handle() {
-    for tools in SambaTools::all_there() {
-        for mode in [Mode::Plain, Mode::Strict] {
-            let mut scene = Scene::start(mode, &tools).await;
-            let client = scene.client().await;
-            let mut opens = Vec::new();
-            for (path, writes_before, writes_after) in
-                [("written before", true, false), ("written after", false, true), ("both", true, true)]
-            {
-                let open = client.open(path).await;
-                open.set_last_write_time(LONG_AGO).await.unwrap();
-                if writes_before {
-                    open.write(0, OLD).await.unwrap();
-                }
-                opens.push((open, writes_after));
+    let tools = samba();
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &tools).await;
+        let client = scene.client().await;
+        let mut opens = Vec::new();
+        for (path, writes_before, writes_after) in
+            [("written before", true, false), ("written after", false, true), ("both", true, true)]
+        {
+            let open = client.open(path).await;
+            open.set_last_write_time(LONG_AGO).await.unwrap();
+            if writes_before {
+                open.write(0, OLD).await.unwrap();
             }
+            opens.push((open, writes_after));
+        }
 
-            scene.fail([&client]).await;
+        scene.fail([&client]).await;
 
-            let client = scene.again(&client).await;
-            for (open, writes_after) in opens {
-                let case = format!("{mode:?}, {:?}, {}", tools.release(), open.path());
-                let open = client.reclaim(&open).await.expect(&case);
-                if writes_after {
-                    open.write(0, NEW).await.unwrap();
-                }
-                open.close().await.unwrap();
-                assert_eq!(
-                    scene.path(open.path()).metadata().unwrap().mtime(),
-                    i64::from(LONG_AGO),
-                    "{case}"
-                );
+        let client = scene.again(&client).await;
+        for (open, writes_after) in opens {
+            let case = format!("{mode:?}, {:?}, {}", tools.release(), open.path());
+            let open = client.reclaim(&open).await.expect(&case);
+            if writes_after {
+                open.write(0, NEW).await.unwrap();
             }
+            open.close().await.unwrap();
+            assert_eq!(scene.path(open.path()).metadata().unwrap().mtime(), i64::from(LONG_AGO), "{case}");
         }
     }
 }

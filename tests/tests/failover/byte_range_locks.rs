@@ -5,12 +5,11 @@ use std::{fs, ops::Range};
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::samba_or_skip,
     smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened},
     workload::reclaim,
 };
 
-use crate::{PROGRAM, cluster};
+use crate::{PROGRAM, failover::cluster, samba};
 
 /// More than fit into the description of an open.
 const LOCKS: u64 = 1000;
@@ -35,9 +34,9 @@ fn log_len(cluster: &Cluster, node: usize) -> u64 {
 
 /// A lock takes no more of the log when the file has many. Otherwise one client could fill the disks of all
 /// nodes.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn thousands_of_locks_survive_the_death_of_their_node() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let request = CreateRequest::new("database").with_lease(Lease::request(LeaseState::READ_WRITE_HANDLE));
@@ -68,9 +67,9 @@ async fn thousands_of_locks_survive_the_death_of_their_node() {
 
 /// If an open has more locks than the cluster allows, it is no longer durable. Its client can continue to use
 /// it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_open_with_too_many_locks_goes_on_and_is_not_durable_any_more() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut options = ClusterOptions::with_samba(PROGRAM, tools).patient();
     options.limits.push(("locks_max", 20));
     let cluster = Cluster::start(options).await.unwrap();

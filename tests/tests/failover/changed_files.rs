@@ -24,7 +24,7 @@ use harness::{
 use rustix::fs::{XattrFlags, setxattr};
 use statedb::ClusterVersion;
 
-use crate::{PROGRAM, cluster};
+use crate::{PROGRAM, failover::cluster, samba};
 
 /// Much longer than smbd takes for a CREATE without a break, and much less than the 35 s that it waits for
 /// one.
@@ -156,59 +156,58 @@ async fn assert_no_contradiction(cluster: &Cluster, node: usize) {
     assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Long)]
 async fn an_open_survives_what_usually_happens_to_its_file() {
-    for tools in SambaTools::all_there() {
-        let options = ClusterOptions::with_samba(PROGRAM, tools).patient();
-        let mut cluster = Cluster::start(options).await.unwrap();
-        let directory = cluster.site().share_dir();
-        let client = Client::new(cluster.credentials());
-        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-        let mut cases = usual_cases(&directory);
-        cases.extend(linux_cases(&directory));
-        let opens = open_all(&share, &cases).await;
-        let deleted = open_and_delete(&share).await;
-        close_beside_another_of_its_lease(&share).await;
-        let made_elsewhere = open_files_of_another_program(&share, &directory).await;
-        let renamed = share.create(CreateRequest::durable_v2_with_lease("before")).await.unwrap();
-        assert_no_contradiction(&cluster, 0).await;
+    let tools = samba();
+    let options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let directory = cluster.site().share_dir();
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let mut cases = usual_cases(&directory);
+    cases.extend(linux_cases(&directory));
+    let opens = open_all(&share, &cases).await;
+    let deleted = open_and_delete(&share).await;
+    close_beside_another_of_its_lease(&share).await;
+    let made_elsewhere = open_files_of_another_program(&share, &directory).await;
+    let renamed = share.create(CreateRequest::durable_v2_with_lease("before")).await.unwrap();
+    assert_no_contradiction(&cluster, 0).await;
 
-        let by_name = |path: &str| CreateRequest { path: path.to_owned(), ..renamed.reconnect_request() };
-        let (by_old_name, by_new_name) = (by_name("before"), by_name("after"));
-        // As if the node died between the rename and the store of the new name. smbd announces its renames,
-        // for which the write stands.
-        fs::rename(directory.join("before"), directory.join("after")).unwrap();
-        renamed.write(0, b"renamed").await.unwrap();
-        cluster.kill(0).unwrap();
+    let by_name = |path: &str| CreateRequest { path: path.to_owned(), ..renamed.reconnect_request() };
+    let (by_old_name, by_new_name) = (by_name("before"), by_name("after"));
+    // As if the node died between the rename and the store of the new name. smbd announces its renames,
+    // for which the write stands.
+    fs::rename(directory.join("before"), directory.join("after")).unwrap();
+    renamed.write(0, b"renamed").await.unwrap();
+    cluster.kill(0).unwrap();
 
-        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-        reclaim_all(&share, &cases, opens).await;
-        assert_only_others_deletions_are_survived(&share, deleted, &directory).await;
-        // With a lease, smbd refuses the old name and keeps the open.
-        let refusal = share.create(by_old_name).await.unwrap_err();
-        assert_eq!(refusal.status(), Some(NtStatus::INVALID_PARAMETER), "{refusal}");
-        let renamed = share.create(by_new_name).await.unwrap();
-        assert_eq!(renamed.read(0, 7).await.unwrap(), b"renamed");
-        let mut reclaimed = Vec::new();
-        for open in made_elsewhere {
-            reclaimed.push(reclaim(&share, &open).await.unwrap());
-        }
-        assert_no_contradiction(&cluster, 1).await;
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    reclaim_all(&share, &cases, opens).await;
+    assert_only_others_deletions_are_survived(&share, deleted, &directory).await;
+    // With a lease, smbd refuses the old name and keeps the open.
+    let refusal = share.create(by_old_name).await.unwrap_err();
+    assert_eq!(refusal.status(), Some(NtStatus::INVALID_PARAMETER), "{refusal}");
+    let renamed = share.create(by_new_name).await.unwrap();
+    assert_eq!(renamed.read(0, 7).await.unwrap(), b"renamed");
+    let mut reclaimed = Vec::new();
+    for open in made_elsewhere {
+        reclaimed.push(reclaim(&share, &open).await.unwrap());
+    }
+    assert_no_contradiction(&cluster, 1).await;
 
-        cluster.start_node(0).await.unwrap();
-        cluster.kill(1).unwrap();
-        let (_session, share) = cluster.connect(&client, 2).await.unwrap();
-        for open in reclaimed {
-            reclaim(&share, &open).await.unwrap();
-        }
+    cluster.start_node(0).await.unwrap();
+    cluster.kill(1).unwrap();
+    let (_session, share) = cluster.connect(&client, 2).await.unwrap();
+    for open in reclaimed {
+        reclaim(&share, &open).await.unwrap();
     }
 }
 
 /// The same if an operator drains the node. `smbd` itself would refuse most of these reclaims: it compares
 /// the metadata of the file with those at the disconnection.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_open_survives_what_happens_to_its_file_during_a_drain() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -235,20 +234,19 @@ async fn open_files_of_another_program(share: &Tree, directory: &Path) -> [Opene
     [written, read]
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, VfsModules, Long)]
 async fn an_open_survives_if_its_file_has_another_name_or_other_attributes_on_the_disk() {
-    for tools in SambaTools::all_there() {
-        let options = ClusterOptions::with_samba(PROGRAM, tools).patient();
-        let options = ClusterOptions { smbd: unusual_options(), ..options };
-        let mut cluster = Cluster::start(options).await.unwrap();
-        let cases = unusual_cases(&cluster.site().share_dir());
-        let client = Client::new(cluster.credentials());
-        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-        let opens = open_all(&share, &cases).await;
-        cluster.kill(0).unwrap();
-        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-        reclaim_all(&share, &cases, opens).await;
-    }
+    let tools = samba();
+    let options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let options = ClusterOptions { smbd: unusual_options(), ..options };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let cases = unusual_cases(&cluster.site().share_dir());
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let opens = open_all(&share, &cases).await;
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    reclaim_all(&share, &cases, opens).await;
 }
 
 async fn enter(client: &Client, smbd: &Smbd) -> (Session, Tree) {
@@ -266,26 +264,25 @@ async fn alone(tools: SambaTools, options: SmbdOptions) -> (SambaSite, Smbd) {
 }
 
 /// The control: Samba alone, after the loss of the connection.
-#[tokio::test]
+#[test(EverySamba, VfsModules, Long)]
 async fn without_holdfast_such_opens_survive_the_loss_of_their_connection() {
-    for tools in SambaTools::all_there() {
-        let (site, smbd) = alone(tools, unusual_options()).await;
-        let directory = site.share_dir();
-        let client = Client::new(site.credentials());
-        let (session, share) = enter(&client, &smbd).await;
-        let mut cases = unusual_cases(&directory);
-        cases.extend(usual_cases(&directory).into_iter().map(|case| Case { meanwhile: nothing, ..case }));
-        let opens = open_all(&share, &cases).await;
-        let of_linux = open_all(&share, &linux_cases(&directory)).await;
-        let deleted = open_and_delete(&share).await;
-        smbd.lose_client(&session).await.unwrap();
+    let tools = samba();
+    let (site, smbd) = alone(tools, unusual_options()).await;
+    let directory = site.share_dir();
+    let client = Client::new(site.credentials());
+    let (session, share) = enter(&client, &smbd).await;
+    let mut cases = unusual_cases(&directory);
+    cases.extend(usual_cases(&directory).into_iter().map(|case| Case { meanwhile: nothing, ..case }));
+    let opens = open_all(&share, &cases).await;
+    let of_linux = open_all(&share, &linux_cases(&directory)).await;
+    let deleted = open_and_delete(&share).await;
+    smbd.lose_client(&session).await.unwrap();
 
-        let (_session, share) = enter(&client, &smbd).await;
-        reclaim_all(&share, &cases, opens).await;
-        assert_only_others_deletions_are_survived(&share, deleted, &directory).await;
-        for open in of_linux {
-            assert_refused(&share, &open).await;
-        }
+    let (_session, share) = enter(&client, &smbd).await;
+    reclaim_all(&share, &cases, opens).await;
+    assert_only_others_deletions_are_survived(&share, deleted, &directory).await;
+    for open in of_linux {
+        assert_refused(&share, &open).await;
     }
 }
 
@@ -357,58 +354,54 @@ async fn close_beside_another_of_its_lease(share: &Tree) {
 
 /// smbd before 4.19.9 leaves a share-mode entry of a refused reclaim behind, for which every later CREATE
 /// waits.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Long)]
 async fn a_file_can_be_opened_after_a_refused_reclaim() {
-    for tools in SambaTools::all_there() {
-        let options = ClusterOptions::with_samba(PROGRAM, tools).patient();
-        let mut cluster = Cluster::start(options).await.unwrap();
-        let open =
-            open_after_a_refusal(&cluster.site(), cluster.smbd(0)).await.expect("the CREATE has to wait");
-        assert!(open.is_durable(), "something is left of the open that was refused: {open:?}");
+    let tools = samba();
+    let options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let open = open_after_a_refusal(&cluster.site(), cluster.smbd(0)).await.expect("the CREATE has to wait");
+    assert!(open.is_durable(), "something is left of the open that was refused: {open:?}");
 
-        let directory = cluster.site().share_dir();
-        let client = Client::new(cluster.credentials());
-        let (session, share) = cluster.connect(&client, 0).await.unwrap();
-        let backed_up_file = share.create(CreateRequest::durable_v2_with_lease("backed up")).await.unwrap();
-        cluster.smbd(0).lose_client(&session).await.unwrap();
-        backed_up(&directory.join("backed up"));
-        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-        reclaim(&share, &backed_up_file).await.unwrap();
+    let directory = cluster.site().share_dir();
+    let client = Client::new(cluster.credentials());
+    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let backed_up_file = share.create(CreateRequest::durable_v2_with_lease("backed up")).await.unwrap();
+    cluster.smbd(0).lose_client(&session).await.unwrap();
+    backed_up(&directory.join("backed up"));
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    reclaim(&share, &backed_up_file).await.unwrap();
 
-        let replaced = share.create(CreateRequest::durable_v2_with_lease("replaced")).await.unwrap();
-        cluster.kill(0).unwrap();
-        // The open has announced changes for 250 ms.
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-        // The new file often gets the inode of the old one.
-        fs::remove_file(directory.join("replaced")).unwrap();
-        fs::write(directory.join("replaced"), "").unwrap();
-        fs::set_permissions(directory.join("replaced"), Permissions::from_mode(0o666)).unwrap();
-        assert_refused(&share, &replaced).await;
-        let other = Client::new(cluster.credentials());
-        let (_session, share) = cluster.connect(&other, 1).await.unwrap();
-        let opened = share.create(CreateRequest::durable_v2_with_batch("replaced"));
-        let open =
-            tokio::time::timeout(CREATE_TIMEOUT, opened).await.expect("the CREATE has to wait").unwrap();
-        assert!(open.is_durable(), "something is left of the open that was refused: {open:?}");
-    }
+    let replaced = share.create(CreateRequest::durable_v2_with_lease("replaced")).await.unwrap();
+    cluster.kill(0).unwrap();
+    // The open has announced changes for 250 ms.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    // The new file often gets the inode of the old one.
+    fs::remove_file(directory.join("replaced")).unwrap();
+    fs::write(directory.join("replaced"), "").unwrap();
+    fs::set_permissions(directory.join("replaced"), Permissions::from_mode(0o666)).unwrap();
+    assert_refused(&share, &replaced).await;
+    let other = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&other, 1).await.unwrap();
+    let opened = share.create(CreateRequest::durable_v2_with_batch("replaced"));
+    let open = tokio::time::timeout(CREATE_TIMEOUT, opened).await.expect("the CREATE has to wait").unwrap();
+    assert!(open.is_durable(), "something is left of the open that was refused: {open:?}");
 }
 
 /// The control: Samba without Holdfast.
-#[tokio::test]
+#[test(EverySamba, Long)]
 async fn without_holdfast_a_refused_reclaim_locks_the_file_before_samba_4_19_9() {
-    for tools in SambaTools::all_there() {
-        let has_bug = tools.release() < (19, 9);
-        let (site, smbd) = alone(tools, SmbdOptions::default()).await;
-        assert_eq!(open_after_a_refusal(&site, &smbd).await.is_none(), has_bug);
-    }
+    let tools = samba();
+    let has_bug = tools.release() < (19, 9);
+    let (site, smbd) = alone(tools, SmbdOptions::default()).await;
+    assert_eq!(open_after_a_refusal(&site, &smbd).await.is_none(), has_bug);
 }
 
 /// Renames files on the disk, as `smbd` does before it updates its records, and kills the client's process or
 /// its node. The client reclaims its opens by the new names, and never gets another file.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_open_survives_a_death_in_the_middle_of_a_rename() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let directory = cluster.site().share_dir();
     fs::create_dir(directory.join("folder")).unwrap();
     let owner = Client::new(cluster.credentials());

@@ -4,35 +4,34 @@ use std::time::Duration;
 
 use harness::{
     cluster::{Cluster, ClusterOptions, Disks},
-    samba::samba_or_skip,
     smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement},
     uncommitted_closes,
 };
 use tokio::time::sleep;
 
-use crate::PROGRAM;
+use crate::{PROGRAM, samba};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_close_that_was_never_committed_leaves_nothing_behind() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools).with_time_for_sidecars();
     uncommitted_closes::check(Cluster::start(options).await.unwrap()).await;
 }
 
 /// A cluster in which each commit waits for slow disks. `None` without Samba.
-async fn cluster_on_slow_disks() -> Option<Cluster> {
+async fn cluster_on_slow_disks() -> Cluster {
     let disks = Disks::awaited(Duration::from_millis(100));
-    let options = ClusterOptions::with_samba(PROGRAM, samba_or_skip()?).patient();
-    Some(Cluster::start(ClusterOptions { disks, ..options }).await.unwrap())
+    let options = ClusterOptions::with_samba(PROGRAM, samba()).patient();
+    Cluster::start(ClusterOptions { disks, ..options }).await.unwrap()
 }
 
 /// Each answer of the sidecar costs the client time, so no SMB request may need more than one.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn smbd_asks_once_for_each_request_of_a_client() {
     const ROUNDS: u32 = 10;
     const REQUESTS: u32 = 4;
 
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap();
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     // With the first request, smbd stores the tree connect again.
@@ -62,9 +61,9 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
 
 /// The share moves to the next client's node although the CLOSE is not committed yet when the last tree
 /// connect ends.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_share_is_released_after_its_last_close() {
-    let Some(cluster) = cluster_on_slow_disks().await else { return };
+    let cluster = cluster_on_slow_disks().await;
     for node in [0, 1] {
         let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), node).await.unwrap();
         let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -74,9 +73,9 @@ async fn a_share_is_released_after_its_last_close() {
 }
 
 /// A client opens a file again with the same lease key while the commit of its CLOSE waits for the disks.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_client_can_open_a_file_again_before_its_close_is_committed() {
-    let Some(cluster) = cluster_on_slow_disks().await else { return };
+    let cluster = cluster_on_slow_disks().await;
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let lease = Lease::request(LeaseState::READ_HANDLE);
     for state in [LeaseState::READ_HANDLE, LeaseState::READ_WRITE_HANDLE, LeaseState::READ_HANDLE] {

@@ -10,16 +10,13 @@ use std::{
 
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
-    samba::{SHARE, SambaTools, SmbdOptions, samba_or_skip},
+    samba::{SHARE, SambaTools, SmbdOptions},
     smb_client::{Client, CreateRequest},
     workload::reclaim,
 };
-use nix::{
-    sched::{CloneFlags, unshare},
-    unistd::Uid,
-};
+use nix::sched::{CloneFlags, unshare};
 
-use super::PROGRAM;
+use crate::{PROGRAM, samba};
 
 /// Clients follow a referral to this port only.
 const SMB_PORT: u16 = 445;
@@ -97,13 +94,9 @@ impl Site {
     }
 }
 
-#[test]
+#[test(Samba, Smbclient, Networks)]
 fn smbclient_follows_the_links_to_the_serving_node_through_a_failover_and_back() {
-    let Some(samba) = samba_or_skip() else { return };
-    if !Uid::effective().is_root() {
-        eprintln!("skipped: only root can use port {SMB_PORT}");
-        return;
-    }
+    let samba = samba();
     // This thread, and everything that it starts, gets a network of its own, in which the port is free.
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
     assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());

@@ -22,7 +22,7 @@ use serde_json::Value;
 use statedb::ClusterVersion;
 use tokio::time;
 
-use crate::reclaim::fill_and_lose;
+use crate::failover::reclaim::fill_and_lose;
 
 /// Time limit for hooks, which are repeated after 10 s if they fail.
 const HOOKS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,10 +41,10 @@ fn document(output: &Output) -> Value {
 }
 
 /// Three nodes whose cluster can drain nodes.
-async fn cluster() -> Option<Cluster> {
-    let mut cluster = crate::cluster().await?;
+async fn cluster() -> Cluster {
+    let mut cluster = crate::failover::cluster().await;
     cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
-    Some(cluster)
+    cluster
 }
 
 /// Drains `from` while clients open, lock and write files there, and lets them reclaim everything at `to`.
@@ -117,13 +117,13 @@ async fn hooks_have_run(cluster: &Cluster, node: usize, events: &[&str]) {
     assert!(ran.is_ok(), "not {events:?}, but {:?}", hooks_of(cluster, node));
 }
 
-/// The control is in [`crate::reclaim`]: without Holdfast, another node knows none of these opens.
+/// The control is in [`crate::failover::reclaim`]: without Holdfast, another node knows none of these opens.
 ///
 /// Clients open, lock and write files on a node until it is drained, and reclaim all of them at another node.
 /// The same works while the leader dies, and while the drained node dies.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn no_handle_is_lost_when_a_node_is_drained() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let (one, other, third) = (0, 1, 2);
 
     for node in [one, other] {
@@ -167,9 +167,9 @@ async fn no_handle_is_lost_when_a_node_is_drained() {
 
 /// A user has a file open whose handle would be lost. The command refuses the drain, or waits until the file
 /// is closed. Then the storage cannot leave the node, so the node serves its clients again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails() {
-    let Some(cluster) = cluster().await else { return };
+    let cluster = cluster().await;
     install_hook(&cluster, 0, "released");
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -204,9 +204,9 @@ async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails
 
 /// A hook fails for a drain that is over, while the node is drained again. The second drain goes on, and the
 /// hook hears of the end of both. If it fails then, it hears of it again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn the_late_failure_of_a_hook_does_not_end_the_next_drain() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     // The first `draining` waits for the end of this test's next step, and fails.
     let script = "if test $1 = draining -a ! -e $0.began; then\n\
                   touch $0.began; while test ! -e $0.goes-on; do sleep 0.1; done; false\nfi\n\
@@ -239,9 +239,9 @@ async fn the_late_failure_of_a_hook_does_not_end_the_next_drain() {
 
 /// A node without a running `smbd` is drained: the command waits until its hooks have released the storage.
 /// The next drain ends when no node is left that could serve the clients, and they stay.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_drain_waits_for_its_hooks_and_ends_if_the_clients_can_go_nowhere() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let script = "if test $1 = released; then sleep 1; touch $0.has-released; fi\n\
                   test ! -e $0.waits || while test ! -e $0.goes-on; do sleep 0.1; done";
     let hook = install_script(&cluster, 0, script);
@@ -268,9 +268,9 @@ async fn a_drain_waits_for_its_hooks_and_ends_if_the_clients_can_go_nowhere() {
 }
 
 /// Only `smbd` ends, and the machine lives on. Another node may need its storage.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn the_storage_leaves_a_node_whose_smbd_has_ended() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     install_script(&cluster, 0, "");
     let take_over = format!("takeover {SHARE}");
     let client = Client::new(cluster.credentials());
@@ -284,9 +284,9 @@ async fn the_storage_leaves_a_node_whose_smbd_has_ended() {
 
 /// Two clients wait for the share of a drained node, each at another node. One of them gets it. The other one
 /// is told to go elsewhere, and does not wait for as long as for a node that may still die.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_client_does_not_wait_at_a_node_that_has_not_got_the_share() {
-    let Some(cluster) = cluster().await else { return };
+    let cluster = cluster().await;
     install_script(&cluster, 0, "test $1 != draining || sleep 1");
     let (_session, _share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     cluster.drain(0).await.unwrap();
@@ -303,9 +303,9 @@ async fn a_client_does_not_wait_at_a_node_that_has_not_got_the_share() {
 
 /// A client moves to another node and releases a lock there. The first node has the handle again later, and
 /// must not report the lock that it knew before.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_node_that_gets_a_handle_back_knows_what_has_changed_elsewhere() {
-    let Some(cluster) = cluster().await else { return };
+    let cluster = cluster().await;
     let client = Client::new(cluster.credentials());
     let (mut session, share) = cluster.connect(&client, 0).await.unwrap();
     let mut open = share.create(CreateRequest::durable_v2_with_batch("file")).await.unwrap();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
-    samba::{SambaTools, samba_or_skip},
+    samba::SambaTools,
     smb_client::{Client, CreateRequest},
     storage::Storage,
 };
@@ -14,8 +14,7 @@ use nix::{
 };
 use tokio::time;
 
-/// A program that can run as `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::{PROGRAM, samba};
 
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,17 +31,17 @@ async fn cluster(tools: SambaTools) -> Cluster {
     Cluster::start(options).await.unwrap()
 }
 
-fn storage(cluster: &Cluster) -> Option<Storage> {
-    Storage::mount_or_skip(&cluster.site().dir_of_share_apart(SHARE_THAT_HANGS)).unwrap()
+fn storage(cluster: &Cluster) -> Storage {
+    Storage::mount(&cluster.site().dir_of_share_apart(SHARE_THAT_HANGS)).unwrap()
 }
 
 /// The service lease is extended all the time, so `smbd` must not be fenced. It answers when the storage
 /// works again, as it does without Holdfast.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ext4)]
 async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_it_goes_on() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let cluster = cluster(tools).await;
-    let Some(mut storage) = storage(&cluster) else { return };
+    let mut storage = storage(&cluster);
     let client = Client::new(cluster.credentials());
     let session = client.connect(cluster.smb_address(0)).await.unwrap();
     let share = session.tree_connect(&cluster.smbd(0).share_called(SHARE_THAT_HANGS)).await.unwrap();
@@ -62,11 +61,11 @@ async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_i
 
 /// A process that hangs in the kernel does not end, not even by SIGKILL. The service is declared down when
 /// its lease has ended.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ext4)]
 async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools).await;
-    let Some(mut storage) = storage(&cluster) else { return };
+    let mut storage = storage(&cluster);
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -98,9 +97,9 @@ async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
 
 /// If anything is missing, no client is served without protection. The shim prevents it if it can, otherwise
 /// the sidecar does.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_smbd_that_cannot_be_protected_serves_no_client() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools).await;
     let client = Client::new(cluster.credentials());
     // Other warnings may concern slow disks.

@@ -10,14 +10,12 @@ use std::{
 use futures::future::join_all;
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::samba_or_skip,
     smb_client::{Client, CreateRequest, NtStatus, Session, SmbError, Tree},
     storage::{Mounted, Storage},
     workload::reclaim,
 };
 
-/// The program that can be `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::{PROGRAM, samba};
 
 /// Much longer than any step takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,8 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const WAYS: [(&str, &str); 5] =
     [("above", r"data\"), ("linked", ""), ("again", ""), ("users", r"x\data\"), ("wide", r"link\")];
 
-async fn cluster() -> Option<Cluster> {
-    let mut options = ClusterOptions::with_samba(PROGRAM, samba_or_skip()?).patient();
+async fn cluster() -> Cluster {
+    let mut options = ClusterOptions::with_samba(PROGRAM, samba()).patient();
     let needed = [("kernel share modes", "no"), ("posix locking", "no"), ("smb1 unix extensions", "no")];
     options.smbd.global_options = needed.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     let cluster = Cluster::start(options).await.unwrap();
@@ -56,7 +54,7 @@ async fn cluster() -> Option<Cluster> {
         let wide = share("wide", "wide") + "wide links = yes\n";
         cluster.smbd(node).configure(&(shares + &users + &wide)).unwrap();
     }
-    Some(cluster)
+    cluster
 }
 
 /// Connects to a share, as soon as `smbd` knows it.
@@ -76,12 +74,12 @@ async fn enter(cluster: &Cluster, session: &Session, node: usize, share: &str) -
 
 /// Immediately after the death, other clients change the files through other shares and disconnect. The first
 /// client must not use its cache after that.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Mounts)]
 async fn an_early_client_of_another_share_purges_the_orphan() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let files = cluster.site().dir().join("files");
-    let bound = Mounted::twice_or_skip(&files.join("x/data"), &files.join("mounted"));
-    let ways: Vec<_> = WAYS.into_iter().chain(bound.iter().map(|_| ("mounted", ""))).collect();
+    let _bound = Mounted::twice(&files.join("x/data"), &files.join("mounted")).unwrap();
+    let ways: Vec<_> = WAYS.into_iter().chain([("mounted", "")]).collect();
     let owner = Client::new(cluster.credentials());
     let session = owner.connect(cluster.smb_address(0)).await.unwrap();
     let data = enter(&cluster, &session, 0, "data").await.unwrap();
@@ -114,9 +112,9 @@ async fn an_early_client_of_another_share_purges_the_orphan() {
 }
 
 /// Shares with the same files are served by one node. Any other share may be served by another.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn shares_with_the_same_files_have_one_serving_node() {
-    let Some(cluster) = cluster().await else { return };
+    let cluster = cluster().await;
     let sessions = [0, 1].map(async |node| {
         Client::new(cluster.credentials()).connect(cluster.smb_address(node)).await.unwrap()
     });
@@ -152,12 +150,11 @@ async fn shares_with_the_same_files_have_one_serving_node() {
 /// A node on which the storage has another device number cannot protect an orphan's file. So the orphan is
 /// closed before any client connects to the share there, and cannot be reclaimed through another node. The
 /// control is a share whose storage has the same number everywhere.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ext4)]
 async fn a_node_with_another_device_number_closes_the_orphan() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let files = cluster.site().dir().join("files");
-    let storages = ["apart", "mounted"].map(|share| Storage::mount_or_skip(&files.join(share)).unwrap());
-    let [Some(mut changing), Some(_same)] = storages else { return };
+    let [mut changing, _same] = ["apart", "mounted"].map(|share| Storage::mount(&files.join(share)).unwrap());
     let owner = Client::new(cluster.credentials());
     let session = owner.connect(cluster.smb_address(0)).await.unwrap();
     let open = async |share| {

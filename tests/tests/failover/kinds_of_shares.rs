@@ -11,14 +11,14 @@ use std::{
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::{SambaSite, SambaTools, Smbd, SmbdOptions, samba_or_skip},
+    samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
     smb_client::{AccessMask, Client, CreateDisposition, CreateRequest, NtStatus, Opened, Session, Tree},
     storage::Mounted,
     workload::reclaim,
 };
-use nix::unistd::{Uid, User};
+use nix::unistd::User;
 
-use crate::PROGRAM;
+use crate::{PROGRAM, samba};
 
 /// Much longer than any step takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -79,25 +79,22 @@ fn add_shares(tools: &SambaTools, site: &SambaSite, smbd: &Smbd, usershares: &Pa
          include = {include}\ninclude = {files}/%U.conf\n"
     ))
     .unwrap();
-    if Uid::effective().is_root() {
-        let net = tools.program("net").unwrap();
-        let other = root.join("other").display().to_string();
-        let made = Command::new(&net)
-            .arg("-s")
-            .arg(smbd.config_file())
-            .args(["conf", "addshare", "registered", &other, "writeable=y", "guest_ok=n"])
-            .status();
-        assert!(made.unwrap().success());
-        fs::set_permissions(usershares, fs::Permissions::from_mode(0o1755)).unwrap();
-        let usershare = "path={}\ncomment=\nusershare_acl=S-1-1-0:F\nguest_ok=n\nsharename=usershare\n";
-        let usershare = format!("#VERSION 2\n{}", usershare.replace("{}", &other));
-        fs::write(usershares.join("usershare"), usershare).unwrap();
-    }
+    let net = tools.program("net").unwrap();
+    let other = root.join("other").display().to_string();
+    let made = Command::new(&net)
+        .arg("-s")
+        .arg(smbd.config_file())
+        .args(["conf", "addshare", "registered", &other, "writeable=y", "guest_ok=n"])
+        .status();
+    assert!(made.unwrap().success());
+    fs::set_permissions(usershares, fs::Permissions::from_mode(0o1755)).unwrap();
+    let usershare = "path={}\ncomment=\nusershare_acl=S-1-1-0:F\nguest_ok=n\nsharename=usershare\n";
+    let usershare = format!("#VERSION 2\n{}", usershare.replace("{}", &other));
+    fs::write(usershares.join("usershare"), usershare).unwrap();
 }
 
 fn shares() -> Vec<&'static str> {
-    let of_root = if Uid::effective().is_root() { &SHARES_OF_ROOT[..] } else { &[] };
-    SHARES.iter().chain(of_root).copied().collect()
+    SHARES.into_iter().chain(SHARES_OF_ROOT).collect()
 }
 
 /// Connects to a share, as soon as `smbd` knows it.
@@ -140,9 +137,9 @@ async fn reclaim_all(session: &Session, smbd: &Smbd, opens: &[Opened]) {
 
 /// The sidecar was started before any of the shares existed, and cannot read the paths of all of them in
 /// `smb.conf`.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Mounts)]
 async fn opens_in_shares_of_all_kinds_survive_the_death_of_their_node() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let usershares = tempfile::tempdir().unwrap();
     let mut cluster = ClusterOptions::with_samba(PROGRAM, tools.clone()).patient();
     cluster.smbd = options(usershares.path());
@@ -164,9 +161,9 @@ async fn opens_in_shares_of_all_kinds_survive_the_death_of_their_node() {
 }
 
 /// The control: a single smbd without Holdfast.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Mounts)]
 async fn opens_in_shares_of_all_kinds_survive_a_lost_connection_to_one_smbd() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let usershares = tempfile::tempdir().unwrap();
     let site = SambaSite::new(tools.clone()).unwrap();
     let mut smbd = site.smbd("alone", options(usershares.path())).unwrap();
@@ -213,9 +210,9 @@ fn reload(tools: &SambaTools, smbd: &Smbd) {
 /// A share without durable handles affects no other share, and does not prevent the start of a sidecar. The
 /// sidecar reports its name and the wrong option until it is corrected or removed. From then on, the share
 /// has durable handles.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Mounts)]
 async fn a_share_without_durable_handles_is_served_and_reported() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools.clone()).with_time_for_sidecars();
     let mut cluster = Cluster::start(options).await.unwrap();
     let site = cluster.site();
@@ -245,11 +242,8 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
     let mut opens =
         vec![("share", share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap())];
     let user = cluster.credentials().user;
-    // The test must not read the home directory of an ordinary user who runs it.
-    if Uid::effective().is_root() {
-        let home = enter(&session, cluster.smbd(0), &user).await;
-        opens.push((&user, open_at_home(&home, &user).await));
-    }
+    let home = enter(&session, cluster.smbd(0), &user).await;
+    opens.push((&user, open_at_home(&home, &user).await));
     // Other nodes may serve it at the same time.
     let elsewhere = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
     enter(&elsewhere, cluster.smbd(1), "wrong").await.disconnect().await.unwrap();

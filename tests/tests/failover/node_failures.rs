@@ -4,20 +4,19 @@ use std::time::Duration;
 
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
-    samba::samba_or_skip,
     smb_client::{Client, CreateRequest, NtStatus, Opened, Tree},
     workload::reclaim,
 };
 use proto::pb::ops::v1::{Failover, FailoverStep, FailoverStepKind, StatusResponse};
 
-use crate::{PROGRAM, cluster};
+use crate::{PROGRAM, failover::cluster, samba};
 
 /// How long a client's connection may last after its node's service lease has ended.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-async fn cluster_whose_sidecars_may_restart() -> Option<Cluster> {
-    let options = ClusterOptions::with_samba(PROGRAM, samba_or_skip()?).with_time_for_sidecars();
-    Some(Cluster::start(options).await.unwrap())
+async fn cluster_whose_sidecars_may_restart() -> Cluster {
+    let options = ClusterOptions::with_samba(PROGRAM, samba()).with_time_for_sidecars();
+    Cluster::start(options).await.unwrap()
 }
 
 async fn open(share: &Tree, path: &str) -> Opened {
@@ -31,9 +30,9 @@ fn another(cluster: &Cluster, not: &[usize]) -> usize {
     (0..cluster.len()).find(|node| !not.contains(node)).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba)]
 async fn the_owner_may_die_while_it_leads() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let owner = cluster.leader().await.unwrap();
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, owner).await.unwrap();
@@ -45,9 +44,9 @@ async fn the_owner_may_die_while_it_leads() {
     reclaim(&share, &open).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba)]
 async fn the_owner_may_die_while_it_follows() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let leader = cluster.leader().await.unwrap();
     let owner = another(&cluster, &[leader]);
     let client = Client::new(cluster.credentials());
@@ -78,9 +77,9 @@ async fn the_owner_may_die_while_it_follows() {
 
 /// While another node dies, the owner continues to grant opens, and these survive its own death. The nodes
 /// have certificates, as in production.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn the_owner_goes_on_when_the_leader_dies() {
-    let Some(samba) = samba_or_skip() else { return };
+    let samba = samba();
     let options = ClusterOptions::with_samba(PROGRAM, samba).patient().with_tls();
     let mut cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.leader().await.unwrap();
@@ -102,9 +101,9 @@ async fn the_owner_goes_on_when_the_leader_dies() {
 
 /// A sidecar that is killed and restarted continues to protect its `smbd`. Clients do not notice it, and
 /// nothing is lost when the node dies later.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_restarted_sidecar_takes_up_its_smbd() {
-    let Some(mut cluster) = cluster_whose_sidecars_may_restart().await else { return };
+    let mut cluster = cluster_whose_sidecars_may_restart().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let before = open(&share, "before").await;
@@ -126,11 +125,11 @@ async fn a_restarted_sidecar_takes_up_its_smbd() {
 
 /// A process dies while its sidecar is down, and another client writes to the file before the new sidecar has
 /// examined the databases. The dead process's client must not reclaim its cache.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_back() {
     /// With more opens, the new sidecar needs longer.
     const OTHERS: usize = 300;
-    let Some(mut cluster) = cluster_whose_sidecars_may_restart().await else { return };
+    let mut cluster = cluster_whose_sidecars_may_restart().await;
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
     let cached = open(&share, "file").await;
@@ -156,9 +155,9 @@ async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_bac
 
 /// A node was paused so long that its opens were reclaimed elsewhere. When it continues, it must not serve
 /// its clients.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_paused_node_wakes_up_fenced() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());
     let (stale_session, share) = cluster.connect(&client, 0).await.unwrap();
     let stale = open(&share, "file").await;
@@ -175,9 +174,9 @@ async fn a_paused_node_wakes_up_fenced() {
 }
 
 /// A leader that was paused has missed the heartbeats of all nodes. It must not declare them down.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let leader = cluster.leader().await.unwrap();
     let witness = another(&cluster, &[leader]);
     let is_up = |status: &StatusResponse, node| {
@@ -200,9 +199,9 @@ async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
 
 /// If a sidecar dies and is not restarted, its `smbd` is fenced, and its opens can be reclaimed at another
 /// node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_smbd_does_not_outlive_its_sidecar_for_long() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = open(&share, "file").await;

@@ -11,7 +11,7 @@ use std::{
 use frame::Database;
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::{SambaTools, samba_in_root_or_skip, samba_or_skip},
+    samba::SambaTools,
     smb_client::{
         AccessMask, Client, CreateOptions, CreateRequest, Durability, Lease, LeaseState, LockElement,
         NtStatus, Opened, OplockLevel, ShareAccess, Tree,
@@ -22,8 +22,7 @@ use harness::{
 use samba::tdb::{ChangeCount, Tdb, TdbFile};
 use statedb::{DurableFileId, OpenState, Timestamp};
 
-/// The program that can be `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::{PROGRAM, samba};
 
 /// No client that may open a file has to wait until an orphan expires. This is much less than the 35 s after
 /// which an unacknowledged break ends, and the 300 s of the opens here.
@@ -82,11 +81,11 @@ async fn disconnected(cluster: &Cluster, node: usize, open: &Opened) -> (Instant
 
 /// Samba's scavenger closes an open when its time is up, counted from the first loss of the connection, even
 /// if the client has been back since.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_open_has_its_whole_time_after_each_lost_connection() {
     const TIMEOUT: Duration = Duration::from_secs(12);
 
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let cluster = cluster(tools).await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -103,9 +102,9 @@ async fn an_open_has_its_whole_time_after_each_lost_connection() {
 
 /// A client purges every open that conflicts with its own, and gets the file at once. The purged opens stay
 /// closed, whether or not that client keeps the file open. An open that breaks nothing purges nothing.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn another_client_has_the_file_at_once_and_the_owner_is_refused() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools).await;
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -161,10 +160,10 @@ async fn another_client_has_the_file_at_once_and_the_owner_is_refused() {
 }
 
 /// An orphan expires after the timeout that its client was given, counted from the death of its node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_orphan_expires_at_its_deadline() {
     const TIMEOUT: Duration = Duration::from_secs(4);
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools).await;
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -190,10 +189,10 @@ async fn an_orphan_expires_at_its_deadline() {
 
 /// If a record is locked for longer than the sidecar waits, it is removed soon after it is unlocked, without
 /// any other event.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
     const COMPLAINT: &str = "cannot remove the records of an orphan yet";
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools).await;
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -216,11 +215,11 @@ async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
 }
 
 /// The timeout counts from the disconnection, even if the node dies later.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn the_death_of_its_keeper_does_not_extend_the_deadline_of_an_open() {
     const TIMEOUT: Duration = Duration::from_secs(10);
     const LOST_BEFORE: Duration = Duration::from_secs(2);
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools).await;
     let owner = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -242,10 +241,10 @@ async fn the_death_of_its_keeper_does_not_extend_the_deadline_of_an_open() {
 }
 
 /// A restarted sidecar knows the orphans that were placed before, and removes them when they expire.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_orphan_expires_at_its_deadline_after_a_restart_of_the_sidecar() {
     const TIMEOUT: Duration = Duration::from_secs(9);
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools).with_time_for_sidecars();
     let mut cluster = Cluster::start(options).await.unwrap();
     let owner = Client::new(cluster.credentials());
@@ -328,9 +327,9 @@ async fn files_left_after_loss(
 
 /// A file that the dead node should have deleted is deleted before any client connects to its share. `smbd`
 /// itself deletes such a file when it loses the client.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_crash_deletes_the_same_files_as_a_clean_loss() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools).await;
     let after_a_clean_loss = files_left_after_loss(&mut cluster, 0, 1, Loss::Clean).await;
     assert_eq!(after_a_clean_loss, ["forgiven", "kept"]);
@@ -338,9 +337,9 @@ async fn a_crash_deletes_the_same_files_as_a_clean_loss() {
 }
 
 /// Another file that has got the name in the meantime must not be deleted.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_file_that_has_replaced_one_to_be_deleted_stays() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools).await;
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -362,9 +361,9 @@ async fn a_file_that_has_replaced_one_to_be_deleted_stays() {
 
 /// A new file often gets the inode of a deleted one, and with it the records of that inode. Locks of a dead
 /// process in these records must not cost the new file its oplock, and so its durability.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_deleted_file_leaves_no_lock_for_a_new_one_with_its_inode() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let cluster = cluster(tools).await;
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -391,9 +390,9 @@ async fn a_deleted_file_leaves_no_lock_for_a_new_one_with_its_inode() {
 const REFUSED_BY_THEN: Duration = Duration::from_secs(14);
 
 /// If the records of an orphan cannot be stored, only its own client loses a handle.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_orphan_that_cannot_be_placed_does_not_block_its_share() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools).await;
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -420,9 +419,9 @@ async fn an_orphan_that_cannot_be_placed_does_not_block_its_share() {
 /// If a node does not find the files of orphans, only their own clients lose handles. The cases are a deleted
 /// file, one in a file system that is not mounted there, and one in a share that `root preexec` fails to
 /// mount. Files that the dead node should have deleted are deleted where they can be found.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Ext4)]
 async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools).await;
     let (site, directory) = (cluster.site(), cluster.site().share_dir());
     let [storage, prepared] = ["storage", "prepared"].map(|name| site.dir().join(name));
@@ -440,8 +439,8 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
         );
         cluster.smbd(node).configure(&section).unwrap();
     }
-    let mounts = (Storage::mount_or_skip(&inside).unwrap(), Mounted::over(prepared));
-    let _stays = Storage::mount_or_skip(&stays).unwrap();
+    let mounts = (Storage::mount(&inside).unwrap(), Mounted::over(prepared));
+    let _stays = Storage::mount(&stays).unwrap();
     let owner = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
     let prepared = session.tree_connect(&cluster.smbd(0).share_called("prepared")).await.unwrap();
@@ -469,13 +468,13 @@ async fn orphans_whose_files_are_missing_do_not_block_their_shares() {
 }
 
 /// As many handles as fit are kept, and all clients can connect.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Mounts)]
 async fn a_full_lock_directory_does_not_block_a_share() {
     const OPENS: usize = 1500;
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools).await;
     cluster.smbd_mut(1).stop().await.unwrap();
-    let Some(_small) = Storage::mount_small_or_skip(&cluster.smbd(1).lock_dir(), 4).unwrap() else { return };
+    let _small = Storage::mount_small(&cluster.smbd(1).lock_dir(), 4).unwrap();
     cluster.start_smbd(1).await.unwrap();
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -503,10 +502,10 @@ async fn a_full_lock_directory_does_not_block_a_share() {
 
 /// Two clients have a file open. Their node dies, and one of them reclaims its handle at the next node, whose
 /// sidecar then restarts. The other client can still reclaim its handle: what is placed stays where it is.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(SambaVersion("4.22"))]
 async fn a_restarted_sidecar_leaves_orphans_where_they_are() {
     // Older versions refuse to give a handle back while the file has another one.
-    let Some(tools) = samba_in_root_or_skip("4.22") else { return };
+    let tools = samba();
     let mut cluster = cluster(tools).await;
     let [writer, reader] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let request = |access| CreateRequest {

@@ -7,7 +7,7 @@ use std::{
 
 use frame::Database;
 use harness::{
-    samba::{SambaSite, SambaTools, Smbd, SmbdOptions, images_of_opens, samba_or_skip},
+    samba::{SambaSite, SambaTools, Smbd, SmbdOptions, images_of_opens},
     smb_client::{self, Client, CreateRequest, Lease, OplockLevel, Session, Tree},
 };
 use samba::{
@@ -21,6 +21,8 @@ use samba::{
     tdb::Tdb,
 };
 use statedb::LeaseState;
+
+use crate::samba;
 
 /// Time limit for the lock of a record.
 const LOCKED_AT_MOST: Duration = Duration::from_secs(2);
@@ -96,19 +98,18 @@ fn leased(path: &str) -> CreateRequest {
     CreateRequest::durable_v2_with_lease(path)
 }
 
-#[tokio::test]
+#[test(EverySamba)]
 async fn orphans_are_placed_found_purged_and_removed() {
-    for tools in SambaTools::all_there() {
-        let mut server = Server::start(tools).await;
-        an_orphan_is_placed_found_and_removed_without_a_trace(&server).await;
-        smbd_purges_an_orphan_for_another_client(&server).await;
-        orphans_of_two_files_are_independent(&server).await;
-        another_open_under_the_same_id_is_a_conflict_and_leaves_no_trace(&server).await;
-        // Opening a database that no smbd has open would empty it.
-        server.smbd.stop().await.unwrap();
-        let refused = open_databases(&server.smbd, server.layout);
-        assert!(matches!(refused, Err(StoreError::Tdb(LibtdbError::NotOpenElsewhere { .. }))));
-    }
+    let tools = samba();
+    let mut server = Server::start(tools).await;
+    an_orphan_is_placed_found_and_removed_without_a_trace(&server).await;
+    smbd_purges_an_orphan_for_another_client(&server).await;
+    orphans_of_two_files_are_independent(&server).await;
+    another_open_under_the_same_id_is_a_conflict_and_leaves_no_trace(&server).await;
+    // Opening a database that no smbd has open would empty it.
+    server.smbd.stop().await.unwrap();
+    let refused = open_databases(&server.smbd, server.layout);
+    assert!(matches!(refused, Err(StoreError::Tdb(LibtdbError::NotOpenElsewhere { .. }))));
 }
 
 async fn an_orphan_is_placed_found_and_removed_without_a_trace(server: &Server) {
@@ -178,18 +179,17 @@ async fn another_open_under_the_same_id_is_a_conflict_and_leaves_no_trace(server
     assert_eq!(server.record(Database::Locking, &file_key(stranger.file())), None);
 }
 
-#[tokio::test]
+#[test(EverySamba)]
 async fn names_are_hashed_as_smbd_hashes_them() {
-    for tools in SambaTools::all_there() {
-        let [image] = Server::start(tools).await.images([leased("report.docx")]).await;
-        let hash = Tdb::load().unwrap().name_hash(&image.cookie().service_path, image.path());
-        assert_eq!(hash, image.entry().name_hash);
-    }
+    let tools = samba();
+    let [image] = Server::start(tools).await.images([leased("report.docx")]).await;
+    let hash = Tdb::load().unwrap().name_hash(&image.cookie().service_path, image.path());
+    assert_eq!(hash, image.entry().name_hash);
 }
 
-#[tokio::test]
+#[test(Samba)]
 async fn orphans_that_have_ended_or_may_have_a_stale_cache_are_not_placed() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let server = Server::start(tools).await;
     // Before it was the orphan's turn, another client has opened its file.
     let [ended, mut image] = server.images(["ended", "report"].map(leased)).await;
@@ -218,9 +218,9 @@ async fn orphans_that_have_ended_or_may_have_a_stale_cache_are_not_placed() {
 
 /// A process of `smbd` was killed while it disconnected an open, which the cluster has closed then. Before
 /// 4.20, Samba gives an open back only if the file has no other entry.
-#[tokio::test]
+#[test(Samba)]
 async fn an_open_that_only_smbd_knows_is_removed_when_another_one_of_the_file_is_placed() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let server = Server::start(tools).await;
     let request = || {
         CreateRequest::new("report")
@@ -240,9 +240,9 @@ async fn an_open_that_only_smbd_knows_is_removed_when_another_one_of_the_file_is
     assert_eq!(left, [image.durable_file_id().0]);
 }
 
-#[tokio::test]
+#[test(Samba)]
 async fn locks_of_dead_processes_are_removed_beside_damaged_records() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let server = Server::start(tools).await;
     let lock = |pid| BrlockEntry {
         smblctx: 1,

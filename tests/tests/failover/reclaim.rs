@@ -11,7 +11,7 @@ use std::{
 
 use harness::{
     proxy::{InjectFault, Mode, Proxy},
-    samba::{SambaSite, SambaTools, Smbd, SmbdOptions, samba_or_skip},
+    samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
     smb_client::{AccessMask, Client, CreateRequest, Credentials, LeaseState, NtStatus},
     smbtorture::{self, Verdict},
     workload::{ClientWithOpens, reclaim},
@@ -21,7 +21,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::cluster;
+use crate::{PROGRAM, failover::cluster, samba};
 
 /// Tests of `smbtorture` in which durable opens of several clients conflict, and which pass on a single
 /// Samba.
@@ -101,9 +101,9 @@ pub(crate) async fn fill_and_lose(
 }
 
 /// The control: without Holdfast, all durable opens die with their node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba)]
 async fn without_holdfast_all_durable_opens_die_with_their_node() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let (site, mut nodes) = plain_nodes(tools, 2).await;
     let [dying, survivor] = &mut nodes[..] else { unreachable!("two were asked for") };
     let (address, share) = (dying.address(), dying.share());
@@ -125,9 +125,9 @@ async fn without_holdfast_all_durable_opens_die_with_their_node() {
 /// Promise 1 and promise 2, with real `smbd`s: five clients open files with all kinds of durability, lock and
 /// write, until their node dies with its sidecar. Every acknowledged open can be reclaimed at one surviving
 /// node, once.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba)]
 async fn every_acknowledged_open_survives_the_kill_of_its_node() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let (owner, survivor, bystander) = (0, 1, 2);
     let credentials = cluster.credentials();
     let (address, share) = (cluster.smb_address(owner), cluster.share(owner));
@@ -155,9 +155,9 @@ async fn every_acknowledged_open_survives_the_kill_of_its_node() {
 
 /// Until the old process has stored an open as disconnected, `smbd` refuses to reclaim it. So the client has
 /// to wait for that. Here the old process is stopped for a moment.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba)]
 async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens() {
-    let Some(cluster) = cluster().await else { return };
+    let cluster = cluster().await;
     let owner = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
     let leased = share.create(CreateRequest::durable_v2_with_lease("leased")).await.unwrap();
@@ -183,10 +183,10 @@ async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens
 }
 
 /// A client that reconnects at once, several times, is never too early.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba)]
 async fn a_client_that_reconnects_at_once_to_the_same_node_reclaims_its_opens() {
     const TIMES: usize = 10;
-    let Some(cluster) = cluster().await else { return };
+    let cluster = cluster().await;
     let owner = Client::new(cluster.credentials());
     let (mut session, share) = cluster.connect(&owner, 0).await.unwrap();
     let mut opens = Vec::new();
@@ -208,9 +208,9 @@ async fn a_client_that_reconnects_at_once_to_the_same_node_reclaims_its_opens() 
 
 /// `smbd` disconnects opens while the cluster has no leader. That takes as long as the election, and the
 /// opens survive.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elected() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let leader = cluster.leader().await.unwrap();
     let node = (leader + 1) % cluster.len();
     let owner = Client::new(cluster.credentials());
@@ -242,9 +242,9 @@ async fn an_open_survives_the_loss_of_its_connection_while_a_new_leader_is_elect
 
 /// While a client is connected, its second connection cannot reclaim an open of the first. The attempt does
 /// not harm the open, neither then nor after a later loss of the connection.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba)]
 async fn a_reclaim_of_a_connected_open_is_refused_and_harmless() {
-    let Some(cluster) = cluster().await else { return };
+    let cluster = cluster().await;
     let owner = Client::new(cluster.credentials());
     let (mut session, mut share) = cluster.connect(&owner, 0).await.unwrap();
     let mut open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -262,11 +262,10 @@ async fn a_reclaim_of_a_connected_open_is_refused_and_harmless() {
 }
 
 /// The same if the attempt is the first thing that a restarted sidecar hears of the open.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_reclaim_of_a_connected_open_is_harmless_during_a_restart_of_the_sidecar() {
-    let Some(tools) = samba_or_skip() else { return };
-    let options =
-        harness::cluster::ClusterOptions::with_samba(crate::PROGRAM, tools).with_time_for_sidecars();
+    let tools = samba();
+    let options = harness::cluster::ClusterOptions::with_samba(PROGRAM, tools).with_time_for_sidecars();
     let mut cluster = harness::cluster::Cluster::start(options).await.unwrap();
     let owner = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -284,9 +283,9 @@ async fn a_reclaim_of_a_connected_open_is_harmless_during_a_restart_of_the_sidec
 
 /// The shim reports the opens, breaks, upgrades and closes of a real `smbd`. By the rules of the replicated
 /// state, these never contain two opens that exclude each other.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Smbtorture, Long)]
 async fn opens_that_smbd_grants_never_contradict_each_other() {
-    let Some(cluster) = cluster().await else { return };
+    let cluster = cluster().await;
     let no_fault: InjectFault = Box::new(|_, _| Box::pin(async { Ok(()) }));
     let proxy = Proxy::start(Mode::Pin, vec![cluster.smb_address(0)], no_fault).await.unwrap();
     for test in SHARING_TESTS {
@@ -299,9 +298,9 @@ async fn opens_that_smbd_grants_never_contradict_each_other() {
 }
 
 /// Samba gives an open that reaches only attributes any lease, beside those of other clients.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_open_that_reaches_only_attributes_takes_no_handle_from_others() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();

@@ -1,6 +1,5 @@
 //! Every supported version of Samba: the installed one, and those that `tests/roots/make` has installed in
-//! root directories. Missing versions are skipped with a message, unless `HOLDFAST_REQUIRE_SAMBA_ROOTS=1` is
-//! set.
+//! root directories.
 
 use std::{
     collections::BTreeSet,
@@ -11,14 +10,14 @@ use std::{
 use frame::page::NODE_SLOTS;
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::{ROOT_VERSIONS, SambaSite, SambaTools, Smbd, SmbdOptions, samba_in_root_or_skip},
+    samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
     smb_client::{Client, CreateRequest, LeaseState, LockElement, OplockLevel},
     smbtorture::{self, Verdict},
     workload::reclaim,
 };
 use samba::{LocalDatabases, Location, OpenImage, Orphan, tdb::Tdb};
 
-use crate::PROGRAM;
+use crate::{PROGRAM, samba};
 
 /// Time limit for the lock of a record.
 const LOCKED_AT_MOST: Duration = Duration::from_secs(5);
@@ -37,51 +36,47 @@ fn with_shim() -> SmbdOptions {
 }
 
 /// If only the shim is installed, without a run directory and a sidecar, `smbd` works as usual.
-#[tokio::test]
+#[test(EverySamba, Smbtorture, Long)]
 async fn without_a_sidecar_smbd_works_as_if_the_shim_were_not_there() {
-    for tools in SambaTools::all_there() {
-        let version = tools.version().expect("smbd says its version");
-        let site = SambaSite::new(tools).unwrap();
-        let mut smbd = site.smbd("node", with_shim()).unwrap();
-        smbd.start().await.unwrap();
-        let maps = fs::read_to_string(format!("/proc/{}/maps", smbd.pid().unwrap())).unwrap();
-        assert!(maps.contains("libholdfast_tdb.so"), "the shim is not loaded");
+    let tools = samba();
+    let version = tools.version().expect("smbd says its version");
+    assert!(runner::samba_version().is_none_or(|root| version.starts_with(&format!("{root}."))), "{version}");
+    let site = SambaSite::new(tools).unwrap();
+    let mut smbd = site.smbd("node", with_shim()).unwrap();
+    smbd.start().await.unwrap();
+    let maps = fs::read_to_string(format!("/proc/{}/maps", smbd.pid().unwrap())).unwrap();
+    assert!(maps.contains("libholdfast_tdb.so"), "the shim is not loaded");
 
-        let client = Client::new(site.credentials());
-        let session = client.connect(smbd.address()).await.unwrap();
-        let share = session.tree_connect(&smbd.share()).await.unwrap();
-        let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-        assert!(open.is_durable(), "Samba {version}");
-        open.write(0, version.as_bytes()).await.unwrap();
-        open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
-        session.drop_connection().await;
+    let client = Client::new(site.credentials());
+    let session = client.connect(smbd.address()).await.unwrap();
+    let share = session.tree_connect(&smbd.share()).await.unwrap();
+    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    assert!(open.is_durable(), "Samba {version}");
+    open.write(0, version.as_bytes()).await.unwrap();
+    open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+    session.drop_connection().await;
 
-        let session = client.reconnect(smbd.address(), session.id()).await.unwrap();
-        let share = session.tree_connect(&smbd.share()).await.unwrap();
-        let open = share.create(open.reconnect_request()).await.unwrap();
-        open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
-        open.close().await.unwrap();
-        assert_eq!(fs::read(site.share_dir().join("file")).unwrap(), version.as_bytes());
+    let session = client.reconnect(smbd.address(), session.id()).await.unwrap();
+    let share = session.tree_connect(&smbd.share()).await.unwrap();
+    let open = share.create(open.reconnect_request()).await.unwrap();
+    open.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
+    open.close().await.unwrap();
+    assert_eq!(fs::read(site.share_dir().join("file")).unwrap(), version.as_bytes());
 
-        let report = smbtorture::run(&site, smbd.address(), "smb2.durable-open.reopen2", TEST_TIMEOUT);
-        let report = report.await.unwrap();
-        assert_eq!(report.verdict, Verdict::Success, "Samba {version}: {}", report.output);
-    }
-    for version in ROOT_VERSIONS {
-        let reported = samba_in_root_or_skip(version).and_then(|tools| tools.version());
-        assert!(reported.is_none_or(|reported| reported.starts_with(&format!("{version}."))), "{version}");
-    }
+    let report = smbtorture::run(&site, smbd.address(), "smb2.durable-open.reopen2", TEST_TIMEOUT);
+    let report = report.await.unwrap();
+    assert_eq!(report.verdict, Verdict::Success, "Samba {version}: {}", report.output);
 }
 
 /// An `smbd` of each version reclaims the opens of a dead one of each version. The opens are captured from
 /// the records of the dead `smbd` and placed into the databases of the other one, without a cluster.
-#[tokio::test]
+#[test(EverySamba, Long)]
 async fn open_of_each_version_is_given_back_by_each_version() {
-    let versions = SambaTools::all_there();
-    for from in &versions {
-        for to in &versions {
-            give_back(from, to).await;
-        }
+    // A missing version shows in its own test, which is ignored.
+    let in_roots = runner::ROOT_VERSIONS.into_iter().map(SambaTools::in_root);
+    let from = samba();
+    for to in in_roots.chain([SambaTools::find()]).flatten() {
+        give_back(&from, &to).await;
     }
 }
 
@@ -164,32 +159,31 @@ fn place(tools: &SambaTools, smbd: &Smbd, images: &[OpenImage]) {
 
 /// The shim reports a record for every id that belongs to another node, so that smbd's allocator does not use
 /// it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Long)]
 async fn opens_of_each_version_have_ids_of_their_own_node_and_survive_its_death() {
-    for tools in SambaTools::all_there() {
-        let version = tools.version();
-        let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap();
-        let client = Client::new(cluster.credentials());
-        let (session, share) = cluster.connect(&client, 0).await.unwrap();
-        let mut opens = Vec::new();
-        for file in 0..OPENS {
-            let request = CreateRequest::durable_v2_with_lease(format!("file{file}"));
-            let open = share.create(request).await.unwrap();
-            assert!(open.is_durable(), "Samba {version:?}");
-            opens.push(open);
-        }
-        let slot = |id: u64| id % u64::from(NODE_SLOTS);
-        let slots: BTreeSet<_> = opens.iter().map(|open| slot(open.file_id().persistent)).collect();
-        assert_eq!(slots.len(), 1, "Samba {version:?}: ids of the slots {slots:?}");
-        opens[0].lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
-
-        cluster.kill(0).unwrap();
-
-        let session = client.reconnect(cluster.smb_address(1), session.id()).await.unwrap();
-        let share = session.tree_connect(&cluster.share(1)).await.unwrap();
-        let reclaimed = reclaim(&share, &opens[0]).await;
-        let reclaimed = reclaimed.unwrap_or_else(|lost| panic!("Samba {version:?}: {lost:?}"));
-        // Only a locked range can be unlocked.
-        reclaimed.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
+    let tools = samba();
+    let version = tools.version();
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap();
+    let client = Client::new(cluster.credentials());
+    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let mut opens = Vec::new();
+    for file in 0..OPENS {
+        let request = CreateRequest::durable_v2_with_lease(format!("file{file}"));
+        let open = share.create(request).await.unwrap();
+        assert!(open.is_durable(), "Samba {version:?}");
+        opens.push(open);
     }
+    let slot = |id: u64| id % u64::from(NODE_SLOTS);
+    let slots: BTreeSet<_> = opens.iter().map(|open| slot(open.file_id().persistent)).collect();
+    assert_eq!(slots.len(), 1, "Samba {version:?}: ids of the slots {slots:?}");
+    opens[0].lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+
+    cluster.kill(0).unwrap();
+
+    let session = client.reconnect(cluster.smb_address(1), session.id()).await.unwrap();
+    let share = session.tree_connect(&cluster.share(1)).await.unwrap();
+    let reclaimed = reclaim(&share, &opens[0]).await;
+    let reclaimed = reclaimed.unwrap_or_else(|lost| panic!("Samba {version:?}: {lost:?}"));
+    // Only a locked range can be unlocked.
+    reclaimed.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
 }

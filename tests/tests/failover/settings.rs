@@ -4,12 +4,12 @@ use std::{fs, time::Duration, time::Instant};
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    samba::{SambaTools, samba_or_skip},
+    samba::SambaTools,
     smb_client::{Client, CreateRequest, Opened, Tree},
 };
 use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, SettingsResponse, StatusResponse};
 
-use crate::PROGRAM;
+use crate::{PROGRAM, samba};
 
 /// Time limit for operations that take seconds.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -78,9 +78,9 @@ fn assert_handle_names_its_client(cluster: &Cluster, node: usize) {
     assert!(listed["client_address"].as_str().unwrap().starts_with("127."), "{listed:#}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools, &LONG).await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -117,9 +117,9 @@ async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
 
 /// Two nodes are restarted with other times in their files, one after the other, and then the third is cut
 /// off. If their files counted, they would declare it down long before it is fenced.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn nodes_with_different_files_give_no_open_two_owners() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = cluster(tools, &LONG).await;
     for node in [0, 1] {
         let file = cluster.config_file(node).to_owned();

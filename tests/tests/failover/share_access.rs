@@ -8,7 +8,7 @@ use std::{
 
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
-    samba::{SHARE, samba_or_skip},
+    samba::SHARE,
     smb_client::{AccessMask, Client, CreateRequest, Lease, LeaseState, NtStatus, Opened, Session, Tree},
     workload::reclaim,
 };
@@ -17,7 +17,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{PROGRAM, cluster};
+use crate::{PROGRAM, failover::cluster, samba};
 
 /// Another share.
 const SECOND_SHARE: &str = "second";
@@ -27,9 +27,8 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A cluster whose node 0 is killed while a client holds a durable open of `file` there. Returns the client
 /// and the request that reclaims the open, immediately after the kill and before the cluster notices it.
-async fn cluster_with_an_orphan() -> Option<(Cluster, Client, CreateRequest)> {
-    let mut cluster =
-        Cluster::start(ClusterOptions::with_samba(PROGRAM, samba_or_skip()?).patient()).await.unwrap();
+async fn cluster_with_an_orphan() -> (Cluster, Client, CreateRequest) {
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba()).patient()).await.unwrap();
     let owner = Client::new(cluster.credentials());
     let session = owner.connect(cluster.smb_address(0)).await.unwrap();
     let share = session.tree_connect(&cluster.share(0)).await.unwrap();
@@ -37,15 +36,15 @@ async fn cluster_with_an_orphan() -> Option<(Cluster, Client, CreateRequest)> {
     cluster.kill(0).unwrap();
     let status = cluster.status(1).await.unwrap();
     assert!(status.nodes.iter().any(|node| node.node_id == node_id(0) && node.up), "declared down too early");
-    Some((cluster, owner, open.reconnect_request()))
+    (cluster, owner, open.reconnect_request())
 }
 
 /// Promise 3: a client that would make the owner's cache stale purges the orphan, even if it connects before
 /// the cluster knows of the orphan. Without the gate, it could open and close the file unnoticed, and the
 /// owner's reclaim would succeed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_early_client_waits_and_then_purges_the_orphan() {
-    let Some((cluster, owner, reconnect)) = cluster_with_an_orphan().await else { return };
+    let (cluster, owner, reconnect) = cluster_with_an_orphan().await;
     let other = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
     let share = other.tree_connect(&cluster.share(1)).await.unwrap();
     let status = cluster.status(1).await.unwrap();
@@ -63,9 +62,9 @@ async fn an_early_client_waits_and_then_purges_the_orphan() {
 
 /// Another client purges the orphan and disconnects, and the share moves to another node. smbd leaves the
 /// orphan's own record behind. No node may take that for an open.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_purged_orphan_does_not_come_back_on_a_third_node() {
-    let Some((cluster, owner, reconnect)) = cluster_with_an_orphan().await else { return };
+    let (cluster, owner, reconnect) = cluster_with_an_orphan().await;
     let other = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
     let share = other.tree_connect(&cluster.share(1)).await.unwrap();
     share.create(CreateRequest::new("file")).await.unwrap().close().await.unwrap();
@@ -78,9 +77,9 @@ async fn a_purged_orphan_does_not_come_back_on_a_third_node() {
 }
 
 /// The counterpart: a client that only reads the file's attributes breaks no lease, and purges nothing.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_early_client_that_breaks_nothing_leaves_the_orphan() {
-    let Some((cluster, owner, reconnect)) = cluster_with_an_orphan().await else { return };
+    let (cluster, owner, reconnect) = cluster_with_an_orphan().await;
     let reader = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
     let share = reader.tree_connect(&cluster.share(1)).await.unwrap();
     let look = CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new("file") };
@@ -103,8 +102,8 @@ struct Cached {
 }
 
 impl Cached {
-    async fn start() -> Option<Self> {
-        let options = ClusterOptions::with_samba(PROGRAM, samba_or_skip()?).patient();
+    async fn start() -> Self {
+        let options = ClusterOptions::with_samba(PROGRAM, samba()).patient();
         let cluster = Cluster::start(options).await.unwrap();
         let owner = Client::new(cluster.credentials());
         let (session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -115,7 +114,7 @@ impl Cached {
         let unchanged = share.create(cached("unchanged")).await.unwrap();
         others.create(CreateRequest::new("unchanged")).await.unwrap().close().await.unwrap();
         let others = others.create(CreateRequest::new("changed")).await.unwrap();
-        Some(Self { cluster, owner, session, changed, unchanged, others })
+        Self { cluster, owner, session, changed, unchanged, others }
     }
 
     /// Stops the process that serves the client, so that it handles no messages.
@@ -145,9 +144,9 @@ impl Cached {
 
 /// When a client writes, smbd sends the clients that cache reads a break, and continues at once. A break that
 /// a dead process has not forwarded must not be forgotten.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_open_whose_break_was_lost_with_the_process_cannot_be_reclaimed() {
-    let Some(cached) = Cached::start().await else { return };
+    let cached = Cached::start().await;
     let process = cached.stop_process();
     cached.change().await;
     kill(process, Signal::SIGKILL).unwrap();
@@ -156,9 +155,9 @@ async fn an_open_whose_break_was_lost_with_the_process_cannot_be_reclaimed() {
 }
 
 /// The same if the whole node dies.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_open_whose_break_was_lost_with_the_node_cannot_be_reclaimed() {
-    let Some(mut cached) = Cached::start().await else { return };
+    let mut cached = Cached::start().await;
     cached.stop_process();
     cached.change().await;
     cached.cluster.kill(0).unwrap();
@@ -167,9 +166,9 @@ async fn an_open_whose_break_was_lost_with_the_node_cannot_be_reclaimed() {
 
 /// A client that changes a file closes the disconnected opens that cache it. They stay closed if their node
 /// dies afterwards.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_open_whose_cache_became_stale_while_disconnected_cannot_be_reclaimed_after_a_crash() {
-    let Some(mut cached) = Cached::start().await else { return };
+    let mut cached = Cached::start().await;
     cached.session.drop_connection().await;
     let deadline = Instant::now() + MOVE_TIMEOUT;
     while cached.cluster.opens(1).await.unwrap().iter().any(|open| open.deadline().is_none()) {
@@ -194,9 +193,9 @@ async fn enter_when_free(session: &Session, share: &str) -> Tree {
 
 /// One node at a time serves a share. A second node refuses it while the first is in use. When no client uses
 /// the first node any more, the second one serves the share, with its disconnected opens.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_second_node_does_not_serve_a_share_until_the_first_is_unused() {
-    let Some(cluster) = cluster().await else { return };
+    let cluster = cluster().await;
     let client = Client::new(cluster.credentials());
     let first = client.connect(cluster.smb_address(0)).await.unwrap();
     let share = first.tree_connect(&cluster.share(0)).await.unwrap();
@@ -216,9 +215,9 @@ async fn a_second_node_does_not_serve_a_share_until_the_first_is_unused() {
 
 /// A file with two names can be in two shares that have no directory in common. Two `smbd`s would each grant
 /// a client a write cache. The cluster refuses the second one, and reports it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn two_nodes_do_not_both_grant_a_file_with_two_names() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut options = ClusterOptions::with_samba(PROGRAM, tools).patient();
     options.smbd.shares_apart.push(SECOND_SHARE.to_owned());
     let cluster = Cluster::start(options).await.unwrap();
@@ -245,12 +244,12 @@ async fn two_nodes_do_not_both_grant_a_file_with_two_names() {
 }
 
 /// A cluster with two shares. Its sidecars may be away for a moment, even on a busy machine.
-async fn cluster_with_two_shares(have_one_directory: bool) -> Option<Cluster> {
-    let mut options = ClusterOptions::with_samba(PROGRAM, samba_or_skip()?).with_time_for_sidecars();
+async fn cluster_with_two_shares(have_one_directory: bool) -> Cluster {
+    let mut options = ClusterOptions::with_samba(PROGRAM, samba()).with_time_for_sidecars();
     let smbd = &mut options.smbd;
     let shares = if have_one_directory { &mut smbd.more_shares } else { &mut smbd.shares_apart };
     shares.push(SECOND_SHARE.to_owned());
-    Some(Cluster::start(options).await.unwrap())
+    Cluster::start(options).await.unwrap()
 }
 
 /// A node's second share, as its clients write it.
@@ -259,9 +258,9 @@ fn second_share(cluster: &Cluster, node: usize) -> String {
 }
 
 /// Two shares have the same path. A restarted sidecar knows to which of them a client is connected.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_restarted_sidecar_knows_through_which_of_two_shares_a_file_is_opened() {
-    let Some(mut cluster) = cluster_with_two_shares(true).await else { return };
+    let mut cluster = cluster_with_two_shares(true).await;
     let ways = [Cluster::share, second_share];
     let clients = ways.map(|_| Client::new(cluster.credentials()));
     let enter = async |cluster: &Cluster, way: usize, node: usize| {
@@ -295,9 +294,9 @@ async fn a_restarted_sidecar_knows_through_which_of_two_shares_a_file_is_opened(
 
 /// An idle client sends nothing of which a new sidecar would hear. It still keeps its share from moving to
 /// another node. A client that disconnects while there is no sidecar does not.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_restarted_sidecar_knows_the_clients_of_a_share() {
-    let Some(mut cluster) = cluster_with_two_shares(false).await else { return };
+    let mut cluster = cluster_with_two_shares(false).await;
     let silent = Client::new(cluster.credentials());
     let silent = silent.connect(cluster.smb_address(0)).await.unwrap();
     let _stays = silent.tree_connect(&cluster.share(0)).await.unwrap();

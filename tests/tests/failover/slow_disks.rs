@@ -4,11 +4,10 @@ use std::time::{Duration, Instant};
 
 use harness::{
     cluster::{Cluster, ClusterOptions, Disks},
-    samba::samba_or_skip,
     smb_client::{Client, CreateRequest, Lease, LeaseState},
 };
 
-use crate::PROGRAM;
+use crate::{PROGRAM, samba};
 
 /// How long each sync takes at least. So no request that waits for one is faster.
 const SYNC: Duration = Duration::from_millis(200);
@@ -17,9 +16,9 @@ const SYNC: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// If a power failure could undo the break, the reader would reclaim a stale cache.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close_does_not() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let disks = Disks { sync_delay: SYNC, ..Disks::USUAL };
     let options = ClusterOptions { disks, ..ClusterOptions::with_samba(PROGRAM, tools).patient() };
     let cluster = Cluster::start(options).await.unwrap();

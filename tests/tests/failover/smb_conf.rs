@@ -2,17 +2,16 @@
 
 use std::{fs, path::Path};
 
-use harness::samba::{SambaSite, SambaTools, SmbdOptions, samba_or_skip};
-use samba::{
-    Layout,
-    config::{ConfigError, Problem, SambaConfig},
-};
+use harness::samba::{SambaSite, SmbdOptions};
+use samba::config::{ConfigError, Problem, SambaConfig};
 use statedb::ShareName;
 use tempfile::TempDir;
 
-#[test]
+use crate::samba;
+
+#[test(Samba)]
 fn sound_configuration_is_read() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let site = SambaSite::new(tools).unwrap();
     let smbd = site.smbd("not started", SmbdOptions::default()).unwrap();
     let config = SambaConfig::read(site.tools().testparm(), &smbd.config_file()).unwrap();
@@ -29,9 +28,9 @@ fn wrong_options(config: &SambaConfig, share: &str) -> Vec<String> {
 }
 
 /// Defaults count, too: `kernel share modes` and `posix locking` have wrong values unless they are set.
-#[test]
+#[test(Samba)]
 fn each_share_has_the_problems_of_the_section_that_makes_it() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let directory = TempDir::new().unwrap();
     let (conf, usershares) = (directory.path().join("smb.conf"), directory.path().join("usershares"));
     fs::create_dir(&usershares).unwrap();
@@ -64,21 +63,20 @@ fn each_share_has_the_problems_of_the_section_that_makes_it() {
     assert!(config.shares.iter().all(|share| share.name.as_str() != "printer"));
 }
 
-#[test]
+#[test(Samba)]
 fn missing_configuration_is_an_error() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let error = SambaConfig::read(tools.testparm(), Path::new("/nonexistent/smb.conf")).unwrap_err();
     assert!(matches!(error, ConfigError::Testparm(_)), "{error}");
 }
 
 /// With persistent handles, Samba 4.25 stores its records in another format.
-#[test]
+#[test(SambaVersion("4.25"))]
 fn persistent_handles_of_samba_are_wrong() {
-    for tools in SambaTools::all_there().into_iter().filter(|tools| tools.layout() == Layout::V4_25) {
-        let directory = TempDir::new().unwrap();
-        let conf = directory.path().join("smb.conf");
-        fs::write(&conf, "[global]\npersistent handles = yes\n").unwrap();
-        let error = SambaConfig::read(tools.testparm(), &conf).unwrap_err().to_string();
-        assert!(error.contains("[global] has \"persistent handles = Yes\"; set"), "{error}");
-    }
+    let tools = samba();
+    let directory = TempDir::new().unwrap();
+    let conf = directory.path().join("smb.conf");
+    fs::write(&conf, "[global]\npersistent handles = yes\n").unwrap();
+    let error = SambaConfig::read(tools.testparm(), &conf).unwrap_err().to_string();
+    assert!(error.contains("[global] has \"persistent handles = Yes\"; set"), "{error}");
 }

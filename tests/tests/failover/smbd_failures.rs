@@ -9,7 +9,7 @@ use futures::{StreamExt, stream};
 use harness::{
     cluster::{Cluster, ClusterOptions, Disks, node_id},
     process::{is_zombie, open_files},
-    samba::{SambaSite, SambaTools, Smbd, SmbdOptions, samba_or_skip},
+    samba::{SambaSite, Smbd, SmbdOptions},
     smb_client::{Client, CreateRequest, Credentials, Lease, LeaseState, LockElement, NtStatus, Session},
     workload::{GrantedOpen, PlannedOpen, reclaim, until_durable},
 };
@@ -19,7 +19,7 @@ use nix::{
 };
 use statedb::Open;
 
-use crate::{PROGRAM, cluster};
+use crate::{PROGRAM, failover::cluster, samba};
 
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,9 +36,9 @@ fn runs(process: i32, program: &str) -> bool {
 
 /// The process of one client dies. The client reconnects to the same node before the death is noticed, and
 /// reclaims all its durable opens. It has also opened one of the files without a durable handle.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
-    let Some(cluster) = cluster().await else { return };
+    let cluster = cluster().await;
     let (owner, bystander) = (Client::new(cluster.credentials()), Client::new(cluster.credentials()));
     let (other_session, other_share) = cluster.connect(&bystander, 0).await.unwrap();
     let others = other_share.create(CreateRequest::durable_v2_with_lease("others")).await.unwrap();
@@ -73,9 +73,9 @@ async fn the_client_of_a_process_that_dies_alone_has_its_opens_back_at_once() {
 
 /// A process dies while it disconnects the opens of a client that is gone. The cluster has decided about its
 /// last change, and the process has not stored it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     // Each change takes so long that the process is killed in the middle of one.
     let disks = Disks::awaited(Duration::from_millis(30));
     let options = ClusterOptions { disks, ..ClusterOptions::with_samba(PROGRAM, tools).patient() };
@@ -103,9 +103,9 @@ async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
 
 /// Opens that are not durable have locks too. If their process dies alone, these locks must not prevent an
 /// oplock for the next client.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn the_locks_of_a_process_that_dies_alone_go_with_it() {
-    let Some(cluster) = cluster().await else { return };
+    let cluster = cluster().await;
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (_others, others_share) = cluster.connect(&other, 0).await.unwrap();
     // The order in which the kernel ends a process varies, so this is repeated.
@@ -123,9 +123,9 @@ async fn the_locks_of_a_process_that_dies_alone_go_with_it() {
 }
 
 /// The control: without Holdfast, Samba keeps a durable open only if its process ends normally.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn without_holdfast_the_opens_of_a_process_that_dies_alone_are_lost() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let site = SambaSite::new(tools).unwrap();
     let mut smbd = site.smbd("alone", SmbdOptions::default()).unwrap();
     smbd.start().await.unwrap();
@@ -146,9 +146,9 @@ async fn without_holdfast_the_opens_of_a_process_that_dies_alone_are_lost() {
 
 /// An administrator restarts `smbd`, which clears its databases. Its clients can still reclaim their opens,
 /// there and at another node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn the_clients_of_an_smbd_that_is_restarted_have_their_opens_back() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -173,9 +173,9 @@ async fn the_clients_of_an_smbd_that_is_restarted_have_their_opens_back() {
 
 /// The main process dies alone while one of its children hangs, here in an administrator's script. Clients
 /// cannot connect to this node any more, so it must not keep the share from the others.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_died() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut options = ClusterOptions::with_samba(PROGRAM, tools).patient();
     let script = tempfile::NamedTempFile::new().unwrap();
     let preexec = format!("/bin/sh {}", script.path().display());
@@ -215,11 +215,11 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
 
 /// After the end of the service lease, requests are not answered, although the client sends them
 /// continuously. Only then can another node grant the open.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() {
     /// As in [`ClusterOptions::patient`]. The lease ends at most this long after the sidecar.
     const SELF_FENCE_AFTER: Duration = Duration::from_millis(2_500);
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -253,9 +253,9 @@ async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() 
 
 /// Log rotation renames the log file, and SIGHUP makes `smbd` open a new one and reload its configuration.
 /// Opens are not affected.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn the_logs_of_smbd_may_be_rotated_and_its_configuration_be_read_again() {
-    let Some(mut cluster) = cluster().await else { return };
+    let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let before = share.create(CreateRequest::durable_v2_with_lease("before")).await.unwrap();
@@ -283,12 +283,12 @@ async fn the_logs_of_smbd_may_be_rotated_and_its_configuration_be_read_again() {
 
 /// One process serves a protected share and an unprotected one. Operations in the unprotected share do not
 /// involve the sidecar, its opens are not replicated, and any node may serve it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn an_unprotected_share_is_left_alone_beside_a_protected_one() {
     const SCRATCH: &str = "scratch";
     /// Far longer than a CREATE takes while the sidecar runs.
     const NOT_ANSWERED_WITHIN: Duration = Duration::from_millis(500);
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut options = ClusterOptions::with_samba(PROGRAM, tools);
     options.unprotected_shares = vec![SCRATCH.to_owned()];
     // The sidecar is paused for some seconds below, which must not fence any node.
@@ -411,12 +411,12 @@ impl Footprint {
 
 /// Each client has its own process, which acts as its user. When the clients are gone, only the promised
 /// opens remain.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn hundreds_of_processes_of_several_users_leave_nothing_behind_but_their_opens() {
     const CLIENTS: usize = 240;
     const RETURNING: usize = 36;
     const AT_A_TIME: usize = 6;
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let options = ClusterOptions { users: 3, ..ClusterOptions::with_samba(PROGRAM, tools).patient() };
     let mut cluster = Cluster::start(options).await.unwrap();
     let users: Vec<Credentials> = cluster.site().users().collect();
@@ -474,7 +474,7 @@ async fn hundreds_of_processes_of_several_users_leave_nothing_behind_but_their_o
 /// Newer versions of Samba close an open with its connection if it has byte-range locks and a lease without
 /// WRITE caching, as Windows does. On each version, a death has to have the same result as a clean
 /// disconnect.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(EverySamba, Long)]
 async fn locks_without_write_caching_fare_after_a_death_as_after_a_clean_loss() {
     #[derive(Clone, Copy, Debug)]
     enum Loss {
@@ -483,44 +483,43 @@ async fn locks_without_write_caching_fare_after_a_death_as_after_a_clean_loss() 
         OfNode,
     }
 
-    for tools in SambaTools::all_there() {
-        let version = tools.version().expect("smbd says its version");
-        let is_kept = tools.release() < (20, 6);
-        let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap();
-        let client = Client::new(cluster.credentials());
-        for loss in [Loss::Clean, Loss::OfProcess, Loss::OfNode] {
-            let (session, share) = cluster.connect(&client, 0).await.unwrap();
-            let lease = Lease::request(LeaseState::READ_HANDLE);
-            let request = CreateRequest::new(format!("{loss:?}")).with_lease(lease).durable_v2();
-            let open = share.create(request).await.unwrap();
-            assert!(open.is_durable(), "Samba {version}");
-            open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+    let tools = samba();
+    let version = tools.version().expect("smbd says its version");
+    let is_kept = tools.release() < (20, 6);
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap();
+    let client = Client::new(cluster.credentials());
+    for loss in [Loss::Clean, Loss::OfProcess, Loss::OfNode] {
+        let (session, share) = cluster.connect(&client, 0).await.unwrap();
+        let lease = Lease::request(LeaseState::READ_HANDLE);
+        let request = CreateRequest::new(format!("{loss:?}")).with_lease(lease).durable_v2();
+        let open = share.create(request).await.unwrap();
+        assert!(open.is_durable(), "Samba {version}");
+        open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
 
-            let node = match loss {
-                Loss::Clean => {
-                    session.drop_connection().await;
-                    0
-                }
-                Loss::OfProcess => {
-                    kill(process_of(cluster.smbd(0), &session), Signal::SIGKILL).unwrap();
-                    0
-                }
-                Loss::OfNode => {
-                    cluster.kill(0).unwrap();
-                    1
-                }
-            };
-            session.ended().await;
-
-            let (_session, share) = cluster.connect(&client, node).await.unwrap();
-            let refused = share.create(open.reconnect_request()).await.err().and_then(|error| error.status());
-            let expected = (!is_kept).then_some(NtStatus::OBJECT_NAME_NOT_FOUND);
-            assert_eq!(refused, expected, "Samba {version}, {loss:?}");
-            // The closed open must not conflict with new ones.
-            if !is_kept {
-                let open = until_durable(&share, &format!("{loss:?}")).await.unwrap();
-                open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+        let node = match loss {
+            Loss::Clean => {
+                session.drop_connection().await;
+                0
             }
+            Loss::OfProcess => {
+                kill(process_of(cluster.smbd(0), &session), Signal::SIGKILL).unwrap();
+                0
+            }
+            Loss::OfNode => {
+                cluster.kill(0).unwrap();
+                1
+            }
+        };
+        session.ended().await;
+
+        let (_session, share) = cluster.connect(&client, node).await.unwrap();
+        let refused = share.create(open.reconnect_request()).await.err().and_then(|error| error.status());
+        let expected = (!is_kept).then_some(NtStatus::OBJECT_NAME_NOT_FOUND);
+        assert_eq!(refused, expected, "Samba {version}, {loss:?}");
+        // The closed open must not conflict with new ones.
+        if !is_kept {
+            let open = until_durable(&share, &format!("{loss:?}")).await.unwrap();
+            open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
         }
     }
 }

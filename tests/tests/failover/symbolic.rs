@@ -3,12 +3,12 @@
 use harness::{
     cluster::{Cluster, ClusterOptions},
     preload::Preload,
-    samba::{SambaSite, SambaTools, SmbdOptions, samba_or_skip},
+    samba::{SambaSite, SambaTools, SmbdOptions},
     smb_client::{Client, CreateRequest, SmbError},
     workload::PlannedOpen,
 };
 
-use crate::PROGRAM;
+use crate::{PROGRAM, samba};
 
 /// Ends `smbd` at a tree connect. Samba defines and calls this function within one library.
 const EXIT_AT_TREE_CONNECT: &str = "#include <unistd.h>\nvoid make_connection_smb2(void) { _exit(1); }\n";
@@ -23,17 +23,11 @@ async fn tree_connect(tools: SambaTools, options: SmbdOptions) -> Result<(), Smb
 }
 
 /// All `smbd`s preload a function that would end them, so the failover also shows that it is not reached.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn open_survives_its_node_although_calls_within_a_library_cannot_be_interposed() {
-    let Some(usual) = samba_or_skip() else { return };
-    let symbolic = usual.clone().symbolic().unwrap();
+    let symbolic = samba().symbolic().unwrap();
     let exit = Preload::compile(EXIT_AT_TREE_CONNECT).unwrap();
     let smbd = SmbdOptions { env: vec![exit.variable()], ..SmbdOptions::default() };
-    match tree_connect(usual, smbd.clone()).await {
-        Err(SmbError::Disconnected { .. }) => {}
-        Ok(()) => eprintln!("skipped in part: the installed Samba is linked in this way already"),
-        Err(err) => panic!("{err}"),
-    }
     tree_connect(symbolic.clone(), smbd.clone()).await.expect("the preloaded function is not reached");
 
     let options = ClusterOptions { smbd, ..ClusterOptions::with_samba(PROGRAM, symbolic).patient() };
@@ -48,4 +42,18 @@ async fn open_survives_its_node_although_calls_within_a_library_cannot_be_interp
     cluster.kill(0).unwrap();
     let (_, share) = cluster.connect(&client, 1).await.unwrap();
     granted.reclaim(&share).await.unwrap();
+}
+
+/// The control: in an ordinary build of Samba, the preloaded function ends the process.
+#[test(Samba)]
+async fn without_symbolic_linking_the_preloaded_function_is_reached() {
+    let exit = Preload::compile(EXIT_AT_TREE_CONNECT).unwrap();
+    let smbd = SmbdOptions { env: vec![exit.variable()], ..SmbdOptions::default() };
+    let result = tree_connect(samba(), smbd).await;
+    drop(exit);
+    match result {
+        Err(SmbError::Disconnected { .. }) => {}
+        Ok(()) => runner::ignore("needs a Samba that is not linked with -Bsymbolic-functions"),
+        Err(err) => panic!("{err}"),
+    }
 }

@@ -10,12 +10,11 @@ use std::{
 
 use harness::{
     cluster::{Cluster, ClusterOptions, Release, node_id},
-    samba::samba_or_skip,
     smb_client::{Client, CreateRequest, SmbError, Tree},
 };
 use proto::pb::ops::v1::StatusResponse;
 
-use crate::PROGRAM;
+use crate::{PROGRAM, samba};
 
 /// How long a sidecar may take until it refuses to run.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,9 +36,9 @@ async fn work(share: Tree, stop: Arc<AtomicBool>) -> Result<usize, SmbError> {
 
 /// The nodes get the next release one after the other. What is new takes effect when all have it, and then
 /// the old release is refused.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba, Long)]
 async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools).with_time_for_sidecars();
     let mut cluster = Cluster::start(options).await.unwrap();
     let [old, new] = [Release::Current, Release::Next].map(|release| release.newest_version().unwrap());

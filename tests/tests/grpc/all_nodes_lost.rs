@@ -91,7 +91,7 @@ impl Held {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long)]
 async fn persistent_opens_survive_the_loss_of_all_nodes_twice_with_lease_locks_and_create_guid() {
     let mut site = Site::start().await;
     let mut machine = SimulatedClient::continuously_available();
@@ -126,7 +126,7 @@ async fn persistent_opens_survive_the_loss_of_all_nodes_twice_with_lease_locks_a
 }
 
 /// More than a durable open promises: the log contains these opens, so they survive.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long)]
 async fn durable_opens_that_were_answered_survive_the_loss_of_all_nodes_and_others_do_not() {
     let mut site = Site::start().await;
     let machine = SimulatedClient::new();
@@ -153,7 +153,7 @@ async fn durable_opens_that_were_answered_survive_the_loss_of_all_nodes_and_othe
 }
 
 /// The timeout of an open does not run while there is no cluster.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long)]
 async fn an_outage_of_the_whole_cluster_does_not_count_against_the_timeout_of_an_open() {
     const TIMEOUT: Millis = Millis(5_000);
     const OUTAGE: Duration = Duration::from_millis(7_000);

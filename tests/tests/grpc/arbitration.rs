@@ -1,12 +1,9 @@
 //! SMB servers on different nodes, and the cluster that arbitrates between their clients. The tests use real
 //! gRPC and kill real processes. The servers are [`SmbServer`]s, without SMB on the wire.
-//!
-//! Tests that do not kill anything share a cluster. The others have their own.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
-    sync::{Arc, LazyLock, Weak},
     time::Duration,
 };
 
@@ -22,7 +19,7 @@ use statedb::{
     EventKind, FileKey, Instance, LeaseId, LeaseState, Lock, LockElement, LockKind, LockSequence, Millis,
     Note, Open, Opened, OpenedHow, Oplock, Outcome, Owner, Rejection, Request,
 };
-use tokio::{runtime::Runtime, task::JoinHandle, time};
+use tokio::{task::JoinHandle, time};
 
 use crate::PROGRAM;
 
@@ -69,7 +66,7 @@ impl Site {
         Self::start(options).await
     }
 
-    /// A cluster for one test that kills processes.
+    /// A cluster with the usual timeouts of tests.
     async fn of_its_own() -> Self {
         Self::start(ClusterOptions::without_samba(PROGRAM).patient()).await
     }
@@ -77,27 +74,6 @@ impl Site {
 
 async fn attach(sidecar: &str) -> SmbServer {
     within("a server is attached", SmbServer::attach(sidecar, Instance(rand::random()))).await.unwrap()
-}
-
-/// Runs a test on the shared cluster, which exists as long as a test uses it.
-fn on_quiet_site(test: impl AsyncFnOnce(&Site)) {
-    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
-    static SITE: tokio::sync::Mutex<Weak<Site>> = tokio::sync::Mutex::const_new(Weak::new());
-
-    RUNTIME.block_on(async {
-        let site = {
-            let mut shared = SITE.lock().await;
-            match shared.upgrade() {
-                Some(site) => site,
-                None => {
-                    let site = Arc::new(Site::of_its_own().await);
-                    *shared = Arc::downgrade(&site);
-                    site
-                }
-            }
-        };
-        test(&site).await;
-    });
 }
 
 async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
@@ -206,170 +182,161 @@ fn lock(open: DurableFileId, element: LockElement, sequence: LockSequence) -> Lo
 // ------------------------------------------------------------------------------------ share modes and breaks
 
 #[test]
-fn a_share_mode_refuses_an_open_on_another_node_and_no_longer_than_it_lasts() {
-    on_quiet_site(async |site| {
-        let [alpha, beta, gamma] = &site.servers;
-        let mine = SimulatedClient::new().create("share-mode");
-        let held = opened(alpha, &Create { share_access: SHARE_NONE, ..mine }).await;
+async fn a_share_mode_refuses_an_open_on_another_node_and_no_longer_than_it_lasts() {
+    let site = &Site::of_its_own().await;
+    let [alpha, beta, gamma] = &site.servers;
+    let mine = SimulatedClient::new().create("share-mode");
+    let held = opened(alpha, &Create { share_access: SHARE_NONE, ..mine }).await;
 
-        let theirs = SimulatedClient::new().create("share-mode");
-        assert_refused(open(beta, &theirs).await, NtStatus::SHARING_VIOLATION);
-        assert_refused(open(gamma, &theirs).await, NtStatus::SHARING_VIOLATION);
+    let theirs = SimulatedClient::new().create("share-mode");
+    assert_refused(open(beta, &theirs).await, NtStatus::SHARING_VIOLATION);
+    assert_refused(open(gamma, &theirs).await, NtStatus::SHARING_VIOLATION);
 
-        alpha.close(held).await.unwrap();
-        open(beta, &theirs).await.unwrap();
-    });
+    alpha.close(held).await.unwrap();
+    open(beta, &theirs).await.unwrap();
 }
 
 #[test]
-fn opens_that_get_along_succeed_on_all_nodes() {
-    on_quiet_site(async |site| {
-        for server in &site.servers {
-            open(server, &SimulatedClient::new().create("get-along")).await.unwrap();
-        }
-    });
+async fn opens_that_get_along_succeed_on_all_nodes() {
+    let site = &Site::of_its_own().await;
+    for server in &site.servers {
+        open(server, &SimulatedClient::new().create("get-along")).await.unwrap();
+    }
 }
 
 #[test]
-fn a_break_goes_to_the_node_of_the_holder_and_its_acknowledgement_lets_the_other_node_go_on() {
-    on_quiet_site(async |site| {
-        let [alpha, beta, _] = &site.servers;
-        let mut alphas_notices = listen(alpha).await;
-        let mine = SimulatedClient::new().durable_create("break", RWH);
-        opened(alpha, &mine).await;
+async fn a_break_goes_to_the_node_of_the_holder_and_its_acknowledgement_lets_the_other_node_go_on() {
+    let site = &Site::of_its_own().await;
+    let [alpha, beta, _] = &site.servers;
+    let mut alphas_notices = listen(alpha).await;
+    let mine = SimulatedClient::new().durable_create("break", RWH);
+    opened(alpha, &mine).await;
 
-        let theirs = SimulatedClient::new().durable_create("break", RWH);
-        let waiting = opening(beta, &theirs);
-        let to = heard(&mut alphas_notices, break_of(lease_of(&mine))).await;
-        assert_eq!(to, RH);
-        assert!(!waiting.is_finished(), "it did not wait for the acknowledgement");
-        alpha.ack_lease_break(lease_of(&mine), to).await.unwrap();
+    let theirs = SimulatedClient::new().durable_create("break", RWH);
+    let waiting = opening(beta, &theirs);
+    let to = heard(&mut alphas_notices, break_of(lease_of(&mine))).await;
+    assert_eq!(to, RH);
+    assert!(!waiting.is_finished(), "it did not wait for the acknowledgement");
+    alpha.ack_lease_break(lease_of(&mine), to).await.unwrap();
 
-        let granted = answer(waiting).await.unwrap().opened;
-        assert_eq!(granted.oplock.caching(), RH, "both clients may cache reads and handles");
-    });
+    let granted = answer(waiting).await.unwrap().opened;
+    assert_eq!(granted.oplock.caching(), RH, "both clients may cache reads and handles");
 }
 
 #[test]
-fn a_break_of_an_oplock_goes_the_same_way() {
-    on_quiet_site(async |site| {
-        let [alpha, _, gamma] = &site.servers;
-        let mut gammas_notices = listen(gamma).await;
-        let mine = Create { requested: Oplock::Batch, ..SimulatedClient::new().create("oplock") };
-        let held = opened(gamma, &mine).await;
+async fn a_break_of_an_oplock_goes_the_same_way() {
+    let site = &Site::of_its_own().await;
+    let [alpha, _, gamma] = &site.servers;
+    let mut gammas_notices = listen(gamma).await;
+    let mine = Create { requested: Oplock::Batch, ..SimulatedClient::new().create("oplock") };
+    let held = opened(gamma, &mine).await;
 
-        let waiting = opening(alpha, &SimulatedClient::new().create("oplock"));
-        let level = heard(&mut gammas_notices, |kind| match kind {
-            EventKind::OplockBreak { open, to, .. } if *open == held => Some(*to),
-            _ => None,
-        })
-        .await;
-        gamma.ack_oplock_break(held, level).await.unwrap();
-        answer(waiting).await.unwrap();
-    });
+    let waiting = opening(alpha, &SimulatedClient::new().create("oplock"));
+    let level = heard(&mut gammas_notices, |kind| match kind {
+        EventKind::OplockBreak { open, to, .. } if *open == held => Some(*to),
+        _ => None,
+    })
+    .await;
+    gamma.ack_oplock_break(held, level).await.unwrap();
+    answer(waiting).await.unwrap();
 }
 
 #[test]
-fn a_write_waits_until_caches_at_other_nodes_are_broken() {
-    on_quiet_site(async |site| {
-        let [alpha, beta, _] = &site.servers;
-        let mut alphas_notices = listen(alpha).await;
-        let mine = SimulatedClient::new().durable_create("write", RH);
-        opened(alpha, &mine).await;
-        let theirs = opened(beta, &SimulatedClient::new().create("write")).await;
+async fn a_write_waits_until_caches_at_other_nodes_are_broken() {
+    let site = &Site::of_its_own().await;
+    let [alpha, beta, _] = &site.servers;
+    let mut alphas_notices = listen(alpha).await;
+    let mine = SimulatedClient::new().durable_create("write", RH);
+    opened(alpha, &mine).await;
+    let theirs = opened(beta, &SimulatedClient::new().create("write")).await;
 
-        let write = async { heard(&mut alphas_notices, break_of(lease_of(&mine))).await };
-        let writing = beta.write(theirs, || {}, write);
-        assert_eq!(within("the write is done", writing).await.unwrap(), LeaseState(0));
-    });
+    let write = async { heard(&mut alphas_notices, break_of(lease_of(&mine))).await };
+    let writing = beta.write(theirs, || {}, write);
+    assert_eq!(within("the write is done", writing).await.unwrap(), LeaseState(0));
 }
 
 #[test]
-fn a_client_that_reads_just_before_a_write_does_not_keep_the_old_data() {
-    on_quiet_site(async |site| {
-        let [alpha, beta, _] = &site.servers;
-        let mut alphas_notices = listen(alpha).await;
-        let mine = SimulatedClient::new().durable_create("read-before-write", R);
-        let theirs = opened(beta, &SimulatedClient::new().create("read-before-write")).await;
+async fn a_client_that_reads_just_before_a_write_does_not_keep_the_old_data() {
+    let site = &Site::of_its_own().await;
+    let [alpha, beta, _] = &site.servers;
+    let mut alphas_notices = listen(alpha).await;
+    let mine = SimulatedClient::new().durable_create("read-before-write", R);
+    let theirs = opened(beta, &SimulatedClient::new().create("read-before-write")).await;
 
-        let write = async { open(alpha, &mine).await.unwrap().opened.oplock.caching() };
-        let writing = beta.write(theirs, || {}, write);
-        assert_eq!(within("the write is done", writing).await.unwrap(), R);
-        assert_eq!(heard(&mut alphas_notices, break_of(lease_of(&mine))).await, LeaseState(0));
-    });
+    let write = async { open(alpha, &mine).await.unwrap().opened.oplock.caching() };
+    let writing = beta.write(theirs, || {}, write);
+    assert_eq!(within("the write is done", writing).await.unwrap(), R);
+    assert_eq!(heard(&mut alphas_notices, break_of(lease_of(&mine))).await, LeaseState(0));
 }
 
 #[test]
-fn a_server_that_has_missed_a_break_without_acknowledgement_finds_it_in_the_present_state() {
-    on_quiet_site(async |site| {
-        let [alpha, beta, _] = &site.servers;
-        let mine = SimulatedClient::new().durable_create("missed", R);
-        let told = open(alpha, &mine).await.unwrap().opened;
-        let theirs = opened(beta, &SimulatedClient::new().create("missed")).await;
-        let missed_since = async |told: &Opened| {
-            let mut notices = alpha.watch(None).await.unwrap();
-            within("the open in the present state", async {
-                loop {
-                    if let Notice::OpenNow(now) = notices.next().await.unwrap()
-                        && now.description.durable_file_id == told.durable_file_id
-                    {
-                        return missed_break(told.oplock, &now);
-                    }
+async fn a_server_that_has_missed_a_break_without_acknowledgement_finds_it_in_the_present_state() {
+    let site = &Site::of_its_own().await;
+    let [alpha, beta, _] = &site.servers;
+    let mine = SimulatedClient::new().durable_create("missed", R);
+    let told = open(alpha, &mine).await.unwrap().opened;
+    let theirs = opened(beta, &SimulatedClient::new().create("missed")).await;
+    let missed_since = async |told: &Opened| {
+        let mut notices = alpha.watch(None).await.unwrap();
+        within("the open in the present state", async {
+            loop {
+                if let Notice::OpenNow(now) = notices.next().await.unwrap()
+                    && now.description.durable_file_id == told.durable_file_id
+                {
+                    return missed_break(told.oplock, &now);
                 }
-            })
-            .await
-        };
-        assert_eq!(missed_since(&told).await, None);
-
-        beta.write(theirs, || {}, async {}).await.unwrap();
-        let missed = missed_since(&told).await.expect("the client still caches the old data");
-        assert_eq!(break_of(lease_of(&mine))(&missed), Some(LeaseState(0)));
-    });
-}
-
-#[test]
-fn an_open_goes_on_when_the_acknowledgement_it_waits_for_never_comes() {
-    on_quiet_site(async |site| {
-        let [alpha, beta, _] = &site.servers;
-        let mine = SimulatedClient::new().durable_create("no-ack", RWH);
-        opened(alpha, &mine).await;
-
-        answer(opening(beta, &SimulatedClient::new().create("no-ack"))).await.unwrap();
-        let late = alpha.ack_lease_break(lease_of(&mine), RH).await;
-        assert_refused(late, NtStatus::UNSUCCESSFUL);
-        let held = opens_of(&site.cluster, mine.file).await;
-        let mine = held.iter().find(|open| open.description.lease_id() == Some(lease_of(&mine))).unwrap();
-        assert_eq!(
-            mine.description.oplock.caching(),
-            LeaseState(0),
-            "without an acknowledgement, nothing may be cached"
-        );
-    });
-}
-
-#[test]
-fn a_create_is_cancelled_when_its_future_is_dropped() {
-    on_quiet_site(async |site| {
-        let [alpha, beta, _] = &site.servers;
-        let mut alphas_notices = listen(alpha).await;
-        let mine = SimulatedClient::new().durable_create("given-up", RWH);
-        opened(alpha, &mine).await;
-
-        let mut operator = Notices::of_all(&site.cluster.sidecar(2), None).await.unwrap();
-        let waiting = opening(beta, &SimulatedClient::new().create("given-up"));
-        let to = heard(&mut alphas_notices, break_of(lease_of(&mine))).await;
-        waiting.abort();
-        heard(&mut operator, |kind| {
-            let EventKind::RequestFinished { outcome, .. } = kind else { return None };
-            (*outcome == Outcome::Rejected(Rejection::Cancelled)).then_some(())
+            }
         })
-        .await;
-        alpha.ack_lease_break(lease_of(&mine), to).await.unwrap();
-        assert_eq!(opens_of(&site.cluster, mine.file).await.len(), 1);
-    });
+        .await
+    };
+    assert_eq!(missed_since(&told).await, None);
+
+    beta.write(theirs, || {}, async {}).await.unwrap();
+    let missed = missed_since(&told).await.expect("the client still caches the old data");
+    assert_eq!(break_of(lease_of(&mine))(&missed), Some(LeaseState(0)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long)]
+async fn an_open_goes_on_when_the_acknowledgement_it_waits_for_never_comes() {
+    let site = &Site::of_its_own().await;
+    let [alpha, beta, _] = &site.servers;
+    let mine = SimulatedClient::new().durable_create("no-ack", RWH);
+    opened(alpha, &mine).await;
+
+    answer(opening(beta, &SimulatedClient::new().create("no-ack"))).await.unwrap();
+    let late = alpha.ack_lease_break(lease_of(&mine), RH).await;
+    assert_refused(late, NtStatus::UNSUCCESSFUL);
+    let held = opens_of(&site.cluster, mine.file).await;
+    let mine = held.iter().find(|open| open.description.lease_id() == Some(lease_of(&mine))).unwrap();
+    assert_eq!(
+        mine.description.oplock.caching(),
+        LeaseState(0),
+        "without an acknowledgement, nothing may be cached"
+    );
+}
+
+#[test]
+async fn a_create_is_cancelled_when_its_future_is_dropped() {
+    let site = &Site::of_its_own().await;
+    let [alpha, beta, _] = &site.servers;
+    let mut alphas_notices = listen(alpha).await;
+    let mine = SimulatedClient::new().durable_create("given-up", RWH);
+    opened(alpha, &mine).await;
+
+    let mut operator = Notices::of_all(&site.cluster.sidecar(2), None).await.unwrap();
+    let waiting = opening(beta, &SimulatedClient::new().create("given-up"));
+    let to = heard(&mut alphas_notices, break_of(lease_of(&mine))).await;
+    waiting.abort();
+    heard(&mut operator, |kind| {
+        let EventKind::RequestFinished { outcome, .. } = kind else { return None };
+        (*outcome == Outcome::Rejected(Rejection::Cancelled)).then_some(())
+    })
+    .await;
+    alpha.ack_lease_break(lease_of(&mine), to).await.unwrap();
+    assert_eq!(opens_of(&site.cluster, mine.file).await.len(), 1);
+}
+
+#[test(Long)]
 async fn an_open_goes_on_when_the_node_that_it_waits_for_is_killed_in_the_middle_of_a_break() {
     let Site { servers: [alpha, beta, gamma], mut cluster } = Site::of_its_own().await;
     let mut alphas_notices = listen(&alpha).await;
@@ -401,41 +368,39 @@ fn kill(cluster: &mut Cluster, node: usize, server: SmbServer) {
 // -------------------------------------------------------------------------------------- disconnected holders
 
 #[test]
-fn a_new_open_purges_a_disconnected_one_with_write_caching() {
-    on_quiet_site(async |site| {
-        let [alpha, beta, gamma] = &site.servers;
-        let machine = SimulatedClient::new();
-        let mine = machine.durable_create("purged", RWH);
-        let held = opened(alpha, &mine).await;
-        lose_connection(alpha, &machine, held).await;
+async fn a_new_open_purges_a_disconnected_one_with_write_caching() {
+    let site = &Site::of_its_own().await;
+    let [alpha, beta, gamma] = &site.servers;
+    let machine = SimulatedClient::new();
+    let mine = machine.durable_create("purged", RWH);
+    let held = opened(alpha, &mine).await;
+    lose_connection(alpha, &machine, held).await;
 
-        let granted = open(beta, &SimulatedClient::new().durable_create("purged", RWH)).await.unwrap().opened;
-        assert_eq!(granted.oplock.caching(), RWH);
+    let granted = open(beta, &SimulatedClient::new().durable_create("purged", RWH)).await.unwrap().opened;
+    assert_eq!(granted.oplock.caching(), RWH);
 
-        let machine = machine.in_new_session();
-        for server in [alpha, gamma, alpha] {
-            let reclaimed = open(server, &machine.reconnect(&mine, held)).await;
-            assert_refused(reclaimed, NtStatus::OBJECT_NAME_NOT_FOUND);
-        }
-    });
+    let machine = machine.in_new_session();
+    for server in [alpha, gamma, alpha] {
+        let reclaimed = open(server, &machine.reconnect(&mine, held)).await;
+        assert_refused(reclaimed, NtStatus::OBJECT_NAME_NOT_FOUND);
+    }
 }
 
 #[test]
-fn a_stat_open_does_not_purge_a_disconnected_open() {
-    on_quiet_site(async |site| {
-        let [alpha, beta, gamma] = &site.servers;
-        let machine = SimulatedClient::new();
-        let mine = machine.durable_create("stat", RWH);
-        let before = open(alpha, &mine).await.unwrap().opened;
-        lose_connection(alpha, &machine, before.durable_file_id).await;
+async fn a_stat_open_does_not_purge_a_disconnected_open() {
+    let site = &Site::of_its_own().await;
+    let [alpha, beta, gamma] = &site.servers;
+    let machine = SimulatedClient::new();
+    let mine = machine.durable_create("stat", RWH);
+    let before = open(alpha, &mine).await.unwrap().opened;
+    lose_connection(alpha, &machine, before.durable_file_id).await;
 
-        let stat = SimulatedClient::new().create("stat");
-        open(beta, &Create { granted_access: READ_ATTRIBUTES, ..stat }).await.unwrap();
+    let stat = SimulatedClient::new().create("stat");
+    open(beta, &Create { granted_access: READ_ATTRIBUTES, ..stat }).await.unwrap();
 
-        let machine = machine.in_new_session();
-        let after = open(gamma, &machine.reconnect(&mine, before.durable_file_id)).await.unwrap().opened;
-        assert_eq!((after.how, after.oplock), (OpenedHow::Reconnected, before.oplock));
-    });
+    let machine = machine.in_new_session();
+    let after = open(gamma, &machine.reconnect(&mine, before.durable_file_id)).await.unwrap().opened;
+    assert_eq!((after.how, after.oplock), (OpenedHow::Reconnected, before.oplock));
 }
 
 /// The client loses its last connection. Its open is disconnected.
@@ -447,103 +412,98 @@ async fn lose_connection(server: &SmbServer, machine: &SimulatedClient, open: Du
 // ------------------------------------------------------------------------------------- replays and takeovers
 
 #[test]
-fn a_create_whose_answer_was_lost_is_replayed_on_the_same_node_and_makes_no_second_open() {
-    on_quiet_site(async |site| {
-        let [alpha, ..] = &site.servers;
-        let machine = SimulatedClient::new();
-        let create = machine.durable_create("replay-here", RWH);
-        let first = open(alpha, &create).await.unwrap().opened;
+async fn a_create_whose_answer_was_lost_is_replayed_on_the_same_node_and_makes_no_second_open() {
+    let site = &Site::of_its_own().await;
+    let [alpha, ..] = &site.servers;
+    let machine = SimulatedClient::new();
+    let create = machine.durable_create("replay-here", RWH);
+    let first = open(alpha, &create).await.unwrap().opened;
 
-        // First on another channel of the same session, then after the session was lost too.
-        let second = open(alpha, &machine.replay(&create)).await.unwrap().opened;
-        assert_eq!((second.how, second.durable_file_id), (OpenedHow::Replayed, first.durable_file_id));
-        lose_connection(alpha, &machine, first.durable_file_id).await;
-        let third = open(alpha, &machine.in_new_session().replay(&create)).await.unwrap();
+    // First on another channel of the same session, then after the session was lost too.
+    let second = open(alpha, &machine.replay(&create)).await.unwrap().opened;
+    assert_eq!((second.how, second.durable_file_id), (OpenedHow::Replayed, first.durable_file_id));
+    lose_connection(alpha, &machine, first.durable_file_id).await;
+    let third = open(alpha, &machine.in_new_session().replay(&create)).await.unwrap();
 
-        assert_eq!(third.opened.durable_file_id, first.durable_file_id);
-        assert_eq!((third.opened.oplock, third.opened.create_action), (first.oplock, first.create_action));
-        assert_eq!(third.open.unwrap().path, create.path, "the server may not know this open");
-        assert_eq!(opens_of(&site.cluster, create.file).await.len(), 1);
-    });
+    assert_eq!(third.opened.durable_file_id, first.durable_file_id);
+    assert_eq!((third.opened.oplock, third.opened.create_action), (first.oplock, first.create_action));
+    assert_eq!(third.open.unwrap().path, create.path, "the server may not know this open");
+    assert_eq!(opens_of(&site.cluster, create.file).await.len(), 1);
 }
 
 #[test]
-fn a_create_whose_answer_was_lost_is_replayed_through_another_node_and_makes_no_second_open() {
-    on_quiet_site(async |site| {
-        let [alpha, beta, _] = &site.servers;
-        let machine = SimulatedClient::new();
-        let create = machine.durable_create("replay-elsewhere", RWH);
-        let first = open(alpha, &create).await.unwrap().opened;
+async fn a_create_whose_answer_was_lost_is_replayed_through_another_node_and_makes_no_second_open() {
+    let site = &Site::of_its_own().await;
+    let [alpha, beta, _] = &site.servers;
+    let machine = SimulatedClient::new();
+    let create = machine.durable_create("replay-elsewhere", RWH);
+    let first = open(alpha, &create).await.unwrap().opened;
 
-        // The connection is lost, but node alpha has not noticed it yet.
-        let later = machine.in_new_session();
-        beta.replace_session(machine.session(), machine.client.user.clone()).await.unwrap();
-        let second = open(beta, &later.replay(&create)).await.unwrap().opened;
+    // The connection is lost, but node alpha has not noticed it yet.
+    let later = machine.in_new_session();
+    beta.replace_session(machine.session(), machine.client.user.clone()).await.unwrap();
+    let second = open(beta, &later.replay(&create)).await.unwrap().opened;
 
-        assert_eq!(second.durable_file_id, first.durable_file_id);
-        assert_eq!((second.oplock, second.durable), (first.oplock, first.durable));
-        let opens = opens_of(&site.cluster, create.file).await;
-        assert_eq!(opens.len(), 1);
-        assert_eq!(opens[0].connected_through(), Some(beta.owner()));
-    });
+    assert_eq!(second.durable_file_id, first.durable_file_id);
+    assert_eq!((second.oplock, second.durable), (first.oplock, first.durable));
+    let opens = opens_of(&site.cluster, create.file).await;
+    assert_eq!(opens.len(), 1);
+    assert_eq!(opens[0].connected_through(), Some(beta.owner()));
 }
 
 #[test]
-fn a_session_takes_the_place_of_one_on_another_node() {
-    on_quiet_site(async |site| {
-        let [alpha, beta, _] = &site.servers;
-        let mut alphas_notices = listen(alpha).await;
-        let machine = SimulatedClient::new();
-        let durable = machine.durable_create("previous-session", RWH);
-        let before = open(alpha, &durable).await.unwrap().opened;
-        let not_durable = opened(alpha, &machine.create("previous-session-plain")).await;
+async fn a_session_takes_the_place_of_one_on_another_node() {
+    let site = &Site::of_its_own().await;
+    let [alpha, beta, _] = &site.servers;
+    let mut alphas_notices = listen(alpha).await;
+    let machine = SimulatedClient::new();
+    let durable = machine.durable_create("previous-session", RWH);
+    let before = open(alpha, &durable).await.unwrap().opened;
+    let not_durable = opened(alpha, &machine.create("previous-session-plain")).await;
 
-        let later = machine.in_new_session();
-        let replaced = beta.replace_session(machine.session(), machine.client.user.clone()).await.unwrap();
-        let expected =
-            Outcome::SessionEnded { disconnected: vec![before.durable_file_id], closed: vec![not_durable] };
-        assert_eq!(replaced, expected);
-        let after = open(beta, &later.reconnect(&durable, before.durable_file_id)).await.unwrap().opened;
-        assert_eq!((after.how, after.oplock), (OpenedHow::Reconnected, before.oplock));
+    let later = machine.in_new_session();
+    let replaced = beta.replace_session(machine.session(), machine.client.user.clone()).await.unwrap();
+    let expected =
+        Outcome::SessionEnded { disconnected: vec![before.durable_file_id], closed: vec![not_durable] };
+    assert_eq!(replaced, expected);
+    let after = open(beta, &later.reconnect(&durable, before.durable_file_id)).await.unwrap().opened;
+    assert_eq!((after.how, after.oplock), (OpenedHow::Reconnected, before.oplock));
 
-        // The node that had the session gets an event, and cannot use the open any more.
-        heard(&mut alphas_notices, |kind| {
-            matches!(kind, EventKind::SessionReplaced { session } if *session == machine.session())
-                .then_some(())
-        })
-        .await;
-        let stale = lock(before.durable_file_id, exclusive(0, 1), LockSequence::default());
-        assert_refused(alpha.lock(stale).await, NtStatus::FILE_CLOSED);
-    });
+    // The node that had the session gets an event, and cannot use the open any more.
+    heard(&mut alphas_notices, |kind| {
+        matches!(kind, EventKind::SessionReplaced { session } if *session == machine.session()).then_some(())
+    })
+    .await;
+    let stale = lock(before.durable_file_id, exclusive(0, 1), LockSequence::default());
+    assert_refused(alpha.lock(stale).await, NtStatus::FILE_CLOSED);
 }
 
 #[test]
-fn another_instance_of_an_application_takes_its_file_from_another_node() {
-    on_quiet_site(async |site| {
-        let [alpha, beta, _] = &site.servers;
-        let mut alphas_notices = listen(alpha).await;
-        let app_instance = Some(AppInstance { id: rand::random(), version: None });
-        let wanted = |machine: &SimulatedClient| Create {
-            share_access: SHARE_NONE,
-            app_instance,
-            ..machine.durable_create("app-instance", RWH)
-        };
-        let held = opened(alpha, &wanted(&SimulatedClient::new())).await;
+async fn another_instance_of_an_application_takes_its_file_from_another_node() {
+    let site = &Site::of_its_own().await;
+    let [alpha, beta, _] = &site.servers;
+    let mut alphas_notices = listen(alpha).await;
+    let app_instance = Some(AppInstance { id: rand::random(), version: None });
+    let wanted = |machine: &SimulatedClient| Create {
+        share_access: SHARE_NONE,
+        app_instance,
+        ..machine.durable_create("app-instance", RWH)
+    };
+    let held = opened(alpha, &wanted(&SimulatedClient::new())).await;
 
-        open(beta, &wanted(&SimulatedClient::new())).await.unwrap();
+    open(beta, &wanted(&SimulatedClient::new())).await.unwrap();
 
-        let reason = heard(&mut alphas_notices, |kind| match kind {
-            EventKind::OpenClosed { open, reason } if *open == held => Some(*reason),
-            _ => None,
-        })
-        .await;
-        assert_eq!(reason, CloseReason::AppInstanceReplaced);
-    });
+    let reason = heard(&mut alphas_notices, |kind| match kind {
+        EventKind::OpenClosed { open, reason } if *open == held => Some(*reason),
+        _ => None,
+    })
+    .await;
+    assert_eq!(reason, CloseReason::AppInstanceReplaced);
 }
 
 // -------------------------------------------------------------------------------------- after a node's death
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long)]
 async fn a_client_that_comes_back_before_its_node_is_found_dead_is_held_until_it_is() {
     let Site { servers: [alpha, beta, gamma], mut cluster } = Site::of_its_own().await;
     let mut operator = Notices::of_all(&cluster.sidecar(1), None).await.unwrap();
@@ -564,7 +524,7 @@ async fn a_client_that_comes_back_before_its_node_is_found_dead_is_held_until_it
 }
 
 /// A paused node does not know that it has lost its client, and would continue to act for it later.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long)]
 async fn a_session_takes_nothing_from_a_node_that_is_paused_before_that_is_found_dead() {
     let Site { servers: [alpha, beta, _gamma], mut cluster } = Site::of_its_own().await;
     let mut operator = Notices::of_all(&cluster.sidecar(1), None).await.unwrap();
@@ -611,7 +571,7 @@ async fn fail_over<T>(
     after(&beta, &machine.in_new_session(), had).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn a_durable_open_is_reclaimed_on_another_node_with_locks_position_and_epoch() {
     const RANGE: ByteRangeLock = ByteRangeLock { offset: 100, length: 50, exclusive: true };
     fail_over(
@@ -652,7 +612,7 @@ async fn a_durable_open_is_reclaimed_on_another_node_with_locks_position_and_epo
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long)]
 async fn a_lock_whose_answer_died_with_its_node_is_recognised_on_another() {
     const SEQUENCE: LockSequence = LockSequence { index: 7, number: 3 };
     const NEXT: LockSequence = LockSequence { index: 7, number: 4 };
@@ -675,7 +635,7 @@ async fn a_lock_whose_answer_died_with_its_node_is_recognised_on_another() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn a_resilient_open_survives_its_node_without_oplock_or_lease() {
     fail_over(
         SimulatedClient::new(),
@@ -704,7 +664,7 @@ async fn a_resilient_open_survives_its_node_without_oplock_or_lease() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long)]
 async fn a_create_whose_answer_died_with_its_node_is_replayed_on_another() {
     fail_over(
         SimulatedClient::new(),
@@ -720,7 +680,7 @@ async fn a_create_whose_answer_died_with_its_node_is_replayed_on_another() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long)]
 async fn a_file_to_be_deleted_is_deleted_by_another_node_when_the_one_that_should_dies() {
     let Site { servers: [alpha, beta, gamma], mut cluster } = Site::of_its_own().await;
     let [mut alphas_notices, mut betas_notices, mut gammas_notices] =
@@ -752,7 +712,7 @@ async fn a_file_to_be_deleted_is_deleted_by_another_node_when_the_one_that_shoul
 
 /// The leader dies while requests from all nodes are in flight. All requests of the survivors are answered.
 /// Every open that was granted exists exactly once.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn creates_that_lose_their_leader_on_the_way_are_made_exactly_once() {
     const EACH: usize = 300;
     let Site { servers, mut cluster } = Site::with_long_leases().await;
@@ -826,33 +786,32 @@ async fn next_breaks(notices: &mut Notices, of: &[LeaseId]) -> Vec<(u64, LeaseId
 }
 
 #[test]
-fn a_new_subscription_continues_after_the_last_event_and_gets_each_event_once() {
-    on_quiet_site(async |site| {
-        let [alpha, ..] = &site.servers;
-        let mut notices = listen(alpha).await;
-        let first = break_leases(alpha, "stream-before", 3).await;
-        next_breaks(&mut notices, &first).await;
-        let after = notices.after();
-        drop(notices);
+async fn a_new_subscription_continues_after_the_last_event_and_gets_each_event_once() {
+    let site = &Site::of_its_own().await;
+    let [alpha, ..] = &site.servers;
+    let mut notices = listen(alpha).await;
+    let first = break_leases(alpha, "stream-before", 3).await;
+    next_breaks(&mut notices, &first).await;
+    let after = notices.after();
+    drop(notices);
 
-        let missed = break_leases(alpha, "stream-meanwhile", 5).await;
+    let missed = break_leases(alpha, "stream-meanwhile", 5).await;
 
-        let mut notices = alpha.watch(after).await.unwrap();
-        let later = break_leases(alpha, "stream-after", 2).await;
-        let all = [first, missed.clone(), later.clone()].concat();
-        let found = next_breaks(&mut notices, &[missed.clone(), later.clone()].concat()).await;
-        let order: Vec<_> = found.iter().map(|(_, lease)| *lease).collect();
-        assert_eq!(order, [missed, later].concat(), "lost, twice, or out of order");
-        assert!(found.is_sorted(), "{found:?}");
+    let mut notices = alpha.watch(after).await.unwrap();
+    let later = break_leases(alpha, "stream-after", 2).await;
+    let all = [first, missed.clone(), later.clone()].concat();
+    let found = next_breaks(&mut notices, &[missed.clone(), later.clone()].concat()).await;
+    let order: Vec<_> = found.iter().map(|(_, lease)| *lease).collect();
+    assert_eq!(order, [missed, later].concat(), "lost, twice, or out of order");
+    assert!(found.is_sorted(), "{found:?}");
 
-        // Another node sends the same events after the same number.
-        let mut elsewhere = Notices::of_all(&site.cluster.sidecar(1), after).await.unwrap();
-        let same = next_breaks(&mut elsewhere, &all[3..]).await;
-        assert_eq!(same, found, "another node numbers the events differently");
-    });
+    // Another node sends the same events after the same number.
+    let mut elsewhere = Notices::of_all(&site.cluster.sidecar(1), after).await.unwrap();
+    let same = next_breaks(&mut elsewhere, &all[3..]).await;
+    assert_eq!(same, found, "another node numbers the events differently");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long)]
 async fn two_thousand_creates_are_on_their_way_at_once() {
     const COUNT: usize = 2_000;
     let Site { servers: [_alpha, beta, _gamma], cluster: _cluster } = Site::with_long_leases().await;
@@ -865,7 +824,7 @@ async fn two_thousand_creates_are_on_their_way_at_once() {
     assert_eq!(ids.len(), COUNT);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn a_server_whose_sidecar_was_restarted_is_told_of_its_opens_and_breaks() {
     let Site { servers: [alpha, beta, _gamma], mut cluster } = Site::with_long_leases().await;
     let mut notices = listen(&alpha).await;
@@ -902,7 +861,7 @@ async fn a_server_whose_sidecar_was_restarted_is_told_of_its_opens_and_breaks() 
     alpha.close(quiet).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Long)]
 async fn a_server_whose_sidecar_stays_away_stops_and_its_opens_go_to_another_node() {
     let Site { servers: [alpha, beta, _gamma], mut cluster } = Site::of_its_own().await;
     let mut operator = Notices::of_all(&cluster.sidecar(1), None).await.unwrap();

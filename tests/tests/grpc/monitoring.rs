@@ -48,7 +48,7 @@ async fn grpc_health(cluster: &Cluster, node: usize) -> ServingStatus {
     checked.into_inner().status()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM).patient()).await.unwrap();
     let servers = time::timeout(TIMEOUT, cluster.attach_servers()).await.unwrap().unwrap();

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
-    samba::{SambaError, SambaSite, SmbdOptions, samba_or_skip},
+    samba::{SambaError, SambaSite, SmbdOptions},
     smb_client::{Client, CreateRequest},
 };
 use nix::{sys::signal::kill, unistd::Pid};
 use proto::pb::ops::v1::StatusResponse;
 
-use crate::PROGRAM;
+use crate::{PROGRAM, samba};
 
 /// How long a client's connection may last after its node was fenced or its `smbd` ended.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,9 +19,9 @@ fn is_there(pid: i32) -> bool {
     kill(Pid::from_raw(pid), None).is_ok()
 }
 
-#[tokio::test]
+#[test(Samba)]
 async fn kill_child_ends_one_clients_process_and_no_other() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let site = SambaSite::new(tools).unwrap();
     let mut smbd = site.smbd("node", SmbdOptions::default()).unwrap();
     smbd.start().await.unwrap();
@@ -40,9 +40,9 @@ async fn kill_child_ends_one_clients_process_and_no_other() {
     assert!(matches!(again, SambaError::NoChild { .. }), "{again}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba)]
 async fn restart_smbd_ends_all_of_it_and_starts_another_incarnation() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap();
     let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
     let before = cluster.smbd(0).pid().unwrap();
@@ -56,9 +56,9 @@ async fn restart_smbd_ends_all_of_it_and_starts_another_incarnation() {
     assert!(node.up && node.incarnation == 2, "{node:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba)]
 async fn a_node_that_is_cut_off_lives_is_declared_down_and_fenced_and_may_come_back() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools).patient().with_wires();
     let mut cluster = Cluster::start(options).await.unwrap();
     let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
@@ -82,9 +82,9 @@ async fn a_node_that_is_cut_off_lives_is_declared_down_and_fenced_and_may_come_b
 }
 
 /// It gets no heartbeats, and might declare all other nodes down.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(Samba)]
 async fn a_leader_that_is_cut_off_declares_no_node_down() {
-    let Some(tools) = samba_or_skip() else { return };
+    let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools).patient().with_wires();
     let mut cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.leader().await.unwrap();

@@ -5,22 +5,24 @@
 use std::time::Duration;
 
 use harness::{
-    samba::{SambaSite, Smbd, SmbdOptions, samba_or_skip},
+    samba::{SambaSite, Smbd, SmbdOptions},
     smb_client::{
         AccessMask, Break, Client, CreateAction, CreateRequest, Credentials, Lease, LeaseState, LeaseVersion,
         LockElement, LockSequence, NtStatus, Opened, OplockLevel, Session, ShareAccess, SmbError, Tree,
     },
 };
 
+use crate::samba;
+
 /// Time limit for an expected break notification.
 const BREAK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One running node; `None` without Samba.
-async fn one_node() -> Option<(SambaSite, Smbd)> {
-    let site = SambaSite::new(samba_or_skip()?).unwrap();
+async fn one_node() -> (SambaSite, Smbd) {
+    let site = SambaSite::new(samba()).unwrap();
     let mut smbd = site.smbd("node", SmbdOptions::default()).unwrap();
     smbd.start().await.unwrap();
-    Some((site, smbd))
+    (site, smbd)
 }
 
 async fn connect(client: &Client, smbd: &Smbd) -> (Session, Tree) {
@@ -45,9 +47,9 @@ async fn lose_and_reclaim(
     (session, reclaimed)
 }
 
-#[tokio::test]
+#[test(Samba)]
 async fn durable_opens_of_every_kind_come_back_after_a_tcp_drop() {
-    let Some((site, smbd)) = one_node().await else { return };
+    let (site, smbd) = one_node().await;
     let client = Client::new(site.credentials());
     let lease_v1 = Lease { version: LeaseVersion::V1, ..Lease::request(LeaseState::READ_WRITE_HANDLE) };
     let requests = [
@@ -72,9 +74,9 @@ async fn durable_opens_of_every_kind_come_back_after_a_tcp_drop() {
     }
 }
 
-#[tokio::test]
+#[test(Samba)]
 async fn an_open_without_caching_is_not_durable() {
-    let Some((site, smbd)) = one_node().await else { return };
+    let (site, smbd) = one_node().await;
     let client = Client::new(site.credentials());
     let (session, share) = connect(&client, &smbd).await;
     let open = share.create(CreateRequest::new("plain").durable_v2()).await.unwrap();
@@ -86,9 +88,9 @@ async fn an_open_without_caching_is_not_durable() {
     assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
 }
 
-#[tokio::test]
+#[test(Samba)]
 async fn data_and_locks_are_there_after_the_reclaim() {
-    let Some((site, smbd)) = one_node().await else { return };
+    let (site, smbd) = one_node().await;
     let client = Client::new(site.credentials());
     let (session, share) = connect(&client, &smbd).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
@@ -103,9 +105,9 @@ async fn data_and_locks_are_there_after_the_reclaim() {
     open.close().await.unwrap();
 }
 
-#[tokio::test]
+#[test(Samba)]
 async fn a_lock_that_is_sent_again_is_recognised_by_its_sequence() {
-    let Some((site, smbd)) = one_node().await else { return };
+    let (site, smbd) = one_node().await;
     let client = Client::new(site.credentials());
     let (_session, share) = connect(&client, &smbd).await;
     let open = share.create(CreateRequest::durable_v2_with_batch("file")).await.unwrap();
@@ -120,9 +122,9 @@ async fn a_lock_that_is_sent_again_is_recognised_by_its_sequence() {
     );
 }
 
-#[tokio::test]
+#[test(Samba)]
 async fn a_waiting_lock_is_granted_when_the_other_one_goes() {
-    let Some((site, smbd)) = one_node().await else { return };
+    let (site, smbd) = one_node().await;
     let (_session, share) = connect(&Client::new(site.credentials()), &smbd).await;
     let holder = share.create(CreateRequest::new("file")).await.unwrap();
     let waiter = share.create(CreateRequest::new("file")).await.unwrap();
@@ -140,9 +142,9 @@ async fn a_waiting_lock_is_granted_when_the_other_one_goes() {
     waited.unwrap();
 }
 
-#[tokio::test]
+#[test(Samba)]
 async fn lease_and_oplock_breaks_arrive_and_can_be_acknowledged() {
-    let Some((site, smbd)) = one_node().await else { return };
+    let (site, smbd) = one_node().await;
     let (session, share) = connect(&Client::new(site.credentials()), &smbd).await;
     let mut breaks = session.breaks();
     let (_other_session, other_share) = connect(&Client::new(site.credentials()), &smbd).await;
@@ -173,9 +175,9 @@ async fn lease_and_oplock_breaks_arrive_and_can_be_acknowledged() {
     intruder.unwrap();
 }
 
-#[tokio::test]
+#[test(Samba)]
 async fn rename_delete_logoff_and_tree_disconnect() {
-    let Some((site, smbd)) = one_node().await else { return };
+    let (site, smbd) = one_node().await;
     let client = Client::new(site.credentials());
     let (session, share) = connect(&client, &smbd).await;
     session.echo().await.unwrap();
@@ -198,9 +200,9 @@ async fn rename_delete_logoff_and_tree_disconnect() {
     share.create(kept.reconnect_request()).await.unwrap();
 }
 
-#[tokio::test]
+#[test(Samba)]
 async fn hundreds_of_requests_share_one_connection() {
-    let Some((site, smbd)) = one_node().await else { return };
+    let (site, smbd) = one_node().await;
     let (_session, share) = connect(&Client::new(site.credentials()), &smbd).await;
     let opens = futures::future::try_join_all(
         (0..300).map(|number| share.create(CreateRequest::durable_v2_with_lease(format!("file{number}")))),
@@ -216,9 +218,9 @@ async fn hundreds_of_requests_share_one_connection() {
     futures::future::try_join_all(opens.iter().map(Opened::close)).await.unwrap();
 }
 
-#[tokio::test]
+#[test(Samba)]
 async fn refusals_and_losses_are_told_apart() {
-    let Some((site, mut smbd)) = one_node().await else { return };
+    let (site, mut smbd) = one_node().await;
     let wrong = Client::new(Credentials::new(site.credentials().user, "wrong"));
     assert_eq!(wrong.connect(smbd.address()).await.unwrap_err().status(), Some(NtStatus::LOGON_FAILURE));
 

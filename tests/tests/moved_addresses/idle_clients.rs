@@ -1,7 +1,7 @@
 //! Clients that send nothing when they lose their server.
 //!
 //! In the long form, they are idle for ten minutes, like a user who reads a document. It takes 21 minutes:
-//! `HOLDFAST_CLIENT_IDLE=600 cargo test --test moved_addresses idle_clients`.
+//! `HOLDFAST_CLIENT_IDLE=600 cargo test --test acceptance idle_clients -- --ignored`.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -15,7 +15,7 @@ use std::{
 use harness::{
     cluster::{Cluster, ClusterOptions, Release},
     machines::Machine,
-    samba::{SHARE, SMB_PORT, SambaTools, samba_or_skip},
+    samba::{SHARE, SMB_PORT, SambaTools},
     smb_client::{Client, CreateGuid, CreateRequest, Durability, NtStatus, Opened, SmbError},
     workload::{ClientWithOpens, idle_time, reclaim},
 };
@@ -26,8 +26,12 @@ use tokio::{
 };
 
 use crate::{
-    FaithfulClient, PROGRAM, TIMEOUT, at_all_addresses, connect, on_machines,
-    public_addresses::node_with_address, share_at, started_by, until,
+    PROGRAM,
+    moved_addresses::{
+        FaithfulClient, TIMEOUT, at_all_addresses, connect, on_machines, public_addresses::node_with_address,
+        share_at, started_by, until,
+    },
+    samba,
 };
 
 /// Long enough that a sidecar can be restarted on a busy machine, and no living node is declared down.
@@ -41,9 +45,9 @@ const TIMING: [(&str, u64); 4] = [
 /// How soon the client notices that its address has moved. Without Holdfast it notices nothing in this time.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(8);
 
-#[test]
+#[test(Samba, Networks)]
 fn an_idle_client_has_its_handle_back_when_its_address_has_moved() {
-    let Some(samba) = samba_or_skip() else { return };
+    let samba = samba();
     on_machines(4, async |machines| lose_the_server_of_an_idle_client(samba, machines).await);
 }
 
@@ -216,9 +220,9 @@ fn kill(machines: &[Arc<Machine>], cluster: &mut Cluster, node: usize) {
     cluster.kill(node).unwrap();
 }
 
-#[test]
+#[test(Samba, Networks)]
 fn idle_and_busy_clients_keep_their_handles_when_their_node_is_drained_and_when_it_dies() {
-    let Some(samba) = samba_or_skip() else { return };
+    let samba = samba();
     on_machines(3, async |machines| {
         let mut site = Site::start(samba, machines, Release::Current).await;
         let mut clients = site.idle_clients().await;
@@ -235,9 +239,9 @@ fn idle_and_busy_clients_keep_their_handles_when_their_node_is_drained_and_when_
 }
 
 /// The control. Clients that work notice the death by themselves.
-#[test]
+#[test(Samba, Networks)]
 fn idle_clients_lose_their_handles_if_they_are_not_told_to_reconnect() {
-    let Some(samba) = samba_or_skip() else { return };
+    let samba = samba();
     on_machines(3, async |machines| {
         let dir = tempfile::tempdir().unwrap();
         let release = started_by(WITHOUT_RAW_PACKETS, dir.path());

@@ -11,7 +11,7 @@ use std::{
 use harness::{
     cluster::{Cluster, ClusterOptions, Release, node_id},
     machines::Machine,
-    samba::{SHARE, SambaTools, SmbdOptions, samba_or_skip},
+    samba::{SHARE, SambaTools, SmbdOptions},
     smb_client::{Client, CreateRequest},
     workload::reclaim,
 };
@@ -20,13 +20,17 @@ use statedb::ClusterVersion;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    FaithfulClient, LIST_TIMEOUT, PROGRAM, TIMEOUT, at_all_addresses, connect, on_machines, started_by,
-    until, write_program,
+    PROGRAM,
+    moved_addresses::{
+        FaithfulClient, LIST_TIMEOUT, TIMEOUT, at_all_addresses, connect, on_machines, started_by, until,
+        write_program,
+    },
+    samba,
 };
 
-#[test]
+#[test(Samba, Networks)]
 fn a_public_address_and_the_handle_behind_it_stay_available() {
-    let Some(samba) = samba_or_skip() else { return };
+    let samba = samba();
     on_machines(3, async |machines| move_a_public_address(samba, machines).await);
 }
 
@@ -108,9 +112,9 @@ const PLANS: &str = "plans";
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Two nodes serve a share each, at an IPv4 address and at an IPv6 address.
-#[test]
+#[test(Samba, Networks)]
 fn addresses_of_different_shares_stay_at_different_nodes_until_one_of_them_dies() {
-    let Some(samba) = samba_or_skip() else { return };
+    let samba = samba();
     on_machines(3, async |machines| use_two_file_servers(samba, machines).await);
 }
 
@@ -182,7 +186,7 @@ fn warns(status: &StatusResponse) -> bool {
 }
 
 /// An SMB server that uses gRPC has the address here. It needs no `smbd`.
-#[test]
+#[test(Networks)]
 fn an_address_that_a_machine_cannot_add_goes_to_another_one_and_one_that_was_used_stays() {
     on_machines(3, async |machines| {
         let address = Machine::free_address();

@@ -87,16 +87,12 @@ mod tests {
     use std::time::Duration;
 
     use nix::sys::socket::{setsockopt, sockopt};
-    use nix::unistd::Uid;
 
     use super::*;
 
     #[test]
-    fn an_idle_client_notices_the_loss_of_its_server_only_by_a_tickle_ack() {
-        if !Uid::effective().is_root() {
-            eprintln!("skipped: only root may send such packets");
-            return;
-        }
+    #[ignore = "privileged: `make test-long` runs it, as root"]
+    fn as_root_an_idle_client_notices_the_loss_of_its_server_only_by_a_tickle_ack() {
         for address in ["127.0.0.1:0", "[::1]:0"] {
             let listener = TcpListener::bind(address).expect("a free port");
             let mut client =

@@ -82,7 +82,6 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use nix::sched::{CloneFlags, unshare};
-    use nix::unistd::Uid;
 
     use super::*;
 
@@ -124,11 +123,8 @@ mod tests {
     }
 
     #[test]
-    fn other_machines_learn_where_an_address_is_now() {
-        if !Uid::effective().is_root() {
-            eprintln!("skipped: only root can make networks");
-            return;
-        }
+    #[ignore = "privileged: `make test-long` runs it, as root"]
+    fn as_root_other_machines_learn_where_an_address_is_now() {
         // Only this thread changes its network.
         spawn(announce_in_new_network).join().expect("other machines have learnt it");
     }

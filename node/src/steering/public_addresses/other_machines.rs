@@ -74,7 +74,6 @@ mod tests {
     use std::thread::spawn;
 
     use nix::sched::{CloneFlags, unshare};
-    use nix::unistd::Uid;
 
     use super::*;
 
@@ -117,11 +116,8 @@ mod tests {
     }
 
     #[test]
-    fn another_machine_that_has_an_address_is_found() {
-        if !Uid::effective().is_root() {
-            eprintln!("skipped: only root can make networks");
-            return;
-        }
+    #[ignore = "privileged: `make test-long` runs it, as root"]
+    fn as_root_another_machine_that_has_an_address_is_found() {
         // Only this thread changes its network.
         spawn(look_in_new_network).join().expect("the machine is found");
     }

@@ -28,17 +28,10 @@ pub(crate) struct Rig {
 }
 
 impl Rig {
-    /// Starts a fake sidecar. `None` if there is no libtdb and the test has to be skipped; this is an error
-    /// if Samba is required.
-    pub(crate) fn start() -> Option<Self> {
-        if !libtdb_is_here() {
-            let required = std::env::var_os("HOLDFAST_REQUIRE_SAMBA").is_some_and(|value| value == "1");
-            assert!(!required, "libtdb.so.1 is missing: install libtdb1");
-            eprintln!("skipped: libtdb.so.1 is missing (install libtdb1)");
-            return None;
-        }
+    /// Starts a fake sidecar.
+    pub(crate) fn start() -> Self {
         let directory = tempfile::tempdir().expect("temporary directory");
-        Some(Self { sidecar: FakeSidecar::start(directory.path()), directory })
+        Self { sidecar: FakeSidecar::start(directory.path()), directory }
     }
 
     /// A program under the shim, with all five databases open.
@@ -375,13 +368,9 @@ impl Drop for Program {
 /// Cargo builds the examples of a package before it runs the tests, in a directory beside that of the tests.
 fn program_path() -> PathBuf {
     let test = std::env::current_exe().expect("path of this test");
-    test.parent().and_then(Path::parent).expect("target directory").join("examples/tdb_calls")
-}
-
-fn libtdb_is_here() -> bool {
-    let spawned = Command::new(program_path()).stdin(Stdio::null()).spawn();
-    let mut child = spawned.expect("the example is built by `cargo test`, though not by `cargo test --test`");
-    child.wait().expect("our child").success()
+    let program = test.parent().and_then(Path::parent).expect("target directory").join("examples/tdb_calls");
+    assert!(program.exists(), "the example is built by `cargo test`, though not by `cargo test --test`");
+    program
 }
 
 fn nanos(duration: Duration) -> u64 {

@@ -6,6 +6,3 @@ mod failover;
 mod placing;
 mod records;
 mod without_holdfast;
-
-/// A program that can run as `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");

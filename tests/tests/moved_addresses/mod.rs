@@ -24,8 +24,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// The program that can be `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::PROGRAM;
 
 /// Longer than a sidecar takes to tell the others of a new client.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,9 +32,9 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Means "it hangs".
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs a test on so many machines, or skips it.
+/// Runs a test on so many machines.
 fn on_machines(count: u8, test: impl AsyncFnOnce(&[Arc<Machine>])) {
-    let Some(machines) = Machine::connected_or_skip(count) else { return };
+    let machines = Machine::connected(count);
     let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(test(&machines));
 }

@@ -1,8 +1,8 @@
 //! Golden scripts: each file in `testscripts` contains scenarios, with the answers and changes of every
 //! command.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p holdfast-statedb --test scripts` rewrites the expected output, and a
-//! review checks the difference. After every command, the invariants are checked. A second replica is
+//! `UPDATE_GOLDENFILES=1 cargo test -p holdfast-statedb --test state scripts::` rewrites the expected output,
+//! and a review checks the difference. After every command, the invariants are checked. A second replica is
 //! restored from a snapshot of itself each time, and has to stay equal.
 //!
 //! ```text
@@ -66,9 +66,6 @@
 //!
 //! Identities of 16 bytes are short names in scripts and in their output.
 
-#[path = "../common/mod.rs"]
-mod common;
-
 mod arguments;
 mod requests;
 
@@ -82,6 +79,8 @@ use statedb::{
     Incarnation, Instance, Limits, Millis, NodeId, OplockState, Origin, Outcome, Owner, PublicAddress,
     SettingsChange, ShareName, State, Timestamp, Timing,
 };
+
+use crate::common;
 
 use arguments::{Arguments, bytes16, length, node_id, number, open_id, text};
 use requests::Files;

@@ -4,6 +4,3 @@
 mod all_nodes_lost;
 mod arbitration;
 mod monitoring;
-
-/// A program that can run as `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");

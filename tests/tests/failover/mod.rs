@@ -21,16 +21,12 @@ mod smbd_failures;
 mod symbolic;
 mod upgrade;
 
-use harness::{
-    cluster::{Cluster, ClusterOptions},
-    samba::samba_or_skip,
-};
+use harness::cluster::{Cluster, ClusterOptions};
 
-/// A program that can run as `holdfast`.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+use crate::{PROGRAM, samba};
 
-/// Three nodes, or `None` with a message if Samba is missing.
-async fn cluster() -> Option<Cluster> {
-    let options = ClusterOptions::with_samba(PROGRAM, samba_or_skip()?).patient();
-    Some(Cluster::start(options).await.unwrap())
+/// Three nodes.
+async fn cluster() -> Cluster {
+    let options = ClusterOptions::with_samba(PROGRAM, samba()).patient();
+    Cluster::start(options).await.unwrap()
 }

@@ -1,0 +1,198 @@
+//! Runs tests that declare what they need. A test that cannot run is reported as ignored, with the reason.
+//!
+//! A test program sets `harness = false`, imports this crate with `#[macro_use] extern crate runner`, and
+//! calls [`main`]. That replaces `#[test]` in all its modules:
+//!
+//! ```text
+//! #[test(Samba, Ext4, Long)]
+//! async fn a_handle_survives_a_power_cut() { … }
+//! ```
+//!
+//! [`Need`] lists the arguments. Long and privileged tests run only with `--ignored` or `--include-ignored`.
+//!
+//! Each test runs in a process of its own. So its output is captured, and it may change its namespaces.
+
+mod need;
+mod report;
+
+use std::{
+    env, fs,
+    process::{self, Command, ExitCode, Stdio},
+    sync::{Mutex, OnceLock, RwLock},
+    thread,
+    time::{Duration, Instant},
+};
+
+#[doc(hidden)]
+pub use inventory::submit;
+use libtest_mimic::{Arguments, Completion, Failed, Trial};
+pub use need::{Need, ROOT_VERSIONS, linux_client_dir};
+use need::{Selection, Verdict};
+use report::LeftOut;
+pub use runner_macros::test;
+
+/// Names the one test that a child process runs.
+const TEST_VARIABLE: &str = "HOLDFAST_TEST";
+
+/// The exit code of a child process that has called [`ignore`]. Automake uses the same.
+const IGNORED: i32 = 77;
+
+/// A test that runs longer is named, because it may hang.
+const WARN_AFTER: Duration = Duration::from_secs(180);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// In a child process: the needs of its test.
+static DECLARED: OnceLock<Vec<Need>> = OnceLock::new();
+
+/// A test that needs to be [`Need::Alone`] holds the write lock.
+static MACHINE: RwLock<()> = RwLock::new(());
+
+static LEFT_OUT: Mutex<Vec<LeftOut>> = Mutex::new(Vec::new());
+
+/// What `#[test]` registers.
+#[doc(hidden)]
+pub struct Test {
+    pub path: &'static str,
+    pub needs: &'static [Need],
+    pub run: fn(),
+}
+
+inventory::collect!(Test);
+
+/// A test with one version of Samba.
+struct Case {
+    name: String,
+    needs: Vec<Need>,
+    run: fn(),
+}
+
+impl Test {
+    fn cases(&self) -> Vec<Case> {
+        let (_program, name) = self.path.split_once("::").expect("a path begins with its crate");
+        let case = |name, samba| {
+            let for_version = |need: &Need| match need {
+                Need::EverySamba | Need::OtherSambas => samba,
+                other => *other,
+            };
+            Case { name, needs: self.needs.iter().map(for_version).collect(), run: self.run }
+        };
+        let mut cases = Vec::new();
+        if !self.needs.contains(&Need::OtherSambas) {
+            cases.push(case(name.to_owned(), Need::Samba));
+        }
+        if self.needs.contains(&Need::OtherSambas) || self.needs.contains(&Need::EverySamba) {
+            let other = |version| case(format!("{name}::{version}"), Need::SambaVersion(version));
+            cases.extend(ROOT_VERSIONS.map(other));
+        }
+        cases
+    }
+}
+
+/// Runs the tests of this program, and prints what was left out. Takes the arguments of libtest.
+pub fn main() -> ExitCode {
+    let mut cases: Vec<_> = inventory::iter::<Test>().flat_map(Test::cases).collect();
+    if let Ok(name) = env::var(TEST_VARIABLE) {
+        let case = cases.into_iter().find(|case| case.name == name).expect("the test exists");
+        DECLARED.get_or_init(|| case.needs);
+        (case.run)();
+        return ExitCode::SUCCESS;
+    }
+
+    let mut arguments = Arguments::from_args();
+    let selection = Selection {
+        long: arguments.ignored || arguments.include_ignored,
+        by_name: arguments.filter.is_some(),
+    };
+    if std::mem::take(&mut arguments.ignored) {
+        cases.retain(|case| case.needs.iter().any(|need| need.is_opt_in()));
+    }
+    arguments.test_threads.get_or_insert_with(default_threads);
+    // Exclusive tests come last, so that the other threads become idle only once.
+    cases.sort_by_key(|case| (case.needs.contains(&Need::Alone), case.name.clone()));
+    let capture = !arguments.nocapture;
+    let trial =
+        |case: Case| Trial::ignorable_test(case.name.clone(), move || case.try_run(selection, capture));
+    let conclusion = libtest_mimic::run(&arguments, cases.into_iter().map(trial).collect());
+    if !arguments.list {
+        report::print(&LEFT_OUT.lock().expect("no holder panics"));
+    }
+    conclusion.exit_code()
+}
+
+/// One more than there are cores, because tests mostly wait for their servers.
+fn default_threads() -> usize {
+    let configured = env::var("RUST_TEST_THREADS").ok().and_then(|threads| threads.parse().ok());
+    configured.unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from) + 1)
+}
+
+impl Case {
+    fn try_run(&self, selection: Selection, capture: bool) -> Result<Completion, Failed> {
+        let left_out = match need::verdict(&self.needs, selection, &need::ThisMachine) {
+            Verdict::Fail(reason) => return Err(reason.into()),
+            Verdict::Ignore(left_out) => left_out,
+            Verdict::Run => match self.run_child(capture)? {
+                Some(reason) => LeftOut { reason, packages: Vec::new() },
+                None => return Ok(Completion::Completed),
+            },
+        };
+        let completion = Completion::ignored_with(&left_out.reason);
+        LEFT_OUT.lock().expect("no holder panics").push(left_out);
+        Ok(completion)
+    }
+
+    /// Returns the reason if the test has called [`ignore`].
+    fn run_child(&self, capture: bool) -> Result<Option<String>, Failed> {
+        let is_alone = self.needs.contains(&Need::Alone);
+        let _locks = (is_alone.then(|| MACHINE.write()), (!is_alone).then(|| MACHINE.read()));
+        // Not a pipe: a process that the test leaves behind would keep a pipe open.
+        let log = tempfile::NamedTempFile::new()?;
+        let mut command = Command::new(env::current_exe()?);
+        command.env(TEST_VARIABLE, &self.name).stdin(Stdio::null());
+        if capture {
+            command.stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?);
+        }
+        let (mut child, started) = (command.spawn()?, Instant::now());
+        while child.try_wait()?.is_none() && started.elapsed() < WARN_AFTER {
+            thread::sleep(POLL_INTERVAL);
+        }
+        if child.try_wait()?.is_none() {
+            eprintln!("test {} has been running for over {WARN_AFTER:?}", self.name);
+        }
+        let status = child.wait()?;
+        let output = String::from_utf8_lossy(&fs::read(log.path())?).into_owned();
+        match status.code() {
+            Some(0) => Ok(None),
+            Some(IGNORED) => Ok(Some(output.lines().last().unwrap_or("see its output").to_owned())),
+            _ => Err(format!("{output}\n{status}").into()),
+        }
+    }
+}
+
+/// Ends the running test, and reports it as ignored. For a condition that no [`Need`] expresses. Destructors
+/// do not run, so call this while the test owns no servers or files.
+pub fn ignore(reason: &str) -> ! {
+    eprintln!("{reason}");
+    process::exit(IGNORED)
+}
+
+/// The version of Samba with which the running test is to run. `None` means the installed one.
+///
+/// # Panics
+/// If the test does not declare that it needs Samba: it would fail on a machine without Samba.
+pub fn samba_version() -> Option<&'static str> {
+    let needs = DECLARED.get().expect("a test is running");
+    let version = needs.iter().find_map(|need| match need {
+        Need::SambaVersion(version) => Some(*version),
+        _ => None,
+    });
+    assert!(version.is_some() || needs.contains(&Need::Samba), "declare this test with #[test(Samba)]");
+    version
+}
+
+/// Runs an `async` test.
+#[doc(hidden)]
+pub fn block_on(test: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    runtime.expect("a process can start threads").block_on(test);
+}

@@ -1,0 +1,294 @@
+//! What a test can need, and whether this machine has it.
+
+use std::{collections::BTreeMap, env, path::PathBuf, process::Command, sync::Mutex};
+
+use crate::report::LeftOut;
+
+/// The versions of Samba that `tests/roots/make` installs in root directories.
+pub const ROOT_VERSIONS: [&str; 4] = ["4.19", "4.21", "4.22", "4.25"];
+
+/// If this is 1, a test fails if it lacks a privilege or something that `.ci/run` installs.
+const REQUIRE_SAMBA: &str = "HOLDFAST_REQUIRE_SAMBA";
+
+/// If this is 1, a test fails if it lacks one of the [`ROOT_VERSIONS`].
+const REQUIRE_SAMBA_ROOTS: &str = "HOLDFAST_REQUIRE_SAMBA_ROOTS";
+
+/// An argument of `#[test(…)]`. `Long`, `Manual` and the privileged needs keep a test out of a plain `cargo
+/// test`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// The test starts a cluster for a special case, or takes more than about ten seconds.
+    Long,
+    /// The test is too long for the gate. It runs only if a filter names it, with `--ignored`.
+    Manual,
+    /// No other test runs at the same time: the test uses all processors, or the default timeouts.
+    Alone,
+    /// The installed Samba.
+    Samba,
+    /// This one of the [`ROOT_VERSIONS`], with its CTDB, tools and modules. Privileged.
+    SambaVersion(&'static str),
+    /// One test with the installed Samba, and one with each of the [`ROOT_VERSIONS`].
+    EverySamba,
+    /// One test with each of the [`ROOT_VERSIONS`].
+    OtherSambas,
+    /// `ctdbd`.
+    Ctdb,
+    /// `smbtorture`.
+    Smbtorture,
+    /// `smbclient`.
+    Smbclient,
+    /// Samba's optional VFS modules.
+    VfsModules,
+    /// `libtdb.so.1`.
+    Libtdb,
+    /// `git`.
+    Git,
+    /// The user root. This and all that follow are privileged.
+    Root,
+    /// Mount namespaces, bind mounts and tmpfs.
+    Mounts,
+    /// ext4 on a loop device.
+    Ext4,
+    /// XFS on a loop device.
+    Xfs,
+    /// btrfs on a loop device.
+    Btrfs,
+    /// FUSE mounts.
+    Fuse,
+    /// Network namespaces.
+    Networks,
+    /// debhelper, and booting copies of this machine with systemd.
+    Systemd,
+    /// The virtual machine that `tests/linux/make` builds.
+    LinuxClient,
+}
+
+/// The directory of the virtual machine with the SMB client of Linux.
+pub fn linux_client_dir() -> PathBuf {
+    env::var_os("HOLDFAST_LINUX_CLIENT").unwrap_or("/var/cache/holdfast/linux-client".into()).into()
+}
+
+/// Software that has to be installed.
+struct Software {
+    /// A shell command that succeeds if the software is installed. It changes nothing.
+    probe: String,
+    /// Debian's packages, or nothing if a script of this repository installs the software.
+    packages: &'static [&'static str],
+    name: String,
+}
+
+impl Need {
+    pub(crate) fn is_opt_in(self) -> bool {
+        matches!(self, Self::Long | Self::Manual | Self::LinuxClient) || self.privilege().is_some()
+    }
+
+    /// Whether a [`Need::SambaVersion`] brings this along.
+    fn is_part_of_samba(self) -> bool {
+        matches!(self, Self::Ctdb | Self::Smbtorture | Self::VfsModules)
+    }
+
+    fn software(self) -> Option<Software> {
+        let has = |programs: &str| format!("for program in {programs}; do command -v $program; done");
+        let scripted = |probe, name| Some(Software { probe, packages: &[], name });
+        let (probe, packages): (_, &[_]) = match self {
+            Self::Samba => (has("smbd testparm pdbedit"), &["samba"]),
+            Self::Ctdb => (has("ctdbd ctdb"), &["ctdb"]),
+            Self::Smbtorture => (has("smbtorture"), &["samba-testsuite"]),
+            Self::Smbclient => (has("smbclient"), &["smbclient"]),
+            Self::VfsModules => {
+                let probe = r#"test -f "$(smbd -b | sed -n 's/ *MODULESDIR: //p')/vfs/fruit.so""#;
+                (probe.to_owned(), &["samba-vfs-modules"])
+            }
+            Self::Libtdb => {
+                ("LD_PRELOAD=libtdb.so.1 grep libtdb.so /proc/self/maps".to_owned(), &["libtdb1"])
+            }
+            Self::Git => (has("git"), &["git"]),
+            Self::Ext4 => (has("mkfs.ext4"), &["e2fsprogs"]),
+            Self::Xfs => (has("mkfs.xfs"), &["xfsprogs"]),
+            Self::Btrfs => (has("mkfs.btrfs"), &["btrfs-progs"]),
+            Self::Networks => (has("ip ss"), &["iproute2"]),
+            Self::Systemd => (has("dh make systemctl"), &["debhelper", "systemd"]),
+            Self::SambaVersion(version) => {
+                let roots = "${HOLDFAST_SAMBA_ROOTS:-/var/cache/holdfast/samba-roots}";
+                let name = "another version of Samba, which `tests/roots/make` installs";
+                return scripted(format!(r#"test -d "{roots}/{version}""#), name.to_owned());
+            }
+            Self::LinuxClient => {
+                let name = "the Linux client, which `tests/linux/make` installs";
+                let probe = format!("test -f '{}/initramfs'", linux_client_dir().display());
+                return scripted(probe, name.to_owned());
+            }
+            _ => return None,
+        };
+        Some(Software { probe, packages, name: packages.join(" and ") })
+    }
+
+    /// The privilege, and a shell command that tries it. Root in a container may lack it.
+    fn privilege(self) -> Option<(&'static str, String)> {
+        let mounting = |commands: &str| {
+            let script = format!("mount -t tmpfs none /mnt; cd /mnt; mkdir at; {commands}");
+            format!("unshare --mount sh -ec '{script}'")
+        };
+        let on_loop_device = |file_system: &str| {
+            mounting(&format!("truncate -s 300M image; mkfs.{file_system} -q image; mount -o loop image at"))
+        };
+        Some(match self {
+            Self::Root => ("root", "true".to_owned()),
+            Self::Mounts | Self::SambaVersion(_) => ("permission to mount", mounting("")),
+            Self::Ext4 => ("ext4 on a loop device", on_loop_device("ext4")),
+            Self::Xfs => ("XFS on a loop device", on_loop_device("xfs")),
+            Self::Btrfs => ("btrfs on a loop device", on_loop_device("btrfs")),
+            Self::Fuse => ("FUSE", mounting("exec 3<>/dev/fuse")),
+            Self::Networks => ("network namespaces", "unshare --net true".to_owned()),
+            Self::Systemd => {
+                let cgroups = "unshare --cgroup mount -t cgroup2 none at";
+                let overlay =
+                    "mkdir upper work; mount -t overlay -o lowerdir=/,upperdir=upper,workdir=work none at";
+                ("overlayfs and cgroups", mounting(&format!("{overlay}; {cgroups}")))
+            }
+            _ => return None,
+        })
+    }
+
+    /// The environment variable that turns the lack of this into a failure.
+    fn required_by(self) -> Option<&'static str> {
+        match self {
+            Self::SambaVersion(_) => Some(REQUIRE_SAMBA_ROOTS),
+            Self::LinuxClient => None,
+            _ => Some(REQUIRE_SAMBA),
+        }
+    }
+}
+
+/// Which tests the command line asks for.
+#[derive(Clone, Copy)]
+pub(crate) struct Selection {
+    /// The long and the privileged ones are included.
+    pub(crate) long: bool,
+    /// There is a filter.
+    pub(crate) by_name: bool,
+}
+
+pub(crate) trait Machine {
+    /// Whether a shell command succeeds.
+    fn succeeds(&self, probe: &str) -> bool;
+    /// Whether an environment variable is 1.
+    fn is_set(&self, variable: &str) -> bool;
+}
+
+pub(crate) struct ThisMachine;
+
+impl Machine for ThisMachine {
+    fn succeeds(&self, probe: &str) -> bool {
+        static RESULTS: Mutex<BTreeMap<String, bool>> = Mutex::new(BTreeMap::new());
+        // An ordinary user's PATH lacks the directories of servers.
+        let script = format!("PATH=$PATH:/usr/sbin:/usr/local/sbin:/usr/local/samba/sbin; {probe}");
+        let run =
+            || Command::new("/bin/sh").args(["-ec", &script]).output().is_ok_and(|it| it.status.success());
+        *RESULTS.lock().expect("no holder panics").entry(probe.to_owned()).or_insert_with(run)
+    }
+
+    fn is_set(&self, variable: &str) -> bool {
+        env::var_os(variable).is_some_and(|value| value == "1")
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Run,
+    Ignore(LeftOut),
+    Fail(String),
+}
+
+const IS_ROOT: &str = r#"test "$(id -u)" = 0"#;
+
+/// Decides whether a test runs. Privileges are tried only if the test is selected, because that mounts.
+pub(crate) fn verdict(needs: &[Need], selection: Selection, machine: &impl Machine) -> Verdict {
+    let has_version = needs.iter().any(|need| matches!(need, Need::SambaVersion(_)));
+    let needs = || needs.iter().copied().filter(|need| !(has_version && need.is_part_of_samba()));
+    let software = needs().filter_map(|need| Some((need, need.software()?)));
+    let missing: Vec<_> = software.filter(|(_, software)| !machine.succeeds(&software.probe)).collect();
+    let packages = missing.iter().flat_map(|(_, software)| software.packages);
+    let ignore = |reason: String| {
+        Verdict::Ignore(LeftOut { reason, packages: packages.clone().map(|it| (*it).to_owned()).collect() })
+    };
+
+    let not_selected = if needs().any(|need| need == Need::Manual) {
+        (!selection.long || !selection.by_name).then_some("takes minutes: name it, and add `-- --ignored`")
+    } else if needs().any(|need| need.privilege().is_some()) {
+        (!selection.long).then_some("privileged: `make test-long` runs it, as root")
+    } else {
+        (!selection.long && needs().any(Need::is_opt_in)).then_some("long: `make test-long` runs it")
+    };
+    let lacks_privilege = |need: Need| {
+        let (name, probe) = need.privilege()?;
+        let lacking =
+            if machine.succeeds(IS_ROOT) { (!machine.succeeds(&probe)).then_some(name)? } else { "root" };
+        Some((need, lacking))
+    };
+    let lacking = match (missing.first(), not_selected) {
+        (Some((_, software)), Some(_)) => return ignore(format!("needs {}", software.name)),
+        (None, Some(reason)) => return ignore(reason.to_owned()),
+        (Some((need, software)), None) => Some((*need, &*software.name)),
+        (None, None) => needs().find_map(lacks_privilege),
+    };
+    let Some((need, name)) = lacking else { return Verdict::Run };
+    match need.required_by().filter(|variable| machine.is_set(variable)) {
+        Some(variable) => Verdict::Fail(format!("{variable}=1 is set, but the test needs {name}")),
+        None => ignore(format!("needs {name}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Need::*, *};
+
+    /// Probes fail if they contain `lacks`. Panics at a probe that mounts, unless `may_mount`.
+    struct Fake {
+        lacks: &'static str,
+        set: &'static str,
+        may_mount: bool,
+    }
+
+    impl Machine for Fake {
+        fn succeeds(&self, probe: &str) -> bool {
+            assert!(self.may_mount || !probe.contains("mount"), "{probe}");
+            !probe.contains(self.lacks)
+        }
+
+        fn is_set(&self, variable: &str) -> bool {
+            variable == self.set
+        }
+    }
+
+    #[test]
+    fn a_test_runs_only_if_it_is_selected_and_has_all_that_it_needs() {
+        let (short, long, all) = (false, true, "nothing is lacking");
+        let old = SambaVersion("4.19");
+        let table: [(&[Need], _, _, _, _); 14] = [
+            (&[Samba, Alone], short, all, "", "runs"),
+            (&[Samba], short, "smbd", "", "ignored, needs samba"),
+            (&[Samba], short, "smbd", REQUIRE_SAMBA, "fails"),
+            (&[Samba, Long], short, all, REQUIRE_SAMBA, "ignored, long"),
+            (&[Samba, Long], short, "smbd", "", "ignored, needs samba"),
+            (&[Samba, Long], long, all, "", "runs"),
+            (&[Manual], long, all, "", "ignored, takes minutes"),
+            (&[Xfs], short, all, "", "ignored, privileged"),
+            (&[Xfs], long, "id -u", "", "ignored, needs root"),
+            (&[Xfs], long, "loop", REQUIRE_SAMBA, "fails"),
+            (&[old, Ctdb], long, "ctdbd", "", "runs"),
+            (&[old], long, "4.19", REQUIRE_SAMBA, "ignored, needs another version"),
+            (&[old], long, "4.19", REQUIRE_SAMBA_ROOTS, "fails"),
+            (&[LinuxClient], long, "initramfs", REQUIRE_SAMBA, "ignored, needs the Linux client"),
+        ];
+        for (needs, long, lacks, set, expected) in table {
+            let machine = Fake { lacks, set, may_mount: long };
+            let found = match verdict(needs, Selection { long, by_name: false }, &machine) {
+                Verdict::Run => "runs".to_owned(),
+                Verdict::Ignore(left_out) => format!("ignored, {}", left_out.reason),
+                Verdict::Fail(_) => "fails".to_owned(),
+            };
+            assert!(found.starts_with(expected), "{needs:?} without {lacks}: {found}");
+        }
+    }
+}

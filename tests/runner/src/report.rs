@@ -1,0 +1,61 @@
+//! The summary of the tests that were left out.
+//!
+//! `cargo test` runs several test programs, and has no hook after the last one. So each program adds its part
+//! to a file beside the programs, and prints the sum so far.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+    os::unix::process::parent_id,
+};
+
+/// A test that did not run.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct LeftOut {
+    pub(crate) reason: String,
+    /// The Debian packages that it lacks.
+    pub(crate) packages: Vec<String>,
+}
+
+/// Prints what this program and the earlier ones of the same `cargo test` have left out.
+pub(crate) fn print(left_out: &[LeftOut]) {
+    let file = env::current_exe().expect("this program exists").with_file_name("left-out");
+    // The first line identifies the run. A shell may start many runs, so only cargo counts as a parent.
+    let run = format!("{}\n", parent_id());
+    let earlier = fs::read_to_string(&file).ok().filter(|_| env::var_os("CARGO").is_some());
+    let mut lines = earlier.as_ref().and_then(|text| text.strip_prefix(&run)).unwrap_or_default().to_owned();
+    lines.extend(left_out.iter().map(|test| format!("{}\t{}\n", test.reason, test.packages.join(" "))));
+    // Without the file, each program reports only its own part.
+    let _ = fs::write(file, run + &lines);
+    eprint!("{}", summary(&lines));
+}
+
+/// Sums up lines that have a reason, a tab, and packages.
+fn summary(lines: &str) -> String {
+    let (mut reasons, mut packages) = (BTreeMap::<_, usize>::new(), BTreeSet::new());
+    for (reason, missing) in lines.lines().filter_map(|line| line.split_once('\t')) {
+        *reasons.entry(reason).or_default() += 1;
+        packages.extend(missing.split_whitespace());
+    }
+    if reasons.is_empty() {
+        return String::new();
+    }
+    let mut text = "Tests left out in this run so far:\n".to_owned();
+    text.extend(reasons.iter().map(|(reason, count)| format!("{count:5}  {reason}\n")));
+    if !packages.is_empty() {
+        let packages = Vec::from_iter(packages).join(" ");
+        text += &format!("To install the missing packages:\n       sudo apt-get install {packages}\n");
+    }
+    text + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_summary_counts_each_reason_and_has_one_command() {
+        let summary = super::summary("needs samba\tsamba ctdb\nlong\t\nneeds samba\tsamba\n");
+        assert!(summary.contains("    1  long\n    2  needs samba\n"), "{summary}");
+        assert!(summary.ends_with("sudo apt-get install ctdb samba\n\n"), "{summary}");
+        assert_eq!(super::summary(""), "");
+    }
+}

@@ -1,0 +1,45 @@
+//! The acceptance tests: real clusters, whose nodes are processes. They are one program, which is linked
+//! once.
+//!
+//! The arguments of `#[test]` say what a test needs: see [`runner::Need`].
+
+#[macro_use]
+extern crate runner;
+
+mod busy_files;
+mod certificates;
+mod chaos;
+mod client_machines;
+mod command_line;
+mod conformance;
+mod ctdb;
+mod data_safety;
+mod demo;
+mod failover;
+mod full_disks;
+mod grpc;
+mod harness_tests;
+mod installation;
+mod late_storage;
+mod limits;
+mod linux_client;
+mod many_clients;
+mod many_opens;
+mod moved_addresses;
+mod rebuilt_node;
+mod slow_disks_and_cut_links;
+mod vfs_modules;
+
+use harness::samba::SambaTools;
+
+/// A program that can run as `holdfast`.
+const PROGRAM: &str = env!("CARGO_BIN_EXE_demo");
+
+/// The Samba that the running test has declared.
+fn samba() -> SambaTools {
+    runner::samba_version().map_or_else(SambaTools::find, SambaTools::in_root).unwrap()
+}
+
+fn main() -> std::process::ExitCode {
+    runner::main()
+}
