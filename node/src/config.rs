@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::config::{LimitsConfig, Peer, Timing};
+use crate::cluster::config::{LimitsConfig, Peer, TimingConfig};
 use crate::smbd::config::SambaConfig;
 use crate::steering::public_addresses::{self, PublicAddressConfig};
 use crate::support::config::{Problems, is_loopback, too_long_for_a_socket};
@@ -48,7 +48,7 @@ pub struct ClusterConfig {
     pub public_addresses: Vec<PublicAddressConfig>,
     /// The times of a new cluster.
     #[serde(default)]
-    pub timing: Timing,
+    pub timing: TimingConfig,
     /// The limits of a new cluster.
     #[serde(default)]
     pub limits: LimitsConfig,

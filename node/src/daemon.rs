@@ -28,7 +28,7 @@ use crate::api::{http, readiness, rpc};
 use crate::cluster::net::access::{CertificateName, Role};
 use crate::cluster::net::tls::Tls;
 use crate::cluster::net::transport::Transport;
-use crate::cluster::raft::{Answers, LogLimits, RaftNode, RaftNodeConfig};
+use crate::cluster::raft::{LogLimits, PeerRequestHandler, RaftNode, RaftNodeConfig};
 use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
 use crate::cluster::{leader_tasks, liveness};
@@ -333,7 +333,7 @@ async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationT
     std::future::pending().await
 }
 
-impl Answers for Arc<Parts> {
+impl PeerRequestHandler for Arc<Parts> {
     async fn report(&self, with_non_durable_opens: bool) -> NodeReport {
         Parts::report(self, with_non_durable_opens).await
     }

@@ -297,7 +297,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::cluster::config::Timing;
+    use crate::cluster::config::TimingConfig;
 
     #[derive(Parser)]
     struct Line {
@@ -327,7 +327,7 @@ mod tests {
             let addresses: Vec<_> = config.cluster.nodes.iter().map(|node| &*node.address).collect();
             assert_eq!(addresses, ["192.0.2.1:7400", "[2001:db8::2]:99", "[2001:db8::3]:7400"]);
             assert_eq!(config.samba.is_some(), id != 3);
-            assert_eq!(config.cluster.timing, Timing::default());
+            assert_eq!(config.cluster.timing, TimingConfig::default());
         }
         assert!(init.config(3).contains("# node_down_after_ms = 600 "), "{}", init.config(3));
         assert!(!init.config(3).contains("The Samba beside this node"), "{}", init.config(3));

@@ -34,12 +34,12 @@ pub struct Peer {
     pub address: String,
 }
 
-/// Times in milliseconds. With the defaults, a client can reclaim its handle within a second of a node's
-/// death. These are the first times of a new cluster. Those in effect are in
-/// [`crate::cluster::settings::Times`].
+/// Timeouts in milliseconds. With the defaults, a client can reclaim its handle within a second of a node's
+/// death. These are the first timeouts of a new cluster. Those in effect are in
+/// [`crate::cluster::settings::Timeouts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Timing {
+pub struct TimingConfig {
     /// How often each node sends a heartbeat to every other node.
     pub heartbeat_interval_ms: u64,
     /// After a heartbeat of its leader, a follower votes for no other node for this time.
@@ -110,7 +110,7 @@ impl Peer {
     }
 }
 
-impl Default for Timing {
+impl Default for TimingConfig {
     fn default() -> Self {
         Self {
             heartbeat_interval_ms: 40,
@@ -172,7 +172,7 @@ impl LimitsConfig {
     }
 }
 
-impl Timing {
+impl TimingConfig {
     /// Appends one message for each invalid value.
     pub(crate) fn problems(&self, problems: &mut Vec<String>) {
         let mut require = |holds: bool, what: String| {
@@ -217,8 +217,8 @@ impl Timing {
     }
 }
 
-impl From<Timing> for statedb::Timing {
-    fn from(timing: Timing) -> Self {
+impl From<TimingConfig> for statedb::Timing {
+    fn from(timing: TimingConfig) -> Self {
         Self {
             heartbeat_interval: Millis(timing.heartbeat_interval_ms),
             leader_lease: Millis(timing.leader_lease_ms),
@@ -230,7 +230,7 @@ impl From<Timing> for statedb::Timing {
     }
 }
 
-impl From<statedb::Timing> for Timing {
+impl From<statedb::Timing> for TimingConfig {
     fn from(timing: statedb::Timing) -> Self {
         Self {
             heartbeat_interval_ms: timing.heartbeat_interval.0,

@@ -51,12 +51,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
 use self::table::{PeerState, StepAside, Table};
-use self::verdicts::{Answer, Verdicts};
+use self::verdicts::{LeaseResponse, Verdicts};
 use crate::cluster::net::transport::{Arrival, Transport};
 use crate::cluster::raft::identity::Identity;
 use crate::cluster::raft::{RaftNode, StateDigest};
 use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
-use crate::cluster::settings::CurrentTimes;
+use crate::cluster::settings::CurrentTimeouts;
 use crate::support::metrics::{Series, gauge, gauges, latencies};
 use crate::support::os;
 use crate::support::tasks;
@@ -106,13 +106,13 @@ impl Drop for Liveness {
 #[derive(Debug)]
 struct Forwarded {
     service: Owner,
-    answer: tokio::sync::oneshot::Sender<Answer>,
+    answer: tokio::sync::oneshot::Sender<LeaseResponse>,
 }
 
 #[derive(Debug)]
 struct Shared {
     identity: Identity,
-    times: CurrentTimes,
+    timeouts: CurrentTimeouts,
     lease: Arc<ServiceLease>,
     table: Mutex<Table>,
     verdicts: Verdicts,
@@ -147,7 +147,7 @@ impl Liveness {
         identity: Identity,
         transport: &Transport,
         addresses: &BTreeMap<u64, String>,
-        times: CurrentTimes,
+        timeouts: CurrentTimeouts,
         lease: Arc<ServiceLease>,
     ) -> io::Result<Self> {
         let mut forwards = BTreeMap::new();
@@ -158,11 +158,11 @@ impl Liveness {
             links.push((transport.clone(), *peer, address.clone(), forwarded));
         }
         let peers = identity.peers.iter().copied();
-        let table = Table::new(identity.id, peers, times.now());
+        let table = Table::new(identity.id, peers, timeouts.now());
         let round_trips = Series::<Histogram>::new_with_constructor(latencies);
         let shared = Arc::new(Shared {
             identity,
-            times,
+            timeouts,
             lease,
             table: Mutex::new(table),
             verdicts: Verdicts::default(),
@@ -263,7 +263,7 @@ impl Liveness {
         match self.shared.leads_in() {
             Some(term) => {
                 let followed_at = self.quorum_followed_at(term);
-                followed_at.is_some_and(|at| now.since(at) < self.shared.times.now().leader_lease())
+                followed_at.is_some_and(|at| now.since(at) < self.shared.timeouts.now().leader_lease())
             }
             None => self.shared.table().leader(now).is_some(),
         }
@@ -328,11 +328,11 @@ impl Shared {
         let mut owner = self.lease.owner();
         loop {
             self.round();
-            let heartbeat = self.times.now().heartbeat_interval();
+            let heartbeat = self.timeouts.now().heartbeat_interval();
             // The end of a leader lease is reported to the peers at once.
             let followed_at = self.table().followed_at();
             let promised_for =
-                followed_at.map(|followed_at| (followed_at + self.times.now().leader_lease()).left());
+                followed_at.map(|followed_at| (followed_at + self.timeouts.now().leader_lease()).left());
             let pause =
                 promised_for.filter(|left| !left.is_zero()).map_or(heartbeat, |left| left.min(heartbeat));
             tokio::select! {
@@ -412,39 +412,39 @@ impl Shared {
     }
 
     /// Answers an SMB service of any node that asks whether it may continue.
-    fn answer_service(&self, owner: Owner) -> Answer {
-        let Some(raft) = self.raft() else { return Answer::NotLeader };
-        let Some(leading) = raft.leading() else { return Answer::NotLeader };
+    fn answer_service(&self, owner: Owner) -> LeaseResponse {
+        let Some(raft) = self.raft() else { return LeaseResponse::NotLeader };
+        let Some(leading) = raft.leading() else { return LeaseResponse::NotLeader };
         let now = LeaseInstant::now();
         let followed_at = {
             let table = self.table();
             if !table.may_lead(leading.term, now) {
-                return Answer::NotLeader;
+                return LeaseResponse::NotLeader;
             }
             table.quorum_followed_at(leading.term, now)
         };
         match followed_at {
             // A leader that has not applied all entries of its predecessors may not know a verdict, or
-            // changed times.
-            Some(followed_at) if leading.caught_up && self.times.are_agreed() => {
-                self.verdicts.answer(&raft, &leading, owner, now.since(followed_at), &self.times.now())
+            // changed timeouts.
+            Some(followed_at) if leading.caught_up && self.timeouts.are_agreed() => {
+                self.verdicts.answer(&raft, &leading, owner, now.since(followed_at), &self.timeouts.now())
             }
-            _ => Answer::AskAgain,
+            _ => LeaseResponse::AskAgain,
         }
     }
 
     /// Applies an answer to the SMB service beside this node.
-    fn answered(&self, owner: Owner, asked_at: LeaseInstant, answer: Answer) {
+    fn answered(&self, owner: Owner, asked_at: LeaseInstant, answer: LeaseResponse) {
         match answer {
-            Answer::GoOn { quorum_age, lease } => {
+            LeaseResponse::GoOn { quorum_age, lease } => {
                 *self.answered_at() = Some(LeaseInstant::now());
                 self.lease.extend(owner, asked_at, quorum_age, lease);
             }
-            Answer::Fenced => {
+            LeaseResponse::Fenced => {
                 *self.answered_at() = Some(LeaseInstant::now());
                 self.lease.fence(owner);
             }
-            Answer::AskAgain | Answer::NotLeader => {}
+            LeaseResponse::AskAgain | LeaseResponse::NotLeader => {}
         }
     }
 
@@ -454,7 +454,7 @@ impl Shared {
         let owner = (*self.lease.owner().borrow())?;
         let is_answered = self.answered_at().is_some_and(|answered_at| {
             now.since(answered_at)
-                < heartbeats::ANSWER_MISSING_AFTER_HEARTBEATS * self.times.now().heartbeat_interval()
+                < heartbeats::ANSWER_MISSING_AFTER_HEARTBEATS * self.timeouts.now().heartbeat_interval()
         });
         let leader = self.table().leader(now);
         (!is_answered || leader.is_none() || leader == Some(peer)).then_some(owner)
@@ -514,10 +514,10 @@ impl Shared {
         self.raft.get()?.upgrade()
     }
 
-    /// The table, with the newest times.
+    /// The table, with the newest timeouts.
     fn table(&self) -> MutexGuard<'_, Table> {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-        table.times = self.times.now();
+        table.timeouts = self.timeouts.now();
         table
     }
 

@@ -86,7 +86,7 @@ pub struct Proposer {
 
 /// The first answer to a request.
 #[derive(Debug)]
-pub enum Answer<'a> {
+pub enum ProposalResponse<'a> {
     /// The decision.
     Decided(Decided),
     /// The request waits for a break.
@@ -122,7 +122,7 @@ impl Proposer {
     /// Whether the requests that a cluster version adds can be made.
     #[must_use]
     pub fn cluster_has(&self, version: ClusterVersion) -> bool {
-        self.raft.times().version() >= version
+        self.raft.timeouts().version() >= version
     }
 
     /// Cancelled when the incarnation is over. Cancelling this ends the incarnation.
@@ -140,8 +140,8 @@ impl Proposer {
     /// ([`RequestError::AnswerLost`]).
     pub async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
         match self.ask(request).await? {
-            Answer::Decided(decided) => Ok(decided),
-            Answer::Waiting(waiting) => waiting.decided().await,
+            ProposalResponse::Decided(decided) => Ok(decided),
+            ProposalResponse::Waiting(waiting) => waiting.decided().await,
         }
     }
 
@@ -190,7 +190,7 @@ impl Proposer {
     /// # Errors
     ///
     /// As [`Self::propose`].
-    pub async fn ask(&self, request: Request) -> Result<Answer<'_>, RequestError> {
+    pub async fn ask(&self, request: Request) -> Result<ProposalResponse<'_>, RequestError> {
         let needed = request.needs_version();
         if needed > ClusterVersion::default() && !self.cluster_has(needed) {
             let reason = format!("it needs cluster version {needed}; upgrade the other nodes");
@@ -201,9 +201,9 @@ impl Proposer {
             FirstResponse::Decided(decided) => {
                 outstanding.end();
                 self.wait_for_disks(self.raft.revocations_synced(decided.0)).await?;
-                Answer::Decided(decided)
+                ProposalResponse::Decided(decided)
             }
-            FirstResponse::Waits(end) => Answer::Waiting(Waiting { outstanding, request, end }),
+            FirstResponse::Waits(end) => ProposalResponse::Waiting(Waiting { outstanding, request, end }),
         })
     }
 

@@ -57,7 +57,7 @@ pub use self::purge::LogLimits;
 pub use self::recovery::RecoveryStatus;
 #[cfg(test)]
 pub(crate) use self::server::NoPeerRequests;
-pub use self::server::{Answers, RaftService};
+pub use self::server::{PeerRequestHandler, RaftService};
 pub use self::state_digest::StateDigest;
 pub use self::state_machine::{AppliedEntry, LoadError, Observer, StateChange};
 

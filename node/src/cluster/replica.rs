@@ -13,7 +13,7 @@ use super::events::Subscription;
 use super::raft::{PeerClient, ProposeError, RaftNode, StateChange};
 use super::registration::{self, Registered};
 use super::service_lease::LeaseInstant;
-use super::settings::CurrentTimes;
+use super::settings::CurrentTimeouts;
 
 /// [`Replica::changed`] reads the state at most this often, so that it costs a busy node nothing.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -57,8 +57,8 @@ impl Replica {
 
     /// The timeouts in effect. Does not take the lock of the state.
     #[must_use]
-    pub fn times(&self) -> &CurrentTimes {
-        self.0.times()
+    pub fn timeouts(&self) -> &CurrentTimeouts {
+        self.0.timeouts()
     }
 
     /// Whether this node is the leader, as far as it knows.

@@ -1,11 +1,11 @@
-//! The cluster's settings at this node: the times and limits in effect, and how they change.
+//! The cluster's settings at this node: the timeouts and limits in effect, and how they change.
 //!
 //! The settings are part of the replicated state. Module `settings` of [`statedb::state`] explains why
 //! changing them is safe. `[cluster.timing]` and `[cluster.limits]` of the configuration only apply to a new
 //! cluster. `propose_changes` proposes them, and completes changes.
 //!
-//! The liveness thread needs the times, but must never wait for the state. So [`CurrentTimes`] has a copy of
-//! the newest times, and of the cluster version.
+//! The liveness thread needs the timeouts, but must never wait for the state. So [`CurrentTimeouts`] has a
+//! copy of the newest timeouts, and of the cluster version.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant};
@@ -20,11 +20,11 @@ use crate::cluster::config::{self, LimitsConfig};
 use crate::cluster::raft::RaftNode;
 use crate::support::config::Problems;
 
-/// Times and limits by their names in the configuration.
+/// Timeouts and limits by their names in the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Values {
     /// `[cluster.timing]`.
-    pub timing: config::Timing,
+    pub timing: config::TimingConfig,
     /// `[cluster.limits]`.
     pub limits: LimitsConfig,
 }
@@ -101,14 +101,14 @@ impl From<Values> for SettingsChange {
 /// How often [`propose_changes`] checks whether there is something to do.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The times in effect. [`config::Timing`] explains each of them.
+/// The timeouts in effect. [`config::TimingConfig`] explains each of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Times {
+pub struct Timeouts {
     timing: Timing,
     node_down_after_election: Millis,
 }
 
-impl Times {
+impl Timeouts {
     /// How often each node sends a heartbeat to every other node.
     #[must_use]
     pub fn heartbeat_interval(&self) -> Duration {
@@ -164,45 +164,45 @@ impl Times {
     }
 }
 
-impl From<&Settings> for Times {
+impl From<&Settings> for Timeouts {
     fn from(settings: &Settings) -> Self {
         Self { timing: settings.in_force(), node_down_after_election: settings.node_down_after_election() }
     }
 }
 
-/// The times of a cluster that never had others.
-impl From<Timing> for Times {
+/// The timeouts of a cluster that never had others.
+impl From<Timing> for Timeouts {
     fn from(timing: Timing) -> Self {
         let node_down_after_election = timing.node_down_after.0.saturating_sub(timing.leader_lease.0);
         Self { timing, node_down_after_election: Millis(node_down_after_election) }
     }
 }
 
-/// The newest times and the cluster version, for every thread. Reading takes a lock that is only held for a
-/// few instructions.
+/// The newest timeouts and the cluster version, for every thread. Reading takes a lock that is only held for
+/// a few instructions.
 #[derive(Clone, Debug)]
-pub struct CurrentTimes(watch::Sender<Newest>);
+pub struct CurrentTimeouts(watch::Sender<Newest>);
 
 #[derive(Clone, Copy, Debug)]
 struct Newest {
-    times: Times,
+    timeouts: Timeouts,
     version: ClusterVersion,
     /// Whether the cluster has agreed on them. Before that, they come from this node's configuration file.
     is_agreed: bool,
 }
 
-impl CurrentTimes {
-    /// Starts with the times of the configuration file, until those of the cluster are known.
+impl CurrentTimeouts {
+    /// Starts with the timeouts of the configuration file, until those of the cluster are known.
     #[must_use]
     pub fn of_file(timing: Timing) -> Self {
         let version = ClusterVersion::default();
-        Self(watch::Sender::new(Newest { times: timing.into(), version, is_agreed: false }))
+        Self(watch::Sender::new(Newest { timeouts: timing.into(), version, is_agreed: false }))
     }
 
-    /// The times in effect.
+    /// The timeouts in effect.
     #[must_use]
-    pub fn now(&self) -> Times {
-        self.0.borrow().times
+    pub fn now(&self) -> Timeouts {
+        self.0.borrow().timeouts
     }
 
     /// The version of the cluster, as far as this node has applied its log.
@@ -220,11 +220,11 @@ impl CurrentTimes {
 
     /// Takes over settings that this node has applied.
     pub(crate) fn adopt(&self, settings: &Settings) {
-        let times = Times::from(settings);
+        let timeouts = Timeouts::from(settings);
         let version = settings.version;
-        let before = self.0.send_replace(Newest { times, version, is_agreed: true });
-        if before.times != times || !before.is_agreed {
-            info!(times = %settings.in_force(), is_settled = settings.earlier.is_none(), "the times of the cluster have changed");
+        let before = self.0.send_replace(Newest { timeouts, version, is_agreed: true });
+        if before.timeouts != timeouts || !before.is_agreed {
+            info!(timeouts = %settings.in_force(), is_settled = settings.earlier.is_none(), "the timeouts of the cluster have changed");
         }
         if before.version != version {
             info!(%version, "the version of the cluster has changed: every node supports this one");
@@ -232,9 +232,9 @@ impl CurrentTimes {
     }
 }
 
-/// While this node leads, proposes the first settings of a new cluster, completes a change of times when the
-/// earlier ones no longer apply, and raises the cluster version when every node supports a newer one. Ends
-/// with the node.
+/// While this node leads, proposes the first settings of a new cluster, completes a change of timeouts when
+/// the earlier ones no longer apply, and raises the cluster version when every node supports a newer one.
+/// Ends with the node.
 pub(crate) async fn propose_changes(raft: Weak<RaftNode>, first: (Timing, Limits)) {
     // The term in which this node leads and the log index of the newest settings, and since when both are
     // unchanged.
@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     fn defaults() -> Values {
-        Values { timing: config::Timing::default(), limits: LimitsConfig::default() }
+        Values { timing: config::TimingConfig::default(), limits: LimitsConfig::default() }
     }
 
     #[test]
@@ -286,7 +286,7 @@ mod tests {
         let text: String =
             defaults().named().iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
         let (timing, limits) = text.split_at(text.find("opens_max").expect("the first limit"));
-        let timing: config::Timing = toml::from_str(timing).expect("all of them are times");
+        let timing: config::TimingConfig = toml::from_str(timing).expect("all of them are timeouts");
         let limits: LimitsConfig = toml::from_str(limits).expect("all of them are limits");
         assert_eq!(Values { timing, limits }, defaults());
     }

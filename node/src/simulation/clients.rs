@@ -16,7 +16,7 @@ use statedb::{
 };
 
 use super::process::Process;
-use super::smb_server::{Answer, Ask};
+use super::smb_server::{ClientRequest, ClientResponse};
 
 /// How long an open outlives its connection: longer than a simulation.
 const TIMEOUT_MS: u64 = 300_000;
@@ -180,7 +180,7 @@ impl Client {
     }
 
     /// Reads the answer to its request. `next` is [`Clients::next`].
-    fn answered(&mut self, asked: Asked, answer: &Answer, next: u64) -> Result<(), Violation> {
+    fn answered(&mut self, asked: Asked, answer: &ClientResponse, next: u64) -> Result<(), Violation> {
         let index = answer.log_id.index;
         let may_lose_open = self.opens == Opens::CommonDurable;
         let epoch = |oplock: Oplock| oplock.lease().map(|lease| lease.epoch);
@@ -348,7 +348,7 @@ impl Clients {
             let is_stale = client.open.is_some_and(|open| open.is_stale);
             client.asked = Some(Asked { number, what, after: self.newest, is_stale });
             if let Some(process) = processes.get(&connection.server.node.0) {
-                process.ask(Ask { number, request });
+                process.ask(ClientRequest { number, request });
             }
         }
     }

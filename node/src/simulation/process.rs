@@ -14,9 +14,9 @@ use tracing::info_span;
 
 use super::network;
 use super::os::Machine;
-use super::smb_server::{self, Answer, Ask, Serving};
+use super::smb_server::{self, ClientRequest, ClientResponse, Serving};
 use crate::api::rpc::listen::{self, Sorted};
-use crate::cluster::config::Timing;
+use crate::cluster::config::TimingConfig;
 use crate::cluster::leader_tasks;
 use crate::cluster::liveness;
 use crate::cluster::net::transport::Transport;
@@ -47,7 +47,7 @@ pub(super) struct Process {
     ran_until_ms: u64,
     shared: Arc<Shared>,
     /// Takes requests for the SMB server.
-    asks: mpsc::UnboundedSender<Ask>,
+    asks: mpsc::UnboundedSender<ClientRequest>,
 }
 
 /// What the simulator sees of a process.
@@ -57,7 +57,7 @@ pub(super) struct Shared {
     /// Why the process has ended by itself.
     failure: OnceLock<String>,
     pub(super) serving: Mutex<Option<Serving>>,
-    pub(super) answers: Mutex<Vec<Answer>>,
+    pub(super) answers: Mutex<Vec<ClientResponse>>,
 }
 
 impl Process {
@@ -78,7 +78,7 @@ impl Process {
             data_dir: data_dir.to_owned(),
             memory_dir: setup.has_memory_dirs.then(|| memory_dir.to_owned()),
             log_limits: setup.log_limits,
-            timing: Timing::default(),
+            timing: TimingConfig::default(),
             lease: Arc::new(ServiceLease::new()),
             fingerprint: 7,
             limits: Limits::DEFAULT,
@@ -133,13 +133,13 @@ impl Process {
     }
 
     /// Sends a request of a client to the SMB server.
-    pub(super) fn ask(&self, ask: Ask) {
+    pub(super) fn ask(&self, ask: ClientRequest) {
         // Without the server, the connection is lost.
         let _ = self.asks.send(ask);
     }
 
     /// The answers of the SMB server since the last call.
-    pub(super) fn answers(&self) -> Vec<Answer> {
+    pub(super) fn answers(&self) -> Vec<ClientResponse> {
         std::mem::take(&mut *self.shared.answers.lock().expect("no holder of this lock can panic"))
     }
 }
@@ -162,7 +162,7 @@ async fn run(
     config: RaftNodeConfig,
     machine: Machine,
     shared: Arc<Shared>,
-    asked: mpsc::UnboundedReceiver<Ask>,
+    asked: mpsc::UnboundedReceiver<ClientRequest>,
 ) {
     let listener = machine.network.listen(machine.id);
     let lease = Arc::clone(&config.lease);

@@ -21,7 +21,7 @@ const ATTACH_AGAIN_AFTER: Duration = Duration::from_millis(20);
 
 /// A request of a client.
 #[derive(Clone, Debug)]
-pub(super) struct Ask {
+pub(super) struct ClientRequest {
     /// The number of the request, which its answer has, too.
     pub(super) number: u64,
     pub(super) request: Request,
@@ -29,7 +29,7 @@ pub(super) struct Ask {
 
 /// What the client is told.
 #[derive(Clone, Debug)]
-pub(super) struct Answer {
+pub(super) struct ClientResponse {
     pub(super) number: u64,
     /// The log entry with the decision.
     pub(super) log_id: LogId,
@@ -56,7 +56,7 @@ pub(super) async fn run(
     raft: Arc<RaftNode>,
     lease: Arc<ServiceLease>,
     shared: Arc<Shared>,
-    mut asked: mpsc::UnboundedReceiver<Ask>,
+    mut asked: mpsc::UnboundedReceiver<ClientRequest>,
 ) {
     let node = raft.id();
     let point = AttachPoint::new(Arc::clone(&raft), Arc::clone(&lease), node, true, CancellationToken::new());
@@ -80,7 +80,7 @@ async fn serve(
     point: &AttachPoint,
     mut events: AttachStream,
     shared: &Arc<Shared>,
-    asked: &mut mpsc::UnboundedReceiver<Ask>,
+    asked: &mut mpsc::UnboundedReceiver<ClientRequest>,
 ) {
     let mut serving: Option<Serving> = None;
     loop {
@@ -113,7 +113,7 @@ async fn serve(
                 serving = Some(Serving { owner, until: LeaseInstant::from_ns(until_ns) });
                 *shared.serving.lock().expect("no holder of this lock can panic") = serving;
             }
-            Some(Ask { number, request }) = asked.recv() => {
+            Some(ClientRequest { number, request }) = asked.recv() => {
                 let attached = serving.and_then(|serving| point.attached(serving.owner.incarnation.0).ok());
                 // Otherwise the client has lost its connection.
                 let Some(attached) = attached else { continue };
@@ -125,7 +125,7 @@ async fn serve(
                         Err(RequestError::Ended | RequestError::ShuttingDown | RequestError::AnswerLost) => return,
                         Err(error @ RequestError::Refused { .. }) => panic!("{error}"),
                     };
-                    let answer = Answer { number, log_id, outcome };
+                    let answer = ClientResponse { number, log_id, outcome };
                     shared.answers.lock().expect("no holder of this lock can panic").push(answer);
                 });
             }

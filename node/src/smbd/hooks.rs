@@ -225,7 +225,7 @@ impl Hooks {
             Some(_) => warn!(hook = %report, output = %report.output, "a hook has failed"),
         }
         let has_succeeded = report.failure.is_none();
-        if self.replica.times().version() >= ClusterVersion::DRAINS_NODES {
+        if self.replica.timeouts().version() >= ClusterVersion::DRAINS_NODES {
             self.replica.propose_until_answered(Command::ReportHook(report)).await;
         }
         has_succeeded

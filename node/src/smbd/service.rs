@@ -173,7 +173,7 @@ impl SmbService {
             warn!(run_dir = %samba.run_dir.display(), "other users could enter the directory {} in the run directory; its permissions are corrected", frame::PRIVATE_DIR);
         }
         let run_dir_lock = lock_run_dir(&samba.run_dir)?;
-        let self_fence_after = replica.times().now().self_fence_after();
+        let self_fence_after = replica.timeouts().now().self_fence_after();
         let limits = frame::Limits {
             // Often enough that a thread which gets no processor for most of a lease does not end its
             // process, and seldom enough for a thousand processes. At the end of a shorter lease the shim
@@ -537,7 +537,7 @@ impl SmbService {
         let known = self.replica.read(|state| state.node(self.node).map(|node| (node.instance, node.state)));
         let reattaches = known == Some((instance, NodeState::Up));
         // No lease that a process may still hold is longer.
-        let fenced_within = self.replica.times().now().node_down_after();
+        let fenced_within = self.replica.timeouts().now().node_down_after();
         match current.take() {
             Some(before) => {
                 self.mark_ended(&before);
@@ -679,7 +679,7 @@ impl SmbService {
                 let left = incarnation.processes.ids();
                 warn!(incarnation = %owner.incarnation, ?left, "the main process of smbd has exited, but these children have not; killing them");
                 self.mark_ended(&incarnation);
-                incarnation.end_processes(self.replica.times().now().node_down_after()).await;
+                incarnation.end_processes(self.replica.timeouts().now().node_down_after()).await;
                 self.replica.declare_down(owner).await;
             }
             () = incarnation.ended.cancelled() => {
@@ -695,7 +695,7 @@ impl SmbService {
         match until.filter(|until| until.left().is_zero()) {
             // The lease counts from the moment at which a majority was last heard.
             Some(until) => {
-                let silence = self.replica.times().now().self_fence_after() + until.elapsed();
+                let silence = self.replica.timeouts().now().self_fence_after() + until.elapsed();
                 format!("smbd was ended by its fence: no majority was reached for {} ms", silence.as_millis())
             }
             None => "the last smbd process has exited".to_owned(),

@@ -303,7 +303,7 @@ impl OwnAddresses {
 
     /// How long an address stays on an interface if it is not extended.
     fn lifetime(&self) -> Duration {
-        lifetime(self.replica.times().now().self_fence_after())
+        lifetime(self.replica.timeouts().now().self_fence_after())
     }
 
     /// How long a new address is announced: longer than the kernel of its last machine may still have it.
@@ -388,7 +388,8 @@ impl OwnAddresses {
 
     /// What this node should propose now: to take a free address, or to free one that it cannot use.
     fn next_command(&self, machine: &mut Machine) -> Option<Command> {
-        let own = self.serving().filter(|_| self.replica.times().version() >= ClusterVersion::DRAINS_NODES);
+        let own =
+            self.serving().filter(|_| self.replica.timeouts().version() >= ClusterVersion::DRAINS_NODES);
         let Some(own) = own.filter(|_| machine.checked_at.is_some()) else {
             machine.free.clear();
             return None;

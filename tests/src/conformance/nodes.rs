@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use node::cluster::config::Timing;
+use node::cluster::config::TimingConfig;
 use proto::pb::ops::v1::StatusResponse;
 use tokio::{
     sync::{Mutex, OwnedMutexGuard},
@@ -200,5 +200,5 @@ async fn restart(mut cluster: OwnedMutexGuard<Cluster>, dead: usize) -> Result<(
 /// `self_fence_after` of this cluster.
 fn fence_after(options: &ClusterOptions) -> Duration {
     let own = options.timing.iter().find(|(name, _)| *name == "self_fence_after_ms");
-    Duration::from_millis(own.map_or_else(|| Timing::default().self_fence_after_ms, |&(_, ms)| ms))
+    Duration::from_millis(own.map_or_else(|| TimingConfig::default().self_fence_after_ms, |&(_, ms)| ms))
 }

@@ -331,7 +331,7 @@ impl AttachPoint {
     ) -> bool {
         self.lease.begin(owner);
         // The latest end of the lease that the server can know, also from an earlier run of this process.
-        let mut told = LeaseInstant::now() + self.raft.times().now().self_fence_after();
+        let mut told = LeaseInstant::now() + self.raft.timeouts().now().self_fence_after();
         loop {
             let end = self.send_lease_events(server, owner, &events, ended, streams, &mut told).await;
             let may_attach_again = match end {

@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::attach::{AttachPoint, AttachStream, Attached, Room};
 use super::delayed_reclaim;
 use crate::cluster::net::access::Caller;
-use crate::cluster::proposer::{Answer, Decided, RequestError};
+use crate::cluster::proposer::{Decided, ProposalResponse, RequestError};
 use crate::cluster::raft::{COMMAND_LEN_MAX, RaftNode};
 use crate::support::tasks;
 
@@ -217,7 +217,7 @@ impl HandleService {
         }
         if self.raft.read(|state| delayed_reclaim::takes_from_another_node(state, node, &request)) {
             *room = None;
-            let verdict_within = self.raft.times().now().verdict_within();
+            let verdict_within = self.raft.timeouts().now().verdict_within();
             tokio::select! {
                 () = Box::pin(delayed_reclaim::until_verdict(&self.raft, node, &request, verdict_within)) => {}
                 () = attached.ended.cancelled() => return Err(NoAnswer::Ever(self.point.gone())),
@@ -225,8 +225,8 @@ impl HandleService {
             *room = Some(attached.room(0).await);
         }
         let decided = match attached.proposer.ask(request).await.map_err(failed)? {
-            Answer::Decided(decided) => decided,
-            Answer::Waiting(waiting) => {
+            ProposalResponse::Decided(decided) => decided,
+            ProposalResponse::Waiting(waiting) => {
                 pending(waiting.sequence()).await;
                 *room = None;
                 let decided = Box::pin(waiting.decided()).await.map_err(failed)?;

@@ -186,7 +186,7 @@ impl OpsService {
 
     /// Proposes to drain a node or to end that, and waits until this node has applied it.
     async fn propose_drain(&self, command: Command) -> Result<(), Status> {
-        if self.raft.times().version() < ClusterVersion::DRAINS_NODES {
+        if self.raft.timeouts().version() < ClusterVersion::DRAINS_NODES {
             return Err(Status::failed_precondition(
                 "a node of the cluster has an older release, which cannot drain nodes: finish the upgrade first",
             ));
@@ -247,7 +247,7 @@ impl Ops for OpsService {
         let (peers, has_quorum) = (liveness.peers(), liveness.has_quorum());
         let quorum_age_ms = self.raft.last_quorum_acked().map(|acked| Millis::from(acked.elapsed()).0);
         let troubles = self.raft.events().troubles();
-        let disk_sync_max = self.raft.times().now().disk_sync_max();
+        let disk_sync_max = self.raft.timeouts().now().disk_sync_max();
         let mut response = self.raft.read(|state| pb::StatusResponse {
             node_id: self.config.node.id,
             version: env!("HOLDFAST_VERSION").to_owned(),
@@ -283,7 +283,7 @@ impl Ops for OpsService {
             next_event: state.next_event(),
             has_quorum,
             notes: self.notes(state),
-            cluster_version: self.raft.times().version().0,
+            cluster_version: self.raft.timeouts().version().0,
         });
         response.notes.extend(upgrade);
         let health = Health::of(&response.nodes, has_quorum, disk_sync_max);

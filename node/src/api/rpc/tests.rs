@@ -33,7 +33,7 @@ use super::events::EventService;
 use super::handles::HandleService;
 use super::listen;
 use super::listing::Listings;
-use crate::cluster::config::Timing;
+use crate::cluster::config::TimingConfig;
 use crate::cluster::leader_tasks;
 use crate::cluster::liveness;
 use crate::cluster::net::access::Role;
@@ -45,7 +45,7 @@ use crate::cluster::service_lease::ServiceLease;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The node is elected at once, and is never declared down on a busy machine.
-const TIMING: Timing = Timing {
+const TIMING: TimingConfig = TimingConfig {
     heartbeat_interval_ms: 20,
     leader_lease_ms: 120,
     disk_sync_max_ms: 100,

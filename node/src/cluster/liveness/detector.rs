@@ -52,8 +52,8 @@ impl Detector {
         true
     }
 
-    /// Never moves the deadline back: a lease that was granted with longer times stays valid when the times
-    /// become shorter.
+    /// Never moves the deadline back: a lease that was granted with longer timeouts stays valid when the
+    /// timeouts become shorter.
     fn give_time(&mut self, node: NodeId, overdue_at: LeaseInstant) {
         let known = self.overdue_at.entry(node).or_insert(overdue_at);
         *known = (*known).max(overdue_at);

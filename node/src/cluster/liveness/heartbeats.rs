@@ -12,7 +12,7 @@ use statedb::Owner;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, info, warn};
 
-use super::verdicts::Answer;
+use super::verdicts::LeaseResponse;
 use super::{Forwarded, Shared};
 use crate::cluster::config::NODE_DOWN_AFTER_MAX;
 use crate::cluster::net::access::Caller;
@@ -46,7 +46,7 @@ struct Sent {
     leads_in: Option<u64>,
     service: Option<Owner>,
     /// Receives the answer about the service, if the service belongs to another node.
-    forwarded: Option<oneshot::Sender<Answer>>,
+    forwarded: Option<oneshot::Sender<LeaseResponse>>,
 }
 
 /// Sends heartbeats to one peer. Never returns.
@@ -150,7 +150,9 @@ fn answered(shared: &Shared, peer: u64, sent: Sent, answer: pb::HeartbeatRespons
             table.followed(peer, term, sent.at);
         }
     }
-    let (Some(service), Some(answer)) = (sent.service, answer.service.map(Answer::from)) else { return };
+    let (Some(service), Some(answer)) = (sent.service, answer.service.map(LeaseResponse::from)) else {
+        return;
+    };
     match sent.forwarded {
         // The receiver is gone if the other node's question has timed out.
         Some(forwarded) => drop(forwarded.send(answer)),
@@ -221,14 +223,14 @@ impl Shared {
                 self.wake.notify_one();
             }
             // Without agreed settings, this node would not know after a restart how long it must not vote.
-            follows && self.times.are_agreed()
+            follows && self.timeouts.are_agreed()
         });
         self.update_peer_state(from, beat.state.unwrap_or_default());
         let mut answer = pb::HeartbeatResponse { id: beat.id, follows, service: None };
         let Some(service) = beat.service.map(Owner::from) else { return (answer, None) };
         let of_leader = self.answer_service(service);
         answer.service = Some(of_leader.into());
-        (answer, (of_leader == Answer::NotLeader && !beat.is_forwarded).then_some(service))
+        (answer, (of_leader == LeaseResponse::NotLeader && !beat.is_forwarded).then_some(service))
     }
 
     /// Asks the leader whether an SMB service of another node may continue, and adds the answer to `answer`.
@@ -240,7 +242,7 @@ impl Shared {
         let leader = self.table().leader(LeaseInstant::now());
         let queue = leader.and_then(|leader| self.forwards.get(&leader)).cloned();
         // A later answer could not extend the lease.
-        let timeout = self.times.now().self_fence_after();
+        let timeout = self.timeouts.now().self_fence_after();
         async move {
             let (sender, receiver) = oneshot::channel();
             let is_asked =
@@ -249,7 +251,10 @@ impl Shared {
                 true => tokio::time::timeout(timeout, receiver).await.ok().and_then(Result::ok),
                 false => None,
             };
-            pb::HeartbeatResponse { service: Some(answered.unwrap_or(Answer::NotLeader).into()), ..answer }
+            pb::HeartbeatResponse {
+                service: Some(answered.unwrap_or(LeaseResponse::NotLeader).into()),
+                ..answer
+            }
         }
     }
 }
@@ -263,7 +268,7 @@ fn lease(us: u64) -> Option<Duration> {
     Some(Duration::from_micros(us)).filter(|lease| *lease <= NODE_DOWN_AFTER_MAX)
 }
 
-impl From<Service> for Answer {
+impl From<Service> for LeaseResponse {
     fn from(service: Service) -> Self {
         match service {
             Service::GoOn(pb::GoOn { quorum_age_us, lease_us }) => match lease(lease_us) {
@@ -280,15 +285,15 @@ impl From<Service> for Answer {
     }
 }
 
-impl From<Answer> for Service {
-    fn from(answer: Answer) -> Self {
+impl From<LeaseResponse> for Service {
+    fn from(answer: LeaseResponse) -> Self {
         match answer {
-            Answer::GoOn { quorum_age, lease } => {
+            LeaseResponse::GoOn { quorum_age, lease } => {
                 Self::GoOn(pb::GoOn { quorum_age_us: micros(quorum_age), lease_us: micros(lease) })
             }
-            Answer::Fenced => Self::Fenced(pb::IncarnationFenced {}),
-            Answer::AskAgain => Self::AskAgain(pb::AskAgain {}),
-            Answer::NotLeader => Self::NotLeader(pb::NotLeader { leader: None }),
+            LeaseResponse::Fenced => Self::Fenced(pb::IncarnationFenced {}),
+            LeaseResponse::AskAgain => Self::AskAgain(pb::AskAgain {}),
+            LeaseResponse::NotLeader => Self::NotLeader(pb::NotLeader { leader: None }),
         }
     }
 }

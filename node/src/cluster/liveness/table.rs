@@ -10,7 +10,7 @@ use statedb::store::log::Position;
 
 use crate::cluster::raft::StateDigest;
 use crate::cluster::service_lease::LeaseInstant;
-use crate::cluster::settings::Times;
+use crate::cluster::settings::Timeouts;
 
 /// After this many missing heartbeats a node counts as silent. On a busy machine, two may be late.
 const SILENT_AFTER_HEARTBEATS: u32 = 5;
@@ -89,8 +89,8 @@ struct Promise {
 #[derive(Debug)]
 pub(super) struct Table {
     id: u64,
-    /// The times in effect.
-    pub(super) times: Times,
+    /// The timeouts in effect.
+    pub(super) timeouts: Timeouts,
     pub(super) peers: BTreeMap<u64, Peer>,
     promise: Option<Promise>,
     /// The newest term in which this node has followed a leader or may have voted. It follows no leader of an
@@ -116,10 +116,10 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub(super) fn new(id: u64, peers: impl IntoIterator<Item = u64>, times: Times) -> Self {
+    pub(super) fn new(id: u64, peers: impl IntoIterator<Item = u64>, timeouts: Timeouts) -> Self {
         Self {
             id,
-            times,
+            timeouts,
             peers: peers.into_iter().map(|peer| (peer, Peer::default())).collect(),
             promise: None,
             term_min: None,
@@ -161,7 +161,7 @@ impl Table {
     /// Whether a peer was heard within the last few heartbeats.
     pub(super) fn hears(&self, peer: &Peer, now: LeaseInstant) -> bool {
         peer.heard_at.is_some_and(|heard_at| {
-            now.since(heard_at) < SILENT_AFTER_HEARTBEATS * self.times.heartbeat_interval()
+            now.since(heard_at) < SILENT_AFTER_HEARTBEATS * self.timeouts.heartbeat_interval()
         })
     }
 
@@ -193,7 +193,7 @@ impl Table {
     /// The leader whose lease still runs on this node.
     pub(super) fn leader(&self, now: LeaseInstant) -> Option<u64> {
         self.promise
-            .filter(|promise| now < promise.since + self.times.leader_lease())
+            .filter(|promise| now < promise.since + self.timeouts.leader_lease())
             .map(|promise| promise.leader)
     }
 
@@ -208,7 +208,7 @@ impl Table {
         // A leader also follows itself.
         let followed_at = self.term_min.and_then(|leads_in| self.quorum_followed_at(leads_in, now));
         let leads_still = !self.peers.is_empty()
-            && followed_at.is_some_and(|followed_at| now.since(followed_at) < self.times.leader_lease());
+            && followed_at.is_some_and(|followed_at| now.since(followed_at) < self.timeouts.leader_lease());
         if self.leader(now).is_some() || leads_still {
             return false;
         }
@@ -295,7 +295,7 @@ impl Table {
         }
         let better = ranks.iter().filter(|rank| **rank > own_rank).count();
         let better = u32::try_from(better).unwrap_or(u32::MAX);
-        let timeout = ELECTION_LEASES * self.times.leader_lease();
+        let timeout = ELECTION_LEASES * self.timeouts.leader_lease();
         let turn = match self.newest_election_at {
             None => *self.electable_since.get_or_insert(now) + timeout * better,
             Some(newest_election_at) => {
@@ -325,7 +325,7 @@ impl Table {
     /// Notes the successor that a leader has named.
     pub(super) fn succeeds(&mut self, leader: u64, successor: u64, now: LeaseInstant) {
         if self.leader(now) == Some(leader) {
-            let until = now + SUCCESSOR_PREFERRED_LEASES * self.times.leader_lease();
+            let until = now + SUCCESSOR_PREFERRED_LEASES * self.timeouts.leader_lease();
             self.preferred = Some((successor, until));
         }
     }
@@ -334,7 +334,7 @@ impl Table {
     /// `ASIDE_FOR_LEASES`.
     pub(super) fn should_step_aside(&mut self, now: LeaseInstant) -> Option<StepAside> {
         let is_announced =
-            |(_, since): (_, LeaseInstant)| now.since(since) >= self.times.heartbeat_interval();
+            |(_, since): (_, LeaseInstant)| now.since(since) >= self.timeouts.heartbeat_interval();
         let reason = if self.hands_over.is_some_and(is_announced) {
             StepAside::HandOver
         } else if self.is_surpassed(now) {
@@ -344,7 +344,7 @@ impl Table {
         };
         self.hands_over = None;
         self.surpassed_since = None;
-        self.aside_until = Some(now + ASIDE_FOR_LEASES * self.times.leader_lease());
+        self.aside_until = Some(now + ASIDE_FOR_LEASES * self.timeouts.leader_lease());
         Some(reason)
     }
 
@@ -362,7 +362,7 @@ impl Table {
             return false;
         }
         let since = *self.surpassed_since.get_or_insert(now);
-        now.since(since) >= STEP_ASIDE_AFTER_LEASES * self.times.leader_lease()
+        now.since(since) >= STEP_ASIDE_AFTER_LEASES * self.timeouts.leader_lease()
     }
 }
 
@@ -370,14 +370,14 @@ impl Table {
 mod tests {
 
     use super::*;
-    use crate::cluster::config::Timing;
+    use crate::cluster::config::TimingConfig;
 
     const HEARTBEAT: Duration = Duration::from_millis(40);
     const LEASE: Duration = Duration::from_millis(120);
 
-    fn times() -> Times {
-        let timing = Timing::default();
-        Times::from(statedb::Timing {
+    fn timeouts() -> Timeouts {
+        let timing = TimingConfig::default();
+        Timeouts::from(statedb::Timing {
             heartbeat_interval: HEARTBEAT.into(),
             leader_lease: LEASE.into(),
             ..timing.into()
@@ -390,7 +390,7 @@ mod tests {
 
     /// The table of node `id` in a cluster of `nodes`. Its last vote was in term 5.
     fn table(id: u64, nodes: u64) -> (Table, LeaseInstant) {
-        let mut table = Table::new(id, (1..=nodes).filter(|peer| *peer != id), times());
+        let mut table = Table::new(id, (1..=nodes).filter(|peer| *peer != id), timeouts());
         table.state_is_intact(5);
         (table, LeaseInstant::now())
     }
@@ -422,7 +422,7 @@ mod tests {
 
     #[test]
     fn a_node_that_does_not_know_its_vote_follows_no_leader() {
-        let mut table = Table::new(2, [1, 3], times());
+        let mut table = Table::new(2, [1, 3], timeouts());
         let now = LeaseInstant::now();
         assert!(!table.follow(1, 5, now));
         table.state_is_intact(6);

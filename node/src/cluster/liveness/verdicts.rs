@@ -10,7 +10,7 @@ use tracing::{debug, info, warn};
 use super::detector::Detector;
 use crate::cluster::raft::{Leading, RaftNode};
 use crate::cluster::service_lease::LeaseInstant;
-use crate::cluster::settings::Times;
+use crate::cluster::settings::Timeouts;
 
 /// How often the leader checks for overdue nodes in each heartbeat interval. So a verdict is late by at most
 /// half a heartbeat.
@@ -18,7 +18,7 @@ const LOOKS_PER_HEARTBEAT: u32 = 2;
 
 /// The leader's answer to an SMB service that asks whether it may continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum LeaseResponse {
     /// It may continue. A majority followed the leader this long ago.
     GoOn {
         quorum_age: Duration,
@@ -49,35 +49,35 @@ impl Verdicts {
         leading: &Leading,
         owner: Owner,
         quorum_age: Duration,
-        times: &Times,
-    ) -> Answer {
+        timeouts: &Timeouts,
+    ) -> LeaseResponse {
         let mut detector = self.detector();
-        let detector = of_term(&mut detector, leading, times);
-        let may_go_on = detector.heard(owner, LeaseInstant::now(), times.node_down_after());
+        let detector = of_term(&mut detector, leading, timeouts);
+        let may_go_on = detector.heard(owner, LeaseInstant::now(), timeouts.node_down_after());
         // Read while the detector is locked. A verdict is only proposed after `overdue` has marked the
         // incarnation.
         match raft.is_up(owner) {
-            true if may_go_on => Answer::GoOn { quorum_age, lease: times.self_fence_after() },
-            true => Answer::AskAgain,
+            true if may_go_on => LeaseResponse::GoOn { quorum_age, lease: timeouts.self_fence_after() },
+            true => LeaseResponse::AskAgain,
             // Also if this leader has declared it down. A service that has had no lease yet waits for this
             // answer.
-            false => Answer::Fenced,
+            false => LeaseResponse::Fenced,
         }
     }
 
     /// The incarnations to declare down now, if this node leads.
     fn overdue(&self, raft: &RaftNode) -> Option<(Leading, Vec<Owner>)> {
-        let leading = raft.leading().filter(|leading| leading.caught_up && raft.times().are_agreed())?;
-        let times = raft.times().now();
+        let leading = raft.leading().filter(|leading| leading.caught_up && raft.timeouts().are_agreed())?;
+        let timeouts = raft.timeouts().now();
         // Without a majority behind it, this leader is cut off itself, and may already have a successor.
-        raft.last_quorum_acked().filter(|acked| acked.elapsed() < times.self_fence_after())?;
+        raft.last_quorum_acked().filter(|acked| acked.elapsed() < timeouts.self_fence_after())?;
         let up = raft.read(|state| {
             let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up);
             up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect::<Vec<_>>()
         });
         let mut detector = self.detector();
-        let detector = of_term(&mut detector, &leading, &times);
-        let overdue = detector.overdue(up, LeaseInstant::now(), times.node_down_after());
+        let detector = of_term(&mut detector, &leading, &timeouts);
+        let overdue = detector.overdue(up, LeaseInstant::now(), timeouts.node_down_after());
         Some((leading, overdue))
     }
 
@@ -89,11 +89,11 @@ impl Verdicts {
 fn of_term<'a>(
     detector: &'a mut Option<(u64, Detector)>,
     leading: &Leading,
-    times: &Times,
+    timeouts: &Timeouts,
 ) -> &'a mut Detector {
     if detector.as_ref().is_none_or(|(of_term, _)| *of_term != leading.term) {
         let elected_at = LeaseInstant::now() - leading.since.elapsed();
-        *detector = Some((leading.term, Detector::new(elected_at + times.node_down_after_election())));
+        *detector = Some((leading.term, Detector::new(elected_at + timeouts.node_down_after_election())));
     }
     &mut detector.as_mut().expect("it was just put there").1
 }
@@ -104,7 +104,7 @@ fn silence(raft: &RaftNode, leading: &Leading, node: NodeId) -> Silence {
     let peer = raft.liveness().peers().into_iter().find(|peer| peer.node == node);
     let lasted = peer.and_then(|peer| peer.silent_for);
     Silence {
-        lasted: lasted.unwrap_or_else(|| raft.times().now().node_down_after()).into(),
+        lasted: lasted.unwrap_or_else(|| raft.timeouts().now().node_down_after()).into(),
         leader: raft.id(),
         led_for: leading.since.elapsed().into(),
     }
@@ -113,7 +113,7 @@ fn silence(raft: &RaftNode, leading: &Leading, node: NodeId) -> Silence {
 /// Declares silent nodes down while this node leads. Ends when `stop` is cancelled.
 pub async fn lead(raft: Arc<RaftNode>, stop: CancellationToken) {
     let verdicts = raft.liveness().verdicts();
-    let look_every = || raft.times().now().heartbeat_interval() / LOOKS_PER_HEARTBEAT;
+    let look_every = || raft.timeouts().now().heartbeat_interval() / LOOKS_PER_HEARTBEAT;
     while stop.run_until_cancelled(tokio::time::sleep(look_every())).await.is_some() {
         let Some((leading, overdue)) = verdicts.overdue(&raft) else { continue };
         for owner in overdue {

@@ -15,7 +15,7 @@ use super::{RaftNode, network};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the next leader may take to be elected. It takes some hundred milliseconds with the default
-/// times, and the operator's command waits for 5 s.
+/// timeouts, and the operator's command waits for 5 s.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The pause between two attempts to find the leader.

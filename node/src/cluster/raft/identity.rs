@@ -9,7 +9,7 @@ use statedb::ClusterVersion;
 
 use crate::cluster::net::access::Caller;
 use crate::cluster::net::audit;
-use crate::cluster::settings::CurrentTimes;
+use crate::cluster::settings::CurrentTimeouts;
 
 /// This node and its cluster.
 #[derive(Clone, Debug)]
@@ -22,8 +22,8 @@ pub(crate) struct Identity {
     pub(crate) peers: BTreeSet<u64>,
     /// The newest cluster version that this node supports.
     pub(crate) newest_version: ClusterVersion,
-    /// The times of the cluster, and its version.
-    pub(crate) times: CurrentTimes,
+    /// The timeouts of the cluster, and its version.
+    pub(crate) timeouts: CurrentTimeouts,
 }
 
 /// A node has a release that is too old for the cluster.
@@ -92,7 +92,7 @@ impl Identity {
             cluster: self.fingerprint,
             from: self.id,
             to,
-            cluster_version: self.times.version().0,
+            cluster_version: self.timeouts.version().0,
             newest_version: self.newest_version.0,
             ..pb::Envelope::default()
         }
@@ -127,7 +127,7 @@ impl Identity {
             return Err(forged);
         }
         self.supports(ClusterVersion(cluster_version))?;
-        let (newest, cluster) = (ClusterVersion(newest_version), self.times.version());
+        let (newest, cluster) = (ClusterVersion(newest_version), self.timeouts.version());
         if newest < cluster {
             return Err(TooOld { node: from, newest, cluster }.into());
         }

@@ -561,24 +561,24 @@ mod tests {
     use super::super::types::StoredMembership;
     use super::*;
     use crate::cluster::service_lease::ServiceLease;
-    use crate::cluster::settings::CurrentTimes;
+    use crate::cluster::settings::CurrentTimeouts;
 
     /// The connections of node 1 to others.
     fn peers(others: impl IntoIterator<Item = (u64, String)>) -> (tempfile::TempDir, Peers) {
         let dir = tempfile::tempdir().unwrap();
         let election = ElectionStore::open(dir.path(), 0, 0, &LogState::default(), false, []).unwrap();
         let voters: BTreeMap<_, _> = others.into_iter().collect();
-        let (lease, times) = (Arc::new(ServiceLease::new()), CurrentTimes::of_file(TIMING.into()));
+        let (lease, timeouts) = (Arc::new(ServiceLease::new()), CurrentTimeouts::of_file(TIMING.into()));
         let identity = Identity {
             id: 1,
             fingerprint: 0,
             peers: voters.keys().copied().collect(),
             newest_version: ClusterVersion::NEWEST,
-            times: times.clone(),
+            timeouts: timeouts.clone(),
         };
-        let silence_max = times.now().leader_lease();
+        let silence_max = timeouts.now().leader_lease();
         let liveness = Arc::new(
-            Liveness::start(identity.clone(), &Transport::PlainText, &voters, times, lease).unwrap(),
+            Liveness::start(identity.clone(), &Transport::PlainText, &voters, timeouts, lease).unwrap(),
         );
         (
             dir,

@@ -39,19 +39,19 @@ use super::peer_client::PeerClient;
 use super::purge::LogLimits;
 use super::recovery::RecoveryStatus;
 use super::revocations::NewestBarrier;
-use super::server::{Answers, RaftService};
+use super::server::{PeerRequestHandler, RaftService};
 use super::state_digest::{Comparison, StateDigest};
 use super::state_machine::{AppliedState, LoadError, Observer, Raft, StateChange, StateMachine};
 use super::sync_time::SyncTimes;
 use super::types::TypeConfig;
 use super::voting::Voting;
 use super::{applied_writer, network, peer_stream, recovery, state_digest, types, voting};
-use crate::cluster::config::Timing;
+use crate::cluster::config::TimingConfig;
 use crate::cluster::events::EventRing;
 use crate::cluster::liveness::Liveness;
 use crate::cluster::net::transport::{Arrival, Transport};
 use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
-use crate::cluster::settings::{self, CurrentTimes, Times};
+use crate::cluster::settings::{self, CurrentTimeouts, Timeouts};
 use crate::support::error_chain::chain;
 use crate::support::metrics::{gauge, gauges, latencies};
 use crate::support::os::{self, LogStore};
@@ -103,8 +103,8 @@ pub struct RaftNodeConfig {
     pub memory_dir: Option<PathBuf>,
     /// How long the log gets.
     pub log_limits: LogLimits,
-    /// The times until the cluster has settings. A new cluster starts with these times and `limits`.
-    pub timing: Timing,
+    /// The timeouts until the cluster has settings. A new cluster starts with these timeouts and `limits`.
+    pub timing: TimingConfig,
     /// The lease of the SMB service beside this node. It is extended from now on.
     pub lease: Arc<ServiceLease>,
     /// The fingerprint of the cluster's configuration, the same on all nodes.
@@ -220,7 +220,7 @@ pub struct RaftNode {
     /// How often this node has learnt of a new leader.
     leader_changes: Counter,
     pub(super) liveness: Arc<Liveness>,
-    pub(super) times: CurrentTimes,
+    pub(super) timeouts: CurrentTimeouts,
     /// Ends the tasks of this node.
     stop: CancellationToken,
 }
@@ -256,12 +256,12 @@ impl RaftNode {
         let voters: BTreeMap<_, _> = voters.into_iter().map(|(NodeId(id), address)| (id, address)).collect();
         let others: BTreeSet<_> = voters.keys().copied().filter(|peer| *peer != id).collect();
         let first_timing = timing.into();
-        let times = CurrentTimes::of_file(first_timing);
+        let timeouts = CurrentTimeouts::of_file(first_timing);
         let identity =
-            Identity { id, fingerprint, peers: others.clone(), newest_version, times: times.clone() };
+            Identity { id, fingerprint, peers: others.clone(), newest_version, timeouts: timeouts.clone() };
         // Started before the state is loaded, which may take as long as a lease. So an SMB service that is
         // still running after a restart of this process keeps its lease.
-        let liveness = Liveness::start(identity.clone(), &transport, &voters, times.clone(), lease)
+        let liveness = Liveness::start(identity.clone(), &transport, &voters, timeouts.clone(), lease)
             .map_err(StartError::Liveness)?;
         let liveness = Arc::new(liveness);
         let (log, state_machine, voting, tail) = {
@@ -288,8 +288,9 @@ impl RaftNode {
         let log_storage = LogStorage::new(log, writer.clone(), election, tail).await?;
         let (acknowledgements, sync_times) = (log_storage.acknowledgements(), log_storage.sync_times());
         let last_position = log_storage.last();
-        let raft_config =
-            openraft_config(&times.now()).validate().map_err(|error| StartError::Raft(error.to_string()))?;
+        let raft_config = openraft_config(&timeouts.now())
+            .validate()
+            .map_err(|error| StartError::Raft(error.to_string()))?;
         let raft = Raft::new(id, Arc::new(raft_config), peers.clone(), log_storage, state_machine)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
@@ -330,13 +331,13 @@ impl RaftNode {
             commits: latencies(),
             leader_changes,
             liveness,
-            times,
+            timeouts,
             stop: CancellationToken::new(),
         });
         node.liveness.participate(&node);
         tasks::spawn_lasting(
             "progress",
-            report_progress(Arc::downgrade(&node.liveness), node.times.now().heartbeat_interval()),
+            report_progress(Arc::downgrade(&node.liveness), node.timeouts.now().heartbeat_interval()),
         );
         tasks::spawn_lasting(
             "settings",
@@ -446,7 +447,7 @@ impl RaftNode {
     pub fn nodes_to_upgrade(&self) -> Vec<NodeId> {
         let versions = self.newest_versions();
         let newest = versions.values().copied().flatten().max();
-        let version = self.times.version();
+        let version = self.timeouts.version();
         // A new cluster has no version until every node was heard.
         if version == ClusterVersion::default() || newest <= Some(version) {
             return Vec::new();
@@ -461,7 +462,7 @@ impl RaftNode {
 
     /// Whether the leader should commit a [`Command::ComputeDigest`](statedb::Command::ComputeDigest) now.
     pub(crate) fn states_should_be_compared(&self) -> bool {
-        self.times.version() >= ClusterVersion::COMPARES_STATES && self.applied.digests().is_due()
+        self.timeouts.version() >= ClusterVersion::COMPARES_STATES && self.applied.digests().is_due()
     }
 
     /// What is wrong if the states of the nodes differ, and no majority has the same one. One sentence.
@@ -476,10 +477,10 @@ impl RaftNode {
         ))
     }
 
-    /// The service for peers, to be added to a gRPC server. `answers` handles the questions that do not
+    /// The service for peers, to be added to a gRPC server. `handler` handles the questions that do not
     /// concern Raft.
-    pub fn server<A: Answers>(self: &Arc<Self>, answers: A) -> RaftServer<RaftService<A>> {
-        RaftService::server(Arc::clone(self), answers)
+    pub fn server<A: PeerRequestHandler>(self: &Arc<Self>, handler: A) -> RaftServer<RaftService<A>> {
+        RaftService::server(Arc::clone(self), handler)
     }
 
     /// Serves the peer streams that peers open, until `peer_streams` is closed.
@@ -672,10 +673,10 @@ impl RaftNode {
         }
     }
 
-    /// The times in effect, as far as this node has applied its log. Does not take the lock of the state.
+    /// The timeouts in effect, as far as this node has applied its log. Does not take the lock of the state.
     #[must_use]
-    pub fn times(&self) -> &CurrentTimes {
-        &self.times
+    pub fn timeouts(&self) -> &CurrentTimeouts {
+        &self.timeouts
     }
 
     /// The leader, as far as this node knows.
@@ -809,7 +810,7 @@ impl RaftNode {
                 }
             }
             // Waits only now, because a rebuilt node has just learnt how long the leases of the cluster are.
-            self.voting.wait_for_lease(self.times.now().leader_lease()).await;
+            self.voting.wait_for_lease(self.timeouts.now().leader_lease()).await;
             self.recovery.send_replace(None);
             self.liveness.look();
             self.voting.until_state_is_intact(false).await;
@@ -849,7 +850,7 @@ impl RaftNode {
     /// Asks all peers whether they are new. The error describes the first one that is not, or does not
     /// answer.
     async fn all_are_new(&self, tell_them: bool) -> Result<(), String> {
-        let answers = self.peers.ids().filter_map(|id| self.peers.control(id)).map(|mut peer| async move {
+        let responses = self.peers.ids().filter_map(|id| self.peers.control(id)).map(|mut peer| async move {
             let to = peer.envelope.to;
             let request = pb::FormRequest { envelope: Some(peer.envelope), all_are_new: tell_them };
             match network::within(FORM_TIMEOUT, peer.client.form(request)).await {
@@ -858,7 +859,7 @@ impl RaftNode {
                 Err(status) => Err(format!("node {to} does not answer: {}", status.message())),
             }
         });
-        futures::future::join_all(answers).await.into_iter().collect()
+        futures::future::join_all(responses).await.into_iter().collect()
     }
 
     async fn initialize(&self) -> Result<(), String> {
@@ -951,7 +952,7 @@ pub(super) fn open(
     let applied = AppliedStore::open(&data_dir.join("applied")).map_err(LoadError::Store)?;
     let log_state = log.state()?;
     let state_machine = StateMachine::load(applied, limits, identity, &log_state, observers)?;
-    identity.supports(identity.times.version())?;
+    identity.supports(identity.timeouts.version())?;
     let peers = identity.peers.clone();
     let voting = Voting::at_start(&data_dir, boot, &log_state, log_is_restored, peers)?;
     let tail =
@@ -959,12 +960,12 @@ pub(super) fn open(
     Ok((log, state_machine, voting, tail))
 }
 
-fn openraft_config(times: &Times) -> openraft::Config {
+fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
     openraft::Config {
         cluster_name: "holdfast".to_owned(),
         // The liveness thread sends the heartbeats for the leases. These ones only make a follower notice
         // missing entries.
-        heartbeat_interval: Millis::from(HEARTBEAT_MULTIPLE * times.heartbeat_interval()).0,
+        heartbeat_interval: Millis::from(HEARTBEAT_MULTIPLE * timeouts.heartbeat_interval()).0,
         // How long a peer may take to answer a request for its vote. openraft also uses this for its own
         // leader lease, which `server` switches off: the liveness thread decides when a node may vote.
         election_timeout_min: Millis::from(VOTE_TIMEOUT).0,

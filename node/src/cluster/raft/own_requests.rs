@@ -14,11 +14,11 @@ use tokio::sync::oneshot;
 type Key = (Owner, u64);
 
 /// Receives the position of the entry, and its outcome.
-type Answer = oneshot::Sender<(LogId, Outcome)>;
+type Responder = oneshot::Sender<(LogId, Outcome)>;
 
 /// The requests that wait for their entries.
 #[derive(Debug, Default)]
-pub(super) struct OwnRequests(Mutex<BTreeMap<Key, Answer>>);
+pub(super) struct OwnRequests(Mutex<BTreeMap<Key, Responder>>);
 
 impl OwnRequests {
     /// Waits until the entry of a command is applied here. Waits forever if the command is no request of an
@@ -36,11 +36,11 @@ impl OwnRequests {
     }
 
     /// Ends the wait for the entry of a command. Returns the sender for its answer, if a request waits.
-    pub(super) fn take(&self, command: &Command) -> Option<Answer> {
+    pub(super) fn take(&self, command: &Command) -> Option<Responder> {
         self.lock().remove(&key(command)?)
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Answer>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Responder>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

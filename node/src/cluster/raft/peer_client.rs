@@ -1,4 +1,5 @@
-//! Requests to other nodes that do not concern Raft. [`Answers`](super::Answers) handles them there.
+//! Requests to other nodes that do not concern Raft. [`PeerRequestHandler`](super::PeerRequestHandler)
+//! handles them there.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

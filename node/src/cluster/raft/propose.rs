@@ -15,7 +15,7 @@ use super::{COMMAND_LEN_MAX, Leading, RaftNode, convert};
 use crate::support::os::unix_ms;
 
 /// After this time without an answer, the outcome of a proposal is unknown. Twice as long as it takes to
-/// replace a leader and commit an entry, with the slowest reasonable times.
+/// replace a leader and commit an entry, with the slowest reasonable timeouts.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between two attempts at a proposal. A reachable leader answers within a millisecond, and an
@@ -146,7 +146,7 @@ impl RaftNode {
     ) -> Result<(LogId, Outcome), ProposeError> {
         let not_leader = || ProposeError::NotLeader { leader: self.leader() };
         // All replicas must apply commands with the same limits, so the first command of a cluster sets them.
-        if !self.times.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
+        if !self.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
             return Err(not_leader());
         }
         let leads = self.leading().filter(|_| !self.liveness.is_aside());

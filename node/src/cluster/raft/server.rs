@@ -39,7 +39,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const IS_RECOVERING: &str = "this node may have lost data, and is being rebuilt";
 
 /// Answers the questions of peers that do not concern Raft.
-pub trait Answers: Send + Sync + 'static {
+pub trait PeerRequestHandler: Send + Sync + 'static {
     /// Whether the records of an open are settled at this node, once it has applied the entry at `applied`.
     /// See `SettledResponse`.
     fn is_settled(&self, open: DurableFileId, applied: u64) -> impl Future<Output = bool> + Send;
@@ -60,7 +60,7 @@ pub trait Answers: Send + Sync + 'static {
 pub(crate) struct NoPeerRequests;
 
 #[cfg(test)]
-impl Answers for NoPeerRequests {
+impl PeerRequestHandler for NoPeerRequests {
     async fn report(&self, _: bool) -> NodeReport {
         NodeReport::default()
     }
@@ -77,7 +77,7 @@ impl Answers for NoPeerRequests {
 /// The gRPC service for peers.
 pub struct RaftService<A> {
     node: Arc<RaftNode>,
-    answers: A,
+    handler: A,
 }
 
 impl<A> fmt::Debug for RaftService<A> {
@@ -86,9 +86,9 @@ impl<A> fmt::Debug for RaftService<A> {
     }
 }
 
-impl<A: Answers> RaftService<A> {
-    pub(super) fn server(node: Arc<RaftNode>, answers: A) -> RaftServer<Self> {
-        RaftServer::new(Self { node, answers })
+impl<A: PeerRequestHandler> RaftService<A> {
+    pub(super) fn server(node: Arc<RaftNode>, handler: A) -> RaftServer<Self> {
+        RaftServer::new(Self { node, handler })
             .max_decoding_message_size(MESSAGE_LEN_MAX)
             .max_encoding_message_size(MESSAGE_LEN_MAX)
     }
@@ -295,7 +295,7 @@ fn vote_response(response: &VoteResponse<TypeConfig>) -> pb::VoteResponse {
 }
 
 #[tonic::async_trait]
-impl<A: Answers> Raft for RaftService<A> {
+impl<A: PeerRequestHandler> Raft for RaftService<A> {
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
         let request = self.vote_request(request)?;
         let last = request.last_log_id.as_ref().map(log_storage::position);
@@ -327,7 +327,7 @@ impl<A: Answers> Raft for RaftService<A> {
         let (caller, request) = of(request)?;
         self.check(&caller, request.envelope)?;
         let open = DurableFileId(request.durable_file_id);
-        let is_settled = self.answers.is_settled(open, request.applied).await;
+        let is_settled = self.handler.is_settled(open, request.applied).await;
         Ok(Response::new(pb::SettledResponse { is_settled }))
     }
 
@@ -337,7 +337,7 @@ impl<A: Answers> Raft for RaftService<A> {
     ) -> Result<Response<pb::ReportResponse>, Status> {
         let (caller, request) = of(request)?;
         self.check(&caller, request.envelope)?;
-        let report = self.answers.report(request.with_non_durable_opens).await;
+        let report = self.handler.report(request.with_non_durable_opens).await;
         Ok(Response::new(pb::ReportResponse { report: Some(report) }))
     }
 
@@ -359,7 +359,7 @@ impl<A: Answers> Raft for RaftService<A> {
     ) -> Result<Response<pb::ListClientsResponse>, Status> {
         let (caller, request) = of(request)?;
         let from = self.check(&caller, request.envelope)?;
-        self.answers.remember_clients(NodeId(from), request.clients).await.map_err(invalid)?;
+        self.handler.remember_clients(NodeId(from), request.clients).await.map_err(invalid)?;
         Ok(Response::new(pb::ListClientsResponse {}))
     }
 

@@ -312,7 +312,7 @@ pub(super) struct StateMachine {
 
 impl StateMachine {
     /// Loads the stored copy. Raft then replays the log. `limits` apply until the state has settings. The
-    /// times of the settings are published through those of `identity`.
+    /// timeouts of the settings are published through those of `identity`.
     pub(super) fn load(
         store: AppliedStore,
         limits: Limits,
@@ -326,7 +326,7 @@ impl StateMachine {
             Some(applied) => Machine::decode(applied, limits).map_err(|error| error.at(path.clone()))?,
             None => Machine::new(State::new(limits), StoredMembership::default()),
         };
-        machine.state.settings().into_iter().for_each(|settings| identity.times.adopt(settings));
+        machine.state.settings().into_iter().for_each(|settings| identity.timeouts.adopt(settings));
         // sled returns an older state if the newest one is damaged.
         if machine.state.applied().map_or(0, |applied| applied.index + 1) < log_begins {
             return Err(LoadError::Gap { path, log_begins });
@@ -451,7 +451,7 @@ impl StateMachine {
             }
             let changes = machine.state.take_changes();
             if let Some(settings) = machine.state.settings().filter(|_| changes.settings) {
-                self.shared.identity.times.adopt(settings);
+                self.shared.identity.timeouts.adopt(settings);
             }
             if let Some(unwritten) = self.shared.unwritten().as_mut() {
                 unwritten.add(&changes);
@@ -757,7 +757,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let machine = Machine::new(*state, meta.last_membership.clone());
         *self.shared.unwritten() = None;
         self.writer.replace(machine.meta(), stored).await.map_err(io::Error::other)?;
-        machine.state.settings().into_iter().for_each(|settings| self.shared.identity.times.adopt(settings));
+        machine
+            .state
+            .settings()
+            .into_iter()
+            .for_each(|settings| self.shared.identity.timeouts.adopt(settings));
         let (up, before) = {
             let mut shared = self.shared.machine.write().unwrap_or_else(PoisonError::into_inner);
             (machine.up(), std::mem::replace(&mut *shared, machine))

@@ -41,11 +41,11 @@ use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::*;
 use crate::api::rpc::listen::{self, Sorted};
-use crate::cluster::config::Timing;
+use crate::cluster::config::TimingConfig;
 use crate::cluster::net::transport::Transport;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::service_lease::ServiceLease;
-use crate::cluster::settings::CurrentTimes;
+use crate::cluster::settings::CurrentTimeouts;
 use crate::smbd::hooks::Hooks;
 use crate::support::os;
 
@@ -53,7 +53,7 @@ use crate::support::os;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Slower than the defaults, because many tests run at the same time on few processors.
-pub(super) const TIMING: Timing = Timing {
+pub(super) const TIMING: TimingConfig = TimingConfig {
     heartbeat_interval_ms: 50,
     leader_lease_ms: 400,
     disk_sync_max_ms: 100,
@@ -86,7 +86,7 @@ fn identity() -> Identity {
         fingerprint: 7,
         peers: BTreeSet::from([2, 3]),
         newest_version: ClusterVersion::NEWEST,
-        times: CurrentTimes::of_file(TIMING.into()),
+        timeouts: CurrentTimeouts::of_file(TIMING.into()),
     }
 }
 
@@ -1281,23 +1281,23 @@ async fn proposals_per_second_and_their_latency() {
         for clients in [1, 16] {
             let started = Instant::now();
             let client = async || {
-                let mut times = Vec::with_capacity(PROPOSALS / clients);
+                let mut timeouts = Vec::with_capacity(PROPOSALS / clients);
                 for _ in 0..PROPOSALS / clients {
                     let started = Instant::now();
                     cluster.node(through).propose(Command::Barrier).await.expect("an outcome");
-                    times.push(started.elapsed());
+                    timeouts.push(started.elapsed());
                 }
-                times
+                timeouts
             };
-            let times = futures::future::join_all((0..clients).map(|_| client())).await;
+            let timeouts = futures::future::join_all((0..clients).map(|_| client())).await;
             let elapsed = started.elapsed();
-            let mut times: Vec<_> = times.into_iter().flatten().collect();
-            times.sort();
+            let mut timeouts: Vec<_> = timeouts.into_iter().flatten().collect();
+            timeouts.sort();
             println!(
                 "{clients} clients through the {name}: p50 {:?}, p99 {:?}, {:.0} a second",
-                times[times.len() / 2],
-                times[times.len() * 99 / 100],
-                times.len() as f64 / elapsed.as_secs_f64()
+                timeouts[timeouts.len() / 2],
+                timeouts[timeouts.len() * 99 / 100],
+                timeouts.len() as f64 / elapsed.as_secs_f64()
             );
         }
     }

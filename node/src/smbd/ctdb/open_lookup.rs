@@ -83,7 +83,7 @@ impl OpenLookup {
     /// Tells the shim whether this node may not know the newest opens, and makes this node forget its opens
     /// that have moved to other nodes. Ends when `stop` is cancelled.
     pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let mut interval = tokio::time::interval(self.replica.times().now().heartbeat_interval() / 2);
+        let mut interval = tokio::time::interval(self.replica.timeouts().now().heartbeat_interval() / 2);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut state_changes = self.replica.state_changes();
         loop {
@@ -123,7 +123,7 @@ impl OpenLookup {
     /// Waits until the files are deleted that a dead node should have deleted: a returning client must not
     /// find them. After a timeout the client is let in all the same.
     pub async fn wait_for_deletions(&self) {
-        let waits_for_verdict = self.replica.times().now().verdict_within().min(HELD_MAX);
+        let waits_for_verdict = self.replica.timeouts().now().verdict_within().min(HELD_MAX);
         if timeout(waits_for_verdict, self.wait_for_living_deleters()).await.is_err() {
             warn!(
                 "letting a client in before all pending deletions are confirmed; it may still see deleted files"
@@ -169,7 +169,7 @@ impl OpenLookup {
             }
             let known_to_live = living.len();
             for (node, open) in asked {
-                let timeout = self.replica.times().now().heartbeat_interval();
+                let timeout = self.replica.timeouts().now().heartbeat_interval();
                 if self.replica.peers().is_settled_at(node, open, applied, timeout).await {
                     living.insert(node);
                 }
@@ -209,7 +209,7 @@ impl OpenLookup {
                     // This node is up, so there is always a keeper.
                     let node = owner.map(|owner| owner.node).or(keeper).unwrap_or(self.node);
                     // A living node answers within a heartbeat interval, unless it must wait itself.
-                    let timeout = self.replica.times().now().heartbeat_interval();
+                    let timeout = self.replica.timeouts().now().heartbeat_interval();
                     let is_settled = if node == self.node {
                         self.is_settled(open, applied).await
                     } else {
@@ -244,7 +244,7 @@ impl OpenLookup {
             };
             // A client that has moved to the other node would be refused there: its old process still has the
             // open. The other node asks again.
-            let within = self.replica.times().now().heartbeat_interval() / 2;
+            let within = self.replica.timeouts().now().heartbeat_interval() / 2;
             if is_ours && timeout(within, smbd.opens.is_client_leaving(open)).await == Ok(true) {
                 return None;
             }
@@ -253,13 +253,13 @@ impl OpenLookup {
             }
             is_ours.then_some(())
         };
-        matches!(timeout(self.replica.times().now().heartbeat_interval(), settled).await, Ok(Some(())))
+        matches!(timeout(self.replica.timeouts().now().heartbeat_interval(), settled).await, Ok(Some(())))
     }
 
     /// Whether there may be granted opens that this node does not know yet.
     fn may_have_missed(&self) -> bool {
         self.replica.heard_leader_at().is_none_or(|heard_at| {
-            heard_at.elapsed() > self.replica.times().now().heartbeat_interval() * HEARTBEATS_MISSED_MAX
+            heard_at.elapsed() > self.replica.timeouts().now().heartbeat_interval() * HEARTBEATS_MISSED_MAX
         })
     }
 

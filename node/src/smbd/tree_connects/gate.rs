@@ -186,7 +186,7 @@ impl Gate {
     /// `smbd` here still serves the same client, and does not answer.
     pub async fn wait_while_drained(&self, share: &ShareName) {
         if self.keeps_clients_out() && self.smbd.topology.has_serving_nodes() {
-            let within = self.replica.times().now().verdict_within().min(HELD_MAX);
+            let within = self.replica.timeouts().now().verdict_within().min(HELD_MAX);
             let here = self.proposer.owner();
             let is_over =
                 |state: &State| !state.is_drained(here.node) || state.used_elsewhere(here, share).is_some();
@@ -415,7 +415,7 @@ impl Gate {
             }
             // By then, a silent node would have been declared down. A client that comes here within that time
             // has more likely lost its node than used a wrong address.
-            let verdict_within = self.replica.times().now().verdict_within();
+            let verdict_within = self.replica.timeouts().now().verdict_within();
             let timeout = if held.has_moved { PASSING_CLIENT_TIMEOUT } else { verdict_within };
             if is_up && !is_drained && waits_since.elapsed() >= timeout {
                 return GateDecision::ServedBy(owner);

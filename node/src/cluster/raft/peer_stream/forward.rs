@@ -42,12 +42,12 @@ pub(in super::super) struct Forwarder {
 }
 
 /// Receives the answer.
-type Answer = oneshot::Sender<Result<pb::ProposeResponse, ForwardError>>;
+type Responder = oneshot::Sender<Result<pb::ProposeResponse, ForwardError>>;
 
 #[derive(Debug)]
 struct Proposal {
     command: stored::Command,
-    answer: Answer,
+    answer: Responder,
 }
 
 impl Forwarder {
@@ -144,10 +144,10 @@ async fn carry(
 
 /// Proposals without an answer, by id.
 #[derive(Default)]
-struct UnderWay(Mutex<HashMap<u64, Answer>>);
+struct UnderWay(Mutex<HashMap<u64, Responder>>);
 
 impl UnderWay {
-    fn begin(&self, id: u64, answer: Answer) {
+    fn begin(&self, id: u64, answer: Responder) {
         let mut proposals = self.lock();
         if proposals.len() >= UNDER_WAY_LEN {
             proposals.retain(|_, answer| !answer.is_closed());
@@ -162,7 +162,7 @@ impl UnderWay {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Answer>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Responder>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -31,7 +31,7 @@ const UNDER_WAY_MAX: usize = 4096;
 const HELD_BACK_MAX: Duration = Duration::from_millis(20);
 
 /// An answer for a peer.
-struct Answer<M> {
+struct Response<M> {
     message: M,
     /// Whether it has to be sent at once.
     is_awaited: bool,
@@ -104,7 +104,7 @@ async fn take_entries(
         // ones are heartbeats, which have a timeout.
         let is_awaited = upto.is_none() || upto != before;
         before = upto.filter(|_| is_awaited);
-        Some((Ok(Answer { message: convert::append_result_to_pb(&result), is_awaited }), (results, before)))
+        Some((Ok(Response { message: convert::append_result_to_pb(&result), is_awaited }), (results, before)))
     });
     send(answers, &mut outgoing).await?;
     // openraft keeps the other half of the connection until the next request comes. The leader sends none
@@ -144,7 +144,7 @@ async fn propose(
     send(answers.try_buffer_unordered(UNDER_WAY_MAX), outgoing).await
 }
 
-async fn answer(node: &RaftNode, request: pb::ProposeRequest) -> Answer<pb::ProposeResponse> {
+async fn answer(node: &RaftNode, request: pb::ProposeRequest) -> Response<pb::ProposeResponse> {
     use pb::propose_response::Result as PbResult;
     let command = required("ProposeRequest", "command", request.command).and_then(Command::try_from);
     let is_decided_by_peer = command.as_ref().is_ok_and(own_requests::is_decided_by_sender);
@@ -166,12 +166,12 @@ async fn answer(node: &RaftNode, request: pb::ProposeRequest) -> Answer<pb::Prop
             PbResult::Unknown(pb::Unknown {})
         }
     };
-    Answer { message: pb::ProposeResponse { id: request.id, result: Some(result) }, is_awaited }
+    Response { message: pb::ProposeResponse { id: request.id, result: Some(result) }, is_awaited }
 }
 
 /// Sends answers until their stream ends. Those that are ready at the same time are sent together.
 async fn send<M>(
-    answers: impl Stream<Item = Result<Answer<M>, PeerStreamError>>,
+    answers: impl Stream<Item = Result<Response<M>, PeerStreamError>>,
     mut outgoing: impl Sink<M, Error = PeerStreamError> + Unpin,
 ) -> Result<(), PeerStreamError> {
     let mut answers = pin!(answers.fuse());
@@ -183,7 +183,7 @@ async fn send<M>(
             () = &mut held_back, if !held_back.is_terminated() => (None, true),
             answer = answers.next() => (answer, false),
         };
-        while let Some(Answer { message, is_awaited }) = ready.transpose()? {
+        while let Some(Response { message, is_awaited }) = ready.transpose()? {
             outgoing.feed(message).await?;
             is_due |= is_awaited;
             ready = answers.next().now_or_never().flatten();
@@ -212,7 +212,7 @@ mod tests {
         tokio::spawn(send(queue, FramedWrite::new(near, Frames::<()>::default())));
         let answer = |id, is_awaited| {
             let message = pb::ProposeResponse { id, result: None };
-            answers.unbounded_send(Ok(Answer { message, is_awaited })).expect("the task runs");
+            answers.unbounded_send(Ok(Response { message, is_awaited })).expect("the task runs");
         };
         let (mut received, began) =
             (FramedRead::new(far, Frames::<pb::ProposeResponse>::default()), Instant::now());
