@@ -1,8 +1,8 @@
 # Alerts for Prometheus. Add this file to `rule_files` in prometheus.yml. docs/operating/runbook.md
 # has an entry for each alert, with the next command to run.
 #
-# Each node knows the whole cluster. So most rules take the maximum over the nodes: a node that is cut off may
-# still have old values.
+# Each node knows the whole cluster. Most rules take the maximum over the nodes, because a partitioned node
+# may report stale values.
 groups:
   - name: holdfast
     rules:
@@ -11,7 +11,7 @@ groups:
         for: 10s
         labels: { severity: critical }
         annotations:
-          summary: No majority of the Holdfast nodes works together. Clients cannot open files durably.
+          summary: The Holdfast cluster has no quorum. Clients cannot open files durably.
           runbook: docs/operating/runbook.md#holdfastnomajority
 
       - alert: HoldfastNotMeasured
@@ -27,7 +27,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: No other node hears node {{ $labels.node }}. One more failure may stop the cluster.
+          summary: Node {{ $labels.node }} is unreachable. One more failure may stop the cluster.
           runbook: docs/operating/runbook.md#holdfastnodesilent
 
       - alert: HoldfastSmbServiceDown
@@ -65,21 +65,21 @@ groups:
         expr: max by (result) (increase(holdfast_failover_opens_total{result=~"expired|purged|refused"}[10m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: After the death of a node, clients did not get all handles back ({{ $labels.result }}).
+          summary: Handles were lost in a failover ({{ $labels.result }}).
           runbook: docs/operating/runbook.md#holdfasthandleslost
 
       - alert: HoldfastFenced
         expr: increase(holdfast_fenced_total[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: The smbd of {{ $labels.instance }} was ended while it was running.
+          summary: The smbd of {{ $labels.instance }} was fenced.
           runbook: docs/operating/runbook.md#holdfastfenced
 
       - alert: HoldfastContradiction
         expr: max(increase(holdfast_contradictions_total[10m])) > 0
         labels: { severity: critical }
         annotations:
-          summary: SMB servers have granted opens that exclude each other. Two clients may change one file.
+          summary: SMB servers have granted conflicting opens (split brain). Two clients may change one file.
           runbook: docs/operating/runbook.md#holdfastcontradiction
 
       - alert: HoldfastConflictsRefused
@@ -116,7 +116,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: One sync of the log in a hundred takes more than 50 ms on {{ $labels.instance }}.
+          summary: The p99 log sync latency is above 50 ms on {{ $labels.instance }}.
           runbook: docs/operating/runbook.md#holdfastslowdisk
 
       - alert: HoldfastSlowOpens
@@ -124,5 +124,5 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: One request in a hundred waits more than 100 ms for the cluster on {{ $labels.instance }}.
+          summary: The p99 commit latency is above 100 ms on {{ $labels.instance }}.
           runbook: docs/operating/runbook.md#holdfastslowopens

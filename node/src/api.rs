@@ -1,4 +1,4 @@
-//! What operators, monitoring and SMB servers without a shim ask of a node.
+//! The node's API for operators, monitoring, and SMB servers without a shim.
 
 pub(crate) mod http;
 pub(crate) mod parts;

@@ -1,8 +1,7 @@
 //! The command line: `holdfast run`, and the commands of operators.
 //!
-//! Each verb has a module with its arguments and its output. This file has only their list and the exit
-//! codes. A verb reaches a node by [`crate::cli::connect`]. The node answers the calls of `ops.proto` in
-//! `rpc/ops.rs`.
+//! Each subcommand has a module with its arguments and output. This file has only their list and the exit
+//! codes. Subcommands reach a node through [`connect`]; `api/rpc/ops.rs` serves their calls.
 
 mod close_reasons;
 mod config;
@@ -42,10 +41,10 @@ use crate::{daemon, telemetry};
 /// The exit codes, after the help of every command.
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  The command has done its work, and nothing needs attention.
+  0  The command has succeeded, and nothing needs attention.
   1  The command has failed. Standard error says why.
   2  The command line is wrong.
-  3  The command has worked, and has found something that needs attention.";
+  3  The command has succeeded, but has found something that needs attention.";
 
 /// Keeps the durable handles of SMB clients alive when their file server node dies.
 #[derive(Debug, Parser)]
@@ -55,7 +54,7 @@ struct Cli {
     verb: Verb,
 }
 
-/// The version, with the commit if the program was built for a release from a repository.
+/// The version. Release builds from a repository include the commit.
 const VERSION: &str = env!("HOLDFAST_VERSION");
 
 #[derive(Debug, Subcommand)]
@@ -72,45 +71,45 @@ enum Verb {
     /// Says whether every durable handle is protected, and how many more nodes may fail. Then shows the
     /// nodes, the shares and warnings.
     Status(query::Query),
-    /// Lists the nodes: whether their sidecars and SMB services work, and how far they are behind. Moves the
-    /// clients away from a node before maintenance.
+    /// Lists the nodes, the health of their sidecars and SMB services, and their lag. Drains a node before
+    /// maintenance.
     #[command(visible_alias = "node")]
     Nodes(nodes::Nodes),
     /// Lists the shares and the nodes that serve them.
     Shares(query::Query),
     /// Lists, explains and closes the handles that survive the death of their node.
     Handles(Box<handles::Handles>),
-    /// Shows what has happened: handles that were reclaimed, refused or closed, nodes that went up or down,
+    /// Shows the event log: handles that were reclaimed, refused or closed, nodes that went up or down,
     /// oplock and lease breaks.
     Events(events::Events),
     /// Shows how the cluster took over from dead and drained nodes: each step, and how much time the clients
     /// had left.
     Failovers(failovers::Failovers),
-    /// Shows what the nodes do, and how fast, until q or Ctrl-C is pressed.
+    /// Shows live rates and latencies of the nodes, until q or Ctrl-C is pressed.
     Top(top::Top),
     /// Shows the cluster in a browser, until Ctrl-C is pressed.
     Ui(ui::Ui),
-    /// Shows or changes the times and limits of the cluster.
+    /// Shows or changes the timeouts and limits of the cluster.
     #[command(subcommand)]
     Settings(settings::Settings),
-    /// Shows and explains the DFS links that lead clients to the node that serves their share.
+    /// Shows and explains the DFS links that refer clients to the node that serves their share.
     #[command(subcommand)]
     Dfs(dfs::Dfs),
     /// Checks or shows the configuration of this node.
     #[command(subcommand)]
     Config(config::Config),
-    /// Moves the leadership of the cluster.
+    /// Transfers the leadership of the cluster.
     #[command(subcommand)]
     Leader(leader::Leader),
-    /// Checks the Samba beside this node.
+    /// Checks the Samba of this node.
     #[command(subcommand)]
     Samba(samba_check::Samba),
-    /// Makes, renews and revokes the certificates of nodes and operators.
+    /// Issues, renews and revokes the certificates of nodes and operators.
     #[command(subcommand)]
     Pki(pki::Pki),
     /// Runs all checks on this node, and names the next command.
     Doctor(doctor::Doctor),
-    /// Prints a script that completes commands in a shell.
+    /// Prints a shell completion script.
     Completions {
         /// The shell.
         shell: Shell,
@@ -128,8 +127,8 @@ const NEEDS_ATTENTION: u8 = 3;
 /// systemd sets this environment variable for each start of a service (systemd.exec(5)).
 const SET_BY_SYSTEMD: &str = "INVOCATION_ID";
 
-/// A sidecar that systemd has started fails no earlier than this after its start. systemd starts it again at
-/// once, because `smbd` waits for it. One that cannot start would fill the log, and its cause would be lost.
+/// Minimum run time of a failing sidecar under systemd, which restarts it without delay because `smbd` waits
+/// for it. A tight crash loop would flood the log and hide the cause.
 const FAILS_AFTER: Duration = Duration::from_secs(1);
 
 /// The definition of the command line.

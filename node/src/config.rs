@@ -28,13 +28,13 @@ pub struct Config {
     pub cluster: ClusterConfig,
     /// The part that belongs to this node alone.
     pub node: NodeConfig,
-    /// The Samba beside this node. Without it, the node only votes, or serves another SMB server.
+    /// The local Samba. Without it, the node only votes, or serves another SMB server.
     pub samba: Option<SambaConfig>,
 }
 
 /// The part of the configuration that is the same on all nodes. Peers compare [`ClusterConfig::fingerprint`],
-/// and refuse a node whose name or nodes differ. Times and limits may differ: they only apply to a new
-/// cluster, and later `holdfast settings set` changes them.
+/// and refuse a node whose name or node list differs. Timeouts and limits may differ: they are only the
+/// initial values, which `holdfast settings set` changes later.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterConfig {
@@ -42,14 +42,13 @@ pub struct ClusterConfig {
     pub name: String,
     /// Every node of the cluster.
     pub nodes: Vec<Peer>,
-    /// The addresses to which clients connect, and which Holdfast moves between the nodes. Empty if something
-    /// else moves them.
+    /// The floating IP addresses that Holdfast moves between the nodes. Empty if another tool moves them.
     #[serde(default)]
     pub public_addresses: Vec<PublicAddressConfig>,
-    /// The times of a new cluster.
+    /// The initial timeouts of a new cluster.
     #[serde(default)]
     pub timing: TimingConfig,
-    /// The limits of a new cluster.
+    /// The initial limits of a new cluster.
     #[serde(default)]
     pub limits: LimitsConfig,
 }
@@ -65,15 +64,14 @@ pub struct NodeConfig {
     pub listen: Option<SocketAddr>,
     /// The directory for the Raft log and the stored state.
     pub data_dir: PathBuf,
-    /// A directory in a file system in memory (tmpfs) for the newest entries of the log. With it, clients do
-    /// not wait for the disk while all nodes work. Without it, every grant waits until a majority of the
-    /// nodes has synced it.
+    /// A tmpfs directory for the newest log entries. With it, clients do not wait for the disk while all
+    /// nodes are healthy. Without it, every grant waits until a quorum has synced it.
     pub memory_dir: Option<PathBuf>,
     /// The directory with the certificates of this node. See [`crate::cluster::net::tls`].
     #[serde(default = "default_tls")]
     pub tls: PathBuf,
-    /// Whether the address is used in plain text, without certificates. Only possible if all nodes run on one
-    /// machine. Every user of that machine can then do everything.
+    /// Disables mutual TLS. Allowed only if all nodes run on one machine, where every local user then has
+    /// full access.
     #[serde(default)]
     pub plain_text: bool,
     /// The unix socket for operators on this machine. Root and the group `holdfast` may use it.
@@ -87,10 +85,10 @@ pub struct NodeConfig {
     pub hooks_dir: PathBuf,
     /// Where to serve health and metrics over HTTP. By default they are not served.
     pub http: Option<SocketAddr>,
-    /// What to log, as a filter of `tracing`: `info`, `node=debug`.
+    /// The log filter, in the syntax of `tracing`: `info`, `node=debug`.
     #[serde(default = "default_log")]
     pub log: String,
-    /// The form of the log: `text` or `json`.
+    /// The log format: `text` or `json`.
     #[serde(default)]
     pub log_format: LogFormat,
 }
@@ -117,23 +115,23 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read the configuration {path}")]
     Read {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: std::io::Error,
     },
     /// The file is not valid TOML, or has fields of the wrong type or name.
     #[error("the configuration {path} cannot be parsed")]
     Parse {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Where and why.
+        /// The position and the cause.
         source: Box<toml::de::Error>,
     },
     /// The file can be parsed, but has invalid values.
     #[error("the configuration {path} is not usable:\n{problems}")]
     Invalid {
-        /// Which file.
+        /// The file.
         path: PathBuf,
         /// One problem on each line.
         problems: Problems,
@@ -159,8 +157,8 @@ impl Config {
         }
     }
 
-    /// The path of the page from which the SMB service beside this node reads its lease. For an SMB server
-    /// that uses [`NodeConfig::handle_socket`], this is the path of the socket with `.lease` appended.
+    /// The path of the shared page from which the local SMB service reads its lease. For an SMB server that
+    /// uses [`NodeConfig::handle_socket`], this is the socket's path with `.lease` appended.
     #[must_use]
     pub fn lease_page(&self) -> Option<PathBuf> {
         if let Some(samba) = &self.samba {
@@ -228,7 +226,7 @@ impl Config {
         u8::try_from(smaller).unwrap_or(u8::MAX)
     }
 
-    /// This node's entry among the cluster's.
+    /// This node's entry in `[cluster] nodes`.
     #[must_use]
     pub fn own_entry(&self) -> Option<&Peer> {
         self.cluster.nodes.iter().find(|node| node.id == self.node.id)
@@ -239,9 +237,8 @@ impl ClusterConfig {
     /// A checksum of the cluster's name and nodes, by which nodes recognise each other. The order of the
     /// nodes in the file does not matter.
     ///
-    /// Every release has to compute the same one, so the checksum is over defined bytes: the name, and for
-    /// each node by id, the id and the address. Numbers have 8 bytes, little-endian. The length of a text
-    /// precedes it.
+    /// The checksum must be stable across releases, so its input is fixed: the name, then each node's id and
+    /// address in id order. Numbers are 8 bytes, little-endian. Strings are length-prefixed.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         fn add_text(bytes: &mut Vec<u8>, text: &str) {

@@ -44,10 +44,10 @@ use crate::support::health_warning::HealthWarning;
 use crate::support::tasks::{self, spawn_lasting};
 use crate::support::{metrics, os};
 
-/// How long this node's own address may take to answer. This process itself gives the answer.
+/// Timeout for the self-check request to this node's own address.
 const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long open connections may take to end when this process shuts down.
+/// Grace period for open connections at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// File mode of the lease page beside the unix socket for SMB servers. The users of the socket may read the
@@ -62,11 +62,11 @@ const LEASE_PAGE_MODE: u32 = 0o640;
 pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()> {
     allow_all_descriptors();
     raise_priority();
-    // One thread runs all tasks. A change of an open is a chain of short steps, and between threads each step
-    // would cost a system call. Slow work has its own threads: the disk, libtdb, snapshots.
+    // One thread runs all tasks. An update of an open is a chain of short steps, and each handoff between
+    // threads would cost a system call. Slow work has its own threads: the disk, libtdb, snapshots.
     //
-    // This scheduler runs the oldest task first, so all requests that have arrived share the next write. The
-    // scheduler for several threads runs the newest task first, so each request would get its own write.
+    // The current-thread scheduler is FIFO, so all pending requests are batched into the next write. The
+    // multi-thread scheduler runs the newest task first, so each request would get its own write.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // As a task, so that a panic becomes an error.
     let result = runtime.block_on(runtime.spawn(run_until_stopped(Arc::new(config), newest_version)));
@@ -81,9 +81,9 @@ fn raise_priority() {
     /// High enough to run before ordinary processes. -20 is the highest priority.
     const NICENESS: i32 = -10;
 
-    // Threads inherit the value from the one that starts them, which is this one.
+    // Threads that are started later inherit the niceness.
     if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
-        debug!(%error, "this process keeps its normal priority; CAP_SYS_NICE or Nice= in its unit can raise it");
+        debug!(%error, "failed to raise the process priority; grant CAP_SYS_NICE or set Nice= in the unit");
     }
 }
 
@@ -128,7 +128,7 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
 
     let ended = tokio::select! {
         biased;
-        // Before the tasks, because some of them end when Raft does.
+        // Checked first, because a Raft failure also ends some tasks.
         failure = parts.raft.failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
         failure = tasks::failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
         _ = terminate.recv() => Ok("SIGTERM"),
@@ -150,7 +150,7 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
     ended.map(drop)
 }
 
-/// Continues the lease of an SMB service that has outlived the previous sidecar, and returns its incarnation.
+/// Resumes the lease of an SMB service that has outlived the previous sidecar, and returns its incarnation.
 fn resume_lease(config: &Config, lease: &Arc<ServiceLease>) -> anyhow::Result<Option<Owner>> {
     let Some(page) = config.lease_page() else { return Ok(None) };
     let Some((owner, main_process)) = lease.resume(&page, NodeId(config.node.id))? else { return Ok(None) };
@@ -164,7 +164,7 @@ fn resume_lease(config: &Config, lease: &Arc<ServiceLease>) -> anyhow::Result<Op
     Ok(Some(owner))
 }
 
-/// Starts Raft, and makes the parts that depend on it.
+/// Starts Raft, and builds the parts that depend on it.
 async fn start_parts(
     config: Arc<Config>,
     transport: Transport,
@@ -207,7 +207,8 @@ async fn start_parts(
     })
 }
 
-/// Where an SMB server without a shim attaches. `resumed` is one that has outlived the previous sidecar.
+/// The attach point for an SMB server without a shim. `resumed` is a server that has outlived the previous
+/// sidecar.
 fn attach_point(
     parts: &Parts,
     resumed: Option<Owner>,
@@ -300,7 +301,7 @@ async fn ignore_hang_ups(mut hang_ups: Signal) {
     }
 }
 
-/// Serves the SMB service beside this node, Samba or another SMB server. Returns only if it cannot.
+/// Serves the local SMB service, Samba or another SMB server. Returns only on failure.
 async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationToken) -> anyhow::Error {
     let lease = Arc::clone(&parts.smbd.lease);
     let Some(samba) = &parts.config.samba else {
@@ -322,7 +323,7 @@ async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationT
         let links = async move { dfs::run(source, &parts.smbd.replica, &parts.dfs_warning).await };
         spawn_lasting("dfs", stop.clone().run_until_cancelled_owned(links));
     }
-    // It is set only here.
+    // Cannot fail: this is the only `set`.
     let _ = parts.smb_service.set(Arc::clone(&service));
     lease.serves_again();
     info!(run_dir = %samba.run_dir.display(), "waiting for smbd");
@@ -348,15 +349,15 @@ impl PeerRequestHandler for Arc<Parts> {
 
     async fn remember_clients(&self, of: NodeId, clients: Vec<ConnectedClients>) -> Result<(), WireError> {
         let idle_clients = Arc::clone(&self.idle_clients);
-        // On another thread, because there may be thousands of them.
+        // On a blocking thread, because there may be thousands of clients.
         os::run_blocking(move || idle_clients.remember(of, &clients)).await
     }
 }
 
-/// Reads the certificates of this node, which are read again when they change.
+/// Loads this node's certificates, and reloads them when the files change.
 fn transport(config: &Config) -> anyhow::Result<Transport> {
     if config.node.plain_text {
-        warn!("plain text: every user of this machine can do everything with this node");
+        warn!("TLS is disabled (plain text); every local user has full access to this node");
         return Ok(Transport::PlainText);
     }
     let tls = Tls::load(&config.node.tls).context("the certificates of this node cannot be used")?;
@@ -379,7 +380,7 @@ fn listen(config: &Config) -> anyhow::Result<TcpListener> {
             let address = address.with_context(|| {
                 format!("cannot resolve the address of this node, {}; set [node] listen", node.address)
             })?;
-            // Debian's installer writes such a line for the machine's own name.
+            // Debian's installer maps the machine's own name to a loopback address in /etc/hosts.
             if address.ip().is_loopback() && !is_loopback(&node.address) {
                 bail!(
                     "{} is {address} on this machine, where no other node reaches it; correct /etc/hosts, or set [node] listen",
@@ -396,8 +397,8 @@ fn listen(config: &Config) -> anyhow::Result<TcpListener> {
     Ok(listener)
 }
 
-/// Fails if another process answers at this node's address. Two sidecars with the same id could vote twice in
-/// one term.
+/// Fails if another process responds at this node's address. Two sidecars with the same id could vote twice
+/// in one term.
 async fn require_to_be_alone(
     config: &Config,
     transport: &Transport,

@@ -1,5 +1,5 @@
-//! What has happened to opens and nodes, for operators. It observes the applied entries, is kept in memory,
-//! and decides nothing.
+//! The in-memory history of opens and nodes, for operators. It observes applied entries and affects no
+//! decision.
 
 pub mod failovers;
 pub mod opens;
@@ -12,7 +12,7 @@ use self::opens::OpenHistory;
 use self::reclaims::Reclaims;
 use crate::cluster::raft::{AppliedEntry, Observer};
 
-/// All that this node knows of the past.
+/// This node's history of opens, failovers and reclaims.
 #[derive(Debug, Default)]
 pub struct History {
     /// Closed opens, and reclaim attempts at this node: what `holdfast handles explain` prints.

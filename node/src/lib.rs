@@ -1,7 +1,7 @@
 //! The Holdfast sidecar: tasks, sockets, disk and clocks around the replicated state.
 //!
-//! The decisions of the cluster are in `statedb`. This crate brings commands to it and acts on their
-//! outcomes. It holds no state of an open that must survive this process.
+//! `statedb` makes the cluster's decisions. This crate proposes commands and acts on their outcomes. It holds
+//! no state of an open that must survive this process.
 //!
 //! Each module uses only those below it:
 //!
@@ -11,9 +11,9 @@
 //! | [`daemon`] | `holdfast run`: starts and stops all parts |
 //! | [`api`] | gRPC and HTTP for operators, and for SMB servers without a shim |
 //! | [`config`] | the configuration file, assembled from the sections of the parts |
-//! | [`smbd`] | the Samba beside this node |
-//! | [`steering`] | leads clients to a node that serves: public addresses, tickles, DFS |
-//! | [`history`] | what has happened to opens and nodes, for operators |
+//! | [`smbd`] | the local Samba |
+//! | [`steering`] | directs clients to a serving node: public addresses, tickle ACKs, DFS |
+//! | [`history`] | the history of opens and failovers, for operators |
 //! | [`cluster`] | Raft, liveness and the network between the nodes; knows nothing of Samba |
 //! | [`support`] | tasks, metrics and the operating system |
 
@@ -32,7 +32,7 @@ pub mod steering;
 pub mod support;
 pub mod telemetry;
 
-/// An open makes hundreds of small allocations on each node. With the allocator of glibc, a commit takes a
-/// quarter more processor time.
+/// An open makes hundreds of small allocations on each node. With glibc's allocator, a commit takes 25 % more
+/// CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

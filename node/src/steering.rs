@@ -1,4 +1,4 @@
-//! Leads clients to a node that serves their share.
+//! Directs clients to a node that serves their share.
 
 pub mod dfs;
 pub mod idle_clients;

@@ -1,4 +1,4 @@
-//! What all parts of the sidecar use. Nothing here knows the cluster.
+//! Utilities for all parts of the sidecar. Nothing here depends on the cluster.
 
 pub mod config;
 pub(crate) mod error_chain;

@@ -14,18 +14,18 @@ use crate::cluster::raft::NOISY_TARGETS_FILTER;
 
 pub use crate::support::error_chain::chain;
 
-/// The form of the log.
+/// The log format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For reading: one line for each message.
+    /// Human-readable: one line per message.
     #[default]
     Text,
     /// For programs: one JSON object on each line.
     Json,
 }
 
-/// Starts logging to standard error, as systemd and containers expect. `filter` has the form of `tracing`.
+/// Starts logging to standard error, as systemd and containers expect. `filter` has the syntax of `tracing`.
 ///
 /// # Errors
 ///
@@ -43,8 +43,8 @@ pub fn init(filter: &str, format: LogFormat) -> Result<(), ParseError> {
     Ok(())
 }
 
-/// Parses a filter of the form of `tracing`: `info`, `node=debug`. Very frequent messages are excluded,
-/// unless the filter names them. The audit log is always included.
+/// Parses a `tracing` filter such as `info` or `node=debug`. Noisy targets are excluded unless the filter
+/// names them. The audit log is always included.
 ///
 /// # Errors
 ///
@@ -53,18 +53,17 @@ pub fn filter(text: &str) -> Result<EnvFilter, ParseError> {
     EnvFilter::try_new(format!("{NOISY_TARGETS_FILTER},{text},{}=info", audit::TARGET))
 }
 
-/// Writes each message as one line. Control characters are escaped: users choose the names of files, and
-/// could write lines of their own.
+/// Writes each message as one line. Escapes control characters, so that a file name cannot forge log lines.
 struct OneLine<W>(W);
 
 impl<W: Write> Write for OneLine<W> {
-    /// `message` is a whole message. tracing-subscriber writes it at once.
+    /// `message` is always complete: tracing-subscriber writes each message in one call.
     fn write(&mut self, message: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(message);
         let line = text.strip_suffix('\n').unwrap_or(&text);
         if line.contains(char::is_control) {
             let escaped = line.chars().map(|c| match c {
-                // As in JSON, which leaves some control characters as they are.
+                // Use JSON's escape syntax, because the JSON format leaves some control characters unescaped.
                 c if c.is_control() => format!("\\u{:04x}", u32::from(c)),
                 c => c.to_string(),
             });

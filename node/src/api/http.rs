@@ -1,15 +1,13 @@
-//! Answers over HTTP: health and metrics of a node here, and the page of `holdfast ui` in `cli/ui.rs`.
-//! Nothing can be changed by them.
+//! Read-only HTTP endpoints: a node's health and metrics. `cli/ui.rs` uses the same server for its page.
 //!
-//! | path | answer of a node |
+//! | path | response |
 //! |---|---|
-//! | `/livez` | 200 as long as this process works |
+//! | `/livez` | 200 while this process is alive |
 //! | `/readyz` | 200 if this node can protect handles; 503 and the reasons if not |
-//! | `/metrics` | everything that is counted and measured, for Prometheus |
+//! | `/metrics` | all metrics, in the Prometheus text format |
 //!
-//! The answers of a node have no names of users, files or shares, so that other machines may ask, too. A web
-//! page in a browser on this machine could still try to read them: it lets its own host name point to
-//! 127.0.0.1. So a loopback address only answers requests that name it.
+//! Responses contain no names of users, files or shares, so the port may be exposed to other machines. To
+//! prevent DNS rebinding, a loopback listener rejects requests whose `Host` is not a loopback name.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -34,33 +32,33 @@ use super::readiness;
 use crate::cluster::net::connection_limits::ConnectionLimits;
 use crate::support::tasks;
 
-/// How long the header of the next request may take. An idle connection is closed after this time.
+/// Timeout for reading a request header. Also the idle timeout of a connection.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a connection may last, so that a client that reads nothing does not keep its place.
+/// Maximum lifetime of a connection, so that a stalled client cannot keep its permit.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The pause after a failed attempt to accept a connection.
+/// Backoff after a failed `accept`.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// An answer that is sent as a whole.
+/// A response with an unstreamed body.
 pub(crate) type Answer = Response<Full<Bytes>>;
 
 /// Listens at the address of `[node] http`.
 ///
 /// # Errors
 ///
-/// If the address cannot be used.
+/// If the address cannot be bound.
 pub(crate) async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
     let listener = TcpListener::bind(address).await;
     listener.with_context(|| format!("cannot listen on {address}, the address of [node] http"))
 }
 
-/// What is served at an address.
+/// A request handler for one listener.
 pub(crate) trait Site: Send + Sync + 'static {
-    /// The answer to a GET or HEAD.
+    /// The response to a GET or HEAD.
     fn answer(&self, uri: &Uri) -> impl Future<Output = Answer> + Send;
 }
 
@@ -73,7 +71,7 @@ pub(crate) async fn serve(listener: TcpListener, site: impl Site, stop: Cancella
             let (stream, remote) = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    debug!(%error, "cannot accept an HTTP connection");
+                    debug!(%error, "failed to accept an HTTP connection");
                     tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
                     continue;
                 }
@@ -82,7 +80,7 @@ pub(crate) async fn serve(listener: TcpListener, site: impl Site, stop: Cancella
             tasks::spawn("http-connection", async move {
                 tokio::select! {
                     _ = tokio::time::timeout(CONNECTION_TIMEOUT, converse(stream, site, is_loopback)) => {}
-                    () = permit.lost() => debug!(%remote, "closing an HTTP connection to make room for another"),
+                    () = permit.lost() => debug!(%remote, "connection limit reached; closing an HTTP connection"),
                     () = stop.cancelled() => {}
                 }
             });
@@ -102,17 +100,17 @@ async fn converse(stream: TcpStream, site: Arc<impl Site>, is_loopback: bool) {
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     if let Err(error) = builder.serve_connection(TokioIo::new(stream), answer).await {
-        debug!(%error, "an HTTP connection has failed");
+        debug!(%error, "HTTP connection failed");
     }
 }
 
-/// Refuses a request that changes something, or that a foreign web page may have sent.
+/// Rejects methods other than GET and HEAD, and possible DNS rebinding.
 fn refusal(request: &Request<Incoming>, is_loopback: bool) -> Option<Answer> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return Some(text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are allowed\n"));
     }
     if is_loopback && !names_loopback(request.headers()) {
-        let refusal = "ask for 127.0.0.1, [::1] or localhost: any other Host is refused here\n";
+        let refusal = "the Host header must be 127.0.0.1, [::1] or localhost\n";
         return Some(text(StatusCode::MISDIRECTED_REQUEST, refusal));
     }
     None

@@ -1,7 +1,7 @@
 //! The parts of a running sidecar, and their metrics.
 //!
-//! Metrics about the cluster are the same on every node that is up to date. So a dashboard takes their
-//! maximum over the nodes, not their sum. No metric has the name of a user, a file or a share.
+//! Cluster-wide metrics are equal on all up-to-date nodes, so a dashboard takes their maximum, not their sum.
+//! No metric contains the name of a user, a file or a share.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -31,7 +31,7 @@ pub(crate) struct Parts {
     pub(crate) transport: Transport,
     pub(crate) raft: Arc<RaftNode>,
     pub(crate) smbd: service::Context,
-    /// Set when the service for the Samba beside this node has started.
+    /// Set once the service for the local Samba has started.
     pub(crate) smb_service: OnceLock<Arc<SmbService>>,
     pub(crate) idle_clients: Arc<IdleClients>,
     pub(crate) own_addresses: Arc<OwnAddresses>,
@@ -42,14 +42,14 @@ impl Parts {
     /// All metrics in the text format of Prometheus.
     pub(super) async fn metrics(&self) -> String {
         let opens = self.raft.read(State::copy_opens);
-        // There may be a million of them, so another thread counts them.
+        // There may be a million opens, so count them on a blocking thread.
         let opens = os::run_blocking(move || count(&opens)).await;
         let registry = &mut Registry::with_prefix("holdfast");
         let version = gauges("version", [(env!("CARGO_PKG_VERSION"), true)]);
         registry.register("build_info", "The version of this sidecar", version);
         registry.register("opens", "Opens in the cluster. An orphan is an open whose node is dead", opens);
         if let Transport::Tls(tls) = &self.transport {
-            let help = "How long the certificate of this node is still valid";
+            let help = "Time until the certificate of this node expires";
             registry.register(
                 "certificate_remaining_seconds",
                 help,
@@ -68,7 +68,7 @@ impl Parts {
 
 pub(super) fn text_of(registry: &Registry) -> String {
     let mut text = String::new();
-    prometheus_text::encode(&mut text, registry).expect("a string takes every text");
+    prometheus_text::encode(&mut text, registry).expect("writing to a String cannot fail");
     text
 }
 
@@ -77,7 +77,7 @@ fn count(opens: &CopiedOpens) -> Family<[(&'static str, &'static str); 2], Gauge
     const DURABILITIES: [&str; 5] = ["none", "durable-v1", "durable-v2", "resilient", "persistent"];
     const STATES: [&str; 3] = ["connected", "disconnected", "orphan"];
 
-    // All series exist from the beginning, also those with no opens: alerts need that.
+    // Alerts need every series to exist, even with a count of zero.
     let series = DURABILITIES.into_iter().flat_map(|durability| STATES.map(|state| (durability, state)));
     let mut counts: BTreeMap<_, i64> = series.map(|series| (series, 0)).collect();
     for open in opens.iter() {

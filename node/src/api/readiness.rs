@@ -1,4 +1,4 @@
-//! Whether this node can protect handles now, for load balancers and service managers.
+//! Readiness probe for load balancers and service managers: whether this node can protect handles.
 //!
 //! The response has no names of users, files or shares. `holdfast status` has the details.
 
@@ -14,13 +14,13 @@ use super::parts::Parts;
 use super::rpc::REQUEST_LEN_MAX;
 use crate::support::tasks;
 
-/// How often the status for gRPC is updated. Load balancers ask about once a second.
+/// How often the gRPC health status is updated. Load balancers poll about once a second.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The name under which gRPC clients ask about the whole server.
+/// The service name that means the whole server in a gRPC health check.
 const WHOLE_SERVER: &str = "";
 
-/// Why no handle can be protected here now, one sentence for each reason. Empty if the node is ready.
+/// The reasons why this node is not ready, one sentence each. Empty if it is ready.
 pub(super) fn not_ready_because(parts: &Parts) -> Vec<&'static str> {
     let reasons = [
         (parts.raft.recovery().is_some(), "this node is recovering, and does not vote yet"),
@@ -30,7 +30,7 @@ pub(super) fn not_ready_because(parts: &Parts) -> Vec<&'static str> {
     reasons.into_iter().filter(|(is_true, _)| *is_true).map(|(_, reason)| reason).collect()
 }
 
-/// The standard health service of gRPC. It is updated until `stop` is cancelled.
+/// The standard gRPC health service, updated until `stop` is cancelled.
 pub(crate) async fn grpc(parts: Arc<Parts>, stop: CancellationToken) -> HealthServer<HealthService> {
     let reporter = HealthReporter::new();
     report(&parts, &reporter).await;

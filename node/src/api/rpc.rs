@@ -20,17 +20,17 @@ mod tests;
 use tonic_reflection::server::Builder;
 use tonic_reflection::server::v1::{ServerReflection, ServerReflectionServer};
 
-/// The longest request of an operator, a viewer or a tool, in bytes. The longest part is the path of a file.
+/// Maximum size in bytes of a request from an operator, a viewer or a tool. The largest field is a file path.
 pub(crate) const REQUEST_LEN_MAX: usize = 16 * 1024;
 
-/// Describes all services to tools such as `grpcurl`.
+/// The gRPC reflection service, for tools such as `grpcurl`.
 ///
 /// # Panics
 ///
-/// Never: the descriptions are part of this program.
+/// Never: the descriptors are compiled in.
 #[must_use]
 pub fn reflection() -> ServerReflectionServer<impl ServerReflection> {
     let described = Builder::configure().register_encoded_file_descriptor_set(proto::FILE_DESCRIPTOR_SET);
-    let server = described.build_v1().expect("the descriptions are complete");
+    let server = described.build_v1().expect("the compiled-in descriptors are valid");
     server.max_decoding_message_size(REQUEST_LEN_MAX)
 }

@@ -1,4 +1,4 @@
-//! Why a handle is gone, in the words of `holdfast handles explain`, `events` and `failovers`.
+//! Explanations of why a handle was closed, for `holdfast handles explain`, `events` and `failovers`.
 
 use proto::pb::events::v1 as events;
 use statedb::CloseReason;
@@ -23,7 +23,7 @@ pub(super) fn close_reason(reason: events::CloseReason) -> Option<CloseReason> {
     })
 }
 
-/// Why a handle is gone, as a part of a sentence.
+/// Why a handle was closed, as a clause.
 pub(super) fn explained(reason: CloseReason) -> &'static str {
     match reason {
         CloseReason::Expired => "its client did not reclaim it in time",

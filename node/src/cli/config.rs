@@ -16,13 +16,13 @@ use crate::support::error_chain::chain;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Config {
-    /// Checks a configuration file without starting anything. Names every problem.
+    /// Validates a configuration file and lists every problem. Starts nothing.
     Check {
         /// The file.
         #[arg(env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
         file: PathBuf,
     },
-    /// Shows every setting of this node as it is in effect, also those that are not in the file.
+    /// Shows the effective configuration of this node, including defaults.
     Show(Show),
 }
 
@@ -116,7 +116,7 @@ fn show(show: &Show) -> anyhow::Result<()> {
     .map(drop)
 }
 
-/// All values in effect by their names. The cluster's settings replace those of the file.
+/// The effective values by name. The cluster's settings override those of the file.
 fn effective(
     config: &NodeConfig,
     written: &toml::Table,
@@ -141,7 +141,7 @@ fn effective(
     Ok(values)
 }
 
-/// The values of a table and the tables in it, by names such as `cluster.timing.leader_lease_ms`.
+/// Flattens nested tables into dotted names such as `cluster.timing.leader_lease_ms`.
 fn flatten(prefix: &str, table: &toml::Table, values: &mut BTreeMap<String, toml::Value>) {
     for (name, value) in table {
         let name = format!("{prefix}{name}");

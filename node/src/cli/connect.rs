@@ -1,4 +1,4 @@
-//! How a command reaches a node: by the unix socket of its machine, or by its address.
+//! Connects a command to a node, through the local unix socket or by address.
 
 use std::error::Error;
 use std::io;
@@ -21,10 +21,10 @@ use crate::support::config::is_host_and_port;
 use crate::support::config::is_loopback;
 use crate::support::error_chain::chain;
 
-/// How long a command waits for a node that does not answer.
+/// Timeout for connecting and for each response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a command waits for a sidecar of this machine that is being restarted, and how often it tries.
+/// How long a command retries while the local sidecar restarts, and the retry interval.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
@@ -47,7 +47,7 @@ pub struct Target {
 pub struct Connection {
     /// Its address, as host:port, or its unix socket.
     pub address: String,
-    /// For other services than those below.
+    /// For services other than those below.
     pub channel: Channel,
 }
 
@@ -76,7 +76,7 @@ async fn connect_to_socket(path: &Path) -> anyhow::Result<Connection> {
     let asked_at = Instant::now();
     let connected = loop {
         let connected = endpoint.connect().await;
-        // The socket stays when a sidecar ends, until the next one listens.
+        // A stale socket refuses connections until the next sidecar listens.
         let waits = connected.as_ref().is_err_and(is_refused) && asked_at.elapsed() < RESTART_TIMEOUT;
         if !waits {
             break connected;
@@ -134,7 +134,7 @@ impl Connection {
         EventServiceClient::new(self.channel.clone())
     }
 
-    /// Describes a failed call: no answer, a refusal, or an error.
+    /// Describes a failed call: a timeout, a denial, or another error.
     #[must_use]
     pub fn failure(&self, status: &Status) -> anyhow::Error {
         let address = &self.address;
@@ -147,28 +147,28 @@ impl Connection {
             code => {
                 let cause = std::error::Error::source(status).map(|cause| format!(": {}", chain(cause)));
                 let cause = cause.unwrap_or_default();
-                anyhow::anyhow!("{address} answered with an error: {code}: {}{cause}", status.message())
+                anyhow::anyhow!("{address} returned an error: {code}: {}{cause}", status.message())
             }
         }
     }
 
-    /// Waits for the next part of an answer that has several. The time limit applies to each part.
+    /// Waits for the next message of a streaming response. The timeout applies to each message.
     ///
     /// # Errors
     ///
     /// If the node reports an error, or sends nothing for too long.
     pub async fn next<T>(&self, parts: &mut tonic::Streaming<T>) -> anyhow::Result<Option<T>> {
         let next = tokio::time::timeout(RESPONSE_TIMEOUT, parts.message()).await;
-        next.unwrap_or_else(|_| Err(Status::deadline_exceeded("the answer stopped before its end")))
+        next.unwrap_or_else(|_| Err(Status::deadline_exceeded("the response stream stalled")))
             .map_err(|status| self.failure(&status))
     }
 }
 
-/// Runs the future of a command on a runtime of its own.
+/// Runs the future of a command on a new runtime.
 ///
 /// # Errors
 ///
-/// Those of the question.
+/// If the runtime cannot be created, or the future fails.
 pub fn ask<T>(question: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(question)

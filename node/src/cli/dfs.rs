@@ -1,6 +1,6 @@
-//! `holdfast dfs`: where the DFS links of this machine lead clients, and why.
+//! `holdfast dfs`: where this machine's DFS links refer clients, and why.
 //!
-//! The links are files of this machine. Its sidecar says which nodes are up, and which ones serve shares.
+//! The links are local files. The local sidecar knows which nodes are up, and which serve the shares.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,10 +23,10 @@ use crate::steering::dfs::{Link, Namespace, links};
 pub(super) enum Dfs {
     /// Lists the links of this machine and their targets, in the order in which clients try them.
     Show(Query),
-    /// Says in which site a client is, where the links of this machine lead it, and why.
+    /// Shows a client's site, the referrals that it gets from this machine, and why.
     Explain(Explain),
-    /// Leads the clients of a link to another node. For links that keep their first target: with `failover =
-    /// false` or `failback = false`.
+    /// Points a link to another node. Only for links that keep their first target (`failover = false` or
+    /// `failback = false`).
     Switch(Switch),
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Switch {
     query: Query,
     /// The name of the link.
     link: String,
-    /// The id of the node to which it leads from now on.
+    /// The id of the new first target's node.
     node: u64,
 }
 
@@ -86,7 +86,7 @@ fn services(status: &StatusResponse) -> Services {
     Services { up: up.collect(), serving: serving.collect() }
 }
 
-/// Whether the link on the disk is as it should be.
+/// Whether the link on disk is up to date.
 fn is_written(link: &Link<'_>) -> bool {
     link.written.as_ref().is_ok_and(|written| written.as_ref() == Some(&link.text()))
 }

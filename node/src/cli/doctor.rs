@@ -25,7 +25,7 @@ pub(super) struct Doctor {
 
 pub(super) fn run(doctor: &Doctor) -> anyhow::Result<()> {
     let mut findings = Findings::default();
-    // Each check needs what the one before it has found.
+    // Each check depends on the result of the previous one.
     let next = configuration(&mut findings, &doctor.query.target.config)
         .and_then(|config| {
             if let Some(samba) = &config.samba {
@@ -78,7 +78,7 @@ fn sidecar(findings: &mut Findings, query: &Query) -> Result<StatusResponse, Nex
                 "sidecar",
                 Verdict::Problem,
                 chain(error.as_ref()).to_string(),
-                "start it: systemctl start holdfast; its log says why it has ended",
+                "start it: systemctl start holdfast; its log says why it exited",
             );
             Err("journalctl -u holdfast -n 50")
         }
@@ -92,12 +92,12 @@ fn cluster(findings: &mut Findings, status: &StatusResponse) -> Result<(), Next>
         findings.ok("disk", format!("{free} of {all} are free for the data directory"));
     }
     match status.leader {
-        Some(leader) => findings.ok("majority", format!("node {leader} leads, and a majority follows it")),
+        Some(leader) => findings.ok("quorum", format!("node {leader} leads, and has a quorum")),
         None => findings.note(
-            "majority",
+            "quorum",
             Verdict::Problem,
-            "no majority of the nodes works together",
-            "start the nodes that do not answer",
+            "the cluster has no quorum",
+            "start the nodes that are unreachable",
         ),
     }
     for warning in &status.warnings {

@@ -1,4 +1,4 @@
-//! `holdfast events`: what has happened in the cluster.
+//! `holdfast events`: the cluster's event log.
 
 use anyhow::Context;
 use clap::Args;
@@ -21,11 +21,11 @@ use crate::cli::connect::ask;
 pub(super) struct Events {
     #[command(flatten)]
     query: Query,
-    /// Only events after the one with this number. Without this option and without --follow, all events that
-    /// the node still has.
+    /// Only events after this number. Without this option and --follow, all events that the node has
+    /// retained.
     #[arg(long, value_name = "N")]
     after: Option<u64>,
-    /// Waits for new events and shows them. Without --after, only those.
+    /// Waits for new events and shows them. Without --after, shows only new events.
     #[arg(long)]
     follow: bool,
 }
@@ -82,8 +82,7 @@ pub(super) fn run(events: &Events) -> anyhow::Result<()> {
     })
 }
 
-/// One event on one line: when, what, the file, and the client. Not a table, because events may be followed
-/// for days.
+/// One event per line: time, description, file and client. Not a table, because --follow may run for days.
 fn line(event: &Event, unix_ms: u64, terminal: Option<usize>) -> String {
     let head = format!("{}  {}", short_time(unix_ms), printable(&sentence(event)));
     let Some(subject) = &event.subject else { return head };
@@ -97,7 +96,7 @@ fn line(event: &Event, unix_ms: u64, terminal: Option<usize>) -> String {
     format!("{head}  {file}{client}")
 }
 
-/// What has happened. Handles have the same ids as in `holdfast handles`.
+/// Describes an event. Handles have the same ids as in `holdfast handles`.
 pub(super) fn sentence(event: &Event) -> String {
     let awaited = |ack_until: &Option<Timestamp>| match ack_until {
         Some(_) => ", which its client has to acknowledge",

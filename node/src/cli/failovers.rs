@@ -1,5 +1,4 @@
-//! `holdfast failovers`: what has happened after each death of an SMB service, and after each drain of a
-//! node.
+//! `holdfast failovers`: the timeline after each death of an SMB service, and after each drain.
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
@@ -14,7 +13,7 @@ use super::output::{Output, Rows, json_lines, local_time, number_of_handles, pri
 use super::query::Query;
 use crate::cli::connect::{Connection, ask};
 
-/// More handles are only shown with `--all`. The first ones are lost, or had the least time left.
+/// How many handles are shown without `--all`. Lost handles come first, then the smallest margins.
 pub(super) const HANDLES_MAX: usize = 10;
 
 /// `holdfast failovers` with or without a verb.
@@ -29,8 +28,8 @@ pub(super) struct Failovers {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Lists the deaths of SMB services and the drains of nodes, the newest first, and what has become of
-    /// their handles. The same as `holdfast failovers`.
+    /// Lists the failovers and drains, newest first, with the outcome for their handles. The same as
+    /// `holdfast failovers`.
     List(Query),
     /// Shows one failover step by step, and how much time its clients had left.
     Show(Show),
@@ -40,10 +39,10 @@ enum Verb {
 struct Show {
     #[command(flatten)]
     query: Query,
-    /// All handles that the node remembers, not only the most important ones.
+    /// Shows all recorded handles, not only the most critical ones.
     #[arg(long)]
     all: bool,
-    /// The id of the failover, as `holdfast failovers` shows it. Without it, the newest.
+    /// The id of the failover, as `holdfast failovers` shows it. Defaults to the newest.
     id: Option<u64>,
 }
 
@@ -91,7 +90,7 @@ pub(super) async fn fetch(node: &Connection, id: Option<u64>) -> anyhow::Result<
     Ok(answer.map_err(|status| node.failure(&status))?.into_inner().failovers)
 }
 
-/// A failover for programs, and for the status page.
+/// A failover as JSON, also for the status page.
 pub(super) fn failover_json(failover: &Failover) -> Value {
     let died = failover.died.unwrap_or_default();
     let step = |step: &FailoverStep| {
@@ -158,7 +157,7 @@ pub(super) fn summary(failover: &Failover) -> String {
     format!("last failover: {time}, {}; handles: {}", cause(failover), result(failover))
 }
 
-/// What has become of the handles, on one line.
+/// The outcome for the handles, on one line.
 pub(super) fn result(failover: &Failover) -> String {
     let last = failover.steps.iter().filter(|step| step.kind() == FailoverStepKind::LastReclaimed);
     let last = last.map(|step| after(failover, step.unix_ms)).max().unwrap_or(0);
@@ -173,7 +172,7 @@ pub(super) fn result(failover: &Failover) -> String {
     if counts.is_empty() { "none".to_owned() } else { counts }
 }
 
-/// A failover for reading, with a line for each step.
+/// A failover as text, one line per step.
 pub(super) fn timeline(failover: &Failover, handles_max: usize) -> String {
     let mut text =
         format!("Failover {}, {}: {}.\n\n", failover.id, local_time(began(failover)), cause(failover),);
@@ -212,19 +211,19 @@ pub(super) fn timeline(failover: &Failover, handles_max: usize) -> String {
     text
 }
 
-/// What was done in a step, as a sentence.
+/// Describes a step in one sentence.
 fn sentence(failover: &Failover, step: &FailoverStep) -> String {
     let died = failover.died.unwrap_or_default().node_id;
     let node = step.node_id.map_or("a node".to_owned(), |node| format!("node {node}"));
     let handles = number_of_handles(step.opens);
     match step.kind() {
-        FailoverStepKind::LastHeartbeat => format!("node {died} is heard for the last time"),
+        FailoverStepKind::LastHeartbeat => format!("last heartbeat from node {died}"),
         FailoverStepKind::NewLeader => format!("{node} becomes the leader"),
         FailoverStepKind::DeclaredDown => format!("the SMB service of node {died} is declared down"),
         FailoverStepKind::Drained => format!("node {died} is drained: it gets no new clients"),
         FailoverStepKind::Orphaned => format!("{handles} can move to other nodes, or are closed"),
         FailoverStepKind::Placed => format!("{node} has placed {handles} in the databases of its smbd"),
-        FailoverStepKind::Admitted => format!("{node} lets the first client in"),
+        FailoverStepKind::Admitted => format!("{node} admits the first client"),
         FailoverStepKind::FirstReclaimed => format!("the first handle is reclaimed at {node}"),
         FailoverStepKind::LastReclaimed => format!("the last of {handles} is reclaimed at {node}"),
         FailoverStepKind::Expired => format!("the last of {handles} expires"),
@@ -269,12 +268,12 @@ fn cause(failover: &Failover) -> String {
     }
 }
 
-/// What an operator wants to know of a handle. `None` if the node has sent nothing valid.
+/// The share, path, user and client of a handle. `None` if missing or invalid.
 fn subject(open: &FailoverOpen) -> Option<Subject> {
     open.subject.clone().and_then(|subject| subject.try_into().ok())
 }
 
-/// All handles that the service had.
+/// The total number of handles that the SMB service had.
 fn opens(failover: &Failover) -> u64 {
     let Failover { waiting, reclaimed, expired, purged, refused, not_durable, .. } = failover;
     waiting + reclaimed + expired + purged + refused + not_durable

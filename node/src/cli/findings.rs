@@ -1,4 +1,4 @@
-//! The results of checks: what was found, and what to do.
+//! The results of checks, with advice.
 
 use std::fmt::Display;
 
@@ -10,11 +10,11 @@ use super::output::printable;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Verdict {
-    /// As it should be.
+    /// The check passed.
     Ok,
-    /// It works with a limitation, or could not be checked.
+    /// Works with a limitation, or could not be checked.
     Warning,
-    /// It does not work.
+    /// The check failed.
     Problem,
 }
 
@@ -24,7 +24,7 @@ pub(super) struct Finding {
     pub(super) what: String,
     pub(super) verdict: Verdict,
     pub(super) found: String,
-    /// What to do. Empty if nothing is.
+    /// The remedy. Empty if none is needed.
     pub(super) advice: String,
 }
 
@@ -43,7 +43,7 @@ impl Findings {
     }
 }
 
-/// One line for each finding, and one for what to do about it.
+/// One line per finding, and one for its advice.
 pub(super) fn text(findings: &[Finding]) -> String {
     let width = findings.iter().map(|finding| finding.what.len()).max().unwrap_or(0);
     let lines = |Finding { what, verdict, found, advice }: &Finding| {
@@ -60,19 +60,18 @@ pub(super) fn text(findings: &[Finding]) -> String {
     findings.iter().map(lines).collect()
 }
 
-/// Something needs attention. The exit code is 3, so that a script can tell this from a command that has
-/// failed.
+/// A command succeeded but found a problem. Its exit code is 3, so that scripts can tell it from a failure.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct NeedsAttention(String);
 
 impl NeedsAttention {
-    /// The output has said everything.
+    /// The problem has already been printed.
     pub(super) fn as_printed() -> Self {
         Self(String::new())
     }
 
-    /// What to print on standard error. `None` if nothing is to be added.
+    /// The message for standard error, if any.
     pub(super) fn message(&self) -> Option<&str> {
         Some(&*self.0).filter(|message| !message.is_empty())
     }

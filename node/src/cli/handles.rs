@@ -37,11 +37,11 @@ pub(super) struct Handles {
 enum Verb {
     /// Lists the handles. The same as `holdfast handles`.
     List(List),
-    /// Shows all that is known of one handle.
+    /// Shows the details of one handle.
     Show(One),
-    /// Says why a handle was not given back to its client, or why it is gone.
+    /// Explains why a reclaim was refused, or why a handle was closed.
     Explain(One),
-    /// Closes a handle whose client is disconnected. The client does not get it back.
+    /// Closes a disconnected handle, so that its client cannot reclaim it.
     Close(One),
 }
 
@@ -61,7 +61,7 @@ struct List {
     /// Only handles that were opened from this address.
     #[arg(long, value_name = "ADDRESS")]
     client: Option<String>,
-    /// Only handles whose path contains this text, in upper or lower case.
+    /// Only handles whose path contains this text, ignoring case.
     #[arg(long, value_name = "TEXT")]
     path: Option<String>,
     /// Only handles whose clients are disconnected.
@@ -93,7 +93,7 @@ pub(super) fn run(handles: Handles) -> anyhow::Result<()> {
     }
 }
 
-/// The names of users, by the Samba of this machine.
+/// Resolves SIDs to user names through the local Samba.
 pub(super) fn user_names(target: &Target) -> UserNames {
     // Without a configuration, for example on an operator's machine, the programs are looked up in PATH.
     let samba = Config::load(&target.config).ok().and_then(|config| config.samba);
@@ -169,7 +169,7 @@ pub(super) async fn handles_json(
         let clock = Clock::of(&part);
         let opens = opens(part)?;
         let names = Arc::clone(names);
-        // Samba's programs may take seconds to find the name of a new user.
+        // Samba's tools may take seconds to resolve a new SID.
         let documents = tokio::task::spawn_blocking(move || {
             let mut names = names.lock().unwrap_or_else(PoisonError::into_inner);
             names.learn(opens.iter().map(|open| &*open.description.durable_owner.0));
@@ -180,7 +180,7 @@ pub(super) async fn handles_json(
     Ok(handles)
 }
 
-/// The clocks of the node when it sent its answer.
+/// The node's clocks at the time of its response.
 #[derive(Clone, Copy, Debug)]
 struct Clock {
     now: Timestamp,
@@ -192,9 +192,9 @@ impl Clock {
         Self { now: Timestamp(part.now_ms), unix_origin_ms: part.unix_origin_ms }
     }
 
-    /// The time of day, in ms since 1970. 0 if unknown.
+    /// Converts cluster time to Unix time in ms. 0 if unknown.
     fn unix_ms(self, at: Timestamp) -> u64 {
-        // Data from before the time was stored has 0.
+        // Older data has no timestamp, and stores 0.
         if self.unix_origin_ms == 0 || at.0 == 0 { 0 } else { self.unix_origin_ms + at.0 }
     }
 }
@@ -336,7 +336,7 @@ fn details(open: &Open, clock: Clock, names: &UserNames) -> String {
     rows.iter().map(|(name, value)| format!("{name:<13}{}\n", printable(value))).collect()
 }
 
-/// A sentence about where an open is.
+/// Describes the state of an open.
 fn state(open: &Open, clock: Clock) -> String {
     match open.state {
         OpenState::Connected { owner, .. } => format!("connected through node {}", owner.node),
@@ -364,13 +364,13 @@ fn explain(one: &One) -> anyhow::Result<()> {
     .map(drop)
 }
 
-/// What is known of a handle.
+/// The state and history of a handle.
 struct Explanation {
     id: DurableFileId,
     clock: Clock,
     open: Option<Open>,
     closed: Option<ClosedHandle>,
-    /// What has happened, with the time of day in ms since 1970.
+    /// The handle's events, with their Unix time in ms.
     happened: Vec<(u64, String)>,
 }
 
@@ -389,14 +389,14 @@ impl Explanation {
         Ok(Self { id, clock, open, closed: answer.closed, happened })
     }
 
-    /// The answer in one or two sentences.
+    /// A summary in one or two sentences.
     fn verdict(&self) -> String {
         if let Some(open) = &self.open {
             return format!("Handle {} of {} is {}.", self.id, file(open), state(open, self.clock));
         }
         let Some(closed) = &self.closed else {
             return format!(
-                "Handle {} is not known. This node remembers those that were closed lately, since it was started; another node may remember more.",
+                "Handle {} is not known. This node only records handles that were closed recently, since its start; another node may know more.",
                 self.id
             );
         };

@@ -1,7 +1,7 @@
 //! `holdfast init`: writes the configuration and the certificates of a new cluster.
 //!
-//! The configuration is `deploy/holdfast.toml` with the values of the new cluster, so its comments explain
-//! every setting. Nothing that exists is changed.
+//! The configuration is `deploy/holdfast.toml` with the new cluster's values, so its comments explain every
+//! setting. Existing files are never overwritten.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -31,7 +31,7 @@ const SAMPLE: &str = include_str!("../../../deploy/holdfast.toml");
 /// The port of a node if none is given.
 const PORT: u16 = 7400;
 
-/// What every node has in the directory of the configuration.
+/// The names of a node's files in its configuration directory.
 const CONFIG_FILE: &str = "holdfast.toml";
 const TLS_DIR: &str = "tls";
 
@@ -41,24 +41,24 @@ const MACHINES_DIR: &str = "machines";
 /// The directory of the certificate authority.
 const PKI_DIR: &str = "pki";
 
-/// After the help of this command.
+/// Printed after the help of this command.
 pub(super) const EXAMPLE: &str = "\
 Example, with two file servers and a machine that only votes:
   holdfast init --node files1=192.0.2.1 --node files2=192.0.2.2 --voter vote=192.0.2.3";
 
-/// Times for virtual machines, in milliseconds. See [`Profile::Vm`].
+/// Timeouts for virtual machines, in milliseconds. See [`Profile::Vm`].
 const VM_TIMES: [(&str, u64); 6] = [
-    // Another machine on the same host may take the processor for some tenths of a second.
+    // CPU steal by another guest can last some tenths of a second.
     ("heartbeat_interval_ms", 100),
-    // A snapshot of the leader costs an election, which ends no SMB service.
+    // A VM snapshot of the leader causes an election, but fences no SMB service.
     ("leader_lease_ms", 1000),
-    // Storage that other machines use too has moments of this length.
+    // Shared storage has latency spikes of this length.
     ("disk_sync_max_ms", 1000),
-    // Longer than a machine stands still while a snapshot is taken.
+    // Longer than a VM is paused for a snapshot.
     ("self_fence_after_ms", 8000),
-    // The clock of a machine that has stood still is corrected afterwards.
+    // The clock of a paused VM is stepped afterwards.
     ("clock_skew_max_ms", 500),
-    // A client is held for at most 15 s, and the records of the dead node have to be placed in that time.
+    // A client waits at the gate for at most 15 s, and the orphans must be placed within that time.
     ("node_down_after_ms", 9000),
 ];
 
@@ -74,7 +74,7 @@ pub(super) struct Init {
     /// The name of the cluster.
     #[arg(long, value_name = "NAME", default_value = "files")]
     cluster: String,
-    /// The times of the cluster.
+    /// The timeouts of the cluster.
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
     /// The directory for all files.
@@ -82,14 +82,13 @@ pub(super) struct Init {
     dir: PathBuf,
 }
 
-/// Which times a new cluster has.
+/// The timeouts of a new cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Profile {
-    /// Handles are back within a second. A machine that stands still for half a second ends its SMB service.
+    /// Failover within a second. A machine that pauses for half a second fences its SMB service.
     #[default]
     Fast,
-    /// For virtual machines: they may stand still for 8 seconds, as for a snapshot. Handles are back after 9
-    /// seconds.
+    /// For virtual machines: tolerates pauses of 8 seconds, as for a snapshot. Failover takes 9 seconds.
     Vm,
 }
 
@@ -102,7 +101,7 @@ struct Machine {
 
 fn machine(text: &str) -> Result<Machine, String> {
     let (name, address) = text.split_once('=').ok_or("write it as NAME=ADDRESS")?;
-    // It becomes the name of a directory.
+    // The name becomes a directory name.
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if !name.starts_with(|c: char| c.is_ascii_alphanumeric()) || !name.chars().all(is_name) {
         return Err(format!("{name:?} is not a name; use letters, digits, and the characters - _ ."));
@@ -123,7 +122,7 @@ impl Machine {
         self.address.rsplit_once(':').map_or(self.address.as_str(), |(host, _)| host)
     }
 
-    /// Whether this program runs on it: a network interface of this machine has its address.
+    /// Whether this is the local machine, judged by the addresses of its network interfaces.
     fn is_here(&self) -> bool {
         let own = own_addresses().unwrap_or_default();
         let addresses = self.address.to_socket_addrs().into_iter().flatten();
@@ -146,7 +145,7 @@ impl Init {
     fn config(&self, id: u64) -> String {
         let mut text = SAMPLE.to_owned();
         if !self.has_samba(id) {
-            // This section is the last one. A comment belongs to it, and an empty line is before that.
+            // `[samba]` is the last section. Cut at the blank line before its comment.
             let end = text.find("\n[samba]").and_then(|samba| text[..samba].rfind("\n\n"));
             text.truncate(end.map_or(text.len(), |end| end + 1));
         }
@@ -165,7 +164,7 @@ impl Init {
     }
 }
 
-/// Sets a value in the text of a configuration, where it may be commented out. A comment after it stays.
+/// Sets a key in a configuration's text, uncommenting it if necessary. Keeps a trailing comment.
 fn set(text: &mut String, name: &str, value: &str) {
     let is_it = |line: &str| {
         let line = line.strip_prefix("# ").unwrap_or(line);
@@ -228,14 +227,14 @@ fn make_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
     made.with_context(|| format!("cannot create {}", path.display()))
 }
 
-/// Writes a new file. The members of the group `holdfast` need it to find the socket for operators.
+/// Creates a world-readable file: the group `holdfast` reads the configuration to find the operator socket.
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(path);
     file.and_then(|mut file| file.write_all(text.as_bytes()))
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// What was made, what this machine's Samba needs, and the next commands.
+/// The final message: what was written, what the local Samba needs, and the next commands.
 fn next_steps(init: &Init, here: Option<u64>) -> String {
     let dir = init.dir.display();
     let mut steps = Vec::new();
@@ -253,8 +252,7 @@ fn next_steps(init: &Init, here: Option<u64>) -> String {
     if let Some(problems) = here.filter(|id| init.has_samba(*id)).and_then(|_| samba_problems(&init.dir)) {
         text += &format!("\nSamba on this machine:\n\n{problems}");
         steps.push(
-            "Change what is said above. `holdfast samba check` looks again, on each machine with Samba."
-                .to_owned(),
+            "Fix the problems above. Then run `holdfast samba check` on each machine with Samba.".to_owned(),
         );
     }
     let copies: String = init
@@ -279,10 +277,10 @@ fn next_steps(init: &Init, here: Option<u64>) -> String {
     for (number, step) in (1..).zip(steps) {
         text += &format!("\n{number}. {step}\n");
     }
-    text + &format!("\nKeep a copy of {dir}/{PKI_DIR} in a safe place. It makes all further certificates.\n")
+    text + &format!("\nKeep a copy of {dir}/{PKI_DIR} in a safe place. It issues all further certificates.\n")
 }
 
-/// What has to be changed in the Samba of this machine.
+/// The problems of the local Samba, if any.
 fn samba_problems(dir: &Path) -> Option<String> {
     let config = Config::load(&dir.join(CONFIG_FILE)).ok()?;
     let mut findings = Findings::default();
@@ -330,7 +328,7 @@ mod tests {
             assert_eq!(config.cluster.timing, TimingConfig::default());
         }
         assert!(init.config(3).contains("# node_down_after_ms = 600 "), "{}", init.config(3));
-        assert!(!init.config(3).contains("The Samba beside this node"), "{}", init.config(3));
+        assert!(!init.config(3).contains("The local Samba"), "{}", init.config(3));
     }
 
     #[test]

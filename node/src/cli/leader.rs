@@ -1,4 +1,4 @@
-//! `holdfast leader`: which node leads.
+//! `holdfast leader`: leadership transfer.
 
 use clap::{Args, Subcommand};
 use proto::pb::ops::v1::TransferLeadershipRequest;
@@ -11,8 +11,8 @@ use crate::cli::connect::ask;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Leader {
-    /// Makes another node the leader, for example before maintenance. Clients wait for some hundred
-    /// milliseconds, as after the death of a leader.
+    /// Transfers the leadership, for example before maintenance. Clients wait a few hundred milliseconds, as
+    /// after the death of a leader.
     Transfer(Transfer),
 }
 
@@ -20,7 +20,7 @@ pub(super) enum Leader {
 pub(super) struct Transfer {
     #[command(flatten)]
     query: Query,
-    /// The id of the next leader. Without it, any other node.
+    /// The id of the next leader. Defaults to any other node.
     node: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! `holdfast nodes`: the nodes, and how one of them is emptied before maintenance.
+//! `holdfast nodes`: lists the nodes, and drains one before maintenance.
 
 use std::time::{Duration, Instant};
 
@@ -19,21 +19,21 @@ use super::query::Query;
 use super::status;
 use crate::cli::connect::{Connection, Target, ask};
 
-/// How often the progress of a drain is read.
+/// How often the progress of a drain is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often the handles that are not durable are counted. The node reads all records of its smbd for that.
+/// How often non-durable handles are counted. Each count scans all records of the node's `smbd`.
 const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// After this time without another reclaim, the command ends. A client that is idle may come much later, and
-/// some handles are never reclaimed: their clients were lost before they knew of them.
+/// The command exits after this time without a reclaim. An idle client may reconnect much later, and some
+/// handles are never reclaimed because their clients never got the CREATE response.
 const QUIET_FOR: Duration = Duration::from_secs(5);
 
 /// How long the hooks may take on a node without clients: one minute for `draining`, and 12 s for `released`.
 const HOOKS_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The end of a drain in the middle.
-const NO_LONGER_DRAINED: &str = "is not drained any more: a hook has failed, its clients could go nowhere, or an operator has undrained it; see `holdfast events`";
+/// The message for an aborted drain.
+const NO_LONGER_DRAINED: &str = "is not drained any more: a hook has failed, no node could take its clients, or an operator has undrained it; see `holdfast events`";
 
 /// `holdfast nodes` with or without a verb.
 #[derive(Debug, Args)]
@@ -49,10 +49,10 @@ pub(super) struct Nodes {
 enum Verb {
     /// Lists the nodes. The same as `holdfast nodes`.
     List(Query),
-    /// Moves the clients of a node to other nodes, with their handles, and keeps new ones away. Another node
-    /// leads. The node stays drained, also after a restart, until `holdfast nodes undrain`.
+    /// Moves a node's clients, handles and leadership to other nodes, and refuses new clients there. The node
+    /// stays drained across restarts, until `holdfast nodes undrain`.
     Drain(Drain),
-    /// Lets a drained node have clients again, also in the middle of a drain.
+    /// Lets a drained node accept clients again. Also aborts a drain in progress.
     Undrain(Undrain),
 }
 
@@ -60,13 +60,13 @@ enum Verb {
 struct Drain {
     #[command(flatten)]
     query: Query,
-    /// Only checks whether the other nodes can do without it.
+    /// Only checks whether the node can be drained safely.
     #[arg(long)]
     dry_run: bool,
-    /// Drains the node although a check has found something.
+    /// Drains the node despite warnings.
     #[arg(long, conflicts_with = "dry_run")]
     force: bool,
-    /// Waits first until the users have closed all files whose handles would be lost.
+    /// First waits until users have closed all handles that are not durable.
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
     /// The id of the node.
@@ -97,8 +97,8 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
         if *wait {
             all_handles_are_durable(&node, id, output).await?;
         }
-        // A busy node may need most of the time that it has for an answer to find the opens that are not
-        // durable, so this has a request of its own.
+        // A separate request, because finding the non-durable opens on a busy node may take most of the
+        // response timeout.
         let checks = DrainNodeRequest { node_id: id, dry_run: !force, force, ..Default::default() };
         let mut checked = request_drain(&node, checks).await?;
         if output == Output::Table {
@@ -131,7 +131,7 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
         None if dry_run && checked.warnings.is_empty() => Ok(()),
         None if dry_run => Err(NeedsAttention::as_printed().into()),
         None if checked.warnings.is_empty() => bail!("node {id} {NO_LONGER_DRAINED}"),
-        None => bail!("node {id} is not drained, because of these warnings: --force drains it all the same"),
+        None => bail!("node {id} is not drained, because of these warnings: --force drains it anyway"),
     }
 }
 
@@ -140,12 +140,12 @@ async fn request_drain(node: &Connection, request: DrainNodeRequest) -> anyhow::
     Ok(answer.map_err(|status| failure(node, &status))?.into_inner())
 }
 
-/// Waits until a node has no handle that would be lost. The users decide how long that takes.
+/// Waits, without a timeout, until a node has no non-durable handles.
 async fn all_handles_are_durable(node: &Connection, id: u64, output: Output) -> anyhow::Result<()> {
     let mut shown = 0;
     loop {
         let request = DrainNodeRequest { node_id: id, dry_run: true, ..Default::default() };
-        // Absent if the node does not say it now.
+        // `None` if the node did not report them this time.
         let left = request_drain(node, request).await?.non_durable_opens.map(|opens| opens.number);
         if left == Some(0) {
             return Ok(());
@@ -161,7 +161,7 @@ async fn all_handles_are_durable(node: &Connection, id: u64, output: Output) -> 
     }
 }
 
-/// What the drain will do, and what speaks against it.
+/// Describes the drain and its warnings.
 fn plan(id: u64, checked: &DrainNodeResponse, target: &Target) -> String {
     let DrainNodeResponse { warnings, opens, shares, targets, .. } = checked;
     let handles = number_of_handles(*opens);
@@ -193,7 +193,7 @@ async fn follow(node: &Connection, id: u64, drain: u64, output: Output) -> anyho
             let answer = node.ops().status(StatusRequest { with_reports: true }).await;
             let status = answer.map_err(|status| node.failure(&status))?.into_inner();
             let found = failovers::fetch(node, Some(drain)).await?.into_iter().next();
-            let moved = found.context("the sidecar has forgotten it, because it was restarted")?;
+            let moved = found.context("the sidecar was restarted and has no record of the drain")?;
             anyhow::Ok((status, moved))
         };
         let (status, moved) = read.await.with_context(|| {
@@ -221,7 +221,7 @@ async fn follow(node: &Connection, id: u64, drain: u64, output: Output) -> anyho
         }
         if !hooks_have_run && emptied_at.elapsed() >= HOOKS_TIMEOUT {
             bail!(
-                "node {id} has no clients any more, but a hook fails and is repeated; see `holdfast events`"
+                "node {id} has no clients any more, but a hook fails and is being retried; see `holdfast events`"
             );
         }
         let is_over = moved.waiting == 0 || changed_at.elapsed() >= QUIET_FOR;
@@ -238,8 +238,8 @@ fn is_empty(status: &StatusResponse, id: u64) -> bool {
     !serves && node.is_none_or(|node| node.opens == 0 && node.public_addresses.is_empty())
 }
 
-/// Whether a node has done everything for its drain. True if its sidecar is down. When that is started again,
-/// it goes on.
+/// Whether a node has finished the hooks of its drain. True if its sidecar is down, which resumes them at its
+/// next start.
 fn hooks_have_run(status: &StatusResponse, id: u64, drain: u64) -> bool {
     let node = status.nodes.iter().find(|node| node.node_id == id);
     node.is_none_or(|node| match &node.report {
@@ -278,7 +278,7 @@ fn undrain(Undrain { query, node: id }: &Undrain) -> anyhow::Result<()> {
     .map(drop)
 }
 
-/// The refusal of the cluster in its own words, or what is wrong with the connection.
+/// The cluster's rejection verbatim, or a connection error.
 fn failure(node: &Connection, status: &Status) -> anyhow::Error {
     match status.code() {
         Code::FailedPrecondition | Code::NotFound => anyhow::anyhow!("{}", status.message()),

@@ -1,4 +1,4 @@
-//! What the commands print, and in which format.
+//! Output formatting for the commands.
 
 use std::io::{ErrorKind, Write};
 
@@ -10,20 +10,20 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 /// Space between two columns.
 const GAP: &str = "  ";
 
-/// A column of names is never made narrower than this, even if the lines get too long for the terminal.
+/// Minimum width of a truncated column, even if the lines then overflow the terminal.
 pub(super) const NAME_WIDTH_MIN: usize = 12;
 
-/// The format of an answer.
+/// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// For reading.
+    /// Human-readable text.
     #[default]
     Table,
     /// For programs: JSON, one document on each line. A list has a document for each row.
     Json,
 }
 
-/// Whether standard output is still read.
+/// Whether standard output still has a reader.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reader {
     Reads,
@@ -42,37 +42,37 @@ pub(super) fn print(text: &str) -> anyhow::Result<Reader> {
     }
 }
 
-/// The lines of a list for programs.
+/// Formats a list as JSON Lines.
 pub(super) fn json_lines(documents: impl IntoIterator<Item = serde_json::Value>) -> String {
     documents.into_iter().map(|document| format!("{document}\n")).collect()
 }
 
-/// A table with one line for each row. Its rows may come in pages, so that a long list is never in memory as
-/// a whole. On a terminal that is too narrow, the names in one column are shortened.
+/// A table with one line per row. Rows may arrive in pages, so a long list is never held in memory. On a
+/// narrow terminal, one column is truncated.
 #[derive(Debug)]
 pub(super) struct Rows<const N: usize> {
     header: [&'static str; N],
-    /// The column of names. `None` if nothing is to be shortened.
+    /// The column to truncate, if any.
     names: Option<usize>,
     /// The width of each column so far.
     widths: [usize; N],
-    /// The width of the terminal. `None` if standard output is no terminal: nothing is shortened then.
+    /// The terminal width. `None` if standard output is not a terminal, which disables truncation.
     terminal: Option<usize>,
     is_begun: bool,
 }
 
 impl<const N: usize> Rows<N> {
-    /// `names` is the number of the column whose cells may be shortened.
+    /// `names` is the index of the column that may be truncated.
     pub(super) fn new(header: [&'static str; N], names: usize) -> Self {
         Self { names: Some(names), ..Self::whole(header) }
     }
 
-    /// A table in which nothing is shortened.
+    /// A table without truncation.
     pub(super) fn whole(header: [&'static str; N]) -> Self {
         Self { header, names: None, widths: [0; N], terminal: terminal_width(), is_begun: false }
     }
 
-    /// The lines of some rows. The first page begins with the header.
+    /// Formats a page of rows. The first page begins with the header.
     pub(super) fn page(&mut self, rows: impl IntoIterator<Item = [String; N]>) -> String {
         let header = (!self.is_begun).then(|| self.header.map(str::to_owned));
         self.is_begun = true;
@@ -107,8 +107,8 @@ pub(super) fn terminal_width() -> Option<usize> {
     Some(usize::from(size.ws_col)).filter(|columns| *columns != 0)
 }
 
-/// The end of a name that is too long for `width` columns: the name of a file says more than the directories
-/// before it.
+/// Truncates a name to `width` columns. Keeps the end, because the file name matters more than its
+/// directories.
 pub(super) fn shortened(name: &str, width: usize) -> String {
     if name.width() <= width {
         return name.to_owned();
@@ -123,8 +123,8 @@ pub(super) fn shortened(name: &str, width: usize) -> String {
     std::iter::once('…').chain(end.into_iter().rev()).collect()
 }
 
-/// A name chosen by a client, with control characters escaped for the terminal. So are the characters that
-/// change the direction of others, because a name would look like another one.
+/// Escapes control characters in a client-supplied name, and bidirectional overrides, which could spoof
+/// another name.
 pub(super) fn printable(name: &str) -> String {
     let is_hidden = |c: char| {
         c.is_control()
@@ -152,7 +152,7 @@ pub(super) fn number_of_handles(number: u64) -> String {
     format!("{number} {}", if number == 1 { "handle" } else { "handles" })
 }
 
-/// A length of time as a person says it: `12 s`, `3 h`.
+/// A human-readable duration: `12 s`, `3 h`.
 pub(super) fn length(ms: u64) -> String {
     let seconds = ms / 1000;
     match seconds {
@@ -163,17 +163,17 @@ pub(super) fn length(ms: u64) -> String {
     }
 }
 
-/// A time of day, in ms since 1970, for programs: RFC 3339 in UTC. `None` if it is unknown, which is 0.
+/// Unix time in ms as RFC 3339 in UTC. `None` for 0, which means unknown.
 pub(super) fn rfc3339(unix_ms: u64) -> Option<String> {
     utc(unix_ms).map(|time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
 }
 
-/// The same for a person, by the clock of this machine: `2025-12-21 14:03:12`.
+/// Unix time in ms in the local time zone: `2025-12-21 14:03:12`.
 pub(super) fn local_time(unix_ms: u64) -> String {
     formatted(unix_ms, "%Y-%m-%d %H:%M:%S")
 }
 
-/// The same without the year, as in the system's log: `Dec 21 14:03:12`.
+/// Local time in the style of syslog: `Dec 21 14:03:12`.
 pub(super) fn short_time(unix_ms: u64) -> String {
     formatted(unix_ms, "%b %d %H:%M:%S")
 }

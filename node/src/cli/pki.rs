@@ -1,4 +1,4 @@
-//! `holdfast pki`: makes, renews and revokes certificates.
+//! `holdfast pki`: issues, renews and revokes certificates.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -20,16 +20,16 @@ pub(super) const VALID_FOR: Duration = DAY.saturating_mul(VALID_FOR_DAYS);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Pki {
-    /// Makes a certificate authority for a new cluster.
+    /// Creates a certificate authority for a new cluster.
     Init(Directory),
-    /// Makes certificates, with new keys, in a directory for each name. Copy that directory to the machine of
-    /// its owner.
+    /// Issues a certificate and a new key for each name, in a directory of that name. Copy the directory to
+    /// its owner's machine.
     Issue(Wanted),
-    /// Makes new certificates for names that have one. The old ones stay valid until they expire.
+    /// Issues new certificates for existing names. The old ones stay valid until they expire.
     Renew(Wanted),
     /// Revokes all certificates with these names. Copy revoked.pem to every node afterwards.
     Revoke(Revoke),
-    /// Lists all certificates, and until when they are valid.
+    /// Lists all certificates and their expiry dates.
     Show(Directory),
 }
 

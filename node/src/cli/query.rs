@@ -1,16 +1,16 @@
-//! What all commands that query a node have in common.
+//! The arguments that all commands share which query a node.
 
 use clap::Args;
 
 use super::output::Output;
 use crate::cli::connect::Target;
 
-/// The node to query, and the format of its answer.
+/// The node to query, and the output format.
 #[derive(Debug, Args)]
 pub(super) struct Query {
     #[command(flatten)]
     pub(super) target: Target,
-    /// The format of the answer.
+    /// The output format.
     #[arg(long, value_enum, default_value_t)]
     pub(super) output: Output,
 }

@@ -1,9 +1,7 @@
-//! `holdfast samba check`: whether this node's Samba can work with Holdfast. It runs before anything is
-//! started.
+//! `holdfast samba check`: a preflight check of this node's Samba.
 //!
-//! It checks everything, and reports all problems at once with what to change. It changes nothing, and needs
-//! no running sidecar. What must be the same on all nodes is compared with the output of this command on the
-//! other nodes (`--output json`).
+//! It reports all problems at once, with remedies. It changes nothing and needs no running sidecar. Values
+//! that must match on all nodes are compared with the other nodes' `--output json`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,7 +34,7 @@ pub(super) const SHIM: &str = "/usr/lib/holdfast/libholdfast_tdb.so";
 /// The name of the check whether an smbd that is already running is protected.
 pub(super) const RUNNING_SMBD: &str = "running smbd";
 
-/// How long ctdbd may take to answer. It needs no other node for these answers.
+/// Timeout for requests to ctdbd, which serves them locally.
 const CTDBD_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Subcommand)]
@@ -54,8 +52,8 @@ pub(super) struct Check {
     /// The library that smbd preloads.
     #[arg(long, value_name = "FILE", default_value = SHIM)]
     shim: PathBuf,
-    /// The output of this command with --output json on another node. What must be the same on all nodes is
-    /// compared. Can be given once for each node.
+    /// Another node's output of this command with --output json. Values that must match on all nodes are
+    /// compared. Can be repeated.
     #[arg(long, value_name = "FILE")]
     compare: Vec<PathBuf>,
     /// The format of the report.
@@ -112,7 +110,7 @@ impl Findings {
         self.smb_conf(cluster, samba)
     }
 
-    /// The version of smbd, and whether the shim can be loaded between it and libtdb.
+    /// Checks the version of smbd, and whether the shim can interpose libtdb.
     fn smbd(&mut self, samba: &SambaConfig, shim: &Path) {
         let version = SambaVersion::of_smbd(&samba.smbd);
         match version.and_then(|version| Layout::for_version(&version).map(|layout| (version, layout))) {
@@ -226,7 +224,7 @@ impl Findings {
         }
         if let Some(problem) = conf.address_problem.as_ref().filter(|_| !cluster.public_addresses.is_empty())
         {
-            let advice = "change it: smbd has to listen at public addresses, which come later";
+            let advice = "change it: smbd has to listen on public addresses that are added after its start";
             self.note("smb.conf", Verdict::Problem, problem, advice);
         }
         if let Some(dfs) = &samba.dfs {
@@ -302,7 +300,7 @@ impl Findings {
             None => self.note(
                 "cluster lock",
                 Verdict::Warning,
-                "CTDB has none: a node that is cut off can continue as a cluster of its own",
+                "CTDB has none: a partitioned node can continue alone (split brain)",
                 "set \"cluster lock\" in the [cluster] section of ctdb.conf, on every node",
             ),
         }
@@ -312,7 +310,7 @@ impl Findings {
             self.note(
                 "bans",
                 Verdict::Warning,
-                "not allowed: a node that has hung can restore outdated records",
+                "not allowed: a node that has hung can restore stale records",
                 "set EnableBans=1 in ctdb.tunables, on every node",
             );
         }

@@ -1,4 +1,4 @@
-//! `holdfast settings`: the times and limits of the cluster.
+//! `holdfast settings`: the timeouts and limits of the cluster.
 
 use clap::{Args, Subcommand};
 use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, SettingsResponse};
@@ -13,8 +13,8 @@ use crate::cli::connect::ask;
 pub(super) enum Settings {
     /// Shows the settings in effect. The values in the configuration files only apply to a new cluster.
     Show(Query),
-    /// Changes settings of the whole cluster while it runs. Shorter times take effect when every promise made
-    /// with the longer ones has expired, which takes some seconds.
+    /// Changes settings of the running cluster. Shorter timeouts take effect after a few seconds, when all
+    /// leases based on the longer ones have expired.
     Set(Set),
 }
 
@@ -73,7 +73,7 @@ fn print_settings(response: &SettingsResponse, output: Output) -> anyhow::Result
         Output::Table => {
             let rows = values.map(|(name, value)| [name, value.to_string()]);
             let table = Rows::new(["SETTING", "VALUE"], 0).page(rows);
-            let settling = "\nThe earlier times also apply for some seconds, until every promise made with them has expired.\n";
+            let settling = "\nThe earlier timeouts also apply for a few seconds, until all leases based on them have expired.\n";
             format!("{table}{}", if response.earlier_times_apply { settling } else { "" })
         }
     };

@@ -13,7 +13,7 @@ use crate::cli::connect::{Connection, ask};
 /// More shares are listed only by `holdfast shares`: there may be one for each user.
 const SHARES_MAX: usize = 20;
 
-/// Prints the answer to the first two questions of an operator, and what needs attention.
+/// Prints whether handles are protected, how many nodes may fail, and any warnings.
 pub(super) fn status(query: &Query) -> anyhow::Result<()> {
     let status = fetch(query)?;
     print(&match query.output {
@@ -47,13 +47,13 @@ pub(super) fn shares(query: &Query) -> anyhow::Result<()> {
     .map(drop)
 }
 
-/// The status of the cluster, with what each node reports on itself.
+/// The cluster's status, including each node's report.
 pub(super) async fn fetch_from(node: &Connection) -> anyhow::Result<StatusResponse> {
     let answer = node.ops().status(StatusRequest { with_reports: true }).await;
     Ok(answer.map_err(|status| node.failure(&status))?.into_inner())
 }
 
-/// The same from the node that the command line names.
+/// [`fetch_from`] the node that the command line names.
 pub(super) fn fetch(query: &Query) -> anyhow::Result<StatusResponse> {
     ask(async { fetch_from(&query.target.connect().await?).await })
 }
@@ -120,11 +120,11 @@ fn share_json(share: &ShareStatus) -> Value {
     })
 }
 
-/// The state of a node's sidecar, as the answering node sees it.
+/// The state of a node's sidecar, as the responding node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sidecar {
     Answers,
-    /// Its heartbeats arrive, but it did not report on itself in time.
+    /// Its heartbeats arrive, but its report timed out.
     Hangs,
     Recovers,
     Refuses,
@@ -165,7 +165,7 @@ pub(super) fn sidecar(node: &NodeStatus) -> String {
 fn smb_service(status: &StatusResponse, node: &NodeStatus) -> &'static str {
     let has_samba = node.report.as_ref().map(|report| report.has_samba);
     match (node.up, node.incarnation) {
-        // Without a quorum, the end of the service would not be committed.
+        // Without a quorum, a `NodeDown` cannot commit, so `up` may be stale.
         (true, _) if !status.has_quorum => "unknown",
         (true, _) => "up",
         (false, 0) if has_samba == Some(false) => "only votes",
@@ -174,7 +174,7 @@ fn smb_service(status: &StatusResponse, node: &NodeStatus) -> &'static str {
     }
 }
 
-/// The same in a table, with whether the node is drained.
+/// The state of the SMB service for a table, with a mark if the node is drained.
 pub(super) fn smb_service_in_table(status: &StatusResponse, node: &NodeStatus) -> String {
     let drained = if node.drain.is_some() { ", drained" } else { "" };
     format!("{}{drained}", smb_service(status, node))
@@ -203,7 +203,7 @@ fn relaxed_shares(status: &StatusResponse) -> Vec<&str> {
     shares.into_iter().collect()
 }
 
-/// The answers to the first questions of an operator, on two lines.
+/// A two-line summary: protection and failure tolerance, then handles and leader.
 pub(super) fn headline(status: &StatusResponse) -> String {
     let (failures, relaxed) = (failures_left(status), relaxed_shares(status));
     let verdict = match (status.is_protected, status.has_quorum) {
@@ -213,9 +213,7 @@ pub(super) fn headline(status: &StatusResponse) -> String {
         ),
         (true, _) => format!("Every durable handle is protected: {failures}."),
         (false, true) => format!("NOT EVERY DURABLE HANDLE IS PROTECTED: {failures}."),
-        (false, false) => {
-            "NO DURABLE HANDLE IS PROTECTED: no majority of the nodes works together.".to_owned()
-        }
+        (false, false) => "NO DURABLE HANDLE IS PROTECTED: the cluster has no quorum.".to_owned(),
     };
     let leader = status.leader.map_or("no leader".to_owned(), |leader| format!("leader node {leader}"));
     format!(

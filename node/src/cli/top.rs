@@ -1,4 +1,4 @@
-//! `holdfast top`: what the nodes do, and how fast, as long as it is watched.
+//! `holdfast top`: live rates and latencies of the nodes.
 
 use std::io::{self, Read, stdin};
 use std::pin::pin;
@@ -20,7 +20,7 @@ use crate::support::os::unix_ms;
 /// Moves the cursor to the top left, and clears the screen from there (ECMA-48: CUP, ED).
 const CLEAR: &str = "\x1b[H\x1b[J";
 
-/// Leaves the screen as it was: xterm's second screen, which most terminals have.
+/// Switches to xterm's alternate screen, so that the original screen is restored on exit.
 const SECOND_SCREEN: &str = "\x1b[?1049h";
 const FIRST_SCREEN: &str = "\x1b[?1049l";
 
@@ -28,11 +28,11 @@ const FIRST_SCREEN: &str = "\x1b[?1049l";
 pub(super) struct Top {
     #[command(flatten)]
     target: Target,
-    /// The time between two views. Rates and latencies are those of this time.
+    /// The refresh interval. Rates and latencies are measured over it.
     #[arg(long, value_name = "SECONDS", default_value_t = 2)]
     #[arg(value_parser = value_parser!(u64).range(1..=3600))]
     every: u64,
-    /// Ends after this many views. Without it, q or Ctrl-C ends it.
+    /// Exits after this many refreshes. Otherwise q or Ctrl-C exits.
     #[arg(long, value_name = "N")]
     count: Option<u64>,
 }
@@ -47,7 +47,7 @@ pub(super) fn run(top: &Top) -> anyhow::Result<()> {
         let mut interrupted = pin!(ctrl_c());
         if terminal.is_some() {
             let quit = Arc::clone(&quit);
-            // Ends with the process, because nothing can interrupt the read.
+            // The read cannot be interrupted, so this thread ends with the process.
             std::thread::spawn(move || {
                 let is_last = |key: &io::Result<u8>| matches!(key, Ok(b'q') | Err(_));
                 stdin().lock().bytes().find(is_last);
@@ -71,12 +71,11 @@ pub(super) fn run(top: &Top) -> anyhow::Result<()> {
     })
 }
 
-/// A terminal that shows no pressed keys, and passes each of them on at once. As it was before when this is
-/// dropped.
+/// Puts the terminal in non-canonical mode without echo. Restores it on drop.
 struct Terminal(Termios);
 
 impl Terminal {
-    /// `None` if standard input or output is no terminal.
+    /// `None` if standard input or output is not a terminal.
     fn begin() -> Option<Self> {
         terminal_width()?;
         let before = tcgetattr(stdin()).ok()?;
@@ -96,7 +95,7 @@ impl Drop for Terminal {
     }
 }
 
-/// The answers of a node at one moment.
+/// A node's responses at one moment.
 #[derive(Clone, Debug)]
 struct Sample {
     at: Instant,
@@ -116,7 +115,7 @@ impl Sample {
     }
 }
 
-/// The view of `now`. Rates count from `before`, reclaimed handles from `first`.
+/// Renders `now`. Rates count from `before`, reclaimed handles from `first`.
 fn view(first: &Sample, before: &Sample, now: &Sample) -> String {
     let elapsed = (now.at - before.at).as_secs_f64();
     let row = |node: &NodeStatus| {
@@ -150,7 +149,7 @@ fn view(first: &Sample, before: &Sample, now: &Sample) -> String {
     )
 }
 
-/// How long the requests took that the cluster has decided for a node since `before`.
+/// The histogram of a node's commit latencies since `before`.
 fn requests_since(before: Option<&NodeStatus>, now: &NodeStatus) -> Vec<Bucket> {
     let buckets = |node: &NodeStatus| {
         let commit = node.report.as_ref().and_then(|report| report.commit.as_ref());
@@ -164,8 +163,7 @@ fn requests_since(before: Option<&NodeStatus>, now: &NodeStatus) -> Vec<Bucket> 
     now
 }
 
-/// The duration that this part of a distribution does not exceed. Estimated, as if the durations were spread
-/// evenly over their bucket.
+/// Estimates a quantile by linear interpolation within its bucket.
 fn quantile(buckets: &[Bucket], part: f64) -> String {
     let all: u64 = buckets.iter().map(|bucket| bucket.count).sum();
     let (mut left, mut lower) = (all as f64 * part, 0.0);
@@ -181,7 +179,7 @@ fn quantile(buckets: &[Bucket], part: f64) -> String {
     "-".to_owned()
 }
 
-/// A number of µs in ms.
+/// Formats microseconds as milliseconds.
 fn millis(us: f64) -> String {
     let ms = us / 1000.0;
     if ms < 10.0 { format!("{ms:.1} ms") } else { format!("{ms:.0} ms") }

@@ -1,11 +1,11 @@
 //! `holdfast ui`: the cluster in a browser.
 //!
-//! The page has the names of users and files, which not every user of this machine may know. So no sidecar
-//! serves it. An operator runs this command, which asks the sidecar by the operator's own access, like any
-//! other command. Only a browser that knows the random key in the address gets an answer.
+//! The page shows user and file names, which not every local user may see. So this command serves it, not the
+//! sidecar, and queries the sidecar with the operator's permissions. A random key in the URL authorizes the
+//! browser.
 //!
-//! The page is one file without external parts. Its Content-Security-Policy allows only the script and the
-//! style that are in it, so a name that a client has chosen can never become a part of the page.
+//! The page is one self-contained file. Its Content-Security-Policy allows only its own script and style, so
+//! a client-supplied name cannot inject code.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -30,20 +30,20 @@ use crate::support::error_chain::chain;
 
 const HTML: &str = include_str!("ui.html");
 
-/// What stands in the page for the random number that its script and its style share with the header.
+/// The placeholder in the page for the nonce of the Content-Security-Policy.
 const NONCE: &str = "NONCE";
 
-/// The most handles in one answer.
+/// Maximum number of handles in one response.
 const HANDLES_MAX: u64 = 256;
 
-/// The most failovers in one answer.
+/// Maximum number of failovers in one response.
 const FAILOVERS_MAX: usize = 16;
 
 #[derive(Debug, Args)]
 pub(super) struct Ui {
     #[command(flatten)]
     target: Target,
-    /// The port on 127.0.0.1. Without it, any free one. To use a browser on another machine, forward the
+    /// The port on 127.0.0.1. Defaults to any free port. To use a browser on another machine, forward the
     /// port: `ssh -t -L 8400:127.0.0.1:8400 NODE holdfast ui --port 8400`
     #[arg(long)]
     port: Option<u16>,
@@ -70,11 +70,11 @@ pub(super) fn run(ui: &Ui) -> anyhow::Result<()> {
     })
 }
 
-/// The page, and where its data come from.
+/// The page and its data source.
 #[derive(Debug)]
 struct Page {
     node: Connection,
-    /// The first part of every path.
+    /// The secret first segment of every URL path.
     key: u128,
     user_names: Arc<Mutex<UserNames>>,
 }
@@ -83,7 +83,7 @@ impl http::Site for Page {
     async fn answer(&self, uri: &Uri) -> Answer {
         let path = uri.path().strip_prefix('/').and_then(|path| path.split_once('/'));
         let data = match path {
-            // Numbers are compared in the same time, however many digits are right.
+            // Comparing integers takes constant time, so timing does not leak the key.
             Some((key, path)) if u128::from_str_radix(key, 16) == Ok(self.key) => match path {
                 "" => return page(),
                 "status.json" => self.status().await,
@@ -112,8 +112,7 @@ impl Page {
         Ok(json!({ "status": status::status_json(&status), "failovers": failovers.collect::<Vec<_>>() }))
     }
 
-    /// Some handles, in the order of their ids: those after the one with the id `after`, whose paths contain
-    /// `path`.
+    /// One page of handles in id order, filtered by the query parameters `after` and `path`.
     async fn handles(&self, query: &str) -> anyhow::Result<Value> {
         let parameter = |name: &str| {
             let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));

@@ -1,12 +1,10 @@
-//! What has happened after each death of an SMB service, and after each drain of a node: the history of
-//! failovers.
+//! The failover history: the timeline after each death of an SMB service, and after each drain.
 //!
-//! Every node derives it from the committed log, so all nodes have the same one. Only the surviving nodes
-//! know what they do in the databases of their own SMB servers. They report it in log entries
-//! ([`Observation`]).
+//! Every node derives it from the committed log, so all nodes agree. Steps that only a surviving node sees,
+//! such as placing orphans, are reported in log entries ([`Observation`]).
 //!
-//! The history is in memory, and nothing is decided by it. A restart of this process forgets it, except for
-//! the newest entries of the log, which are applied again.
+//! The history is in memory and affects no decision. A restart loses it, except for the log entries that are
+//! replayed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU64;
@@ -25,84 +23,82 @@ use crate::cluster::raft::AppliedEntry;
 use crate::cluster::replica::Replica;
 use crate::support::metrics::{Series, counters};
 
-/// How many failovers are kept: those of some months, if every node is updated once a week.
+/// How many failovers are retained: some months' worth, if every node is updated weekly.
 const FAILOVERS_MAX: usize = 128;
 
-/// How many opens are kept of each failover. With their names, those of all failovers take some megabytes.
+/// How many opens are retained per failover. In total they take a few megabytes.
 const OPENS_MAX: usize = 256;
 
-/// Why the clients of an SMB service had to go to other nodes.
+/// The cause of a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
-    /// The leader did not hear its node any more.
+    /// The leader stopped receiving the node's heartbeats.
     Silent,
-    /// Its own sidecar has seen that its processes have ended.
+    /// The node's sidecar saw the SMB service exit.
     Ended,
-    /// Its node has started another one.
+    /// The node registered a new SMB service.
     Replaced,
-    /// An operator has drained its node.
+    /// An operator drained the node.
     Drained,
 }
 
 /// A step of a failover, in the usual order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StepKind {
-    /// The leader heard the node for the last time.
+    /// The leader received the node's last heartbeat.
     LastHeartbeat,
     /// Another node has become the leader.
     NewLeader,
     /// The SMB service was declared down.
     DeclaredDown,
-    /// An operator has drained its node.
+    /// An operator drained the node.
     Drained,
-    /// The newest of its opens that other nodes can have: it has become an orphan, or its client was
-    /// disconnected. Or the protocol does not keep it, and it was closed.
+    /// The latest open left the SMB service: it was orphaned, disconnected, or closed as not durable.
     Orphaned,
     /// A surviving node has placed orphans in the databases of its SMB server.
     Placed,
-    /// That node has let the first client in.
+    /// That node has admitted the first client.
     Admitted,
     /// The first open was reclaimed.
     FirstReclaimed,
-    /// The newest reclaim.
+    /// The latest reclaim.
     LastReclaimed,
-    /// The newest orphan whose time was up.
+    /// The latest expiry of an orphan.
     Expired,
 }
 
-/// A step of a failover, and when it was done.
+/// A step of a failover, with its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// What was done.
+    /// The kind of step.
     pub kind: StepKind,
-    /// The time of day in ms since 1970 (UTC), by the clock of the leader.
+    /// Unix time in ms, by the leader's clock.
     pub unix_ms: u64,
-    /// The node that has done it, if that was one node.
+    /// The node that took the step, if any.
     pub node: Option<NodeId>,
-    /// How many opens it has concerned. 0 if it is not about opens.
+    /// The number of opens involved. 0 if the step is not about opens.
     pub opens: u64,
 }
 
-/// The opens of an SMB service that has lost its clients, by what has become of them.
+/// The opens of a failover, counted by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpensOfDead {
-    /// They wait for their clients.
+    /// Waiting to be reclaimed.
     pub waiting: u64,
-    /// Their clients have reclaimed them.
+    /// Reclaimed by their clients.
     pub reclaimed: u64,
-    /// Their clients did not reclaim them in time.
+    /// Not reclaimed in time.
     pub expired: u64,
-    /// They were closed before that: another client wanted the file, no node could place them, or an operator
-    /// has closed them.
+    /// Closed early: another client wanted the file, no node could place them, or an operator closed them.
     pub purged: u64,
-    /// They were dirty, or their reclaim was refused ([`CloseReason::is_refusal`]).
+    /// Dirty, or their reclaim was refused ([`CloseReason::is_refusal`]).
     pub refused: u64,
-    /// They were closed at once: the protocol does not keep them.
+    /// Closed immediately, because they were not durable.
     pub not_durable: u64,
 }
 
 impl OpensOfDead {
-    /// The number of opens with this transition.
+    /// The counter for this kind of transition.
     fn of(&mut self, kind: &TransitionKind) -> &mut u64 {
         match kind {
             TransitionKind::Orphaned { .. }
@@ -122,21 +118,20 @@ impl OpensOfDead {
     }
 }
 
-/// What has become of an orphan.
+/// The outcome for one orphan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormerOrphan {
     /// Its id.
     pub open: DurableFileId,
     /// Its share, path, user and client.
     pub subject: Subject,
-    /// When it was reclaimed or closed, in ms since 1970 (UTC).
+    /// When it was reclaimed or closed, as Unix time in ms.
     pub unix_ms: u64,
-    /// What has become of it.
+    /// Whether it was reclaimed or closed.
     pub end: OrphanEnd,
 }
 
-/// How an open ceases to be an orphan. In the order in which an operator wants to know them: what was lost,
-/// and then what was nearly lost.
+/// How an open stops being an orphan. Ordered by severity: closed first, then reclaimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrphanEnd {
     /// It was closed.
@@ -160,18 +155,18 @@ impl OrphanEnd {
     }
 }
 
-/// What has happened after an SMB service has lost its clients.
+/// The record of one failover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failover {
     /// Its id: the log index of the verdict or of the drain, which is the same on every node.
     pub id: u64,
     /// The SMB service.
     pub died: Owner,
-    /// Why it has lost its clients.
+    /// The cause.
     pub cause: Cause,
-    /// The steps, in the order in which they were noted.
+    /// The steps, in the order in which they were recorded.
     steps: Vec<Step>,
-    /// What has become of its opens.
+    /// Its opens, counted by outcome.
     pub opens: OpensOfDead,
     /// The orphans that were closed, and then those that were reclaimed, the shortest margin first. At most
     /// [`OPENS_MAX`].
@@ -183,7 +178,7 @@ pub struct Failover {
 }
 
 impl Failover {
-    /// The steps by their time.
+    /// The steps in time order.
     #[must_use]
     pub fn steps(&self) -> Vec<Step> {
         let mut steps = self.steps.clone();
@@ -191,8 +186,7 @@ impl Failover {
         steps
     }
 
-    /// What has become of the orphans: first those that were closed, then those that were reclaimed, the
-    /// shortest margin first. At most some hundred.
+    /// The closed orphans, then the reclaimed ones with the smallest margin first. At most a few hundred.
     pub fn former_orphans(&self) -> impl Iterator<Item = &FormerOrphan> {
         self.former_orphans.values()
     }
@@ -201,7 +195,7 @@ impl Failover {
         Self { steps: self.steps.clone(), former_orphans: BTreeMap::new(), ..*self }
     }
 
-    /// How long after the first step the last step of this kind was done. `None` if there is none.
+    /// The time from the first step to the last step of this kind. `None` if there is none.
     #[must_use]
     pub fn reached_after(&self, kind: StepKind) -> Option<Millis> {
         let began = self.steps.iter().map(|step| step.unix_ms).min()?;
@@ -209,7 +203,7 @@ impl Failover {
         Some(Millis(reached - began))
     }
 
-    /// Notes a step, with the number of its opens by now. If it was noted before, the newer time counts.
+    /// Records a step with its running count of opens. Replaces an earlier step of the same kind and node.
     fn note(&mut self, kind: StepKind, unix_ms: u64, node: Option<NodeId>, opens: u64) {
         let step = Step { kind, unix_ms, node, opens };
         match self.steps.iter_mut().find(|known| (known.kind, known.node) == (kind, node)) {
@@ -262,12 +256,12 @@ impl Failover {
     }
 }
 
-/// What has happened in all failovers since this process started.
+/// Totals over all failovers since this process started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FailoverCounts {
-    /// The SMB services that have lost their clients, by the cause.
+    /// The number of failovers by cause.
     pub deaths: BTreeMap<Cause, u64>,
-    /// What has become of their opens. Those that still wait are not counted.
+    /// Their opens by outcome. Waiting opens are not counted.
     pub opens: OpensOfDead,
 }
 
@@ -283,11 +277,11 @@ pub struct FailoverHistory {
 struct Kept {
     /// By id, which is also the order in which they began.
     failovers: BTreeMap<u64, Failover>,
-    /// The orphans of dead SMB services. Former orphans are kept until the next failover, because this node
-    /// may notice later that it has placed them.
+    /// The orphans of dead SMB services. Former orphans stay until the next failover, because their placement
+    /// may be recorded after their reclaim.
     orphans: HashMap<DurableFileId, Orphan>,
     counts: FailoverCounts,
-    /// What this node has done, by failover.
+    /// This node's own progress, by failover.
     here: BTreeMap<u64, Here>,
     /// Observations that are not in the log yet.
     unreported: Vec<(u64, ObservationKind)>,
@@ -308,8 +302,7 @@ struct Here {
 }
 
 impl FailoverHistory {
-    /// Notes applied entries, in order. `are_new` is false for entries that were applied before a restart of
-    /// this process.
+    /// Records applied entries, in order. `are_new` is false for entries that are replayed after a restart.
     pub fn apply(&self, entries: &[AppliedEntry], are_new: bool) {
         let is_observation = |entry: &AppliedEntry| matches!(entry.command(), Command::Observe(_));
         let is_relevant = |entry: &&AppliedEntry| {
@@ -341,7 +334,7 @@ impl FailoverHistory {
         }
     }
 
-    /// Notes that the state was replaced by a snapshot. What has happened until then is unknown.
+    /// Records that a snapshot replaced the state, which leaves a gap in the history.
     pub fn replaced(&self) {
         let mut kept = self.kept();
         kept.orphans.clear();
@@ -354,18 +347,18 @@ impl FailoverHistory {
         }
     }
 
-    /// Notes that this node has placed orphans.
+    /// Records that this node has placed orphans.
     pub fn placed(&self, orphans: impl IntoIterator<Item = DurableFileId>) {
         let mut kept = self.kept();
         for orphan in orphans {
-            // Others have become orphans because their share has moved.
+            // Orphans whose share has moved belong to no failover.
             if let Some(failover) = kept.orphans.get(&orphan).map(|orphan| orphan.failover) {
                 kept.here.entry(failover).or_default().placed += 1;
             }
         }
     }
 
-    /// Reports the placed orphans to the other nodes. To be called when none is left to place.
+    /// Reports the placed orphans to the other nodes. Call it when no orphan is left to place.
     pub fn all_placed(&self) {
         let mut kept = self.kept();
         let Kept { here, unreported, .. } = &mut *kept;
@@ -376,7 +369,7 @@ impl FailoverHistory {
         }
     }
 
-    /// Notes that this node has let a client in.
+    /// Records that this node has admitted a client.
     pub fn admitted(&self) {
         let mut kept = self.kept();
         let Kept { here, unreported, .. } = &mut *kept;
@@ -387,20 +380,20 @@ impl FailoverHistory {
         }
     }
 
-    /// The newest failovers, at most `limit`, the newest first. Without their former orphans: there can be
-    /// thousands, and no entry is applied while they are copied.
+    /// Up to `limit` failovers, newest first. Omits their former orphans: copying thousands would block the
+    /// state machine.
     #[must_use]
     pub fn list(&self, limit: usize) -> Vec<Failover> {
         self.kept().failovers.values().rev().take(limit).map(Failover::without_opens).collect()
     }
 
-    /// The failover with this id, if it is kept.
+    /// The failover with this id, if it is retained.
     #[must_use]
     pub fn get(&self, id: u64) -> Option<Failover> {
         self.kept().failovers.get(&id).cloned()
     }
 
-    /// Proposes the observations of this node, for ever.
+    /// Proposes this node's observations. Never returns.
     pub async fn report(&self, replica: &Replica) {
         loop {
             self.has_observed.notified().await;
@@ -464,7 +457,7 @@ impl FailoverHistory {
     }
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
-        // The history is only shown to people.
+        // Poisoning is harmless: the history is only informational.
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -542,7 +535,7 @@ impl Kept {
             info!(
                 failover = failover.id, node_id = %failover.died.node, opens = ?failover.opens,
                 smallest_margin = ?failover.smallest_margin,
-                "no open of this failover waits for its client any more"
+                "failover complete; all opens are reclaimed or closed"
             );
         }
     }
@@ -567,7 +560,7 @@ mod tests {
     const DEAD: Owner = Owner { node: NodeId(1), incarnation: Incarnation(4) };
     const SURVIVOR: Owner = Owner { node: NodeId(2), incarnation: Incarnation(1) };
 
-    /// Notes a transition at a time.
+    /// Records a transition at a given time.
     fn note(history: &FailoverHistory, open: u64, unix_ms: u64, kind: TransitionKind) {
         let subject = Subject::from(&fixtures::description(open));
         let transition = Transition { open: DurableFileId(open), kind, subject };
@@ -590,7 +583,7 @@ mod tests {
         (1..=3).for_each(|open| note(&history, open, 10_005, TransitionKind::Orphaned { from: DEAD }));
         note(&history, 4, 10_006, closed(None, Loss::SmbService(DEAD)));
 
-        // The first client is back before this node has noted that its orphan is placed.
+        // The first client reclaims before this node has recorded the placement of its orphan.
         note(&history, 1, 11_000, reclaimed(59_000));
         history.placed([1, 2, 3, 99].map(DurableFileId));
         history.all_placed();

@@ -1,10 +1,9 @@
-//! What events do not say about single opens. It answers why a handle is gone.
+//! The history of single opens that events do not cover. It explains why a handle is gone.
 //!
-//! - Closed opens. Most closes are no events: a busy cluster has thousands in a second.
-//! - Clients of this node that wanted an open back. `smbd` refuses most claims itself, before the cluster
-//!   hears of them.
+//! - Closed opens. Most closes emit no event, because a busy cluster has thousands per second.
+//! - Reclaim attempts at this node. `smbd` refuses most claims itself, before they reach the cluster.
 //!
-//! Both are kept in memory, and forgotten at a restart.
+//! Both are kept in memory, and lost at a restart.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,23 +13,23 @@ use statedb::{CloseReason, DurableFileId, Open, Subject, TransitionKind};
 use crate::cluster::raft::AppliedEntry;
 use crate::support::os::unix_ms;
 
-/// How many entries of each kind are kept. With their names, they take some megabytes.
+/// How many entries of each kind are retained. They take a few megabytes.
 const KEPT_MAX: usize = 16_384;
 
-/// A client of this node has asked for an open.
+/// A reclaim attempt by a client of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked {
     /// The open.
     pub open: DurableFileId,
     /// The address of the client.
     pub client_address: Arc<str>,
-    /// What `smbd` finds.
+    /// The state of the open at the attempt.
     pub found: Found,
-    /// When, in ms since 1970 (UTC).
+    /// Unix time in ms.
     pub unix_ms: u64,
 }
 
-/// What `smbd` finds when a client asks for an open.
+/// The state of an open at a reclaim attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
     /// There is no such open.
@@ -56,11 +55,11 @@ impl From<Option<&Open>> for Found {
 pub struct Closed {
     /// The open.
     pub open: DurableFileId,
-    /// Why. `None` if its client has closed it, or if the protocol does not keep it after a loss.
+    /// The reason. `None` if its client closed it, or if it did not survive a disconnect.
     pub reason: Option<CloseReason>,
-    /// What else an operator wants to know of it.
+    /// Its share, path, user and client.
     pub subject: Subject,
-    /// When, in ms since 1970 (UTC).
+    /// Unix time in ms.
     pub unix_ms: u64,
 }
 
@@ -105,7 +104,7 @@ impl OpenHistory {
         kept.closed.drain(..surplus);
     }
 
-    /// Notes that a client of this node asks for an open.
+    /// Records a reclaim attempt.
     pub(crate) fn asked(&self, open: DurableFileId, client_address: &Arc<str>, found: Found) {
         let asked = Asked { open, client_address: Arc::clone(client_address), found, unix_ms: unix_ms() };
         let mut kept = self.kept();
@@ -115,13 +114,13 @@ impl OpenHistory {
         kept.asked.push_back(asked);
     }
 
-    /// How an open was closed last. `None` if that is not known, or not any more.
+    /// The latest close of an open. `None` if it is not retained.
     #[must_use]
     pub fn close_of(&self, open: DurableFileId) -> Option<Closed> {
         self.kept().closed.iter().rev().find(|closed| closed.open == open).cloned()
     }
 
-    /// The clients of this node that have asked for an open, in order.
+    /// The reclaim attempts for an open at this node, in order.
     #[must_use]
     pub fn asked_for(&self, open: DurableFileId) -> Vec<Asked> {
         self.kept().asked.iter().filter(|asked| asked.open == open).cloned().collect()

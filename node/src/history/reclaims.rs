@@ -1,4 +1,4 @@
-//! Counts what has become of disconnected opens.
+//! Counts the outcomes of disconnected opens.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,13 +11,13 @@ use statedb::{CloseReason, Command, Loss, Millis, NodeId, Outcome, Request, Tran
 
 use crate::support::metrics::counters;
 
-/// Buckets for the time that clients have left to reclaim an open. Most were promised one minute.
+/// Buckets in seconds for the time left at a reclaim. Most opens have a timeout of one minute.
 const MARGINS: [f64; 13] = [0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 30.0, 45.0, 55.0, 60.0, 120.0, 300.0, 900.0];
 
-/// What has become of disconnected opens, of the whole cluster.
+/// The outcomes of disconnected opens, cluster-wide.
 #[derive(Debug)]
 pub struct Reclaims {
-    /// Reclaimed by their clients, by the node through which they are connected now.
+    /// Reclaimed opens, by the node of the reclaim.
     reclaimed: Mutex<BTreeMap<NodeId, u64>>,
     /// Closed because their clients did not reclaim them in time.
     expired: Counter,
@@ -69,7 +69,7 @@ impl Reclaims {
         self.reclaimed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts what has become of an open.
+    /// Counts the outcome of a transition.
     pub(super) fn add(&self, transition: &Transition) {
         match transition.kind {
             TransitionKind::Reclaimed { by, left: Millis(left) } => {

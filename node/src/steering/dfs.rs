@@ -1,11 +1,11 @@
-//! A DFS namespace whose links lead clients to the node that serves their share.
+//! A DFS namespace whose links refer clients to the node that serves their share.
 //!
-//! A client that opens a link gets a referral from `smbd`: the targets in the order in which the link names
-//! them. It connects to the first one that lets it in. So this node keeps the targets of its links in
-//! order. Each node that serves the namespace does this for its own links.
+//! A client that opens a link gets a referral from `smbd` with the link's targets in order, and connects to
+//! the first one that accepts it. So each node that serves the namespace keeps the targets of its own links
+//! sorted.
 //!
-//! `smbd` needs no sidecar to read a link. When this node is cut off or its sidecar has ended, the links stay
-//! as they are.
+//! `smbd` reads links without the sidecar. If this node is partitioned or its sidecar is down, the links stay
+//! unchanged.
 
 pub mod config;
 pub(crate) mod links;
@@ -27,10 +27,10 @@ use crate::support::error_chain::chain;
 use crate::support::health_warning::HealthWarning;
 use crate::support::os;
 
-/// How often to check the links themselves. An administrator may have removed one.
+/// How often the links on disk are checked. An administrator may have removed one.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The bits of a file mode that let others than the owner write.
+/// The write bits for group and others.
 const WRITE_OF_OTHERS: u32 = 0o022;
 
 /// Where the namespace of a node is defined.
@@ -51,7 +51,7 @@ pub(crate) struct Namespace {
     directory: PathBuf,
 }
 
-/// A link as it is, and as it should be.
+/// The actual and the desired state of a link.
 #[derive(Debug)]
 pub(crate) struct Link<'a> {
     pub(crate) config: &'a DfsLink,
@@ -75,7 +75,7 @@ impl Namespace {
         Ok(Self { config, site, directory })
     }
 
-    /// All links that lead anywhere from this site, with their targets in order.
+    /// All links that have a target from this site, with their targets in order.
     pub(crate) fn links(&self, services: &Services) -> Vec<Link<'_>> {
         let leads_anywhere = |link: &&DfsLink| self.config.servers_of(link, &self.site).next().is_some();
         let links = self.config.links.iter().filter(leads_anywhere).map(|config| {
@@ -89,14 +89,13 @@ impl Namespace {
         links.collect()
     }
 
-    /// Replaces the links whose targets have another order now. Returns a sentence for each link for which
-    /// this is not possible.
+    /// Rewrites the links that are out of date. Returns one message for each failure.
     fn update(&self, services: &Services) -> Vec<String> {
         let update = |link: Link<'_>| {
             let targets = link.text();
             if link.written?.as_ref() != Some(&targets) {
                 links::write(&link.path, &targets)?;
-                info!(link = %link.path.display(), %targets, "a DFS link has other targets now");
+                info!(link = %link.path.display(), %targets, "updated DFS link");
             }
             Ok::<_, links::LinkError>(())
         };
@@ -112,7 +111,7 @@ impl Link<'_> {
     }
 }
 
-/// The directory with the links. It is that of a share which `smb.conf` makes the root of a namespace.
+/// The directory of the links: the path of the share that `smb.conf` makes a DFS root.
 ///
 /// # Errors
 ///
@@ -129,7 +128,7 @@ pub(crate) fn root(dfs: &DfsConfig, conf: &SambaConfig) -> Result<PathBuf, Vec<S
     } else if !path.is_dir() {
         problems.push(format!("the directory of [{share}], {}, does not exist", path.display()));
     } else if path.metadata().is_ok_and(|directory| directory.mode() & WRITE_OF_OTHERS != 0) {
-        // They could replace a directory by a link, and so choose where this process writes.
+        // Another user could swap a directory for a symlink, and so redirect this process's writes.
         problems.push(format!(
             "others may write to the directory of [{share}]; run `chmod go-w {}`",
             path.display()
@@ -139,7 +138,7 @@ pub(crate) fn root(dfs: &DfsConfig, conf: &SambaConfig) -> Result<PathBuf, Vec<S
 }
 
 impl Services {
-    /// The services as the cluster knows them, as far as the links depend on them.
+    /// The part of the replicated state on which the links depend.
     fn in_state(state: &State, dfs: &DfsConfig) -> Self {
         let is_up = |node: &u64| {
             let node = state.node(NodeId(*node));
@@ -156,7 +155,7 @@ impl Services {
     }
 }
 
-/// Maintains the links for ever. `warning` gets what prevents that.
+/// Maintains the links, and reports failures in `warning`. Never returns.
 pub(crate) async fn run(source: DfsSource, replica: &Replica, warning: &HealthWarning) {
     let namespace = loop {
         let source = source.clone();
@@ -169,7 +168,7 @@ pub(crate) async fn run(source: DfsSource, replica: &Replica, warning: &HealthWa
     let read = |state: &State| Services::in_state(state, &namespace.config);
     loop {
         let services = replica.read(read);
-        // On another thread, because the file system may hang.
+        // On a blocking thread, because the file system may hang.
         let (namespace, current) = (namespace.clone(), services.clone());
         warning.set(os::run_blocking(move || namespace.update(&current)).await);
         let _ = timeout(LINK_CHECK_INTERVAL, replica.changed(&services, read)).await;

@@ -1,22 +1,21 @@
-//! Tells clients to reconnect when the address of their dead server has moved to this machine.
+//! Sends tickle ACKs to idle clients when the address of their dead server moves to this machine.
 //!
-//! A client with an open document may send nothing for minutes. If the machine of its server dies, the client
-//! does not notice that, and its handles expire before it reconnects.
+//! A client with an open document may be idle for minutes. It does not notice that its server has died, and
+//! its handles expire before it reconnects.
 //!
-//! So the sidecars tell each other which clients are connected to their SMB services. When an address is new
-//! on a machine, the sidecar there finds connections to it that the kernel of this machine does not know. For
-//! each of them it sends a *tickle ACK*. The client's machine answers, this kernel answers that with
-//! a reset, and the client reconnects.
+//! So the sidecars exchange lists of their client connections. When an address arrives on a machine, the
+//! sidecar sends a *tickle ACK* for each listed connection that the local kernel does not know. The client
+//! responds with an ACK, the kernel responds with a RST, and the client reconnects.
 //!
-//! This needs no verdict about the dead node, and works whatever moves the address: Pacemaker, keepalived,
-//! CTDB or an administrator. The lists are not replicated through the log. They change with each connection,
-//! and are worth nothing after the restart of a cluster.
+//! This needs no verdict on the dead node, and works with any tool that moves the address: Pacemaker,
+//! keepalived, CTDB or an administrator. The lists bypass the Raft log, because they change with every
+//! connection and are useless after a cluster restart.
 //!
 //! | module | what |
 //! |---|---|
-//! | `connection` | the connection of a client, and how it is sent to another node |
-//! | `own_clients` | which clients this node tells the others about |
-//! | `arrivals` | which addresses have moved here, and which connections were lost with that |
+//! | `connection` | a client connection and its wire format |
+//! | `own_clients` | the connections that this node lists to its peers |
+//! | `arrivals` | addresses that have moved here, and their lost connections |
 //! | `tickle` | the packet |
 
 mod arrivals;
@@ -49,63 +48,62 @@ use crate::support::health_warning::HealthWarning;
 use crate::support::os;
 use crate::support::tcp_table::{TcpCounters, TcpTable, sockets_of};
 
-/// How often this machine's addresses and connections are looked at.
+/// How often the local addresses and connections are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After this time, the connections are read again even if the kernel's counters are the same. They are
-/// the same if as many sockets have ended as begun. With ten thousand connections, reading them takes tens of
-/// milliseconds.
+/// Maximum age of the socket table while the kernel's counters are unchanged, which also happens if as many
+/// sockets closed as opened. Reading ten thousand connections takes tens of milliseconds.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
-/// After this time, a node gets a list again that has not changed: it may have been restarted.
+/// How often an unchanged list is resent, in case the peer has restarted.
 const LIST_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
-/// How long a connection is remembered after its node was last heard, or its address has left the node. A
-/// client is promised its handle for 5 minutes at most, if it asks for a time (MS-SMB2 3.3.5.9.10).
+/// How long a connection is retained after its node's last list, or after its address has left the node. A
+/// requested durable timeout is capped at 5 minutes (MS-SMB2 3.3.5.9.10).
 const REMEMBERED_FOR: Duration = Duration::from_secs(5 * 60);
 
-/// What this node knows about the clients of the others.
+/// The client connections of this node's peers.
 #[derive(Debug, Default)]
 pub struct IdleClients {
-    /// The newest list of each other node, and when it came.
+    /// Each peer's latest list, and when it arrived.
     lists: Mutex<BTreeMap<NodeId, (Instant, Vec<Connection>)>>,
     told: Counter,
-    /// Why this process cannot send tickle ACKs. Not known before it knows any clients.
+    /// Why this process cannot send tickle ACKs. Empty until a peer has listed clients.
     warning: HealthWarning,
 }
 
 impl IdleClients {
-    /// Replaces the list of another node. May take milliseconds.
+    /// Replaces a peer's list. May block for milliseconds.
     ///
     /// # Errors
     ///
-    /// If the list is invalid. The earlier one stays.
+    /// If the list is invalid. The previous list is kept.
     pub fn remember(&self, of: NodeId, clients: &[ConnectedClients]) -> Result<(), WireError> {
         let connections = connection::decode(clients)?;
-        debug!(node_id = %of, clients = connections.len(), "another node lists its clients");
+        debug!(node_id = %of, clients = connections.len(), "received client list from peer");
         self.lists().insert(of, (Instant::now(), connections));
         Ok(())
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
-        let help = "Clients of other nodes that this node has sent a tickle ACK, because their server's address has moved here";
+        let help = "Clients that were sent a tickle ACK because their server's address moved to this node";
         registry.register("clients_told_to_reconnect", help, self.told.clone());
     }
 
-    /// Why the clients of other nodes could not be told to reconnect.
+    /// Why tickle ACKs cannot be sent.
     pub(crate) fn warnings(&self) -> Vec<String> {
         self.warning.get()
     }
 
-    /// Tells the other nodes which clients this one has, and tells clients to reconnect whose address has
-    /// moved here, until `stop` is cancelled.
+    /// Sends this node's client list to its peers, and tickles clients whose address has moved here, until
+    /// `stop` is cancelled.
     pub async fn run(self: Arc<Self>, replica: Replica, lease: Arc<ServiceLease>, stop: CancellationToken) {
         let (mut machine, mut listed) = (Machine::default(), BTreeMap::new());
         while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
             let (clients, smb_server) = (Arc::clone(&self), lease.main_process());
             let looked = os::run_blocking(move || {
                 if let Err(error) = machine.look(&clients, smb_server) {
-                    debug!(%error, "cannot look at the connections of this machine");
+                    debug!(%error, "failed to read the local TCP connections");
                 }
                 machine
             });
@@ -118,17 +116,17 @@ impl IdleClients {
         self.lists.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells the clients of these connections to reconnect.
+    /// Sends tickle ACKs for these connections.
     fn tell(&self, lost: &BTreeSet<Connection>) {
         self.warning.set(tickle::send(lost).err().map(|error| {
             format!(
-                "clients that are idle when their server dies are not told to reconnect, and may lose their handles: this sidecar may not send the packets for that ({error}); give it the capability CAP_NET_RAW"
+                "this sidecar cannot send tickle ACKs ({error}), so idle clients may lose their handles in a failover; give it the capability CAP_NET_RAW"
             )
         }));
     }
 }
 
-/// The list that each peer has, and since when.
+/// The list last sent to each peer, and when.
 type Listed = BTreeMap<NodeId, (Arc<Vec<ConnectedClients>>, Instant)>;
 
 /// Sends the list of this node's clients to each peer that does not have it.
@@ -144,7 +142,7 @@ async fn list_to_others(replica: &Replica, list: &Arc<Vec<ConnectedClients>>, li
         if has_it {
             listed.insert(*peer, (Arc::clone(list), Instant::now()));
         } else {
-            debug!(node_id = %peer, "a node has not accepted the list of clients, and gets it again");
+            debug!(node_id = %peer, "failed to send client list to peer; retrying");
         }
     }
 }
@@ -154,7 +152,7 @@ async fn list_to_others(replica: &Replica, list: &Arc<Vec<ConnectedClients>>, li
 struct Network {
     addresses: BTreeSet<IpAddr>,
     sockets: TcpTable,
-    /// The kernel's counters before the sockets were read, and when that was.
+    /// The kernel's counters just before the sockets were read, and the time of that read.
     read_at: Option<(TcpCounters, Instant)>,
 }
 
@@ -167,7 +165,7 @@ impl Network {
             Some(known) == counters.as_ref() && now - *since < READ_AGAIN_AFTER
         };
         if !self.read_at.as_ref().is_some_and(is_current) {
-            // The counters were read before, so a change during this call is noticed next time.
+            // The counters were read first, so the next poll notices a concurrent change.
             self.sockets = TcpTable::of(std::process::id())?;
             self.read_at = counters.map(|counters| (counters, now));
         }
@@ -186,7 +184,7 @@ pub(crate) fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
     ipv4.or_else(|| address.as_sockaddr_in6().map(|address| address.ip().into()))
 }
 
-/// What this sidecar remembers of its machine from one look to the next.
+/// The local state that is kept between polls.
 #[derive(Debug, Default)]
 struct Machine {
     network: Network,
@@ -215,10 +213,7 @@ impl Machine {
         drop(lists);
         clients.tell(&lost);
         if new > 0 {
-            info!(
-                clients = new,
-                "an address of another node has moved here; its clients are told to reconnect"
-            );
+            info!(clients = new, "address moved here from another node; sending tickle ACKs to its clients");
             clients.told.inc_by(new);
         }
         Ok(())

@@ -1,23 +1,20 @@
-//! Public addresses: clients connect to them, and they move between the nodes.
+//! Public addresses: floating IP addresses for clients, which move between the nodes.
 //!
-//! `[cluster] public_addresses` in the configuration lists them. The replicated state says which SMB service
-//! has which address, and no other one has it. The sidecar beside that service adds the address to a network
-//! interface and announces it.
+//! `[cluster] public_addresses` lists them. The replicated state assigns each address to at most one SMB
+//! service, whose sidecar adds it to a network interface and announces it by gratuitous ARP.
 //!
-//! Each node takes free addresses itself, because only it knows whether it can use them. All nodes calculate
-//! the same order among themselves, and the first one takes an address at once. The others follow if it does
-//! not.
+//! Each node acquires free addresses itself, because only it knows whether it can use them. All nodes compute
+//! the same ranking. The first node tries at once, and the others after increasing delays.
 //!
-//! A living node keeps an address that clients have used, even if it cannot use it any more. Its `smbd` would
-//! not notice that the clients have left, and its storage would stay, so another node would have to refuse
-//! them. Only a drain disconnects the clients, releases the shares and takes the storage away
-//! (`smbd::drain`). While an address is about to leave, clients cannot connect to it.
+//! A live node keeps an address that clients have used, even if it becomes unusable there. Its `smbd` would
+//! not notice the clients leaving, and it would keep the storage, so another node would have to refuse them.
+//! Only a drain (`smbd::drain`) disconnects the clients and releases shares and storage. An address is
+//! withdrawn before it moves.
 //!
-//! The address has a short lifetime in the kernel, which is extended only while the service has a lease. So
-//! the address of a node that is cut off, or whose sidecar is gone, disappears by itself. That takes some
-//! seconds, because the kernel counts whole ones. Meanwhile the next node may have the address, too. It
-//! announces it for longer than that, and a service without a lease serves nothing at the old place. If
-//! another machine still has it after that, an administrator has to remove it there.
+//! An address has a short lifetime in the kernel, renewed only while the service has a lease. So it expires
+//! on a node that is partitioned or has lost its sidecar. That takes a few seconds, during which two nodes
+//! may have the address. This is safe: the old node is fenced, and the new one announces the address for
+//! longer than the overlap. A duplicate that remains must be removed by an administrator.
 
 mod announce;
 pub(crate) mod config;
@@ -50,41 +47,41 @@ use crate::support::health_warning::HealthWarning;
 use crate::support::metrics::gauge;
 use crate::support::os;
 
-/// How often a node checks whether it is its turn, while an address is free. Clients wait for it.
+/// How often a node checks for its turn to acquire a free address. Short, because clients are waiting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How often the lifetimes of addresses are extended, and the interfaces are checked.
+/// How often address lifetimes are renewed and the interfaces checked.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// By how many seconds the lifetime of an address exceeds the longest lease: the time until the next
-/// extension, one that `ip` may take on a busy machine, and one that the kernel may cut off.
+/// The margin in seconds of an address's lifetime over the longest lease: one until the next renewal, one for
+/// `ip` on a busy machine, and one for the kernel's rounding.
 const LIFETIME_SPARE_SECONDS: u64 = 3;
 
-/// How long each node waits for the one before it to take a free address.
+/// The delay per rank before a node acquires a free address.
 const NEXT_TAKES_AFTER: Duration = Duration::from_millis(500);
 
-/// How long a new cluster, or a restarted one, leaves an address to the node that it prefers. The machines do
-/// not start at the same moment.
+/// How long an address is reserved for its preferred node after a cluster start. Machines boot at different
+/// times.
 const LEFT_TO_PREFERRED_FOR: Duration = Duration::from_secs(60);
 
-/// After this time, a node frees an address that it has taken and could never use.
+/// Timeout after which a node releases an address that it acquired but could never add.
 const ADD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long it leaves such an address to the other nodes.
+/// Backoff before the node retries such an address.
 const TRIES_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// How often other machines are asked whether they have an address of this one.
+/// How often this node probes for duplicates of its addresses.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a proposal may take. Meanwhile no lifetime is extended.
+/// Timeout for a proposal. No lifetime is renewed meanwhile.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The public addresses of this node.
 #[derive(Debug)]
 pub struct OwnAddresses {
     configured: Vec<PublicAddressConfig>,
-    /// Whether `smbd::drain` gives the addresses away. Otherwise the SMB server disconnects its clients
-    /// itself, at any time.
+    /// Whether `smbd::drain` releases the addresses in a drain. Otherwise they are released at once, and the
+    /// SMB server disconnects its clients itself.
     has_samba: bool,
     replica: Replica,
     lease: Arc<ServiceLease>,
@@ -92,36 +89,36 @@ pub struct OwnAddresses {
     machine: Mutex<Machine>,
 }
 
-/// The addresses on the interfaces of this machine, and those that could be there.
+/// The local state of the public addresses.
 #[derive(Debug, Default)]
 struct Machine {
     held: BTreeMap<IpAddr, Held>,
-    /// Whether clients cannot connect to the addresses of this node any more.
+    /// Whether this node's addresses are withdrawn from the interfaces.
     is_withdrawn: bool,
-    /// The addresses that this node could take, since when.
+    /// The free addresses that this node could acquire, and since when.
     free: BTreeMap<IpAddr, Instant>,
     /// The addresses that some node has had since this process started.
     seen: BTreeSet<IpAddr>,
-    /// The addresses that this node has taken and could never use, since when, and why.
+    /// The addresses that this node acquired but could never add, with the time and the error.
     failed: BTreeMap<IpAddr, (Instant, String)>,
     checked_at: Option<Instant>,
     /// Why this machine has no interface for an address.
     unreachable: BTreeMap<IpAddr, String>,
-    /// The addresses that something else has added, since when.
+    /// The local addresses that Holdfast did not add, and since when.
     foreign: BTreeMap<IpAddr, Instant>,
 }
 
 /// An address that this node has.
 #[derive(Debug)]
 struct Held {
-    /// Since when clients can connect to it. `None` if they never could.
+    /// When the address was first added. `None` if that never succeeded.
     added_at: Option<Instant>,
     extended_at: Option<Instant>,
-    /// Since when it cannot be extended, and why.
+    /// Since when renewal fails, and why.
     failure: Option<(Instant, String)>,
-    /// Why the other machines of the network are not told that it is here.
+    /// Why the address could not be announced.
     not_announced: Option<String>,
-    /// That another machine has it, too.
+    /// A warning if another machine also has the address.
     duplicate: Option<String>,
 }
 
@@ -147,8 +144,8 @@ impl OwnAddresses {
         registry.register("public_addresses", "Public addresses that this node has", gauge(self.own().len()));
     }
 
-    /// Gives this machine the addresses of its SMB service, takes away the others, and takes free ones, until
-    /// `stop` is cancelled. The addresses stay for some seconds then, so that this process can be restarted.
+    /// Keeps the interfaces in line with the replicated state and acquires free addresses, until `stop` is
+    /// cancelled. The addresses outlive this task by a few seconds, so they survive a sidecar restart.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         if self.configured.is_empty() {
             return stop.cancelled().await;
@@ -180,7 +177,7 @@ impl OwnAddresses {
         }
     }
 
-    /// Returns how long nothing is due, unless the state or the lease changes.
+    /// Does the pending work. Returns how long to sleep unless the state or the lease changes.
     async fn do_what_is_due(&self) -> Duration {
         let mut machine = self.machine.lock().await;
         self.update(&mut machine).await;
@@ -203,8 +200,7 @@ impl OwnAddresses {
         self.replica.read(|state| addresses.filter(|address| owner_of(state, address) == Some(own)).collect())
     }
 
-    /// Removes the addresses of this node from the machine, or brings them back. They still belong to this
-    /// node.
+    /// Withdraws this node's addresses from the interfaces, or restores them. Their ownership is unchanged.
     pub(crate) async fn withdraw(&self, is_withdrawn: bool) {
         let mut machine = self.machine.lock().await;
         if machine.is_withdrawn != is_withdrawn {
@@ -213,7 +209,7 @@ impl OwnAddresses {
         }
     }
 
-    /// Lets other nodes take the addresses of this one. It must not serve any share.
+    /// Releases all addresses of this node, which must no longer serve any share.
     pub(crate) async fn free_all(&self) {
         let Some(own) = self.serving() else { return };
         let had: Vec<_> = self.replica.read(|state| {
@@ -221,7 +217,7 @@ impl OwnAddresses {
             had.map(|(address, _)| address.clone()).collect()
         });
         for address in had {
-            info!(%address, "this node serves no clients any more, so this public address can move");
+            info!(%address, "no clients left; freeing public address for other nodes");
             self.propose(Command::MoveAddress { address, from: Some(own), to: None }).await;
         }
     }
@@ -241,23 +237,23 @@ impl OwnAddresses {
         };
         match timeout(PROPOSE_TIMEOUT, applied).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => debug!(%error, "a public address stays where it is for now"),
-            Err(_) => debug!("it takes long to move a public address"),
+            Ok(Err(error)) => debug!(%error, "failed to move public address; retrying"),
+            Err(_) => debug!("timed out moving public address"),
         }
     }
 
-    /// Adds the addresses of this node to the machine, or extends their lifetimes, and removes the others.
+    /// Adds or renews this node's addresses on the interfaces, and removes the others.
     async fn update(&self, machine: &mut Machine) {
         let Machine { held, is_withdrawn, failed, .. } = machine;
         let is_drained = self.replica.read(|state| state.is_drained(self.replica.id()));
         let mut wanted = if *is_withdrawn { BTreeSet::new() } else { self.own() };
-        // This process may have been restarted after the address had left.
+        // After a restart during a drain, do not add an address again that was already withdrawn.
         wanted.retain(|address| !is_drained || held.contains_key(address));
         for address in held.keys().filter(|address| !wanted.contains(*address)).copied().collect::<Vec<_>>() {
             held.remove(&address);
-            info!(%address, "clients cannot connect to this public address here any more");
+            info!(%address, "released public address");
             if let Err(error) = remove(address).await {
-                debug!(%address, %error, "cannot remove a public address; the kernel does it soon");
+                debug!(%address, %error, "failed to remove public address; it will expire");
             }
         }
         let (lifetime, announced_for) = (self.lifetime(), self.announced_for());
@@ -278,13 +274,13 @@ impl OwnAddresses {
                     held.failure = None;
                     failed.remove(&address);
                     let added_at = *held.added_at.get_or_insert_with(|| {
-                        info!(%address, "clients can connect to this public address here now");
+                        info!(%address, "acquired public address");
                         Instant::now()
                     });
                     if added_at.elapsed() < announced_for {
                         held.not_announced = announce::announce(address, &interface).err().map(|error| {
                             format!(
-                                "clients may look for the public address {address} at its old machine for a while, because this sidecar cannot announce it ({error}); give it the capability CAP_NET_RAW"
+                                "this sidecar cannot announce the public address {address} ({error}), so clients may have stale ARP entries; give it the capability CAP_NET_RAW"
                             )
                         });
                     }
@@ -301,17 +297,17 @@ impl OwnAddresses {
         }
     }
 
-    /// How long an address stays on an interface if it is not extended.
+    /// How long an address stays on an interface without renewal.
     fn lifetime(&self) -> Duration {
         lifetime(self.replica.timeouts().now().self_fence_after())
     }
 
-    /// How long a new address is announced: longer than the kernel of its last machine may still have it.
+    /// How long a new address is announced: longer than its lifetime on the previous machine.
     fn announced_for(&self) -> Duration {
         self.lifetime() + 2 * EXTEND_INTERVAL
     }
 
-    /// Asks again and again whether other machines have the IPv4 addresses of this one, too.
+    /// Periodically probes for duplicates of this node's IPv4 addresses.
     async fn look_for_duplicates(&self) -> Infallible {
         loop {
             sleep(PROBE_INTERVAL).await;
@@ -326,7 +322,7 @@ impl OwnAddresses {
             for address in settled {
                 let IpAddr::V4(ip) = address else { continue };
                 let find = move || other_machines::find(ip, &Interface::in_network_of(address)?);
-                // What prevents this also prevents the announcement, which has a warning.
+                // The same errors make the announcement fail, which raises a warning.
                 let Ok(found) = os::run_blocking(find).await else { continue };
                 let duplicate = found.map(|other| {
                     let other = other.map(|byte| format!("{byte:02x}")).join(":");
@@ -339,7 +335,7 @@ impl OwnAddresses {
         }
     }
 
-    /// Looks whether this machine can use the addresses, and whether something else moves them, too.
+    /// Checks that this machine can use the addresses, and that no other tool manages them.
     fn check(&self, machine: &mut Machine) {
         machine.checked_at = Some(Instant::now());
         if self.configured.is_empty() || self.serving().is_none() {
@@ -361,7 +357,7 @@ impl OwnAddresses {
             state.node(self.replica.id()).is_some_and(|node| node.arbiter == Arbiter::SmbCluster)
         });
         let is_foreign = |(address, since): (&IpAddr, &Instant)| {
-            // An earlier run of this process has added it.
+            // An earlier run of this process may have added it.
             let may_be_own = since.elapsed() <= self.lifetime() + EXTEND_INTERVAL;
             (!may_be_own).then(|| {
                 format!("this machine has the public address {address}, which Holdfast has not added: remove it from the configuration of its network, or from [cluster] public_addresses")
@@ -386,7 +382,7 @@ impl OwnAddresses {
         self.warning.set(warning);
     }
 
-    /// What this node should propose now: to take a free address, or to free one that it cannot use.
+    /// The next proposal: acquire a free address, or release an unusable one.
     fn next_command(&self, machine: &mut Machine) -> Option<Command> {
         let own =
             self.serving().filter(|_| self.replica.timeouts().version() >= ClusterVersion::DRAINS_NODES);
@@ -430,8 +426,8 @@ impl OwnAddresses {
     }
 }
 
-/// Extends the lifetimes of the addresses that this machine has from an earlier run of the sidecar, as long
-/// as the service has a lease. A large state takes longer to load than an address stays.
+/// Renews the addresses left by an earlier run of the sidecar, while the service has a lease. Loading a large
+/// state takes longer than an address's lifetime.
 pub(crate) async fn keep(configured: Vec<PublicAddressConfig>, lease: Arc<ServiceLease>) -> Infallible {
     loop {
         let left = lease.until().borrow().map(LeaseInstant::left).filter(|left| !left.is_zero());
@@ -441,7 +437,7 @@ pub(crate) async fn keep(configured: Vec<PublicAddressConfig>, lease: Arc<Servic
                 configured.iter().map(|address| address.address).filter(|address| here.contains(address))
             {
                 if let Err(error) = extend(address, lifetime(left)).await {
-                    debug!(%address, %error, "cannot keep a public address while the state is loaded");
+                    debug!(%address, %error, "failed to renew public address while loading the state");
                 }
             }
         }
@@ -449,7 +445,7 @@ pub(crate) async fn keep(configured: Vec<PublicAddressConfig>, lease: Arc<Servic
     }
 }
 
-/// How long an address stays on an interface if it is not extended, for a lease of this length.
+/// The lifetime of an address for a lease of this length.
 fn lifetime(lease: Duration) -> Duration {
     Duration::from_secs(lease.as_secs() + LIFETIME_SPARE_SECONDS)
 }
@@ -458,21 +454,21 @@ fn owner_of(state: &State, address: &IpAddr) -> Option<Owner> {
     state.address_owner(&key(address))
 }
 
-/// The groups of the configured addresses, as the SMB servers of the cluster need them.
+/// Groups the configured addresses as the cluster's SMB servers require.
 fn groups(state: &State, configured: &[PublicAddressConfig]) -> Vec<AddressGroup> {
     // Whether a share has one serving node at a time.
     let are_separate = state.nodes().any(|(_, node)| node.arbiter == Arbiter::SmbServer);
     if are_separate { config::groups(configured) } else { config::separate(configured) }
 }
 
-/// How many shares to which these addresses lead an SMB service serves.
+/// How many of the group's shares `owner` serves.
 fn shares_of(state: &State, owner: Owner, group: &AddressGroup) -> usize {
     let is_served = |share: &ShareName, by: Owner| by == owner && group.has_share(share);
     state.shares().filter(|(share, serving)| is_served(share, serving.owner)).count()
 }
 
-/// How long an address of this group has to be free before this SMB service takes it. `None` if it must not.
-/// `is_first` says that no node has had any of the group since this sidecar started.
+/// How long an address of this group must be free before `own` acquires it. `None` if it must not. `is_first`
+/// means that no address of the group has had an owner since this sidecar started.
 fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) -> Option<Duration> {
     let before = takers(state, group).iter().position(|taker| *taker == own)?;
     let is_left_to = |node| node != own.node && !state.is_drained(node);
@@ -483,9 +479,8 @@ fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) 
     Some(left_to_preferred + NEXT_TAKES_AFTER * u32::try_from(before).ok()?)
 }
 
-/// The SMB services that can have a free address of a group, the best one first: the preferred one, the one
-/// that serves most of the shares already, the one with the fewest addresses. While one of them has a part of
-/// the group, no other gets the rest.
+/// The candidates for a free address of a group, ranked by: preferred node, most of the group's shares,
+/// fewest addresses. If a candidate owns part of the group, only such owners qualify.
 fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
     let may_have_it = |node: &statedb::Node| {
         node.state == NodeState::Up && node.drained_at.is_none() && node.arbiter != Arbiter::SmbCluster
@@ -504,7 +499,7 @@ fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
     takers
 }
 
-/// Adds an address to the interface in its network, or extends its lifetime there.
+/// Adds an address to the interface in its subnet, or renews its lifetime there.
 async fn extend(address: IpAddr, lifetime: Duration) -> io::Result<Interface> {
     let interface = Interface::in_network_of(address)?;
     interface.extend(address, lifetime.as_secs()).await?;
@@ -569,7 +564,7 @@ mod tests {
             self.apply(&Command::MoveAddress { address: key(&address), from: None, to });
         }
 
-        /// Lets the nodes take what they take at once. Returns the node of each address.
+        /// Lets the nodes acquire all addresses that need no delay. Returns the node of each address.
         fn settled(&mut self) -> Vec<Option<u64>> {
             let nodes: Vec<_> = self.state.nodes().map(|(id, _)| id.0).collect();
             let next = |cluster: &Self| {
@@ -640,7 +635,7 @@ mod tests {
         assert!(cluster.next(2, Duration::ZERO, true).is_some());
     }
 
-    /// The configuration files differ while an address is added on one machine after the other.
+    /// The configuration files differ during the rolling addition of an address.
     #[test]
     fn an_address_has_one_owner_while_the_files_differ() {
         let mut cluster = Cluster::new(Arbiter::SmbServer, r#"{ address = "192.0.2.20" }"#);

@@ -21,7 +21,7 @@ impl fmt::Display for Problems {
     }
 }
 
-/// The problem of a setting that puts a unix socket at `socket`, if that path is too long.
+/// An error message for `setting` if the socket path `socket` is too long.
 pub(crate) fn too_long_for_a_socket(setting: &str, value: &Path, socket: &Path) -> Option<String> {
     let len = socket.as_os_str().len();
     (len > SOCKET_PATH_LEN_MAX).then(|| {

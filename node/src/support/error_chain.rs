@@ -1,4 +1,4 @@
-//! The format of errors for people.
+//! Human-readable formatting of error chains.
 
 use std::error::Error;
 use std::fmt;
@@ -13,7 +13,7 @@ pub fn chain(error: &dyn Error) -> impl fmt::Display {
             let mut source = self.0.source();
             while let Some(cause) = source {
                 let text = cause.to_string();
-                // Some errors already say their cause.
+                // Some errors already include their cause in their message.
                 if !last.ends_with(&text) {
                     write!(f, ": {text}")?;
                     last = text;

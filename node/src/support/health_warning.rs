@@ -1,10 +1,10 @@
-//! Why a part of this sidecar cannot do its work.
+//! Health warnings: why a part of this sidecar is degraded.
 
 use std::sync::{Mutex, PoisonError};
 
 use tracing::warn;
 
-/// Conditions that an operator can remove. `holdfast status` shows them, and the log names each once.
+/// Conditions that an operator can fix. `holdfast status` shows them, and each is logged once.
 #[derive(Debug, Default)]
 pub(crate) struct HealthWarning(Mutex<Vec<String>>);
 
@@ -17,7 +17,7 @@ impl HealthWarning {
         *known = conditions;
     }
 
-    /// The present conditions.
+    /// The current conditions.
     pub(crate) fn get(&self) -> Vec<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -1,8 +1,8 @@
-//! Short forms for the types of `prometheus-client`.
+//! Helpers for `prometheus-client`.
 //!
 //! Each part owns its counters and histograms, and has a method `register_metrics`. At each scrape, that
-//! method adds them and the present values of its gauges to a new registry. The registry puts `holdfast_`
-//! before each name, and `_total` after that of a counter.
+//! method adds them and its current gauge values to a new registry. The registry adds the prefix `holdfast_`,
+//! and the suffix `_total` for counters.
 
 use std::fmt::Display;
 
@@ -22,7 +22,7 @@ pub(crate) fn latencies() -> Histogram {
     ])
 }
 
-/// A gauge with the present value of a count or a flag.
+/// A gauge with the current value of a count or a flag.
 pub(crate) fn gauge(value: impl TryInto<i64>) -> ConstGauge {
     ConstGauge::new(value.try_into().unwrap_or(i64::MAX))
 }

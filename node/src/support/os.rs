@@ -1,8 +1,7 @@
-//! What a node takes from its operating system: connections, threads, and the disk under its log.
+//! The node's interface to the operating system: connections, threads, and the log's storage.
 //!
-//! Unit tests can simulate all of it, and the clocks (`simulation.rs`). The rest of a simulated node is
-//! the code of a real one. So everything that the simulated part of a node needs of these things comes from
-//! here.
+//! Unit tests replace all of it, and the clocks, with a simulation (`simulation.rs`), and run the rest of the
+//! node unchanged. So code that is simulated must use these facilities only through this module.
 
 use std::time::SystemTime;
 
@@ -13,7 +12,7 @@ pub(crate) use crate::simulation::os::{
     LogStore, StdTcpStream, TcpStream, boot_id, spawn_blocking, spawn_thread,
 };
 
-/// Does work on a thread that may block, while the other tasks of this thread go on.
+/// Runs `work` on a blocking thread, and propagates its panic.
 pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
         Ok(result) => result,
@@ -23,13 +22,13 @@ pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + S
     }
 }
 
-/// The time of day, in ms since 1970 (UTC). 0 if the clock is set to an earlier time.
+/// Unix time in ms. 0 if the clock is before 1970.
 pub(crate) fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.ok().and_then(|since| u64::try_from(since.as_millis()).ok()).unwrap_or(0)
 }
 
-/// What a real node uses.
+/// The real implementations.
 pub(crate) mod real {
     use std::io;
 
@@ -50,8 +49,7 @@ pub(crate) mod real {
         u128::from_str_radix(&digits, 16).map_err(|error| io::Error::other(format!("{BOOT_ID}: {error}")))
     }
 
-    /// Runs a future on a thread of its own, with a tokio runtime of its own. The thread first calls
-    /// `prepare`.
+    /// Runs a future on a new thread with its own tokio runtime. The thread first calls `prepare`.
     pub(crate) fn spawn_thread(
         name: &'static str,
         prepare: fn(),

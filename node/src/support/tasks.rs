@@ -1,9 +1,9 @@
 //! Starts all tasks and threads of the sidecar, and supervises them.
 //!
-//! A sidecar without one of its tasks would keep its lease and say that it is ready, so no other node would
-//! take over. Therefore the panic of any task, and the end of a lasting one, ends the process: the daemon
-//! waits for [`failed`]. The supervisor belongs to the process, and so covers all its threads and runtimes.
-//! Clippy refuses `tokio::spawn` elsewhere in this crate.
+//! A sidecar that has lost a task would keep its lease and report ready, so no other node would take over.
+//! Therefore the process exits when any task panics or a lasting task ends: the daemon waits for `failed`.
+//! The supervisor is process-wide, and covers all threads and runtimes. Clippy forbids `tokio::spawn`
+//! elsewhere in this crate.
 
 use std::any::Any;
 use std::panic::{self, AssertUnwindSafe};
@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 /// The first failure in this process.
 static FAILURE: LazyLock<watch::Sender<Option<TaskFailure>>> = LazyLock::new(watch::Sender::default);
 
-/// Why the process has to end.
+/// Why the process must exit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TaskFailure {
     /// A lasting task has returned.
@@ -28,7 +28,7 @@ pub enum TaskFailure {
     Panicked(&'static str, String),
 }
 
-/// Waits until a task has failed. The caller stops waiting before it stops the lasting tasks.
+/// Waits until a task fails. Drop this future before stopping the lasting tasks.
 pub(crate) async fn failed() -> TaskFailure {
     let failure = FAILURE.subscribe().wait_for(Option::is_some).await.ok().and_then(|first| first.clone());
     failure.expect("the sender is never dropped")

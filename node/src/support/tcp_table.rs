@@ -1,35 +1,35 @@
-//! The TCP sockets that the kernel knows, from `/proc/PID/net/tcp` and `tcp6` (proc(5)).
+//! The kernel's TCP socket table, from `/proc/PID/net/tcp` and `tcp6` (proc(5)).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::{fs, io};
 
-/// What a socket does, as far as it matters here.
+/// The TCP states that matter here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TcpState {
     /// It is connected.
     Established,
     /// It accepts connections.
     Listening,
-    /// Its connection begins or ends.
+    /// It is opening or closing.
     Other,
 }
 
 /// A TCP socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TcpSocket {
-    /// The address on this machine. Unspecified if the socket listens at all of them.
+    /// The local address. Unspecified for a wildcard listener.
     pub local: SocketAddr,
     /// The address of the peer.
     pub remote: SocketAddr,
-    /// What it does.
+    /// The TCP state.
     pub state: TcpState,
-    /// A process that has the socket has a file descriptor that links to `socket:[INODE]`.
+    /// The socket's inode. Its file descriptors link to `socket:[INODE]`.
     pub inode: u64,
 }
 
 impl TcpSocket {
-    /// Reads one line of a table. `None` for the head line.
+    /// Parses one line of a table. `None` for the header.
     fn parse(line: &str) -> Option<Self> {
         // Number, local and remote address, state, queues, timer, retransmissions, user, timeout, inode.
         let mut fields = line.split_whitespace().skip(1);
@@ -51,10 +51,10 @@ impl TcpSocket {
     }
 }
 
-/// An address in a table: `0100007F:01BD`. IPv4 addresses of dual-stack sockets become ordinary ones.
+/// Parses an address such as `0100007F:01BD`. IPv4-mapped addresses become plain IPv4.
 fn address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
-    // Each group of 32 bits is printed as a number of this machine.
+    // Each 32-bit group is printed in host byte order.
     let group = |number: usize| {
         let digits = ip.get(8 * number..8 * (number + 1))?;
         Some(u32::from_str_radix(digits, 16).ok()?.to_ne_bytes())
@@ -71,9 +71,9 @@ fn address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
 
-/// Counters of the kernel. They differ from the earlier ones if a connection was accepted, and nearly always
-/// if one has ended or a socket has begun or ceased to listen. Reading them takes microseconds, however many
-/// sockets there are.
+/// Kernel counters for cheap change detection. They change when a connection is accepted, and nearly always
+/// when one closes or a listener starts or stops. Reading them takes microseconds, regardless of the number
+/// of sockets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpCounters {
     accepted: String,
@@ -86,7 +86,7 @@ impl TcpCounters {
     ///
     /// # Errors
     ///
-    /// If the kernel does not show them.
+    /// If the files cannot be read or parsed.
     pub fn read() -> io::Result<Self> {
         let read = |file: &str| fs::read_to_string(format!("/proc/self/net/{file}"));
         let in_use = read("sockstat")? + &read("sockstat6").unwrap_or_default();
@@ -112,8 +112,8 @@ impl TcpCounters {
 pub struct TcpTable(Vec<TcpSocket>);
 
 impl TcpTable {
-    /// The sockets in the network namespace of a process. This takes milliseconds: the kernel goes through a
-    /// table whose size depends on the memory of the machine, and prints a line for each socket.
+    /// The sockets in the network namespace of a process. Takes milliseconds, because the kernel scans a hash
+    /// table that is sized by the machine's memory.
     ///
     /// # Errors
     ///
@@ -121,7 +121,7 @@ impl TcpTable {
     pub fn of(pid: u32) -> io::Result<Self> {
         let read = |table: &str| fs::read_to_string(format!("/proc/{pid}/net/{table}"));
         let ipv6 = match read("tcp6") {
-            // IPv6 is switched off in this kernel.
+            // IPv6 is disabled in this kernel.
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
             table => table?,
         };

@@ -121,7 +121,7 @@ async fn events_can_be_followed_and_continued() {
         let attach = pb::AttachRequest { instance: vec![start; 16], ..pb::AttachRequest::default() };
         drop(attached(&mut client, attach).await);
         wait_until(
-            || sidecar.log().matches("the SMB server has left").count() == usize::from(start),
+            || sidecar.log().matches("SMB server detached").count() == usize::from(start),
             || sidecar.log(),
         );
     }

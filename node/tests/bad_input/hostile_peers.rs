@@ -467,7 +467,7 @@ fn a_node_survives_and_reports_a_lack_of_file_descriptors() {
     let mut sidecar = Sidecar::spawn(site.run_after("ulimit -n 128"));
     sidecar.wait_for_log("a new cluster is formed");
     let mut silent = Vec::new();
-    let exhausted = "cannot accept a connection of a peer or an operator error=Too many open files";
+    let exhausted = "cannot accept a connection from a peer or an operator error=Too many open files";
     wait_until(
         || {
             // This may fail if the backlog is full.

@@ -79,7 +79,7 @@ async fn an_smb_server_that_may_not_attach_or_ask_is_told_why() {
 
     // Another server can attach when this one has left.
     drop(events);
-    sidecar.wait_for_log("the SMB server has left");
+    sidecar.wait_for_log("SMB server detached");
     client.attach(attach(2)).await.expect("a stream");
     sidecar.assert_lives();
 }

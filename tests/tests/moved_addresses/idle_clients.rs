@@ -65,7 +65,7 @@ async fn lose_the_server_of_an_idle_client(samba: SambaTools, machines: &[Arc<Ma
     let client = Client::new(cluster.credentials());
     let (session, share) = connect(&client, address, SHARE).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("document")).await.unwrap();
-    cluster.wait_for_log(1, "another node lists its clients").await.unwrap();
+    cluster.wait_for_log(1, "received client list from peer").await.unwrap();
     let warns = |warning: &String| warning.starts_with("node 3") && warning.contains("CAP_NET_RAW");
     cluster.wait_until("a warning", 2, |status| status.warnings.iter().any(warns)).await.unwrap();
 

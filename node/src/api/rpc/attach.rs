@@ -1,23 +1,23 @@
-//! Attaches an SMB server without a shim to this sidecar, and tells it how long it may serve.
+//! Attaches an SMB server without a shim to this sidecar, and streams its service lease to it.
 //!
-//! Such a server has to do itself what the shim does for `smbd`: it stops serving when its lease ends, and
-//! asks the sidecar before it answers a client. In any case, the cluster refuses requests of an incarnation
-//! that is down.
+//! Such a server must do what the shim does for `smbd`: self-fence when its lease expires, and consult the
+//! sidecar before it responds to a client. The cluster also rejects requests from an incarnation that is
+//! down.
 //!
-//! Only one server can be attached. It occupies the place from its first call to the end of its incarnation:
+//! Only one server can be attached. It occupies the slot from its first call to the end of its incarnation:
 //!
 //! ```text
-//!  Attach ──► registering ──► attached ──► stream breaks ──► lease runs off ──► declared down ──► free
+//!  Attach ──► registering ──► attached ──► stream breaks ──► lease expires ───► declared down ──► free
 //!                                 ▲               │
 //!                                 └── Attach, same instance
 //! ```
 //!
-//! If the stream breaks, the server may still be running, and may serve until its lease ends. So it is not
-//! declared down before that. Meanwhile it can attach again and continue.
+//! If the stream breaks, the server may still be serving until its lease expires, so it is not declared down
+//! earlier. Meanwhile it can reattach and continue.
 //!
-//! The server learns its lease from this stream, and can also read it in the page beside the unix socket
+//! The server gets its lease from this stream, or from the shared page beside the unix socket
 //! ([`Config::lease_page`](crate::config::Config::lease_page)). The liveness thread writes that page, so the
-//! lease in it is extended even while this process is busy, or loads the state after a restart.
+//! lease is renewed there even while this process is busy or loading its state after a restart.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -37,18 +37,18 @@ use crate::cluster::registration::{self, Registered};
 use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
 use crate::support::tasks;
 
-/// How many events may wait for an SMB server that does not read. One is sent with each heartbeat. If there
-/// is no more room, the stream counts as broken.
+/// Capacity of the event queue of an SMB server. One event is sent per heartbeat. If the queue is full, the
+/// stream is treated as broken.
 const EVENTS_LEN: usize = 64;
 
-/// How many new streams of one instance may wait. Each replaces the previous one.
+/// Capacity of the queue of new streams from one instance. Each stream replaces the previous one.
 const STREAMS_LEN: usize = 4;
 
-/// How long a running SMB server may take to attach again after a restart of this process.
+/// How long a running SMB server may take to reattach after a restart of this process.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many bytes the requests in progress of an SMB server may have together. An open takes at most 64 KiB,
-/// and usually less than 1 KiB.
+/// Maximum total size in bytes of an SMB server's requests in flight. An open takes at most 64 KiB, and
+/// usually less than 1 KiB.
 const BYTES_UNDER_WAY_MAX: usize = 64 * 1024 * 1024;
 
 /// The events for an attached SMB server.
@@ -56,7 +56,7 @@ pub type AttachStream = ReceiverStream<Result<pb::AttachEvent, Status>>;
 
 type Events = mpsc::Sender<Result<pb::AttachEvent, Status>>;
 
-/// The place where one SMB server can attach. Cheap to clone.
+/// The slot to which one SMB server can attach. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AttachPoint {
     raft: Arc<RaftNode>,
@@ -68,7 +68,7 @@ pub struct AttachPoint {
     place: Arc<Mutex<Option<AttachedInstance>>>,
 }
 
-/// What an SMB server says about itself when it attaches.
+/// The identity of an attaching SMB server.
 #[derive(Clone, Copy, Debug)]
 struct Server {
     instance: Instance,
@@ -76,30 +76,30 @@ struct Server {
     process: Option<u32>,
 }
 
-/// The SMB server that has the place.
+/// The SMB server that occupies the slot.
 #[derive(Debug)]
 struct AttachedInstance {
     instance: Instance,
-    /// Receives the new stream when the server attaches again.
+    /// Receives the new stream when the server reattaches.
     streams: mpsc::Sender<Events>,
-    /// `None` before it is registered, and after its incarnation is over.
+    /// `None` before registration, and after the incarnation has ended.
     attached: Option<Arc<Attached>>,
 }
 
-/// An SMB server that is attached, or may still attach again.
+/// An SMB server that is attached, or may still reattach.
 #[derive(Debug)]
 pub struct Attached {
     /// Its incarnation.
     pub owner: Owner,
-    /// Makes its requests.
+    /// Proposes the server's requests.
     pub proposer: Arc<Proposer>,
-    /// Cancelled when its incarnation is over.
+    /// Cancelled when the incarnation ends.
     pub ended: CancellationToken,
     requests: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
 }
 
-/// A permit for a request in progress. Dropping it makes room for another request.
+/// A permit for one request in flight, released on drop.
 #[derive(Debug)]
 pub struct Room {
     _request: OwnedSemaphorePermit,
@@ -107,7 +107,7 @@ pub struct Room {
 }
 
 impl Attached {
-    /// Waits until there is room for a request of `bytes` bytes.
+    /// Waits for a permit for a request of `bytes` bytes. This is the backpressure on the SMB server.
     pub async fn room(&self, bytes: usize) -> Room {
         let bytes = u32::try_from(bytes.min(BYTES_UNDER_WAY_MAX)).unwrap_or(u32::MAX);
         let request = Arc::clone(&self.requests).acquire_owned().await;
@@ -119,19 +119,19 @@ impl Attached {
 
 /// Why a stream of an SMB server has ended.
 enum StreamEnd {
-    /// The server has closed it, or does not read.
+    /// The server has closed the stream, or has stopped reading.
     Broken,
-    /// The server has attached again, with this stream.
+    /// The server has reattached with this stream.
     Replaced(Events),
-    /// The incarnation is over.
+    /// The incarnation has ended.
     Fenced,
     /// This process is shutting down.
     Stopped,
 }
 
 impl AttachPoint {
-    /// The place at `node`. If `accepts` is false, every server is refused. `stop` ends the streams but not
-    /// the incarnation, whose server can attach again after a restart of this process.
+    /// The slot of `node`. If `accepts` is false, every server is refused. `stop` ends the streams but not
+    /// the incarnation, so the server can reattach after a restart of this process.
     #[must_use]
     pub fn new(
         raft: Arc<RaftNode>,
@@ -143,8 +143,8 @@ impl AttachPoint {
         Self { raft, lease, node, accepts, stop, place: Arc::default() }
     }
 
-    /// Attaches a server, also one that was attached before. `process` is the server's process id, if known.
-    /// The server then keeps its lease during a restart of this process.
+    /// Attaches or reattaches a server. If its pid `process` is known, the server keeps its lease across a
+    /// restart of this process.
     ///
     /// # Errors
     ///
@@ -189,7 +189,7 @@ impl AttachPoint {
     ///
     /// # Errors
     ///
-    /// If this incarnation is not attached, or no longer.
+    /// If this incarnation is not attached.
     pub fn attached(&self, incarnation: u64) -> Result<Arc<Attached>, Status> {
         let place = self.place();
         let attached = place.as_ref().and_then(|occupant| occupant.attached.as_ref());
@@ -197,8 +197,7 @@ impl AttachPoint {
         attached.filter(asks).cloned().ok_or_else(|| self.gone())
     }
 
-    /// The error for a server whose incarnation is over, or for any caller while this process is shutting
-    /// down.
+    /// The error for a server whose incarnation has ended, or for any caller during shutdown.
     #[must_use]
     pub fn gone(&self) -> Status {
         if self.stop.is_cancelled() {
@@ -217,12 +216,12 @@ impl AttachPoint {
         &self.stop
     }
 
-    /// Ends the lease of an SMB server that was running before this process started, unless it attaches again
+    /// Ends the lease of an SMB server that was running before this process started, unless it reattaches
     /// within `RETURN_TIMEOUT`.
     pub async fn expect_back(&self, owner: Owner) {
         tokio::time::sleep(RETURN_TIMEOUT).await;
         if self.place().is_none() {
-            warn!(incarnation = %owner.incarnation, "the SMB server has not attached again; ending its lease");
+            warn!(incarnation = %owner.incarnation, "SMB server did not reattach; ending its service lease");
             self.lease.end(owner);
         }
     }
@@ -236,17 +235,17 @@ impl AttachPoint {
         }
     }
 
-    /// Serves one instance until its incarnation is over.
+    /// Serves one instance until its incarnation ends.
     async fn serve(self, server: Server, events: Events, streams: mpsc::Receiver<Events>) {
         let owner = self.serve_until_over(server, events, streams).await;
         if let Some(owner) = owner {
             registration::declare_down(&self.raft, owner).await;
-            warn!(incarnation = %owner.incarnation, "the SMB server has left");
+            warn!(incarnation = %owner.incarnation, "SMB server detached");
         }
         *self.place() = None;
     }
 
-    /// Serves one instance. Returns its incarnation if that must be declared down.
+    /// Serves one instance. Returns its incarnation if the caller must declare it down.
     async fn serve_until_over(
         &self,
         server: Server,
@@ -258,7 +257,7 @@ impl AttachPoint {
             let _ = events.try_send(event(Event::Fenced(pb::Fenced {})));
             return None;
         };
-        info!(incarnation = %owner.incarnation, "an SMB server has attached");
+        info!(incarnation = %owner.incarnation, "SMB server attached");
         let requests_max = usize::try_from(self.raft.read(|state| state.limits().outstanding_max));
         let requests_max = requests_max.unwrap_or(Semaphore::MAX_PERMITS).min(Semaphore::MAX_PERMITS);
         let attached = Arc::new(Attached {
@@ -269,16 +268,15 @@ impl AttachPoint {
             bytes: Arc::new(Semaphore::new(BYTES_UNDER_WAY_MAX)),
         });
         self.set_attached(Some(attached));
-        // It may have been declared down while its earlier requests were cancelled. `fence` did not find it
-        // then.
+        // The incarnation may have been declared down during registration, before `fence` could find it.
         if !self.raft.read(|state| state.is_up(owner)) {
             ended.cancel();
         }
         let is_over = self.serve_streams(server, owner, &ended, events, &mut streams).await;
-        // From now on the server cannot attach again as this instance.
+        // From now on the server cannot reattach as this instance.
         drop(streams);
         self.set_attached(None);
-        // If the incarnation is not over, the lease continues after a restart of this process.
+        // If the incarnation has not ended, the lease resumes after a restart of this process.
         is_over.then(|| {
             self.lease.end(owner);
             ended.cancel();
@@ -286,8 +284,8 @@ impl AttachPoint {
         })
     }
 
-    /// Registers an instance, and cancels what an earlier run of this process has left waiting for it.
-    /// Meanwhile, its server may replace the stream. `None` if the stream was closed. An inner `None` if the
+    /// Registers an instance, and cancels its requests left waiting by an earlier run of this process. The
+    /// server may replace the stream meanwhile. `None` if the stream was closed; `Some(None)` if the
     /// registration was refused.
     async fn register(
         &self,
@@ -299,7 +297,7 @@ impl AttachPoint {
             let registered =
                 registration::register(&self.raft, self.node, server.instance, server.arbiter).await?;
             if let Err(error) = registered.proposer.cancel_earlier_requests().await {
-                debug!(%error, "the requests before the restart of this process could not be cancelled");
+                debug!(%error, "failed to cancel requests from before the restart");
             }
             Some(registered)
         };
@@ -308,8 +306,8 @@ impl AttachPoint {
             tokio::select! {
                 registered = &mut registering => return Some(registered),
                 Some(next) = streams.recv() => *events = next,
-                // Without a quorum, the registration waits for ever. If it is committed later, the
-                // incarnation asks for no lease, and is declared down.
+                // Without a quorum, registration blocks indefinitely. If it commits later, the incarnation
+                // requests no lease and is declared down.
                 () = events.closed() => return None,
                 () = self.stop.cancelled() => {
                     let _ = events.try_send(Err(self.gone()));
@@ -319,8 +317,7 @@ impl AttachPoint {
         }
     }
 
-    /// Serves one stream after another. Returns true if the incarnation is over, and false if this process is
-    /// shutting down.
+    /// Serves successive streams. Returns true when the incarnation ends, and false on shutdown.
     async fn serve_streams(
         &self,
         server: Server,
@@ -330,7 +327,7 @@ impl AttachPoint {
         streams: &mut mpsc::Receiver<Events>,
     ) -> bool {
         self.lease.begin(owner);
-        // The latest end of the lease that the server can know, also from an earlier run of this process.
+        // Upper bound on the lease expiry that the server knows, including from an earlier run.
         let mut told = LeaseInstant::now() + self.raft.timeouts().now().self_fence_after();
         loop {
             let end = self.send_lease_events(server, owner, &events, ended, streams, &mut told).await;
@@ -352,11 +349,11 @@ impl AttachPoint {
             };
             drop(events);
             told = self.lease.end(owner).map_or(told, |until| until.max(told));
-            info!(incarnation = %owner.incarnation, "the connection to the SMB server has ended; waiting for the end of its lease");
+            info!(incarnation = %owner.incarnation, "lost connection to SMB server; waiting for its service lease to expire");
             // The server may still be running, and may serve until the end of the lease.
             tokio::select! {
                 Some(next) = streams.recv(), if may_attach_again => {
-                    info!(incarnation = %owner.incarnation, "the SMB server has attached again");
+                    info!(incarnation = %owner.incarnation, "SMB server reattached");
                     events = next;
                     self.lease.begin(owner);
                 }
@@ -366,7 +363,7 @@ impl AttachPoint {
         }
     }
 
-    /// Sends each extension of the lease to the SMB server, until the stream ends.
+    /// Sends each lease renewal to the SMB server, until the stream ends.
     async fn send_lease_events(
         &self,
         server: Server,
@@ -398,7 +395,7 @@ impl AttachPoint {
                 }
             }
             tokio::select! {
-                // The lease lives as long as this process.
+                // Cannot fail: the sender lives as long as this process.
                 _ = until.changed() => {}
                 () = events.closed() => return StreamEnd::Broken,
                 Some(next) = streams.recv() => return StreamEnd::Replaced(next),
@@ -423,7 +420,7 @@ fn event(event: Event) -> Result<pb::AttachEvent, Status> {
     Ok(pb::AttachEvent { event: Some(event) })
 }
 
-/// The time left, rounded down so that the lease never gets longer.
+/// The remaining time, rounded down so that the lease is never overstated.
 fn milliseconds_left(until: LeaseInstant) -> u64 {
     Millis::from(until.left()).0
 }

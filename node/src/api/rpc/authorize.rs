@@ -1,4 +1,4 @@
-//! Refuses gRPC calls that a caller may not make, before their messages are read, and logs changing ones.
+//! Authorizes gRPC calls before their messages are read, and writes mutating calls to the audit log.
 
 use std::task::{Context, Poll};
 
@@ -28,7 +28,7 @@ impl<S> Layer<S> for Authorize {
     }
 }
 
-/// The services of a node, as far as a caller may use them.
+/// A node's gRPC services behind the authorization check.
 #[derive(Clone, Debug)]
 pub struct Authorized<S>(S);
 
@@ -64,7 +64,7 @@ where
         let answered = self.0.call(request);
         let answered = async move {
             let answer = answered.await?;
-            // The last part of the answer may be far away: a listing, or a watch.
+            // A streaming response (a listing or a watch) holds the permit until it ends.
             Ok(match place {
                 Some(place) => answer.map(|body| keep(place, body)),
                 None => answer,
@@ -80,15 +80,15 @@ where
             let result = status.as_ref().map_or(changed.unwrap_or("nothing was changed"), Status::message);
             audit::changing(&caller, &method, result);
         };
-        // A task of its own: when the caller leaves, the returned future is dropped, and the change may be
-        // made all the same.
+        // A separate task: if the caller disconnects, the returned future is dropped, but the change may
+        // still commit and must be audited.
         let logged = tasks::spawn("audit", answered.inspect(move |answered| _ = answered.as_ref().map(log)));
         let failed = |error: JoinError| Ok(Status::internal(error.to_string()).into_http());
         logged.map(move |answered| answered.unwrap_or_else(failed)).boxed()
     }
 }
 
-/// Keeps a place until the body has been sent, or is dropped.
+/// Holds a permit until the body is sent or dropped.
 fn keep(place: OwnedSemaphorePermit, body: Body) -> Body {
     Body::new(body.map_frame(move |frame| {
         let _ = &place;

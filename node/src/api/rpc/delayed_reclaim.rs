@@ -1,9 +1,9 @@
 //! Delays a client that reclaims opens through this node while another node still owns them.
 //!
-//! The other node is probably dead, but not declared down yet. If the reclaim were refused now, the client
-//! would give up its handle. If the opens were taken from a node that is only paused, they would have two
-//! owners until its lease ends. So the client waits for the verdict. If there is none within the longest time
-//! that it can take, the other node is alive, and the request is decided without a further delay.
+//! The other node is probably dead, but not yet declared down. Refusing the reclaim would make the client
+//! give up its handle. Granting it could cause split brain, if that node is only paused and its lease still
+//! runs. So the request waits for the verdict. If none comes within the maximum detection time, the other
+//! node is alive, and the request proceeds.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use tracing::debug;
 
 use crate::cluster::raft::RaftNode;
 
-/// Whether a request names a session or an open that this node does not know. The other node may have led the
-/// cluster, and this one may not have heard of its last entries yet.
+/// Whether a request names a session or an open that is unknown here. The dead node may have been the leader,
+/// and this node may not have applied its last entries yet.
 pub(super) fn names_unknown(state: &State, request: &Request) -> bool {
     match request {
         Request::ReplaceSession { previous, .. } => state.opens_of_session(*previous).next().is_none(),
@@ -29,7 +29,7 @@ pub(super) fn names_unknown(state: &State, request: &Request) -> bool {
     }
 }
 
-/// Whether a request would take an open from another node than `node` whose SMB service is up.
+/// Whether a request would take an open from a live SMB service on a node other than `node`.
 pub(super) fn takes_from_another_node(state: &State, node: NodeId, request: &Request) -> bool {
     let is_elsewhere =
         |open: &Open| open.connected_through().is_some_and(|owner| owner.node != node && state.is_up(owner));
@@ -65,5 +65,5 @@ pub(super) async fn until_verdict(
     let began = Instant::now();
     let verdict = raft.until(|state| !takes_from_another_node(state, node, request));
     let came = timeout(verdict_within, verdict).await.is_ok();
-    debug!(request = request.verb(), held = ?began.elapsed(), came, "delayed the reclaim of a client while its previous node may be dead");
+    debug!(request = request.verb(), held = ?began.elapsed(), came, "delayed a reclaim for the verdict on its previous node");
 }

@@ -4,17 +4,17 @@ use proto::pb::ops::v1 as pb;
 
 use super::health::{can_serve, participates};
 
-/// What an operator has to know before the drain of a node.
+/// The result of the checks before a drain.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Checks {
     /// See `DrainNodeResponse.warnings`.
     pub(super) warnings: Vec<String>,
-    /// The nodes that can serve its clients.
+    /// The nodes that can take over the drained node's clients.
     pub(super) targets: Vec<u64>,
 }
 
 impl Checks {
-    /// Judges the nodes as the answering node sees them.
+    /// Evaluates the nodes as the responding node sees them.
     pub(super) fn of(nodes: &[pb::NodeStatus], drained: u64) -> Self {
         let mut warnings = Vec::new();
         let others: Vec<_> =
@@ -22,14 +22,14 @@ impl Checks {
         let majority = nodes.len() / 2 + 1;
         if others.len() < majority {
             warnings.push(format!(
-                "if node {drained} is stopped, no majority is left: only {} of {} nodes work without it; start the others first",
+                "if node {drained} is stopped, no quorum is left: only {} of {} nodes are healthy without it; start the others first",
                 others.len(),
                 nodes.len()
             ));
         }
         let report = nodes.iter().find(|node| node.node_id == drained).and_then(|node| node.report.as_ref());
         match report.map(|report| (report.has_samba, &report.non_durable_opens)) {
-            None => warnings.push(format!("node {drained} does not answer")),
+            None => warnings.push(format!("node {drained} is unreachable")),
             Some((true, None)) => {
                 warnings.push(format!("node {drained} cannot tell which of its handles are not durable"));
             }
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn handles_that_would_be_lost_speak_against_a_drain() {
         for (report, warning) in [
-            (None, "does not answer"),
+            (None, "is unreachable"),
             (Some(None), "cannot tell"),
             (Some(Some(pb::NonDurableOpens { number: 3, some: Vec::new() })), "3 of its handles"),
         ] {
@@ -113,7 +113,7 @@ mod tests {
         let faulty =
             pb::NodeStatus { report: Some(pb::NodeReport { problems, ..Default::default() }), ..node(2) };
         for (others, warnings, targets) in [
-            ([node(2), silent], &["no majority is left: only 1 of 3"][..], vec![2]),
+            ([node(2), silent], &["no quorum is left: only 1 of 3"][..], vec![2]),
             ([drained, voter(3)], &["no other node can serve"], vec![]),
             ([standby, voter(3)], &["no other node has a running SMB service"], vec![2]),
             ([faulty.clone(), voter(3)], &["node 2: smbd runs alone", "no other node can serve"], vec![]),

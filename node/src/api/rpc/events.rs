@@ -1,7 +1,7 @@
-//! The event service: sends events to the SMB server that has to act on them, and to operators.
+//! The event service: streams events to the SMB server that must act on them, and to operators.
 //!
-//! If the events that a caller needs were dropped, it gets the current state instead. The state and the
-//! number of the next event are read together, so that no event is missed in between.
+//! If events that a caller needs were dropped, the caller is resynced from the current state. The state and
+//! the next event number are read atomically, so no event is missed.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use crate::cluster::net::access::Caller;
 use crate::cluster::raft::RaftNode;
 use crate::support::{os, tasks};
 
-/// How many responses may wait for a caller that does not read. Further events wait in the
+/// Capacity of the response queue of one caller. Further events wait in the
 /// [`EventRing`](crate::cluster::events::EventRing).
 const RESPONSES_LEN: usize = 256;
 
@@ -36,7 +36,7 @@ pub struct EventService {
 }
 
 impl EventService {
-    /// To be added to a gRPC server. SMB servers must be attached at `point`.
+    /// The service for a gRPC server. SMB servers must be attached at `point`.
     #[must_use]
     pub fn server(raft: Arc<RaftNode>, point: AttachPoint) -> EventServiceServer<Self> {
         EventServiceServer::new(Self { raft, point }).max_decoding_message_size(REQUEST_LEN_MAX)
@@ -88,7 +88,7 @@ impl EventSender {
         }
     }
 
-    /// Sends events until the caller must call again. Returns the status that ends the stream.
+    /// Sends events until the stream must end. Returns its final status.
     async fn tell(&self, after_sequence: Option<u64>) -> Result<Status, Gone> {
         let next_event = self.raft.read(State::next_event);
         let first = after_sequence.map_or(next_event, |seen| seen.saturating_add(1));
@@ -154,7 +154,7 @@ impl EventSender {
         self.say(now, Told::Synced(pb::Synced { next_sequence })).await
     }
 
-    /// Sends an operator the number of the oldest kept event.
+    /// Sends an operator the number of the oldest retained event.
     async fn resync_operator(&self, next_sequence: u64) -> Result<(), Gone> {
         let now = self.raft.read(State::now);
         self.say(now, Told::Resync(pb::Resync { next_sequence, is_drained: false })).await?;
@@ -162,7 +162,7 @@ impl EventSender {
     }
 
     fn concerns_caller(&self, event: &Event) -> bool {
-        // An SMB server gets the decision of a request as the answer to that request.
+        // An SMB server gets the outcome of a request in the response, not as an event.
         self.server.as_ref().is_none_or(|server| {
             event.to == Some(server.owner) && !matches!(event.kind, EventKind::RequestFinished { .. })
         })
@@ -173,7 +173,7 @@ impl EventSender {
         self.responses.send(Ok(response)).await.map_err(|_| Gone)
     }
 
-    /// Waits until the caller's incarnation is over, or this process is shutting down.
+    /// Waits until the caller's incarnation ends, or this process shuts down.
     async fn is_over(&self) {
         let ended = async {
             match &self.server {

@@ -1,4 +1,4 @@
-//! The history of failovers in the messages for operators.
+//! Converts the failover history to the messages of the operator API.
 
 use proto::pb::events::v1::CloseReason;
 use proto::pb::ops::v1 as pb;

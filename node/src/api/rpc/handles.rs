@@ -1,13 +1,12 @@
-//! The service for an SMB server without a shim, which attaches and makes requests. The listing of
-//! `holdfast handles` is in `ops.rs` and `listing.rs`.
+//! The service through which an SMB server without a shim attaches and sends requests. `holdfast handles` is
+//! served by `ops.rs` and `listing.rs`.
 //!
-//! All requests take the same steps: decode, wait for room, propose, encode. A request that waits for a break
-//! releases its room, because the client that has to acknowledge the break may need it. The cluster limits
-//! how many requests may wait.
+//! Every request takes the same steps: decode, acquire a permit, propose, encode. A request that waits for a
+//! break releases its permit, because the break acknowledgement may need it. The cluster limits the number of
+//! waiting requests.
 //!
-//! Tens of thousands of requests a second take these steps. So each `select!` first tries what is usually
-//! ready. The future of a request has some KiB. It is boxed, because tokio would copy it several times, and
-//! so are its rare steps.
+//! This path handles tens of thousands of requests a second, so each `select!` is biased towards the usual
+//! branch. A request's future has several KiB, so it and its rare steps are boxed to avoid copies.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -30,12 +29,11 @@ use crate::cluster::proposer::{Decided, ProposalResponse, RequestError};
 use crate::cluster::raft::{COMMAND_LEN_MAX, RaftNode};
 use crate::support::tasks;
 
-/// The longest message of an SMB server in bytes: the longest command and its framing. A longer message ends
-/// the stream.
+/// Maximum message size in bytes: the largest command plus framing. A larger message ends the stream.
 const MESSAGE_LEN_MAX: usize = COMMAND_LEN_MAX + 64 * 1024;
 
-/// How many responses may wait for an SMB server that does not read. Further decided requests wait and keep
-/// their room.
+/// Capacity of the response queue of an SMB server. When it is full, decided requests keep their permits,
+/// which applies backpressure.
 const RESPONSES_LEN: usize = 256;
 
 /// The service for SMB servers. Cheap to clone.
@@ -46,13 +44,13 @@ pub struct HandleService {
 }
 
 impl HandleService {
-    /// To be added to a gRPC server. Servers attach at `point`.
+    /// The service for a gRPC server. SMB servers attach at `point`.
     #[must_use]
     pub fn server(raft: Arc<RaftNode>, point: AttachPoint) -> HandleServiceServer<Self> {
         HandleServiceServer::new(Self { raft, point }).max_decoding_message_size(MESSAGE_LEN_MAX)
     }
 
-    /// Encodes the answer, which includes the open if that was reclaimed or replayed.
+    /// Encodes the response. It includes the open after a reclaim or a replay.
     async fn answer(
         &self,
         attached: &Attached,
@@ -60,8 +58,8 @@ impl HandleService {
     ) -> Result<pb::FinalResponse, Status> {
         let mut existed_before = None;
         if let Outcome::Opened(opened) = &outcome {
-            // If the server calls Watch after this answer, the state that it gets must have the open: the
-            // server closes opens that are missing. Usually this node has applied the entry already.
+            // A Watch after this response must see the open, because the server closes opens that are missing
+            // from a resync. Usually the entry is already applied here.
             tokio::select! {
                 biased;
                 () = self.raft.applied_through(log_id.index) => {}
@@ -89,7 +87,7 @@ impl HandleService {
         let under_way = UnderWay::default();
         let mut running = JoinSet::new();
         loop {
-            // Removes finished tasks, so that there are no more tasks than requests in progress.
+            // Reap finished tasks, so that the set stays bounded.
             while running.try_join_next().is_some() {}
             let next = tokio::select! {
                 biased;
@@ -99,7 +97,7 @@ impl HandleService {
             };
             let begun = match next {
                 Ok(Some(request)) => self.begin(request, &under_way, &responses).await,
-                // The server sends no more requests, but still waits for answers.
+                // Half-close: the server sends no more requests, but still waits for responses.
                 Ok(None) => break,
                 Err(status) => Err(status),
             };
@@ -125,7 +123,7 @@ impl HandleService {
         }
     }
 
-    /// Accepts a request when there is room for it. `None` if it was refused and answered.
+    /// Admits a request once it has a permit. `None` if it was invalid and has been refused.
     ///
     /// # Errors
     ///
@@ -149,14 +147,14 @@ impl HandleService {
             }
         };
         let cancels = match &request {
-            // Here this is a request id. The cluster needs the sequence, which is known when the other
-            // request waits.
+            // `sequence` holds a request id here. The cluster needs the real sequence, which is known once
+            // the target request waits.
             SmbRequest::Cancel { sequence: other } => Some(under_way.sequence_of(*other)),
             _ => None,
         };
         let entry = under_way.begin(request_id).ok_or_else(|| {
             Status::invalid_argument(format!(
-                "HandleRequest.request_id: {request_id} is already used by a request that is not answered yet"
+                "HandleRequest.request_id: {request_id} is already used by a request in flight"
             ))
         })?;
         let room = tokio::select! {
@@ -169,7 +167,7 @@ impl HandleService {
         Ok(Some(Begun { request_id, attached, request, cancels, entry, room: Some(room) }))
     }
 
-    /// Handles one request of a stream, and sends its answer.
+    /// Handles one request of a stream, and sends its response.
     async fn attend(self, begun: Begun, responses: Responses) {
         let Begun { request_id, attached, request, cancels, entry, mut room } = begun;
         let decided = match cancels {
@@ -188,15 +186,14 @@ impl HandleService {
             Err(NoAnswer::Refused(reason)) => Ok(response(request_id, Said::Refused(pb::Refused { reason }))),
             Err(NoAnswer::Ever(status)) => Err(status),
         };
-        // The request id is free before the answer is sent. The room is only released when there is space for
-        // the answer.
+        // Free the request id before responding. Release the permit only after the response is queued.
         drop(entry);
         let _ = responses.send(said).await;
         drop(room);
     }
 
-    /// Makes a request and returns the answer. If it has to wait for a break, calls `pending` with its
-    /// sequence and releases its room meanwhile.
+    /// Proposes a request and returns its response. If the request must wait for a break, calls `pending`
+    /// with its sequence, and releases the permit meanwhile.
     async fn decide(
         &self,
         attached: &Attached,
@@ -267,7 +264,7 @@ struct Begun {
     room: Option<Room>,
 }
 
-/// Why a request has no answer.
+/// Why a request has no final response.
 enum NoAnswer {
     /// The request is invalid.
     Refused(String),
@@ -279,16 +276,16 @@ fn response(request_id: u64, said: Said) -> pb::HandleResponse {
     pb::HandleResponse { request_id, result: Some(said) }
 }
 
-/// The unanswered requests of a stream.
+/// The in-flight requests of a stream.
 #[derive(Clone, Debug, Default)]
 struct UnderWay(Arc<Mutex<HashMap<u64, Progress>>>);
 
-/// How far an unanswered request is.
+/// The state of an in-flight request.
 #[derive(Debug)]
 enum Progress {
-    /// It has no first answer yet. These cancels wait for its sequence.
+    /// No response yet. These cancel requests wait for its sequence.
     Asked(Vec<oneshot::Sender<u64>>),
-    /// It waits for a break, with this sequence.
+    /// Waiting for a break, with this sequence.
     Waits(u64),
 }
 
@@ -309,8 +306,8 @@ impl UnderWay {
         Some(Entry { request_id, under_way: self.clone() })
     }
 
-    /// Receives the sequence of a request when it waits for a break. Closed without one if the request is
-    /// answered before, or if there is no such request.
+    /// Yields the sequence of a request once it waits for a break. The channel closes if the request
+    /// completes first, or does not exist.
     fn sequence_of(&self, request_id: u64) -> oneshot::Receiver<u64> {
         let (sender, receiver) = oneshot::channel();
         match self.lock().get_mut(&request_id) {

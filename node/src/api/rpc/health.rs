@@ -1,18 +1,18 @@
-//! What follows from the states of the nodes: whether the opens are protected, and what needs attention.
+//! Cluster health, derived from the node statuses: whether opens are protected, and the warnings.
 
 use std::time::Duration;
 
 use proto::pb::ops::v1 as pb;
 
-/// With less free space for its data directory, a node gets a warning. The log takes about 300 MiB while a
-/// peer is far behind, and the stored copies of a large state 128 MiB.
+/// Warning threshold for free space in the data directory. The log takes about 300 MiB while a peer lags, and
+/// the stored copies of a large state 128 MiB.
 const DISK_FREE_MIN: u64 = 512 * 1024 * 1024;
 
-/// How many entries a node may be behind the newest one. While it gets them, the others cannot commit with
-/// it. The reports of busy nodes differ by less.
+/// Maximum lag in entries for a healthy node. A node that is catching up cannot help to commit. Reports from
+/// busy nodes differ by less.
 const BEHIND_MAX: u64 = 10_000;
 
-/// The conclusion from the states of all nodes.
+/// The health of the cluster.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Health {
     /// See `StatusResponse.is_protected`.
@@ -24,14 +24,13 @@ pub(super) struct Health {
 }
 
 impl Health {
-    /// Judges the nodes as the answering node sees them. Its own report must be among them; others may be
-    /// missing.
+    /// Evaluates the nodes as the responding node sees them. Only that node's report must be present.
     pub(super) fn of(nodes: &[pb::NodeStatus], has_quorum: bool, disk_sync_max: Duration) -> Self {
         let mut warnings = Vec::new();
         if !has_quorum {
             let silent = nodes.iter().filter(|node| !node.is_reachable).count();
             warnings.push(format!(
-                "no leader with a majority of the nodes is heard ({silent} of {} other nodes do not answer): no handle is granted, and the data here may be outdated",
+                "no leader with a quorum is reachable ({silent} of {} other nodes are unreachable): no handle is granted, and the data here may be stale",
                 nodes.len() - 1
             ));
         }
@@ -51,7 +50,7 @@ impl Health {
             |node: &pb::NodeStatus| applied(node).is_some_and(|index| newest - index > BEHIND_MAX);
         for node in nodes.iter().filter(|node| participates(node) && is_behind(node)) {
             warnings.push(format!(
-                "node {} does not have all changes yet: wait before you stop another node",
+                "node {} is still catching up: wait before you stop another node",
                 node.node_id
             ));
         }
@@ -120,7 +119,7 @@ fn warn_of(node: &pb::NodeStatus, disk_sync_max: Duration, warnings: &mut Vec<St
     warnings.extend(problems.map(|problem| format!("node {id}: {problem}")));
     if report.disk_bytes != 0 && report.disk_free_bytes < DISK_FREE_MIN {
         warnings.push(format!(
-            "node {id} has only {} MiB left for its data directory: it ends when the disk is full",
+            "node {id} has only {} MiB left for its data directory: the sidecar exits when the disk is full",
             report.disk_free_bytes >> 20
         ));
     }
@@ -132,7 +131,7 @@ mod tests {
 
     const SYNC_MAX: Duration = Duration::from_millis(100);
 
-    /// A healthy node with a Samba beside it.
+    /// A healthy node with a Samba.
     fn node(node_id: u64) -> pb::NodeStatus {
         let report = pb::NodeReport { has_samba: true, ..pb::NodeReport::default() };
         let report = Some(report);
@@ -183,7 +182,7 @@ mod tests {
         assert!(judge_last(50_000 - BEHIND_MAX).is_protected);
         let health = judge_last(7);
         assert_eq!((health.is_protected, health.failure_tolerance), (false, 0));
-        assert!(health.warnings[0].contains("node 3 does not have all changes"), "{:?}", health.warnings);
+        assert!(health.warnings[0].contains("node 3 is still catching up"), "{:?}", health.warnings);
     }
 
     #[test]
@@ -231,7 +230,7 @@ mod tests {
     fn without_a_majority_nothing_is_protected() {
         let health = Health::of(&[node(1), silent(2), silent(3)], false, SYNC_MAX);
         assert_eq!((health.is_protected, health.failure_tolerance), (false, 0));
-        assert!(health.warnings[0].contains("2 of 2 other nodes do not answer"), "{:?}", health.warnings);
+        assert!(health.warnings[0].contains("2 of 2 other nodes are unreachable"), "{:?}", health.warnings);
         assert!(!Health::of(&[1, 2, 3].map(node), false, SYNC_MAX).is_protected);
     }
 }

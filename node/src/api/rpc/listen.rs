@@ -1,11 +1,11 @@
-//! The sockets of the gRPC services: the port of the node, and unix sockets for callers on this machine.
-//! Peers also open peer streams to the port. The first byte distinguishes them from gRPC.
+//! The gRPC listeners: the node's TCP port, and unix sockets for local callers. Peer streams use the same
+//! port; the first byte distinguishes them from gRPC.
 //!
 //! All sockets have the same services. What a caller may do depends on its role: see
 //! [`access`](crate::cluster::net::access).
 //!
-//! A new connection that sends nothing is closed after some seconds. Later, a connection that does not answer
-//! a ping is closed.
+//! A new connection that sends nothing times out after a few seconds. Later, keepalive pings detect dead
+//! connections.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -39,50 +39,47 @@ use crate::support::error_chain::chain;
 use crate::support::os;
 use crate::support::tasks;
 
-/// The pause after a failed attempt to accept a connection.
+/// Backoff after a failed `accept`.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-/// How long the handshake of a new connection may take, and its first byte after that. A stranger's place is
-/// free again after this time.
+/// Timeout for the TLS handshake, and again for the first byte. It bounds how long an unauthenticated
+/// connection holds a permit.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The length in bytes of the preface of an HTTP/2 connection (RFC 9113, 3.4).
 const PREFACE_LEN: usize = 24;
 
-/// How long the preface may take.
+/// Timeout for receiving the preface.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often an idle connection is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long the answer to a ping may take. Long enough for a machine that is busy or swapping.
+/// Timeout for a ping response. Long enough for a machine that is busy or swapping.
 const PONG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many unread bytes a stream may have before its sender has to wait. The longest messages take a few
-/// round trips.
+/// HTTP/2 flow-control window of a stream, in bytes. The largest messages take a few round trips.
 const STREAM_WINDOW: u32 = 128 * 1024;
 
-/// The same limit for all streams of a connection together. h2 closes a connection that has too many small
-/// unread frames: it adds up by how many bytes each of them is shorter than 256, and allows half of this
-/// window. The smallest message has 5 bytes. So a stream's window full of them adds up to 51 times that
-/// window. With this value, the sender has to wait before the connection would be closed.
+/// HTTP/2 flow-control window of a connection. h2 closes a connection with too many small unread frames: each
+/// frame counts `256 - len` bytes against half of this window. A stream window full of the smallest messages
+/// (5 bytes) counts 51 times its size. With this value, flow control blocks the sender first.
 const CONNECTION_WINDOW: u32 = 128 * STREAM_WINDOW;
 
-/// How many connections of each kind may wait to be served. Further ones wait in their tasks.
+/// Capacity of the queue for each kind of connection. Further connections wait in their tasks.
 const SORTED_MAX: usize = 128;
 
-/// How many connections may wait to be accepted.
+/// The `listen` backlog.
 const BACKLOG: i32 = 128;
 
 /// File mode of a unix socket: the user that runs this process and its group may use it.
 const SOCKET_MODE: u32 = 0o660;
 
-/// How many requests may be in progress on one connection: as many as an SMB server may have in the cluster,
-/// and as many again that wait for breaks.
+/// Maximum concurrent streams per connection: an SMB server's limit of outstanding requests, plus as many
+/// that wait for breaks.
 const STREAMS_MAX: u32 = 8192;
 
-/// The builder of a gRPC server. It refuses what a caller may not do, limits how much senders may send ahead,
-/// and closes dead connections.
+/// A gRPC server builder with authorization, flow control and keepalive.
 #[must_use]
 pub fn server() -> Server<Stack<Authorize, Identity>> {
     Server::builder()
@@ -94,11 +91,10 @@ pub fn server() -> Server<Stack<Authorize, Identity>> {
         .layer(Authorize)
 }
 
-/// How many connections a unix socket may have. Further ones wait. Each takes a file descriptor, of which
-/// this process needs some for its peers.
+/// Connection limit of a unix socket, which leaves file descriptors for peers. Further connections wait.
 const AT_SOCKET_MAX: usize = 256;
 
-/// The connections to a unix socket, for a gRPC server. Its callers have this role. Never ends.
+/// The endless stream of connections to a unix socket, for a gRPC server. All callers get `role`.
 pub fn incoming(
     listener: UnixListener,
     role: Role,
@@ -116,7 +112,7 @@ pub fn incoming(
             let permit = match Arc::clone(&limits).try_acquire_owned() {
                 Ok(permit) => permit,
                 Err(_) => {
-                    warn!(%caller, "a connection to a unix socket waits: it already has {AT_SOCKET_MAX}");
+                    warn!(%caller, "unix socket is at its limit of {AT_SOCKET_MAX} connections; delaying a new one");
                     limits.acquire_owned().await.map_err(io::Error::other)?
                 }
             };
@@ -125,14 +121,14 @@ pub fn incoming(
     })
 }
 
-/// The connections to the port of a node, sorted by purpose.
+/// The connections to the node's port, demultiplexed by protocol.
 #[derive(Debug)]
 pub struct Sorted {
     /// gRPC connections. [`calls`] prepares them for a gRPC server.
     pub calls: mpsc::Receiver<Arrival>,
-    /// Peer streams of peers, for entries and proposals.
+    /// Peer streams for log entries and proposals.
     pub peer_streams: mpsc::Receiver<Arrival>,
-    /// Peer streams of peers, for heartbeats.
+    /// Peer streams for heartbeats.
     pub beats: mpsc::Receiver<Arrival>,
 }
 
@@ -143,8 +139,8 @@ pub fn calls(
     ReceiverStream::new(sorted).map(|(stream, caller)| Ok(Connection::new(stream.resume()?, caller)))
 }
 
-/// Accepts connections to the port of a node until [`Sorted::calls`] is dropped. Uses a separate thread, so
-/// that a peer can always open a new peer stream for its heartbeats, even if this node is busy.
+/// Accepts connections to the node's port until [`Sorted::calls`] is dropped. Runs on its own thread, so that
+/// a peer can open a heartbeat stream even while this node is busy.
 ///
 /// # Errors
 ///
@@ -207,7 +203,7 @@ struct Queues {
     beats: mpsc::Sender<Arrival>,
 }
 
-/// Identifies the caller of a connection, waits for its first byte, and puts it into the right queue.
+/// Authenticates a connection, waits for its first byte, and routes it to its queue.
 async fn sort(
     stream: os::TcpStream,
     permit: Permit,
@@ -217,7 +213,7 @@ async fn sort(
     let (stream, caller) = tokio::select! {
         accepted = within_handshake(transport.accept(stream)) => accepted?,
         () = permit.lost() => {
-            return Err(io::Error::other("too many connections of strangers are open, and this was the oldest"));
+            return Err(io::Error::other("too many unauthenticated connections; closed the oldest"));
         }
     };
     let permit = permit.keep(caller.is_node()).map_err(io::Error::other)?;
@@ -227,7 +223,7 @@ async fn sort(
         byte if byte == PREFACE[0] || byte == HEARTBEATS_PREFACE[0] => {
             if !caller.may_open_peer_streams() {
                 return Err(io::Error::other(format!(
-                    "{caller} has opened a connection that is only for nodes"
+                    "{caller} has opened a peer stream, which is only for nodes"
                 )));
             }
             if byte == PREFACE[0] { queues.peer_streams } else { queues.beats }
@@ -239,7 +235,7 @@ async fn sort(
     Ok(())
 }
 
-/// Whether the other end has closed the connection itself, as a port scan does.
+/// Whether the remote end closed the connection, as a port scan does.
 fn has_left(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
@@ -249,16 +245,16 @@ async fn within_handshake<T>(step: impl Future<Output = io::Result<T>>) -> io::R
     tokio::time::timeout(HANDSHAKE_TIMEOUT, step).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// The connections that a listener accepts. Never ends.
+/// The endless stream of connections from a listener.
 ///
-/// Without file descriptors, tonic itself would retry at once and log nothing.
+/// Backs off on errors. Out of file descriptors, tonic would spin and log nothing.
 fn accepted<L: Listener>(listener: L) -> impl Stream<Item = io::Result<L::Stream>> {
     stream::unfold(listener, |listener| async {
         loop {
             match listener.accept().await {
                 Ok(stream) => return Some((stream, listener)),
                 Err(error) => {
-                    error!(%error, "cannot accept a connection of {}", L::OF_WHOM);
+                    error!(%error, "cannot accept a connection from {}", L::OF_WHOM);
                     tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
                 }
             }
@@ -282,7 +278,7 @@ impl Listener for TcpListener {
 
     async fn accept(&self) -> io::Result<io::Result<TcpStream>> {
         let (stream, _) = Self::accept(self).await?;
-        // Without this option, a small message may wait up to 40 ms.
+        // Nagle's algorithm would delay a small message by up to 40 ms.
         Ok(stream.set_nodelay(true).map(|()| stream))
     }
 }
@@ -297,14 +293,14 @@ impl Listener for UnixListener {
     }
 }
 
-/// A gRPC connection. It ends if the preface takes too long.
+/// A gRPC connection with a timeout for the HTTP/2 preface.
 #[derive(Debug)]
 pub struct Connection<S> {
     stream: S,
     /// `None` when the preface has been received.
     silence: Option<Silence>,
     caller: Caller,
-    /// At a unix socket. A connection to the port has a [`Permit`].
+    /// The permit of a unix socket connection. A TCP stream carries its own [`Permit`].
     _place: Option<OwnedSemaphorePermit>,
 }
 
@@ -375,7 +371,7 @@ impl<S> Connected for Connection<S> {
     }
 }
 
-/// The group that may use the socket for operators, in addition to root.
+/// The group that may use the operator socket, in addition to root.
 const OPERATORS: &str = "holdfast";
 
 /// Why this process cannot listen on a unix socket.
@@ -411,8 +407,8 @@ pub enum SocketError {
     },
 }
 
-/// Listens on the unix socket for operators, which root and the group `holdfast` may use. Creates its
-/// directory if necessary.
+/// Listens on the operator socket, which root and the group `holdfast` may use. Creates its directory if
+/// necessary.
 ///
 /// # Errors
 ///
@@ -428,20 +424,20 @@ pub fn for_operators(path: &Path) -> Result<UnixListener, SocketError> {
     let listener = at_socket("operator_socket", path)?;
     match Group::from_name(OPERATORS) {
         Ok(Some(group)) => {
-            // An ordinary user can only give the socket to a group of its own.
+            // An unprivileged user can only chown to one of its own groups.
             if let Err(error) = std::os::unix::fs::chown(path, None, Some(group.gid.as_raw())) {
-                warn!(%error, path = %path.display(), "the group {OPERATORS} cannot use the socket for operators");
+                warn!(%error, path = %path.display(), "failed to give group {OPERATORS} access to the operator socket");
             }
         }
         Ok(None) | Err(_) => {
-            debug!("there is no group {OPERATORS}, so only root can use the socket for operators")
+            debug!("group {OPERATORS} does not exist; only root can use the operator socket")
         }
     }
     Ok(listener)
 }
 
-/// Listens on a unix socket that the user of this process and its group may use. A socket left by an earlier
-/// run is replaced. `setting` is the setting with the path.
+/// Listens on a unix socket that this process's user and group may use. Replaces a stale socket. `setting`
+/// names the configuration key in errors.
 ///
 /// # Errors
 ///
@@ -454,7 +450,7 @@ pub fn at_socket(setting: &'static str, path: &Path) -> Result<UnixListener, Soc
     remove_stale(setting, path)?;
     let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)
         .map_err(failed("create a socket at"))?;
-    // Set before the socket has a name, so that no other user can connect in between.
+    // Set the mode before `bind`, so that no other user can connect in between.
     let mode = Mode::from_bits_truncate(SOCKET_MODE);
     fchmod(socket.as_fd(), mode).map_err(|error| failed("create a socket at")(error.into()))?;
     let address = socket2::SockAddr::unix(path).map_err(failed("create a socket at"))?;

@@ -1,8 +1,8 @@
-//! Lists opens in parts.
+//! Streams a listing of opens in batches.
 //!
-//! There can be a million opens. So another thread first searches a copy of the state. Then the opens are
-//! read a few hundred at a time, when the caller has read the previous ones. Each open is shown as it is at
-//! that moment. Opens that were closed meanwhile are left out. New opens may be missing.
+//! There can be a million opens, so a blocking thread first collects the matching ids from a copy of the
+//! state. The opens are then read in batches, at the caller's pace. A listing is not a snapshot: it omits
+//! opens that were closed meanwhile, and may miss new ones.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,18 +19,17 @@ use tracing::debug;
 use crate::cluster::raft::RaftNode;
 use crate::support::{os, tasks};
 
-/// How many opens one message has. Most take 400 bytes. Reading them takes a fraction of a millisecond, in
-/// which commands wait.
+/// Opens per message. Most take 400 bytes. Reading a batch blocks the state machine for under a millisecond.
 const OPENS_PER_MESSAGE: usize = 256;
 
-/// A message with this many bytes gets no more opens. gRPC clients accept 4 MiB, and an open with the most
+/// Soft limit on the message size in bytes. gRPC clients accept 4 MiB, and an open with the maximum number of
 /// byte-range locks takes 1 MiB.
 const MESSAGE_LEN_ENOUGH: usize = 1024 * 1024;
 
-/// How many listings can run at the same time. Each takes 8 bytes for each open that it has found.
+/// Maximum number of concurrent listings. Each takes 8 bytes per matching open.
 const LISTINGS_MAX: usize = 16;
 
-/// How many of them can be of viewers, so that an operator can always list the opens.
+/// Maximum number of concurrent listings by viewers. The rest is reserved for operators.
 const LISTINGS_OF_VIEWERS_MAX: usize = 12;
 
 /// How long a caller may take to read a message. After that, its listing ends with an error.
@@ -166,11 +165,11 @@ async fn list(
         }
     }
     if !is_complete {
-        debug!("ending a listing that is not read");
+        debug!("aborting a listing: the caller stopped reading");
         drop((room, ids));
         // Without an error, the listing would look complete.
         let why = format!("the listing is incomplete: it was not read for {read_within:?}");
-        // The caller may have gone.
+        // The caller may have disconnected.
         let _ = messages.send(Err(Status::aborted(why))).await;
     }
 }

@@ -1,7 +1,6 @@
-//! The service for operators: the state of the cluster as this node sees it, and its settings.
+//! The operator API: the cluster's state as this node sees it, and its settings.
 //!
-//! Answers come from this node's copy of the state, which may be behind the leader's. The status has the
-//! newest applied entry.
+//! Reads are served from the local replica and may be stale. The status includes the last applied index.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,11 +33,10 @@ use crate::config::Config;
 use crate::history::opens::Found;
 use crate::steering::public_addresses::config::key;
 
-/// How long the reports of the nodes are given to further callers. To ask all nodes for each call would let a
-/// caller with many calls keep all of them busy.
+/// How long node reports are cached, so that a busy caller cannot load all nodes.
 const REPORTS_LAST: Duration = Duration::from_millis(200);
 
-/// How many events and attempts are returned to explain an open. Any client can add some for any open.
+/// Maximum number of events and reclaim attempts in an explanation. Any client can cause them for any open.
 const EXPLAINED_MAX: usize = 100;
 
 /// The service for operators.
@@ -52,7 +50,7 @@ pub(crate) struct OpsService {
     newest_reports: Arc<Mutex<Option<Reports>>>,
 }
 
-/// The reports of all nodes that have answered.
+/// The reports of all nodes that responded.
 #[derive(Clone, Debug)]
 struct Reports {
     complete_at: Instant,
@@ -60,7 +58,7 @@ struct Reports {
 }
 
 impl OpsService {
-    /// `process_nonce` is a random number of this process.
+    /// `process_nonce` is a random number that identifies this process.
     #[must_use]
     pub(crate) fn new(parts: Arc<Parts>, process_nonce: u64) -> Self {
         let (config, raft) = (Arc::clone(&parts.config), Arc::clone(&parts.raft));
@@ -68,7 +66,7 @@ impl OpsService {
         Self { config, raft, parts, process_nonce, listings, newest_reports: Arc::default() }
     }
 
-    /// To be added to a gRPC server.
+    /// The service for a gRPC server.
     #[must_use]
     pub(crate) fn server(self) -> OpsServer<Self> {
         OpsServer::new(self).max_decoding_message_size(REQUEST_LEN_MAX)
@@ -111,20 +109,20 @@ impl OpsService {
         self.config.cluster.nodes.iter().map(status).collect()
     }
 
-    /// The public addresses of a node, or those that no node has.
+    /// The public addresses that `node` holds, or the unassigned ones for `None`.
     fn addresses_at(&self, state: &State, node: Option<NodeId>) -> Vec<String> {
         let configured = self.config.cluster.public_addresses.iter().map(|address| key(&address.address));
         let there = configured.filter(|address| state.address_owner(address).map(|owner| owner.node) == node);
         there.map(|address| address.to_string()).collect()
     }
 
-    /// The reports of all nodes that answer, not older than [`REPORTS_LAST`].
+    /// The reports of all reachable nodes, cached for [`REPORTS_LAST`].
     async fn reports(&self) -> BTreeMap<NodeId, pb::NodeReport> {
         let mut newest = self.newest_reports.lock().await;
         let recent = newest.as_ref().filter(|newest| newest.complete_at.elapsed() < REPORTS_LAST);
         if let Some(reports) = recent {
             let mut reports = reports.of_nodes.clone();
-            // What this node knows of itself takes no system call.
+            // Refresh the local report, which needs no system call apart from disk space.
             if let Some(own) = reports.get_mut(&NodeId(self.config.node.id)) {
                 let (disk_bytes, disk_free_bytes) = (own.disk_bytes, own.disk_free_bytes);
                 *own = pb::NodeReport { disk_bytes, disk_free_bytes, ..self.parts.without_disk() };
@@ -136,14 +134,13 @@ impl OpsService {
         of_nodes
     }
 
-    /// Asks all nodes about themselves. Only the report of `with_non_durable_opens` has the opens that are
-    /// not durable.
+    /// Requests a report from every node. Only node `with_non_durable_opens` lists its non-durable opens.
     async fn new_reports(&self, with_non_durable_opens: Option<NodeId>) -> BTreeMap<NodeId, pb::NodeReport> {
         let here = NodeId(self.config.node.id);
         let own_opens = with_non_durable_opens == Some(here);
         let own = timeout(report_within(own_opens), self.parts.report(own_opens));
         let (own, mut reports) = tokio::join!(own, self.raft.peer_client().reports(with_non_durable_opens));
-        // A disk that hangs is no reason to say nothing of this node.
+        // If the local disk hangs, report everything but its space.
         reports.insert(here, own.unwrap_or_else(|_| self.parts.without_disk()));
         reports
     }
@@ -160,7 +157,7 @@ impl OpsService {
             )
         });
         let earlier = settings.earlier.map(|_| {
-            "the times were changed: for some seconds the earlier ones also apply, until every promise made with them has expired"
+            "the timeouts were changed: the earlier ones also apply for a few seconds, until all leases based on them have expired"
                 .to_owned()
         });
         let drained = state.nodes().filter(|(_, node)| node.drained_at.is_some()).map(|(id, _)| {
@@ -169,7 +166,7 @@ impl OpsService {
         difference.into_iter().chain(earlier).chain(drained).collect()
     }
 
-    /// Which nodes the cluster waits for while it is upgraded. `None` if no upgrade is in progress.
+    /// A note on the nodes that still need the upgrade. `None` if no upgrade is in progress.
     fn upgrade_in_progress(&self, reports: &BTreeMap<NodeId, pb::NodeReport>) -> Option<String> {
         let nodes = self.raft.nodes_to_upgrade().into_iter().map(|node| match reports.get(&node) {
             Some(report) => format!("node {node} still has version {}", report.version),
@@ -178,13 +175,13 @@ impl OpsService {
         let nodes: Vec<_> = nodes.collect();
         (!nodes.is_empty()).then(|| {
             format!(
-                "an upgrade is in progress: {}; what is new takes effect when every node has the new version",
+                "an upgrade is in progress: {}; new features take effect when every node has the new version",
                 nodes.join(", ")
             )
         })
     }
 
-    /// Proposes to drain a node or to end that, and waits until this node has applied it.
+    /// Proposes a drain or an undrain, and waits until this node has applied it.
     async fn propose_drain(&self, command: Command) -> Result<(), Status> {
         if self.raft.timeouts().version() < ClusterVersion::DRAINS_NODES {
             return Err(Status::failed_precondition(
@@ -200,7 +197,7 @@ impl OpsService {
                 Err(Status::not_found(rejection.to_string()))
             }
             Outcome::Rejected(Rejection::NodeDrained(other)) => Err(Status::failed_precondition(format!(
-                "no other node may have clients, so those of this one could go nowhere: `holdfast nodes undrain {other}` first"
+                "no other node can take the clients of this one: `holdfast nodes undrain {other}` first"
             ))),
             other => Err(Status::internal(other.to_string())),
         }
@@ -211,7 +208,7 @@ impl OpsService {
     }
 }
 
-/// The newest of some entries, in order.
+/// The last [`EXPLAINED_MAX`] entries, in order.
 fn newest<T>(mut entries: Vec<T>) -> impl Iterator<Item = T> {
     let surplus = entries.len().saturating_sub(EXPLAINED_MAX);
     entries.drain(..surplus);
@@ -253,7 +250,7 @@ impl Ops for OpsService {
             version: env!("HOLDFAST_VERSION").to_owned(),
             role: raft.role.to_owned(),
             term: raft.term,
-            // A leader without a majority is not reported.
+            // A leader without a quorum is not reported.
             leader: raft.leader.filter(|_| has_quorum).map(|node| node.0),
             last_log_index: raft.last_log_index,
             applied_index: state.applied().map(|log_id| log_id.index),
@@ -270,7 +267,7 @@ impl Ops for OpsService {
                     opens: state.opens_in_share(share) as u64,
                 })
                 .collect(),
-            // Set below: all that needs no look at the state is done without its lock.
+            // Set below, outside the state's lock.
             warnings: Vec::new(),
             is_protected: false,
             failure_tolerance: 0,
@@ -320,7 +317,7 @@ impl Ops for OpsService {
             let change = ChangeSettings { after: Some(before.changed_at), change: values.into() };
             let proposed = self.raft.propose(Command::ChangeSettings(Box::new(change))).await;
             let (log_id, outcome) = proposed.map_err(|error| Status::unavailable(error.to_string()))?;
-            // Waits, so that the next read of the settings has this change, or the one that came before it.
+            // Read-your-writes: the next read sees this change, or the conflicting one that won.
             self.raft.applied_through(log_id.index).await;
             match outcome {
                 Outcome::SettingsChanged => {
@@ -358,8 +355,7 @@ impl Ops for OpsService {
     ) -> Result<Response<pb::DrainNodeResponse>, Status> {
         let pb::DrainNodeRequest { node_id, dry_run, force, opens_are_checked } = request.into_inner();
         let id = NodeId(node_id);
-        // On a busy node it takes seconds to find the opens that are not durable. Nobody who forces a drain
-        // waits for that.
+        // Finding the non-durable opens takes seconds on a busy node, so a forced drain skips it.
         let looks_for_opens = !force && !opens_are_checked;
         let mut reports =
             if looks_for_opens { self.new_reports(Some(id)).await } else { self.reports().await };
@@ -445,7 +441,7 @@ impl Ops for OpsService {
         let open = DurableFileId(request.into_inner().durable_file_id);
         let proposed = self.raft.propose(Command::CloseOpen { open }).await;
         let (log_id, outcome) = proposed.map_err(|error| Status::unavailable(error.to_string()))?;
-        // Waits, so that a list of the opens does not contain it any more.
+        // Read-your-writes: the next listing must not contain the open.
         self.raft.applied_through(log_id.index).await;
         match outcome {
             Outcome::Closed => {
@@ -486,8 +482,8 @@ impl Ops for OpsService {
     }
 }
 
-/// How many opens have clients that are connected through a node. Includes opens of its dead incarnations
-/// that are not orphans yet.
+/// The number of opens connected through a node, including those of its dead incarnations that are not
+/// orphans yet.
 fn connected_through(state: &State, id: NodeId, node: &Node) -> usize {
     let incarnations = node.dead_incarnations.keys().chain([&node.incarnation]).collect::<BTreeSet<_>>();
     let held = incarnations.into_iter().map(|incarnation| Owner { node: id, incarnation: *incarnation });

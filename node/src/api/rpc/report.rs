@@ -1,4 +1,4 @@
-//! What this node says about itself: to its own operators, and to the other nodes for theirs.
+//! This node's status report, for local operators and for peers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,18 +17,18 @@ use crate::cluster::net::transport::Transport;
 use crate::steering::public_addresses;
 use crate::support::{os, tasks};
 
-/// An upgrade of the cluster that takes longer is reported, because it was probably forgotten.
+/// An upgrade that takes longer causes a warning, because it was probably left unfinished.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How many opens are named that are not durable. An operator reads them.
+/// Maximum number of non-durable opens that a report lists by name.
 const NON_DURABLE_OPENS_MAX: usize = 100;
 
-/// Opens that are not durable are searched by one task at a time, which goes on when nobody waits for it any
-/// more. So storage that hangs takes one thread, and not one for each question.
+/// Allows one search for non-durable opens at a time. A search outlives its caller, so without this limit
+/// hung storage would block one thread per request.
 static ONE_SEARCH_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
 impl Parts {
-    /// The report without the space on the disk, which takes no system call.
+    /// The report without disk space. Makes no system call.
     pub(super) fn without_disk(&self) -> NodeReport {
         NodeReport {
             version: env!("HOLDFAST_VERSION").to_owned(),
@@ -71,7 +71,7 @@ impl Parts {
         warnings
     }
 
-    /// The whole report. It only has the opens that are not durable if they are asked for.
+    /// The full report. Lists non-durable opens only on request.
     pub(crate) async fn report(&self, with_non_durable_opens: bool) -> NodeReport {
         let non_durable_opens = match self.smb_service.get().filter(|_| with_non_durable_opens) {
             Some(service) => {
@@ -85,7 +85,7 @@ impl Parts {
             None => None,
         };
         let data_dir = self.config.node.data_dir.clone();
-        // On another thread, because a disk that hangs would block all tasks.
+        // On a blocking thread, because a hung disk would stall the runtime.
         let space = os::run_blocking(move || disk_space(&data_dir)).await;
         let (disk_bytes, disk_free_bytes) = space.unwrap_or_default();
         NodeReport { disk_bytes, disk_free_bytes, non_durable_opens, ..self.without_disk() }
@@ -101,7 +101,7 @@ fn opens_to_pb(opens: &[NonDurableOpen]) -> NonDurableOpens {
     NonDurableOpens { number: opens.len() as u64, some }
 }
 
-/// The size and the free space of the file system with a directory, in bytes.
+/// The size and the free space in bytes of the file system that contains `directory`.
 #[expect(clippy::useless_conversion, reason = "the types differ between platforms")]
 fn disk_space(directory: &Path) -> Option<(u64, u64)> {
     let statistics = statvfs(directory).ok()?;
@@ -109,7 +109,7 @@ fn disk_space(directory: &Path) -> Option<(u64, u64)> {
     Some((bytes(statistics.blocks()), bytes(statistics.blocks_available())))
 }
 
-/// The buckets of a histogram in seconds. `prometheus-client` shows them only as text, and cumulative.
+/// The buckets of a histogram of seconds, parsed from its text: `prometheus-client` has no accessor.
 fn durations(histogram: &Histogram) -> Durations {
     let (mut registry, mut below) = (Registry::default(), 0_u64);
     registry.register("durations", "", histogram.clone());

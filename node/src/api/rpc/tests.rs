@@ -1,4 +1,4 @@
-//! A minimal SMB server uses the gRPC services over a unix socket. The cluster has only this node.
+//! Tests of the gRPC services: a minimal SMB server talks to a single-node cluster over a unix socket.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ use crate::cluster::net::transport::Transport;
 use crate::cluster::raft::{LogLimits, RaftNode, RaftNodeConfig};
 use crate::cluster::service_lease::ServiceLease;
 
-/// After this time a test hangs. Longer than any step takes on a busy machine.
+/// Timeout for each step. Long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The node is elected at once, and is never declared down on a busy machine.
@@ -108,8 +108,8 @@ impl Sidecar {
         endpoint.connect().await.expect("it listens")
     }
 
-    /// Attaches the server with this incarnation as after a restart of the sidecar, which has not extended
-    /// the server's lease yet. Returns when the server is registered.
+    /// Reattaches the server with this incarnation, as after a sidecar restart, before any lease renewal.
+    /// Returns once the server is registered.
     async fn attach_again(&self, incarnation: u64) -> (AttachPoint, AttachStream) {
         let (raft, stop) = (Arc::clone(&self.raft), self.point.stop().clone());
         let restarted = AttachPoint::new(raft, Arc::new(ServiceLease::new()), NODE, true, stop);
@@ -309,7 +309,7 @@ async fn a_request_is_cancelled_by_its_request_id() {
     let mut server = sidecar.attach().await;
     server.create(&create(1, lease(7, RWH))).await;
     let mut requests = server.handle().await;
-    // Sent directly after each other, so that the second arrives before it is known whether the first waits.
+    // Sent back to back, so that the cancel arrives before the CREATE is known to wait.
     requests.ask(1, Wanted::Create(Box::new((&create(2, Oplock::None)).into()))).await;
     requests.ask(2, Wanted::Cancel(1)).await;
     assert_eq!(requests.hear_pending().await, 1);
@@ -345,7 +345,7 @@ async fn a_stream_is_only_read_while_there_is_room_for_requests() {
     }
     let requests = server.handle().await;
     let Requests { incarnation, sender, mut responses } = requests;
-    // More than the buffers of the connection hold, first by number and then by size.
+    // Overfill the connection's buffers, first by count and then by size.
     let image = vec![0; 64 * 1024];
     let (small, asked) = (6_000, 6_032);
     let asking = tokio::spawn(async move {
@@ -475,7 +475,7 @@ async fn a_late_watch_gets_the_current_state() {
     answers.sort_unstable();
     assert_eq!(answers, [1, 2]);
 
-    // An operator only gets the number of the first event. An SMB server must not see those of others.
+    // An operator gets only the first event number. An SMB server must not see other servers' events.
     let request = events::WatchRequest { after_sequence: Some(0), incarnation: None };
     let refused = server.watcher.watch(request).await.expect_err("no incarnation");
     assert_eq!(refused.code(), Code::PermissionDenied);
@@ -493,7 +493,7 @@ async fn a_server_attaches_again_and_keeps_its_incarnation() {
     let held = opened(&server.create(&create(1, lease(7, RWH))).await);
     let SmbServer { incarnation, ref mut client, .. } = server;
 
-    // The old stream is still open, as if only the server has noticed its end.
+    // The old stream is still open, as if only the server had noticed the disconnect.
     let (again, stream) = attach(client, 1).await.expect("it is the same");
     assert_eq!(again, incarnation);
     while let Ok(Some(event)) = within(server.stream.message()).await {

@@ -1,4 +1,4 @@
-//! `[samba.dfs]`: the links of a DFS namespace on this node, and the nodes to which they lead.
+//! `[samba.dfs]`: the links of a DFS namespace on this node, and their target nodes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,29 +15,28 @@ use crate::support::config::is_host;
 pub struct DfsConfig {
     /// A share of this node with `msdfs root = yes`. The links are in its directory. It is not protected.
     pub share: String,
-    /// The nodes to which links lead.
+    /// The target nodes.
     pub servers: Vec<DfsServer>,
     /// The links.
     pub links: Vec<DfsLink>,
-    /// Whether a link leads to another node when its first one is down. Otherwise it has only one target.
+    /// Whether a link fails over to another node when its first target is down. Otherwise it has one target.
     #[serde(default = "yes")]
     pub failover: bool,
-    /// Whether a link leads back to a preferred node when no client uses the share.
+    /// Whether a link fails back to a preferred node when no client uses the share.
     #[serde(default = "yes")]
     pub failback: bool,
     /// The sites of servers and clients. Without any, all servers are equally near.
     #[serde(default)]
     pub sites: Vec<Site>,
-    /// What it costs to reach one site from another.
+    /// The costs between sites.
     #[serde(default)]
     pub site_links: Vec<SiteLink>,
-    /// Whether links lead only to servers in the site of this node, and to those that are first or last among
-    /// all.
+    /// Whether targets are limited to servers in this node's site, and those with priority `first` or `last`.
     #[serde(default)]
     pub exclude_other_sites: bool,
 }
 
-/// A node to which links lead.
+/// A target node.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct DfsServer {
@@ -48,12 +47,12 @@ pub struct DfsServer {
     /// Its site. Empty if there are no sites.
     #[serde(default)]
     pub site: String,
-    /// Its place among the others, whatever it costs to reach it.
+    /// Its priority, which overrides the site cost.
     #[serde(default)]
     pub priority: Priority,
 }
 
-/// The place of a server among the targets of each link.
+/// The priority of a server among the targets of each link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Priority {
@@ -72,14 +71,14 @@ pub enum Priority {
 pub struct DfsLink {
     /// Its path below the directory of the namespace.
     pub name: String,
-    /// The share to which it leads. By default the last part of the name.
+    /// The target share. Defaults to the last component of the name.
     pub share: Option<String>,
     /// The nodes that have this share. By default all servers.
     #[serde(default)]
     pub nodes: Vec<u64>,
 }
 
-/// A part of the network in which all machines are near to each other.
+/// A well-connected part of the network, as in Active Directory.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Site {
@@ -105,20 +104,20 @@ fn yes() -> bool {
     true
 }
 
-/// That of Active Directory.
+/// The default of Active Directory.
 fn default_cost() -> u32 {
     100
 }
 
 impl DfsServer {
-    /// A share of this server, as links name it.
+    /// A share of this server as a link target: `host\share`.
     pub(crate) fn target(&self, share: &str) -> String {
         format!(r"{}\{share}", self.host)
     }
 }
 
 impl DfsLink {
-    /// The share to which it leads.
+    /// The target share.
     pub(crate) fn share(&self) -> &str {
         let last = self.name.rsplit('/').next().unwrap_or_default();
         self.share.as_deref().unwrap_or(last)
@@ -136,14 +135,14 @@ impl DfsConfig {
         self.servers.iter().find(|server| server.node == node).map_or("", |server| &server.site)
     }
 
-    /// The site of a client: the one with the smallest network that contains its address.
+    /// The site of a client, by longest prefix match.
     pub(crate) fn site_of_client(&self, address: IpAddr) -> Option<(&str, IpNet)> {
         let networks =
             self.sites.iter().flat_map(|site| site.subnets.iter().map(move |subnet| (&*site.name, *subnet)));
         networks.filter(|(_, subnet)| subnet.contains(&address)).max_by_key(|(_, subnet)| subnet.prefix_len())
     }
 
-    /// The servers to which a link may lead on a node in this site.
+    /// The possible targets of a link on a node in `site`.
     pub(crate) fn servers_of<'a>(
         &'a self,
         link: &'a DfsLink,

@@ -1,7 +1,6 @@
-//! The links of the namespace on the disk: symbolic links such as `msdfs:files1\data,files2\data`.
+//! The DFS links on disk: symbolic links such as `msdfs:files1\data,files2\data`.
 //!
-//! `smbd` reads a link each time that a client asks for a referral. So a link is replaced as a whole, and is
-//! there at any moment. What is not such a link is never touched.
+//! `smbd` reads a link for each referral, so a link is replaced atomically. Other files are never touched.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -16,7 +15,7 @@ const PREFIX: &str = "msdfs:";
 /// Why a link cannot be read or written.
 #[derive(Debug, Error)]
 pub(crate) enum LinkError {
-    /// Something else has its name.
+    /// The path exists and is not a DFS link.
     #[error("{0} is not a DFS link, so Holdfast does not touch it: remove it, or give the link another name")]
     Occupied(PathBuf),
     /// An error of the operating system.
@@ -29,12 +28,12 @@ pub(crate) enum LinkError {
     },
 }
 
-/// The targets of a link, separated by commas. `None` if there is nothing with this name.
+/// The comma-separated targets of a link. `None` if the path does not exist.
 pub(crate) fn read(path: &Path) -> Result<Option<String>, LinkError> {
     let text = match fs::read_link(path) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        // The name of a file or directory.
+        // The path is not a symbolic link.
         Err(error) if error.kind() == ErrorKind::InvalidInput => {
             return Err(LinkError::Occupied(path.into()));
         }
@@ -44,7 +43,7 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>, LinkError> {
     targets.map(|targets| Some(targets.to_owned())).ok_or_else(|| LinkError::Occupied(path.into()))
 }
 
-/// Makes or replaces a link.
+/// Creates or atomically replaces a link.
 pub(crate) fn write(path: &Path, targets: &str) -> Result<(), LinkError> {
     let text = format!("{PREFIX}{targets}");
     let failed = |source| LinkError::Io { path: path.into(), source };
@@ -53,7 +52,7 @@ pub(crate) fn write(path: &Path, targets: &str) -> Result<(), LinkError> {
     }
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let new = path.with_file_name(format!(".{name}.holdfast"));
-    // Left there when this process was killed.
+    // Left over from a crash.
     if read(&new)?.is_some() {
         fs::remove_file(&new).map_err(failed)?;
     }

@@ -1,12 +1,11 @@
 //! The order of a link's targets, in which clients try them.
 //!
-//! The node that serves the share comes first, because only this node admits clients. Then come the other
-//! nodes that are up, as Windows orders the targets of a namespace (MS-DFSC 3.2.1.2): by the cost of reaching
-//! their sites, and those of equal cost in random order. The random order never changes, and is the same on
-//! all nodes, because a changed link sends clients to another node.
+//! The serving node comes first, because only it admits clients. The other live nodes follow in the order
+//! that Windows uses (MS-DFSC 3.2.1.2): by site cost, and randomly at equal cost. The random order is stable
+//! and the same on all nodes, because a changed link sends clients to another node.
 //!
-//! Nodes that are down come last. Clients keep a referral for ten minutes. If the dead node is back by then,
-//! and the other one dies, the referral still names a node that works.
+//! Nodes that are down come last, but stay listed. Clients cache a referral for ten minutes, and within that
+//! time the dead node may return and the other one fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,18 +23,18 @@ pub(crate) struct Services {
     pub(crate) serving: BTreeMap<ShareName, u64>,
 }
 
-/// Why a target comes before others. In order.
+/// The rank of a target, best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
     /// Its node serves the share.
     Serving,
-    /// The link already leads there first, and keeps its first target.
+    /// It is the link's current first target, and the link keeps its first target.
     Kept,
     /// First among all targets, by its configuration.
     First,
     /// By the cost of reaching its site.
     Cost(u64),
-    /// No site link leads to its site.
+    /// Its site is not reachable by site links.
     NotLinked,
     /// Last among all targets, by its configuration.
     Last,
@@ -48,14 +47,14 @@ pub(crate) struct Target<'a> {
     pub(crate) server: &'a DfsServer,
     /// The name of the share there.
     pub(crate) share: &'a str,
-    /// Its place among the targets that are up, or among those that are down.
+    /// Its rank among the live targets, or among those that are down.
     pub(crate) rank: Rank,
     /// Whether its node may get new clients.
     pub(crate) is_up: bool,
 }
 
 impl Target<'_> {
-    /// Why it has its place, in words.
+    /// Explains the target's position.
     pub(crate) fn reason(&self) -> String {
         let DfsServer { node, site, .. } = self.server;
         match self.rank {
@@ -78,7 +77,7 @@ impl fmt::Display for Target<'_> {
     }
 }
 
-/// The targets of a link on a node in `site`, in order. `first` is the target to which the link leads now.
+/// The ordered targets of a link on a node in `site`. `first` is the link's current first target.
 pub(crate) fn targets<'a>(
     dfs: &'a DfsConfig,
     link: &'a DfsLink,
@@ -100,7 +99,7 @@ pub(crate) fn targets<'a>(
         if serving == Some(&server.node) {
             target.rank = Rank::Serving;
         } else if kept == Some(&*target.to_string())
-            // Without failover, clients wait for the node that they had.
+            // Without failover, clients wait for their previous node.
             && (target.is_up || !dfs.failover)
         {
             target.rank = Rank::Kept;
@@ -118,7 +117,7 @@ pub(crate) fn targets<'a>(
     targets
 }
 
-/// The servers that are nearest to the clients in a site, of those that are up.
+/// The live servers with the lowest cost from a site.
 pub(crate) fn nearest<'a>(dfs: &'a DfsConfig, site: &'a str, services: &Services) -> Vec<&'a DfsServer> {
     let costs = costs_from(site, &dfs.site_links);
     let cost = |server: &&DfsServer| costs.get(&*server.site);
@@ -127,14 +126,13 @@ pub(crate) fn nearest<'a>(dfs: &'a DfsConfig, site: &'a str, services: &Services
     up().filter(|server| lowest.is_some() && cost(server) == lowest).collect()
 }
 
-/// The place of a server among those that are equally good. Each link has a different order, so idle shares
-/// are spread over the servers.
+/// The tie-breaker between equally ranked servers. It differs per link, which spreads idle shares over the
+/// servers.
 fn random_place(link: &DfsLink, server: &DfsServer) -> u32 {
     crc32fast::hash(format!("{}\n{}", link.name, server.host).as_bytes())
 }
 
-/// The cost of reaching each site from one of them: the sum of the site links on the cheapest route, as in
-/// Active Directory.
+/// The cost from `site` to each site: the shortest path over site links, as in Active Directory.
 pub(crate) fn costs_from<'a>(site: &'a str, links: &'a [SiteLink]) -> BTreeMap<&'a str, u64> {
     let mut costs = BTreeMap::from([(site, 0)]);
     loop {
@@ -318,7 +316,7 @@ mod tests {
                 prop_assert_eq!(order[0].server.node, *serving);
             }
 
-            // The link that is written now is not changed again.
+            // Idempotent: recomputing from the written link changes nothing.
             let of = |order: &[Target<'_>]| order.iter().map(ToString::to_string).collect::<Vec<_>>();
             let written = of(&order);
             let again = of(&targets(&dfs, &link, "a", &services, written.first().map(String::as_str)));
@@ -337,7 +335,7 @@ mod tests {
             for from in sites {
                 for to in sites {
                     prop_assert_eq!(cost(from, to), cost(to, from));
-                    // All ways through other sites, each of them at most once.
+                    // All simple paths through other sites.
                     let direct = |one: &str, other: &str| {
                         let has = |link: &&SiteLink| link.sites.contains(one) && link.sites.contains(other);
                         dfs.site_links.iter().filter(has).map(|link| u64::from(link.cost)).min()

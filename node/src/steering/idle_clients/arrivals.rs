@@ -1,4 +1,4 @@
-//! Which addresses have moved to this machine, and which connections were lost with that.
+//! Addresses that have moved to this machine, and their lost connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -7,12 +7,11 @@ use std::time::{Duration, Instant};
 use super::Network;
 use super::connection::Connection;
 
-/// How long the clients of an address are told after it has arrived, once in each look. The first packets may
-/// be lost while other machines learn where the address is now, and the newest list of the other node may
-/// come later than the address.
+/// How long clients are tickled, once per poll, after their address arrives. The first packets may be lost
+/// until ARP caches are updated, and the peer's last list may arrive after the address.
 const TOLD_FOR: Duration = Duration::from_secs(10);
 
-/// The addresses of other nodes' SMB servers at which an SMB server of this machine listens now.
+/// The addresses of peers' SMB servers on which a local SMB server now listens.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals(BTreeMap<SocketAddr, Arrival>);
 
@@ -23,8 +22,7 @@ struct Arrival {
 }
 
 impl Arrivals {
-    /// The connections whose clients have to be told now, and how many of them were not told before. `listed`
-    /// are those of other nodes.
+    /// The connections to tickle now, and how many of them are new. `listed` are the peers' connections.
     pub(super) fn lost<'a>(
         &mut self,
         now: Instant,
@@ -44,7 +42,7 @@ impl Arrivals {
         if self.0.values().all(|arrival| now - arrival.since >= TOLD_FOR) {
             return Default::default();
         }
-        // Another sidecar on this machine may have listed connections that live.
+        // Another sidecar on this machine may have listed live connections.
         let known: BTreeSet<_> = network.sockets.iter().map(Connection::from).collect();
         let (mut lost, mut new) = (BTreeSet::new(), 0);
         for connection in listed.filter(|connection| !known.contains(connection)) {

@@ -1,4 +1,4 @@
-//! The connection of a client, and how it is sent to another node.
+//! A client connection and its wire format.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -8,8 +8,8 @@ use proto::pb::raft::v1::ConnectedClients;
 
 use crate::support::tcp_table::TcpSocket;
 
-/// How many connections a node may list. A sidecar has room for half as many `smbd` processes as it may have
-/// open files, which are 65,536 (`LimitNOFILE` in its unit).
+/// Maximum number of connections in a list. Each `smbd` process takes two of the sidecar's 65,536 file
+/// descriptors (`LimitNOFILE` in its unit).
 pub(super) const LISTED_MAX: usize = 32 * 1024;
 
 /// The TCP connection of a client to an SMB server.
@@ -31,13 +31,13 @@ impl Connection {
 }
 
 impl From<&TcpSocket> for Connection {
-    /// The socket is that of the server.
+    /// `socket` is the server's end.
     fn from(socket: &TcpSocket) -> Self {
         Self { server: socket.local, client: socket.remote }
     }
 }
 
-/// The message for other nodes. Connections beyond [`LISTED_MAX`] are left out.
+/// Encodes a list for peers. Connections beyond [`LISTED_MAX`] are dropped.
 pub(super) fn encode(connections: &BTreeSet<Connection>) -> Vec<ConnectedClients> {
     let mut groups: Vec<ConnectedClients> = Vec::new();
     for Connection { server, client } in connections.iter().take(LISTED_MAX) {
@@ -56,7 +56,7 @@ pub(super) fn decode(groups: &[ConnectedClients]) -> Result<Vec<Connection>, Wir
     let mut connections = Vec::new();
     for ConnectedClients { server, clients } in groups {
         let address_len = server.len();
-        let server = address(server).ok_or_else(|| invalid("server", "is no address"))?;
+        let server = address(server).ok_or_else(|| invalid("server", "is not an address"))?;
         if !clients.len().is_multiple_of(address_len) {
             return Err(invalid("clients", "are not as long as the address of the server"));
         }

@@ -1,4 +1,4 @@
-//! Which clients this node tells the others about.
+//! The client connections that this node lists to its peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,20 +14,19 @@ use crate::support::tcp_table::TcpSocket;
 #[derive(Debug, Default)]
 pub(super) struct OwnClients {
     connections: BTreeSet<Connection>,
-    /// Connections that have ended after their address had left this machine, and when that was noticed.
-    /// Their clients know nothing of the end, because no packet from that address has reached them.
+    /// Connections that ended after their address left this machine, and when that was noticed. Their clients
+    /// saw no FIN or RST, so they still need a tickle ACK.
     left: BTreeMap<Connection, Instant>,
     list: Arc<Vec<ConnectedClients>>,
 }
 
 impl OwnClients {
-    /// The list for the other nodes. The same pointer as before if nothing has changed.
+    /// The list for peers. The pointer is unchanged while the list is.
     pub(super) fn list(&self) -> &Arc<Vec<ConnectedClients>> {
         &self.list
     }
 
-    /// Takes over the present state of this machine. `is_own` recognises the listening sockets of the SMB
-    /// server.
+    /// Updates the list from the local sockets. `is_own` selects the SMB server's listening sockets.
     pub(super) fn update(&mut self, now: Instant, network: &Network, is_own: impl Fn(&TcpSocket) -> bool) {
         let accepted = network.sockets.accepted_by(is_own).map(Connection::from);
         let mut connections: BTreeSet<_> = accepted.filter(Connection::can_move).collect();

@@ -1,8 +1,8 @@
-//! The tickle ACK: a TCP ACK that does not fit its connection, sent in the name of a server that has lost it.
+//! The tickle ACK: a TCP ACK with a wrong sequence number, sent from the address of the dead server.
 //!
-//! The client's machine answers a wrong sequence number with an ACK of its own (RFC 9293, 3.10.7.4). The
-//! kernel of this machine does not know the connection, and answers that with a reset. So only a machine to
-//! which the client's packets go can end the connection, and a living one is not harmed. CTDB does the same.
+//! The client responds with an ACK of its own (RFC 9293, 3.10.7.4). The local kernel does not know the
+//! connection, and responds with a RST. So only the machine that now has the address can reset the
+//! connection, and a live connection is unharmed. CTDB does the same.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,24 +14,23 @@ use tracing::debug;
 
 use super::connection::Connection;
 
-/// How many packets are sent through one socket. A packet for a machine in the same network stays in the
-/// buffer of its socket until that machine is found. One that was switched off is never found, and must not
-/// keep packets for others from being sent. The smallest usual buffer has room for about 270.
+/// Packets per socket. A packet occupies the send buffer until ARP resolves its destination, so clients that
+/// are switched off could block packets to others. The smallest usual buffer holds about 270.
 const PACKETS_OF_SOCKET: usize = 128;
 
-/// The usual number of routers that a packet may pass.
+/// The usual IP TTL (hop limit).
 const HOPS: u8 = 64;
 
-/// Sends a tickle ACK for each of these connections. Packets may be lost, so this has to be repeated.
+/// Sends a tickle ACK for each connection. Packets may be lost, so the caller retries.
 ///
 /// # Errors
 ///
-/// If this process may not send such packets, even if there are no connections.
+/// If this process cannot open raw sockets, even if there are no connections.
 pub(super) fn send(connections: &BTreeSet<Connection>) -> io::Result<()> {
     let mut sockets = Sockets::open()?;
     for (number, connection) in (1..).zip(connections) {
         if let Err(error) = sockets.send(connection) {
-            debug!(client = %connection.client, %error, "cannot tell a client to reconnect");
+            debug!(client = %connection.client, %error, "failed to send tickle ACK");
         }
         if number % PACKETS_OF_SOCKET == 0 {
             sockets = Sockets::open()?;
@@ -42,13 +41,13 @@ pub(super) fn send(connections: &BTreeSet<Connection>) -> io::Result<()> {
 
 struct Sockets {
     ipv4: Socket,
-    /// `None` if IPv6 is switched off on this machine.
+    /// `None` if IPv6 is disabled on this machine.
     ipv6: Option<Socket>,
 }
 
 impl Sockets {
     fn open() -> io::Result<Self> {
-        // Packets for this protocol contain their own IP header. Such a socket receives nothing (raw(7)).
+        // With IPPROTO_RAW, packets include their IP header, and the socket receives nothing (raw(7)).
         let raw = |domain| {
             let socket = Socket::new(domain, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
             socket.set_nonblocking(true)?;
@@ -69,12 +68,11 @@ impl Sockets {
             _ => (None, PacketBuilder::ipv4([0; 4], [0; 4], HOPS)),
         };
         let socket = socket.ok_or(io::ErrorKind::Unsupported)?;
-        // The client's machine does not answer a number in its receive window. So each repetition has another
-        // number.
+        // The client ignores a sequence number inside its receive window, so each retry draws a new one.
         let packet = packet.tcp(server.port(), client.port(), rand::random(), 0).ack(0);
         let mut bytes = Vec::with_capacity(packet.size(0));
         packet.write(&mut bytes, &[]).map_err(io::Error::other)?;
-        // The port is in the packet. Here it would be a number of a protocol.
+        // The port is in the packet. A raw socket would read it here as a protocol number.
         socket.send_to(&bytes, &SockAddr::from(SocketAddr::new(client.ip(), 0)))?;
         Ok(())
     }

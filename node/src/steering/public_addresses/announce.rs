@@ -1,5 +1,5 @@
-//! Tells the other machines of a network where an address is now: by a gratuitous ARP packet (RFC 5227), or
-//! an unsolicited neighbour advertisement (RFC 4861, 7.2.6).
+//! Announces an address by gratuitous ARP (RFC 5227) or an unsolicited neighbour advertisement (RFC 4861,
+//! 7.2.6).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -16,14 +16,14 @@ pub(super) type HardwareAddress = [u8; 6];
 
 const BROADCAST: HardwareAddress = [0xFF; 6];
 
-/// All machines of a network, for IPv6 (RFC 2464, 7).
+/// The IPv6 all-nodes multicast address, and its Ethernet address (RFC 2464, 7).
 const ALL_NODES: (HardwareAddress, Ipv6Addr) =
     ([0x33, 0x33, 0, 0, 0, 1], Ipv6Addr::new(0xFF02, 0, 0, 0, 0, 0, 0, 1));
 
-/// Shows that a packet has not passed a router (RFC 4861, 7.1).
+/// The hop limit that proves that a packet has not passed a router (RFC 4861, 7.1).
 const HOPS_OF_NEIGHBOURS: u8 = 255;
 
-/// Announces an address of this machine once. Does nothing at an interface without a hardware address.
+/// Announces a local address once. Does nothing on an interface without a hardware address.
 pub(super) fn announce(address: IpAddr, interface: &Interface) -> io::Result<()> {
     let Some((link, own)) = interface.link.as_ref().and_then(|link| Some((link, link.addr()?))) else {
         return Ok(());
@@ -35,12 +35,12 @@ pub(super) fn announce(address: IpAddr, interface: &Interface) -> io::Result<()>
 pub(super) fn send(packet: &[u8], link: &LinkAddr) -> io::Result<()> {
     // Without a protocol, the socket receives nothing (packet(7)).
     let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
-    // The hardware address of the interface also has its number, which is all that counts here.
+    // Only the interface index in `link` matters here.
     sendto(socket.as_raw_fd(), packet, link, MsgFlags::empty())?;
     Ok(())
 }
 
-/// Asks all machines for the hardware address of one of them.
+/// Builds a broadcast ARP request for `asked`.
 pub(super) fn arp_request(own: HardwareAddress, from: Ipv4Addr, asked: Ipv4Addr) -> io::Result<Vec<u8>> {
     let arp = ArpEthIpv4Packet {
         operation: ArpOperation::REQUEST,
@@ -85,8 +85,8 @@ mod tests {
 
     use super::*;
 
-    /// Two interfaces with a cable between them. At the other end, the kernel remembers a dead machine. The
-    /// IPv4 address has a label, as some tools add it.
+    /// A veth pair. The far end has a stale neighbour entry for a dead machine. The IPv4 address has a label,
+    /// as some tools add.
     const NETWORK: &str =
         "ip link add here type veth peer name there; ip link set here up; ip link set there up
         ip address add 192.0.2.1/24 dev here label here:1; ip address add 2001:db8::1/64 dev here nodad
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     #[ignore = "privileged: `make test-long` runs it, as root"]
     fn as_root_other_machines_learn_where_an_address_is_now() {
-        // Only this thread changes its network.
+        // Only this thread enters the new network namespace.
         spawn(announce_in_new_network).join().expect("other machines have learnt it");
     }
 }

@@ -1,4 +1,4 @@
-//! `[cluster] public_addresses`: the addresses, and which of them stay together.
+//! `[cluster] public_addresses`: the addresses, and their grouping.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -14,10 +14,10 @@ use crate::cluster::config::Peer;
 pub struct PublicAddressConfig {
     /// The address.
     pub address: IpAddr,
-    /// The shares that clients use through it. By default all that no other address names.
+    /// The shares that clients reach through it. Defaults to all shares that no other address lists.
     #[serde(default)]
     pub shares: BTreeSet<String>,
-    /// The node that gets the address first when no node has it.
+    /// The node that has priority when the address is free.
     pub preferred_node: Option<u64>,
 }
 
@@ -26,7 +26,7 @@ pub struct PublicAddressConfig {
 pub(crate) struct AddressGroup {
     /// At least one.
     pub(crate) addresses: BTreeSet<IpAddr>,
-    /// Their shares, or if `has_others`, those of the other groups.
+    /// The group's shares. If `has_others`, the shares that it excludes: those of the other groups.
     shares: BTreeSet<ShareName>,
     has_others: bool,
     pub(crate) preferred_node: Option<NodeId>,
@@ -58,12 +58,12 @@ impl AddressGroup {
     }
 }
 
-/// The name of an address in the replicated state.
+/// The key of an address in the replicated state.
 pub(crate) fn key(address: &IpAddr) -> PublicAddress {
     PublicAddress::new(&address.to_string())
 }
 
-/// The addresses, divided so that each share belongs to one group.
+/// Partitions the addresses so that each share belongs to one group.
 pub(crate) fn groups(addresses: &[PublicAddressConfig]) -> Vec<AddressGroup> {
     let mut groups: Vec<AddressGroup> = Vec::new();
     for address in addresses {
@@ -80,7 +80,7 @@ pub(crate) fn groups(addresses: &[PublicAddressConfig]) -> Vec<AddressGroup> {
     groups
 }
 
-/// Each address in a group of its own, for SMB servers that serve a share at the same time.
+/// One group per address, for SMB servers that serve a share concurrently.
 pub(crate) fn separate(addresses: &[PublicAddressConfig]) -> Vec<AddressGroup> {
     addresses.iter().map(AddressGroup::of).collect()
 }
@@ -105,7 +105,7 @@ pub(crate) fn problems(addresses: &[PublicAddressConfig], members: &[Peer], has_
         require(can_be_public(address), format!("clients on other machines cannot connect to {address}"));
         require(
             !own_addresses.contains(address),
-            format!("{address} is the own address of a node, which never moves"),
+            format!("{address} is the fixed address of a node, which never moves"),
         );
         if let Some(node) = preferred_node {
             let is_member = members.iter().any(|member| member.id == *node);
@@ -136,7 +136,7 @@ fn can_be_public(address: &IpAddr) -> bool {
     !(address.is_loopback() || address.is_multicast() || address.is_unspecified() || is_link_local)
 }
 
-/// The addresses in a form that is the same on all nodes with the same ones. Empty if there are none.
+/// A canonical form of the addresses, for comparison between nodes. Empty if there are none.
 pub(crate) fn text(addresses: &[PublicAddressConfig]) -> String {
     let mut addresses: Vec<_> = addresses.iter().collect();
     addresses.sort_by_key(|address| address.address);
@@ -182,7 +182,7 @@ mod tests {
         for expected in [
             "192.0.2.10 is given twice",
             "cannot connect to fe80::1",
-            "192.0.2.3 is the own address of a node",
+            "192.0.2.3 is the fixed address of a node",
             "fe80::1 prefers node 7",
             "192.0.2.10, 192.0.2.11 lead to the same shares, so they stay at one node, but prefer the nodes 1, 2",
         ] {

@@ -1,4 +1,4 @@
-//! The network interface that leads to clients, and the addresses on it.
+//! The client-facing network interface, and its addresses.
 
 use std::io;
 use std::net::IpAddr;
@@ -14,10 +14,10 @@ use tokio::time::timeout;
 
 use crate::steering::idle_clients::ip_of;
 
-/// How long `ip` may take. It takes milliseconds.
+/// Timeout for `ip`, which normally takes milliseconds.
 const IP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One `ip` runs at a time, so a disk that hangs takes one thread and not more each second.
+/// Allows one `ip` at a time, so that a hung disk blocks one thread, not one more each second.
 static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
 /// A network interface of this machine.
@@ -29,7 +29,7 @@ pub(super) struct Interface {
 }
 
 impl Interface {
-    /// The interface with another address in the same network.
+    /// The interface that has another address in the same subnet.
     pub(super) fn in_network_of(address: IpAddr) -> io::Result<Self> {
         let all: Vec<_> = getifaddrs()?.collect();
         let leads_there = |entry: &&InterfaceAddress| {
@@ -38,7 +38,7 @@ impl Interface {
             network.is_some_and(|network| network.addr() != address && network.contains(&address))
         };
         let found = all.iter().find(leads_there).ok_or_else(|| {
-            io::Error::other("no interface of this machine has an own address in the same network; add one")
+            io::Error::other("no interface of this machine has a fixed address in the same network; add one")
         })?;
         // An IPv4 address with a label, such as eth0:1, is listed under the label.
         let name = found.interface_name.split(':').next().unwrap_or_default().to_owned();
@@ -47,14 +47,14 @@ impl Interface {
         Ok(Self { name, link })
     }
 
-    /// Adds an address, or extends its lifetime to so many seconds from now.
+    /// Adds an address, or renews it, with a lifetime of `lifetime` seconds.
     ///
-    /// The address gets no network of its own. So the machine does not use it for connections to others, and
-    /// the addresses that it has stay as they are.
+    /// The address is added as a /32 or /128, so it is not a source address for outgoing connections, and
+    /// existing addresses are unaffected.
     pub(super) async fn extend(&self, address: IpAddr, lifetime: u64) -> io::Result<()> {
         let lifetime = lifetime.to_string();
-        // Before it uses an IPv6 address, the kernel asks for a second whether another machine has it. The
-        // dead owner may still have it, and clients wait.
+        // Skip IPv6 duplicate address detection: it takes a second, and the dead owner may still have the
+        // address.
         let (preferred, more): (&str, &[&str]) = match address {
             IpAddr::V4(_) => (lifetime.as_str(), &[]),
             IpAddr::V6(_) => ("0", &["nodad", "noprefixroute"]),
@@ -77,10 +77,11 @@ impl Interface {
         ip.args(&arguments).kill_on_drop(true);
         let running = async {
             let permit = ONE_AT_A_TIME.acquire().await;
-            // To start a program may take long, if the disk hangs.
+            // Spawning a process can block if the disk hangs.
             let run = move || {
                 let _permit = permit;
-                // The runtime of the node stands still while it waits for this thread at its end.
+                // A separate runtime, because the node's runtime is blocked while it joins this thread at
+                // shutdown.
                 let runtime = Builder::new_current_thread().enable_all().build()?;
                 runtime.block_on(async { timeout(IP_TIMEOUT, ip.output()).await })?
             };
@@ -90,7 +91,7 @@ impl Interface {
             Ok(Ok(output)) if output.status.success() => return Ok(()),
             Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             Ok(Err(error)) => format!("{error}; install iproute2"),
-            Err(_) => format!("it has not ended within {IP_TIMEOUT:?}"),
+            Err(_) => format!("timed out after {IP_TIMEOUT:?}"),
         };
         Err(io::Error::other(format!("{command}: {failure}")))
     }
@@ -106,6 +107,6 @@ mod tests {
         assert_eq!(of("127.9.9.9").expect("the loopback interface").name, "lo");
         assert!(of("127.0.0.1").is_err(), "it is the only address of its network");
         let missing = of("2001:db8::10").expect_err("this network is for examples").to_string();
-        assert!(missing.contains("own address in the same network"), "{missing}");
+        assert!(missing.contains("fixed address in the same network"), "{missing}");
     }
 }

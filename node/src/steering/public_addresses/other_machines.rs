@@ -1,7 +1,7 @@
-//! Finds another machine that answers for an IPv4 address of this one, by an ARP probe (RFC 5227, 2.1.1).
+//! Detects a duplicate of a local IPv4 address by an ARP probe (RFC 5227, 2.1.1).
 //!
-//! IPv6 has no question without consequences. Its answer to a sender without an address goes to all machines,
-//! and they would use the other machine from then on (RFC 4861, 7.2.4).
+//! IPv6 has no probe without side effects: the response to an unspecified source is multicast, and would
+//! redirect all neighbours to the other machine (RFC 4861, 7.2.4).
 
 use std::io::{self, ErrorKind, Read};
 use std::net::Ipv4Addr;
@@ -16,7 +16,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::announce::{HardwareAddress, arp_request, send};
 use super::interface::Interface;
 
-/// How long to wait for an answer. It takes a fraction of a millisecond.
+/// Timeout for an ARP reply, which normally takes under a millisecond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The longest packet that matters: an ARP packet with its padding.
@@ -27,16 +27,16 @@ pub(super) fn find(address: Ipv4Addr, interface: &Interface) -> io::Result<Optio
     let Some((link, own)) = interface.link.as_ref().and_then(|link| Some((link, link.addr()?))) else {
         return Ok(None);
     };
-    // Another interface of this machine may be in the same network, and answers, too.
+    // Another local interface in the same network may also reply.
     let all_own = getifaddrs()?.filter_map(|entry| entry.address?.as_link_addr()?.addr());
     let all_own: Vec<HardwareAddress> = all_own.collect();
     let mut answers = arp_answers(link)?;
-    // The sender has no address. So other machines do not remember this one as its owner.
+    // The sender address is 0.0.0.0, so the probe updates no ARP cache.
     send(&arp_request(own, Ipv4Addr::UNSPECIFIED, address)?, link)?;
     let (deadline, mut packet) = (Instant::now() + RESPONSE_TIMEOUT, [0; PACKET_LENGTH_MAX]);
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        // The kernel counts whole microseconds, and waits for ever if there are none.
+        // A timeout that rounds to 0 µs would block indefinitely.
         if left < Duration::from_micros(1) {
             return Ok(None);
         }
@@ -61,7 +61,7 @@ fn arp_answers(link: &LinkAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// The hardware address of the machine that has sent this packet, if it says that this address is its own.
+/// The sender's hardware address, if this ARP packet claims `ip`.
 fn arp_sender(ip: Ipv4Addr, packet: &[u8]) -> Option<HardwareAddress> {
     let arp = ArpPacketSlice::from_slice(packet.get(Ethernet2Header::LEN..)?).ok()?;
     let arp = ArpEthIpv4Packet::try_from(arp.to_packet()).ok()?;
@@ -85,7 +85,7 @@ mod tests {
         other link set eth0 up; other address add 192.0.2.2/24 dev eth0
         other address add 192.0.2.11/32 dev eth0";
 
-    /// A process in a network of its own. It ends with this value.
+    /// A process in its own network namespace. Killed on drop.
     struct OtherMachine(Child);
 
     impl Drop for OtherMachine {
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     #[ignore = "privileged: `make test-long` runs it, as root"]
     fn as_root_another_machine_that_has_an_address_is_found() {
-        // Only this thread changes its network.
+        // Only this thread enters the new network namespace.
         spawn(look_in_new_network).join().expect("the machine is found");
     }
 }
