@@ -23,14 +23,11 @@ mod membership;
 mod node_map;
 mod packet;
 mod record;
-pub(crate) mod store;
 
 pub use connection::{Connection, CtdbError};
-pub use database::ClusterDatabase;
+pub use database::{ClusterDatabase, DatabaseError};
 pub use disconnect::close_connections;
 pub use membership::Membership;
 pub use node_map::NodeStatus;
 pub use packet::{DatabaseId, PacketError, Pnn};
 pub use record::RecordHeader;
-
-pub use crate::record_store::Decide;

@@ -24,11 +24,10 @@ use std::time::{Duration, Instant, SystemTime};
 use statedb::{ClientGuid, DurableFileId, FileKey, LeaseKey, LeaseState};
 use thiserror::Error;
 
-use crate::ctdb::store::ClusterStore;
 use crate::image::OpenImage;
 use crate::placing::{self, Edit, EditError, LiveHolders, Removed, Traces};
 pub use crate::record_store::StoreError;
-use crate::record_store::{PlainStore, RecordStore, Table};
+use crate::record_store::{ClusterStore, PlainStore, RecordStore, Table};
 use crate::records::{
     BrlockEntry, Holder, LeaseRecord, LockingRecord, OpenGlobal, RecordError, ServerId, ShareModes,
     UnixMicros, file_key, lease_record_key, open_global_key,

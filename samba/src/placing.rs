@@ -42,6 +42,9 @@ use crate::version::Layout;
 pub use contradictions::{has_contradicting_lock, has_contradicting_open};
 pub use stale_entries::LiveHolders;
 
+/// Decides what to do with a record, given its value.
+pub type Decide<'a> = dyn FnMut(Option<&[u8]>) -> Edit<Vec<u8>> + 'a;
+
 /// What to do with a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Edit<T> {

@@ -1,7 +1,7 @@
 //! The databases with the opens, whose records are read and edited one at a time.
 //!
 //! There are two kinds: the databases of a single smbd ([`PlainStore`]) and those of a CTDB cluster
-//! ([`crate::ctdb::store::ClusterStore`]). The placing of orphans does not depend on the kind.
+//! ([`ClusterStore`]). The placing of orphans does not depend on the kind.
 //!
 //! # What must stay true
 //!
@@ -9,14 +9,17 @@
 //! - While a chain is locked, no other process is asked for anything. The decision about a record uses only
 //!   what is already known.
 
+mod cluster;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use frame::Database;
 use thiserror::Error;
 
-use crate::ctdb::CtdbError;
-use crate::placing::Edit;
+pub(crate) use self::cluster::ClusterStore;
+use crate::ctdb::{CtdbError, DatabaseError};
+use crate::placing::{Decide, Edit};
 use crate::proc_stat;
 use crate::records::ServerId;
 use crate::tdb::{ChangeCount, LibtdbError, RawRecord, Tdb, TdbFile};
@@ -78,9 +81,6 @@ pub(crate) trait RecordStore: Send {
     /// Whether a record can revert to an older value.
     fn can_revert(&self) -> bool;
 }
-
-/// Decides what to do with a record, given its value.
-pub type Decide<'a> = dyn FnMut(Option<&[u8]>) -> Edit<Vec<u8>> + 'a;
 
 /// The space in bytes that orphans leave free in the file system of the databases. smbd needs it when clients
 /// reclaim their opens.
@@ -173,6 +173,15 @@ pub enum StoreError {
     /// CTDB has failed.
     #[error("the cluster's databases cannot be used")]
     Ctdb(#[from] CtdbError),
+}
+
+impl From<DatabaseError> for StoreError {
+    fn from(error: DatabaseError) -> Self {
+        match error {
+            DatabaseError::Tdb(error) => Self::Tdb(error),
+            DatabaseError::Ctdb(error) => Self::Ctdb(error),
+        }
+    }
 }
 
 impl StoreError {

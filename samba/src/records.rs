@@ -1,6 +1,6 @@
 //! Samba's records as checked types, independent of the stored layout.
 //!
-//! Each type decodes and encodes itself for a [`Layout`](crate::Layout). There is one module for each layout.
+//! From the bottom up: the types; a `Codec` for each [`Layout`](crate::Layout); `values`, which picks one.
 //! A value that can be decoded is encoded to the same bytes again; tests check this with records of a real
 //! smbd (`testdata/`).
 //!
@@ -23,10 +23,10 @@ mod v4_17;
 mod v4_19;
 mod v4_22;
 mod v4_25;
+mod values;
 mod version_0;
 
 pub use brlock::BrlockEntry;
-pub use codec::LOCKING_PRELUDE;
 pub use error::{Problem, RecordError};
 pub use identity::{Holder, NtTime, SecurityId, ServerId, UnixMicros, UnixNanos};
 pub use keys::{
@@ -40,3 +40,4 @@ pub use locking::{
 pub use open_global::{CookieStat, DurableCookie, OpenGlobal};
 pub use oplock_break::OplockBreak;
 pub use tcon_global::TconGlobal;
+pub use values::LOCKING_PRELUDE;

@@ -74,7 +74,7 @@ type Context = *mut c_void;
 
 type TraverseFn = unsafe extern "C" fn(Context, TdbData, TdbData, *mut c_void) -> c_int;
 
-/// The functions of libtdb that this module uses.
+/// The functions of libtdb that this module uses, one field for each.
 struct Libtdb {
     open: unsafe extern "C" fn(*const c_char, c_int, c_int, c_int, libc::mode_t) -> Context,
     close: unsafe extern "C" fn(Context) -> c_int,

@@ -4,7 +4,8 @@
 //! state. So nothing here asks the time, draws a random number, reads a file or iterates a hash map. No type
 //! derives serialization: types change with the design, stored bytes only with a release.
 //!
-//! This file has the tables and the dispatch. The rules are in the modules:
+//! This file has the tables and the dispatch. Data types (`open`, `command`, `outcome`, `create_request`, …)
+//! import no rules. The rules are `impl State` blocks:
 //!
 //! - those directly in `state/` apply to all SMB servers;
 //! - `reported` is for SMB servers that decide for themselves, like Samba, and report their decisions;
@@ -12,19 +13,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+mod arbiter;
 mod byte_range_lock;
 mod close;
+mod close_reason;
 mod cluster_version;
 mod command;
+mod create_request;
 mod decided;
 mod delete_on_close;
 mod drain;
 mod event;
+mod file_state;
 mod hash;
 mod hook;
 mod ids;
 pub mod invariants;
 mod limits;
+mod lock_request;
 mod node;
 mod open;
 mod open_table;
@@ -42,21 +48,23 @@ mod snapshot;
 mod time;
 mod transition;
 
+pub use arbiter::Arbiter;
 pub use byte_range_lock::ByteRangeLock;
+pub use close_reason::CloseReason;
 pub use cluster_version::ClusterVersion;
 pub use command::{
     Command, LocksChange, Note, Observation, ObservationKind, Operation, Origin, Reclaim, Request, Silence,
     Update,
 };
-pub use decided::breaks::{Break, BreakTarget};
-pub use decided::channel_sequence::{ChannelSequence, CountedRequest, OutdatedRequest};
-pub use decided::create::{
+pub use create_request::{
     Client, Create, CreateContexts, Dialect, DurableReconnectV2, DurableRequestV2, Share,
 };
-pub use decided::lock::{Lock, LockElement, LockKind, LockSequence};
+pub use decided::breaks::{Break, BreakTarget};
+pub use decided::channel_sequence::{ChannelSequence, CountedRequest, OutdatedRequest};
 pub use decided::waiting::{WaitingAction, WaitingRequest};
 pub use delete_on_close::{DeletePending, DeleteState};
-pub use event::{CloseReason, Event, EventKind, Subject};
+pub use event::{Event, EventKind, Subject};
+pub use file_state::{FileChanging, FileStamp, FileState, FileSynced};
 pub use hash::fnv_1a;
 pub use hook::HookReport;
 pub use ids::{
@@ -64,7 +72,8 @@ pub use ids::{
     Instance, LeaseId, LeaseKey, LogId, NodeId, Owner, SessionId, ShareName, Sid,
 };
 pub use limits::Limits;
-pub use node::{Arbiter, Node, NodeState};
+pub use lock_request::{Lock, LockElement, LockKind, LockSequence};
+pub use node::{Node, NodeState};
 pub use open::{
     AccessMask, CreateAction, CreateOptions, Durability, ImageDigest, Open, OpenDescription, OpenState,
     ShareAccess,
@@ -74,7 +83,6 @@ pub use oplock::{Lease, LeaseEpoch, LeaseState, LeaseVersion, Oplock, OplockLeve
 pub use outcome::{DurableResponse, Opened, OpenedHow, Outcome};
 pub use public_address::PublicAddress;
 pub use rejection::Rejection;
-pub use reported::file_state::{FileChanging, FileStamp, FileState, FileSynced};
 pub use settings::{ChangeSettings, Settings, SettingsChange, Timing};
 pub use share::ServingNode;
 pub use snapshot::{Record, Snapshot, SnapshotError};
@@ -124,7 +132,7 @@ impl Changes {
 /// The number of the first event. So a listener that has seen none can name 0 as the last one.
 const FIRST_EVENT: u64 = 1;
 
-/// Everything the cluster has agreed on.
+/// Everything the cluster has agreed on: one field for each table, because a rule may read and write any.
 #[derive(Clone, Debug)]
 pub struct State {
     /// The limits of the settings, once the cluster has some.
@@ -415,11 +423,6 @@ impl State {
     /// The opens of a file, by id.
     pub fn opens_of_file(&self, file: FileKey) -> impl Iterator<Item = &Open> {
         self.opens.of_file(file)
-    }
-
-    /// The opens of a share, by id.
-    pub fn opens_of_share(&self, share: &ShareName) -> impl Iterator<Item = &Open> {
-        self.opens.of_share(share)
     }
 
     /// How many opens a share has.

@@ -388,6 +388,7 @@ mod kind {
     pub(super) const DELETE_FILE: u8 = 0x89;
 }
 
+// Both functions are long because they are the table of the wire format: one flat arm for each message.
 impl Request {
     /// Appends the frame of this request to `out`, which does not change in case of an error.
     ///

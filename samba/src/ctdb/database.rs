@@ -5,8 +5,7 @@ use std::time::Instant;
 use super::connection::{Connection, CtdbError};
 use super::packet::{DatabaseId, Pnn};
 use super::record::RecordHeader;
-use crate::placing::Edit;
-use crate::record_store::{Decide, StoreError};
+use crate::placing::{Decide, Edit};
 use crate::tdb::{LibtdbError, OpenFlags, RawRecord, Tdb, TdbFile};
 
 /// A volatile database of the cluster.
@@ -33,7 +32,7 @@ impl ClusterDatabase {
         connection: &mut Connection,
         name: &str,
         id: DatabaseId,
-    ) -> Result<Self, StoreError> {
+    ) -> Result<Self, DatabaseError> {
         let flags = connection.open_flags(id)?;
         let flags = OpenFlags::of_ctdbd(flags)
             .ok_or_else(|| CtdbError::NotVolatile { name: name.to_owned(), flags })?;
@@ -59,7 +58,7 @@ impl ClusterDatabase {
         connection: &mut Connection,
         key: &[u8],
         deadline: Instant,
-    ) -> Result<Option<Vec<u8>>, StoreError> {
+    ) -> Result<Option<Vec<u8>>, DatabaseError> {
         match self.fetch_here(key, connection.pnn())? {
             Some(value) => Ok(value),
             None => Ok(connection.fetch(self.id, key, deadline)?),
@@ -75,7 +74,7 @@ impl ClusterDatabase {
         key: &[u8],
         deadline: Instant,
         decide: &mut Decide<'_>,
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), DatabaseError> {
         loop {
             let edited = match self.edit_here(key, connection.pnn(), deadline, decide) {
                 // A recovery locks all records at once.
@@ -155,4 +154,15 @@ enum Edited {
     Here,
     /// The record was deleted, and this header is left.
     Emptied(RecordHeader),
+}
+
+/// An operation on a [`ClusterDatabase`] has failed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum DatabaseError {
+    /// In this node's copy of the database.
+    #[error(transparent)]
+    Tdb(#[from] LibtdbError),
+    /// In ctdbd.
+    #[error(transparent)]
+    Ctdb(#[from] CtdbError),
 }

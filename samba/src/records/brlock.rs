@@ -2,9 +2,7 @@
 
 use statedb::{ByteRangeLock, DurableFileId};
 
-use super::error::RecordError;
 use super::identity::ServerId;
-use crate::version::Layout;
 
 /// One byte-range lock. A record of `brlock.tdb` is an unordered array of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,24 +56,5 @@ impl BrlockEntry {
             posix: false,
             persistent,
         }
-    }
-
-    /// The length of one lock in a record of `brlock.tdb`, in bytes. The first eight are [`Self::smblctx`].
-    #[must_use]
-    pub fn encoded_len(layout: Layout) -> usize {
-        let range = ByteRangeLock { offset: 0, length: 0, exclusive: false };
-        let any = Self::disconnected(DurableFileId(0), range, false);
-        Self::encode_all(layout, &[any; 2]).len() - Self::encode_all(layout, &[any]).len()
-    }
-
-    /// Decodes the value of a record of `brlock.tdb`.
-    pub fn decode_all(layout: Layout, value: &[u8]) -> Result<Vec<Self>, RecordError> {
-        layout.codec().decode_brlocks(value)
-    }
-
-    /// The value of a record of `brlock.tdb`, byte for byte what smbd would store.
-    #[must_use]
-    pub fn encode_all(layout: Layout, locks: &[Self]) -> Vec<u8> {
-        layout.codec().encode_brlocks(locks)
     }
 }

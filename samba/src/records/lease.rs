@@ -2,9 +2,6 @@
 
 use statedb::{FileKey, LeaseEpoch, LeaseState};
 
-use super::error::RecordError;
-use crate::version::Layout;
-
 /// A record of `leases.tdb`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseRecord {
@@ -39,17 +36,6 @@ pub struct LeaseFile {
 }
 
 impl LeaseRecord {
-    /// Decodes a record's value.
-    pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
-        layout.codec().decode_lease(value)
-    }
-
-    /// The record's value, byte for byte what smbd would store.
-    #[must_use]
-    pub fn encode(&self, layout: Layout) -> Vec<u8> {
-        layout.codec().encode_lease(self)
-    }
-
     /// The record that the holder's smbd process stores when it is told to break the lease to `break_to`
     /// (`process_oplock_break_message` in smbd's `smb2_oplock.c`).
     #[must_use]

@@ -4,10 +4,7 @@ use std::cmp::Reverse;
 
 use statedb::{AccessMask, ClientGuid, CreateGuid, DurableFileId, FileKey, LeaseKey, ShareAccess};
 
-use super::codec;
-use super::error::RecordError;
 use super::identity::{NtTime, ServerId, UnixMicros};
-use crate::version::Layout;
 
 /// A record of `locking.tdb`: the share modes of a file, and a lock for them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -147,7 +144,7 @@ pub struct DeleteMark {
     pub has_unix_token: bool,
 }
 
-/// An open of a file. Fields that a layout does not have are zero.
+/// An open of a file, field for field as in Samba. Fields that a layout does not have are zero.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShareModeEntry {
     /// The process that has the open.
@@ -207,16 +204,6 @@ impl ShareModeEntry {
 }
 
 impl ShareModes {
-    /// Decodes the part of a record that its lock protects.
-    pub(crate) fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
-        codec::decode_share_modes(layout, value)
-    }
-
-    /// The part of a record that its lock protects, byte for byte as smbd would store it.
-    pub(crate) fn encode(&self, layout: Layout) -> Vec<u8> {
-        codec::encode_share_modes(layout, self)
-    }
-
     /// Sorts the entries as smbd expects them: descending by process and number.
     pub fn sort(&mut self) {
         self.entries.sort_by_key(|entry| place_of(entry.server_id, entry.share_file_id));
@@ -252,17 +239,6 @@ fn place_of(server_id: ServerId, share_file_id: u64) -> impl Ord {
 }
 
 impl LockingRecord {
-    /// Decodes a record's value.
-    pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
-        codec::decode_locking(layout, value)
-    }
-
-    /// The record's value, byte for byte what smbd would store.
-    #[must_use]
-    pub fn encode(&self, layout: Layout) -> Vec<u8> {
-        codec::encode_locking(layout, self)
-    }
-
     /// The opens of the file.
     #[must_use]
     pub fn share_modes(&self) -> Option<&ShareModes> {

@@ -2,13 +2,10 @@
 
 use statedb::{AppInstanceVersion, ClientGuid, CreateGuid, DurableFileId, FileKey, Millis};
 
-use super::codec;
-use super::error::RecordError;
 use super::identity::{Holder, NtTime, SecurityId, ServerId, UnixNanos};
 use super::keys::open_global_key;
-use crate::version::Layout;
 
-/// A record of `smbXsrv_open_global.tdb`: one open, durable or not.
+/// A record of `smbXsrv_open_global.tdb`: one open, durable or not. Field for field as in Samba.
 ///
 /// Fields that a layout does not have are zero or false.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,17 +61,6 @@ pub struct OpenGlobal {
 }
 
 impl OpenGlobal {
-    /// Decodes a record's value.
-    pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
-        codec::decode_open_global(layout, value)
-    }
-
-    /// The record's value, byte for byte what smbd would store.
-    #[must_use]
-    pub fn encode(&self, layout: Layout) -> Vec<u8> {
-        codec::encode_open_global(layout, self)
-    }
-
     /// The key of the record of this open.
     #[must_use]
     pub fn key(&self) -> [u8; 4] {
@@ -122,7 +108,7 @@ pub struct DurableCookie {
     pub stat: CookieStat,
 }
 
-/// The metadata in a [`DurableCookie`], with smbd's interpretation.
+/// The metadata in a [`DurableCookie`], field for field as in Samba.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CookieStat {
     /// `st_dev`.
@@ -155,14 +141,11 @@ pub struct CookieStat {
     pub blocks: u64,
     /// `st_flags`; 0 on Linux.
     pub flags: u32,
-    /// Samba's own flags: [`CookieStat::CALCULATED_BTIME`].
+    /// Samba's own flags. 1: the creation time is not stored, but computed from the other times.
     pub internal_flags: u32,
 }
 
 impl CookieStat {
-    /// The creation time is not stored, but computed from the other times.
-    pub const CALCULATED_BTIME: u32 = 1;
-
     /// Its time stamps, in the stored order.
     pub(super) fn times(&self) -> [UnixNanos; 4] {
         [self.atime, self.mtime, self.ctime, self.btime]

@@ -1,9 +1,6 @@
 //! A tree connect in `smbXsrv_tcon_global.tdb`.
 
-use super::codec;
-use super::error::RecordError;
 use super::identity::{NtTime, ServerId};
-use crate::version::Layout;
 
 /// A record of `smbXsrv_tcon_global.tdb`. smbd stores it twice: at the beginning of the tree connect, and at
 /// its end with the flags filled in.
@@ -27,17 +24,4 @@ pub struct TconGlobal {
     pub session_global_id: u32,
     /// The signing of the connection so far.
     pub signing_flags: u8,
-}
-
-impl TconGlobal {
-    /// Decodes a record's value.
-    pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
-        codec::decode_tcon_global(layout, value)
-    }
-
-    /// The record's value, byte for byte what smbd would store.
-    #[must_use]
-    pub fn encode(&self, layout: Layout) -> Vec<u8> {
-        codec::encode_tcon_global(layout, self)
-    }
 }

@@ -2,11 +2,71 @@
 
 use crate::state::{
     Arbiter, CloseReason, Durability, DurableFileId, EventKind, LeaseState, Loss, Open, OpenDescription,
-    OpenState, OplockState, Owner, Rejection, SessionId, State, Subject, Timestamp, Transition,
+    OpenState, OplockState, Outcome, Owner, Rejection, SessionId, State, Subject, Timestamp, Transition,
     TransitionKind, WaitingAction, WaitingRequest,
 };
 
 impl State {
+    pub(super) fn disconnect(&mut self, owner: Owner, id: DurableFileId) -> Result<Outcome, Rejection> {
+        self.held_open(owner, id)?;
+        Ok(match self.disconnect_open(id, Some(owner)) {
+            Some(until) => Outcome::Disconnected { until },
+            None => Outcome::Closed,
+        })
+    }
+
+    pub(super) fn close(&mut self, owner: Owner, id: DurableFileId) -> Result<Outcome, Rejection> {
+        let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
+        let reason = match open.holder() {
+            Some(holder) if holder == owner => match open.state {
+                OpenState::Connected { .. } => None,
+                // Its client is away, so its SMB server has a reason of its own.
+                OpenState::Disconnected { .. } if open.has_expired(self.now) => Some(CloseReason::Expired),
+                OpenState::Disconnected { .. } => Some(CloseReason::Purged),
+            },
+            // The serving node of its files may close an orphan: another client wants the file there, or the
+            // node cannot place the orphan.
+            None if self.serves_files_of(owner, &open.description.share) => Some(CloseReason::Purged),
+            // SMB servers with common records may close each other's opens.
+            _ if self.has_records_of(owner, open) => Some(CloseReason::Purged),
+            holder => return Err(Rejection::NotOwner { open: id, holder }),
+        };
+        self.close_open(id, reason);
+        Ok(Outcome::Closed)
+    }
+
+    /// Closes an open that an operator has named. A connected one stays: only its SMB server can close it.
+    pub(super) fn close_by_operator(&mut self, id: DurableFileId) -> Result<Outcome, Rejection> {
+        let open = |state: &Self| state.opens.get(id).cloned().ok_or(Rejection::OpenNotFound(id));
+        // An open of a dead incarnation may not be an orphan yet.
+        self.orphan_opens_of_file(open(self)?.description.file);
+        self.decide_rechecked();
+        if let Some(owner) = open(self)?.connected_through() {
+            return Err(Rejection::OpenConnected { open: id, owner });
+        }
+        self.close_open(id, Some(CloseReason::Operator));
+        Ok(Outcome::Closed)
+    }
+
+    pub(super) fn expire_opens(&mut self) -> Outcome {
+        let max = usize::try_from(self.limits.opens_per_entry_max).unwrap_or(usize::MAX);
+        let mut closed = Vec::new();
+        let mut close_all = |state: &mut Self, opens: Vec<DurableFileId>| {
+            opens.iter().for_each(|open| state.close_open(*open, Some(CloseReason::Expired)));
+            closed.extend(opens);
+        };
+        let due = self.opens.due(self.now).take(max).collect();
+        close_all(self, due);
+        let breaks_ended = self.end_overdue_breaks(max);
+        // Waiting requests are decided at the end of this entry. No overdue open may affect them then.
+        while let overdue = self.overdue_opens_before_recheck()
+            && !overdue.is_empty()
+        {
+            close_all(self, overdue);
+        }
+        Outcome::Expired { closed, breaks_ended }
+    }
+
     /// Removes an open and everything that belongs to it. With a `reason`, its client has not asked for this,
     /// and the open's SMB server is told.
     pub(super) fn close_open(&mut self, id: DurableFileId, reason: Option<CloseReason>) {

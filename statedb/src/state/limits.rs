@@ -1,6 +1,6 @@
 //! Bounds on what the state may hold.
 
-use crate::state::Millis;
+use crate::state::{Millis, OpenDescription, Rejection, State};
 
 /// Bounds on what the state may hold. The same on every node, or replicas would disagree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,4 +61,39 @@ impl Limits {
         persistent_oplock_break_timeout: Millis(60_000),
         persistent_lease_break_timeout: Millis(180_000),
     };
+}
+
+impl State {
+    /// Refuses another open if the limit is reached.
+    pub(super) fn check_opens_max(&self) -> Result<(), Rejection> {
+        let limit = self.limits.opens_max;
+        if self.opens.len() as u64 >= limit {
+            return Err(Rejection::TooManyOpens { limit });
+        }
+        Ok(())
+    }
+
+    /// Refuses a description that exceeds a limit. An open may keep the `locks_before` that it has had before
+    /// the limit was lowered.
+    pub(super) fn check_limits(
+        &self,
+        description: &OpenDescription,
+        locks_before: usize,
+    ) -> Result<(), Rejection> {
+        let open = description.durable_file_id;
+        let limit = self.limits.open_bytes_max;
+        if description.variable_bytes() > limit {
+            return Err(Rejection::OpenTooLarge { open, limit });
+        }
+        let limit = self.limits.locks_max;
+        let locks = description.byte_range_locks.len();
+        if locks > locks_before && locks as u64 > limit {
+            return Err(Rejection::TooManyLocks { limit });
+        }
+        let limit = self.limits.durable_open_timeout_max;
+        if description.durable_open_timeout > limit {
+            return Err(Rejection::TimeoutTooLong { open, limit });
+        }
+        Ok(())
+    }
 }

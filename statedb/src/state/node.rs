@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::state::{
-    EventKind, Incarnation, Instance, NodeId, Origin, Outcome, Owner, Rejection, State, Timestamp,
+    Arbiter, EventKind, Incarnation, Instance, NodeId, Origin, Outcome, Owner, Rejection, State, Timestamp,
 };
 
 /// How many nodes may ever register. A cluster has at most seven, but the ids of removed machines stay known.
@@ -14,20 +14,6 @@ const NODES_MAX: usize = 256;
 /// How many superseded instances of a node are remembered. One of them can only register again by a delayed
 /// message, or if its SMB service was never ended. Neither lasts for this many restarts.
 const SUPERSEDED_INSTANCES_MAX: usize = 16;
-
-/// What decides between the opens of an SMB service and those of others: which of them may share a file, and
-/// cache it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Arbiter {
-    /// The cluster. The service asks before it opens a file, and can serve a share at the same time as
-    /// others.
-    Cluster,
-    /// The SMB server itself, for its own opens. It does not know other servers' opens, so a share has one
-    /// serving node. An open that excludes one of another server is refused.
-    SmbServer,
-    /// SMB servers that agree among themselves, as Samba does under CTDB. Their reports are recorded.
-    SmbCluster,
-}
 
 /// Whether the SMB service of a node may act.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -241,16 +227,6 @@ impl State {
         let (waiting, gone) = (disconnected.len() as u64, closed.len() as u64);
         self.emit(None, EventKind::NodeDown { owner, disconnected: waiting, closed: gone, left });
         Outcome::NodeDown { disconnected, closed }
-    }
-}
-
-impl fmt::Display for Arbiter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Cluster => "cluster",
-            Self::SmbServer => "smb-server",
-            Self::SmbCluster => "smb-cluster",
-        })
     }
 }
 

@@ -11,9 +11,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::state::{
-    AppInstance, Arbiter, ByteRangeLock, ClientGuid, CloseReason, CreateGuid, DurableFileId, FileKey,
-    FileState, LeaseId, Millis, Oplock, OplockState, Outcome, Owner, Rejection, SessionId, ShareName, Sid,
-    State, Timestamp, fnv_1a,
+    AppInstance, Arbiter, ByteRangeLock, ClientGuid, CreateGuid, DurableFileId, FileKey, FileState, LeaseId,
+    Millis, Oplock, OplockState, Owner, SessionId, ShareName, Sid, Timestamp, fnv_1a,
 };
 
 /// An access mask (MS-SMB2 2.2.13.1): the access that an open was granted.
@@ -80,7 +79,8 @@ impl ImageDigest {
     }
 }
 
-/// What an SMB server reports about an open, when it is granted and whenever it changes.
+/// What an SMB server reports about an open, when it is granted and whenever it changes. Flat, like `Open` of
+/// MS-SMB2 3.3.1.10.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenDescription {
     /// The persistent half of its FileId.
@@ -207,7 +207,7 @@ impl OpenDescription {
     }
 
     /// The size of the parts of variable length, in bytes.
-    fn variable_bytes(&self) -> u64 {
+    pub(super) fn variable_bytes(&self) -> u64 {
         let names = self.durable_owner.0.len() + self.share.as_str().len() + self.path.len();
         let names = names + self.client_address.len();
         (names + self.lock_sequence_array.len() + self.image.len()) as u64
@@ -303,101 +303,6 @@ impl Open {
             OpenState::Connected { session, .. } => session,
             OpenState::Disconnected { .. } => None,
         }
-    }
-}
-
-impl State {
-    pub(super) fn disconnect(&mut self, owner: Owner, id: DurableFileId) -> Result<Outcome, Rejection> {
-        self.held_open(owner, id)?;
-        Ok(match self.disconnect_open(id, Some(owner)) {
-            Some(until) => Outcome::Disconnected { until },
-            None => Outcome::Closed,
-        })
-    }
-
-    pub(super) fn close(&mut self, owner: Owner, id: DurableFileId) -> Result<Outcome, Rejection> {
-        let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
-        let reason = match open.holder() {
-            Some(holder) if holder == owner => match open.state {
-                OpenState::Connected { .. } => None,
-                // Its client is away, so its SMB server has a reason of its own.
-                OpenState::Disconnected { .. } if open.has_expired(self.now) => Some(CloseReason::Expired),
-                OpenState::Disconnected { .. } => Some(CloseReason::Purged),
-            },
-            // The serving node of its files may close an orphan: another client wants the file there, or the
-            // node cannot place the orphan.
-            None if self.serves_files_of(owner, &open.description.share) => Some(CloseReason::Purged),
-            // SMB servers with common records may close each other's opens.
-            _ if self.has_records_of(owner, open) => Some(CloseReason::Purged),
-            holder => return Err(Rejection::NotOwner { open: id, holder }),
-        };
-        self.close_open(id, reason);
-        Ok(Outcome::Closed)
-    }
-
-    /// Closes an open that an operator has named. A connected one stays: only its SMB server can close it.
-    pub(super) fn close_by_operator(&mut self, id: DurableFileId) -> Result<Outcome, Rejection> {
-        let open = |state: &Self| state.opens.get(id).cloned().ok_or(Rejection::OpenNotFound(id));
-        // An open of a dead incarnation may not be an orphan yet.
-        self.orphan_opens_of_file(open(self)?.description.file);
-        self.decide_rechecked();
-        if let Some(owner) = open(self)?.connected_through() {
-            return Err(Rejection::OpenConnected { open: id, owner });
-        }
-        self.close_open(id, Some(CloseReason::Operator));
-        Ok(Outcome::Closed)
-    }
-
-    pub(super) fn expire_opens(&mut self) -> Outcome {
-        let max = usize::try_from(self.limits.opens_per_entry_max).unwrap_or(usize::MAX);
-        let mut closed = Vec::new();
-        let mut close_all = |state: &mut Self, opens: Vec<DurableFileId>| {
-            opens.iter().for_each(|open| state.close_open(*open, Some(CloseReason::Expired)));
-            closed.extend(opens);
-        };
-        let due = self.opens.due(self.now).take(max).collect();
-        close_all(self, due);
-        let breaks_ended = self.end_overdue_breaks(max);
-        // Waiting requests are decided at the end of this entry. No overdue open may affect them then.
-        while let overdue = self.overdue_opens_before_recheck()
-            && !overdue.is_empty()
-        {
-            close_all(self, overdue);
-        }
-        Outcome::Expired { closed, breaks_ended }
-    }
-
-    /// Refuses another open if the limit is reached.
-    pub(super) fn check_opens_max(&self) -> Result<(), Rejection> {
-        let limit = self.limits.opens_max;
-        if self.opens.len() as u64 >= limit {
-            return Err(Rejection::TooManyOpens { limit });
-        }
-        Ok(())
-    }
-
-    /// Refuses a description that exceeds a limit. An open may keep the `locks_before` that it has had before
-    /// the limit was lowered.
-    pub(super) fn check_limits(
-        &self,
-        description: &OpenDescription,
-        locks_before: usize,
-    ) -> Result<(), Rejection> {
-        let open = description.durable_file_id;
-        let limit = self.limits.open_bytes_max;
-        if description.variable_bytes() > limit {
-            return Err(Rejection::OpenTooLarge { open, limit });
-        }
-        let limit = self.limits.locks_max;
-        let locks = description.byte_range_locks.len();
-        if locks > locks_before && locks as u64 > limit {
-            return Err(Rejection::TooManyLocks { limit });
-        }
-        let limit = self.limits.durable_open_timeout_max;
-        if description.durable_open_timeout > limit {
-            return Err(Rejection::TimeoutTooLong { open, limit });
-        }
-        Ok(())
     }
 }
 

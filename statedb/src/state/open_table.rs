@@ -15,7 +15,7 @@ use crate::state::{
 use slots::{Index, Slots};
 use unordered_map::UnorderedMap;
 
-/// The opens by id, with an index for each other way in which commands look for them.
+/// The opens by id, with one field for each secondary index.
 ///
 /// Made for a million opens, where the time goes into memory accesses outside the processor's caches. So an
 /// index is not a tree: opens with the same key are linked in a chain, and a new one is put before the one

@@ -4,7 +4,7 @@
 //! this node.
 
 mod conflicts;
-pub(super) mod file_state;
+mod file_state;
 
 use crate::state::{
     Arbiter, CloseReason, DurableFileId, EventKind, ImageDigest, Millis, Open, OpenDescription, OpenState,

@@ -12,7 +12,6 @@ use super::libtdb::Data;
 use super::status::{INTERNAL_ERROR, Status, checked};
 use super::tevent::{self, Events, Frame, Request};
 use super::version::Version;
-use super::vfs::Handle;
 use super::{Opaque, Symbol, real};
 
 /// `struct file_id`. Its bytes are the key of the file in `locking.tdb`.
@@ -166,7 +165,7 @@ struct ConnStart {
     connectpath: *const c_char,
     cwd_fsp: Fsp,
     tcon_done: bool,
-    vfs_handles: Handle,
+    vfs_handles: NonNull<c_void>,
     session_info: Opaque,
 }
 
@@ -211,8 +210,8 @@ impl Conn {
         unsafe { CStr::from_ptr(self.get(|conn| conn.connectpath)) }
     }
 
-    /// The first of its VFS modules.
-    pub(crate) fn top(self) -> Handle {
+    /// The `struct vfs_handle_struct` of its first VFS module.
+    pub(super) fn vfs_handles(self) -> NonNull<c_void> {
         self.get(|conn| conn.vfs_handles)
     }
 

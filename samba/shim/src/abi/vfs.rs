@@ -38,6 +38,13 @@ struct HandleStruct {
 #[derive(Clone, Copy)]
 pub(crate) struct Handle(NonNull<HandleStruct>);
 
+impl Conn {
+    /// The first of its VFS modules.
+    pub(crate) fn top(self) -> Handle {
+        Handle(self.vfs_handles().cast())
+    }
+}
+
 impl Handle {
     /// The module below this one. Samba's default module is the last, and does not call this.
     pub(crate) fn next(self) -> Self {

@@ -35,7 +35,8 @@ pub(super) struct Announced {
     pub(super) is_dirty: bool,
 }
 
-/// A file with durable opens.
+/// A file with durable opens. One flat state, because each step of a sync in `durability` updates several
+/// counters and flags together.
 #[derive(Default)]
 pub(super) struct File {
     pub(super) opens: Vec<Open>,

@@ -8,58 +8,9 @@
 
 use super::caching::BreakCause;
 use crate::state::{
-    ByteRangeLock, Dialect, Durability, DurableFileId, FileKey, Open, OpenDescription, Outcome, Owner,
-    Rejection, State,
+    ByteRangeLock, Dialect, Durability, DurableFileId, FileKey, Lock, LockElement, LockKind, Open,
+    OpenDescription, Outcome, Owner, Rejection, State,
 };
-
-/// A LOCK request (MS-SMB2 2.2.26). Its elements either all lock or all unlock. Either all locks are taken or
-/// none. Unlocking stops at the first element that fails; the elements before it stay unlocked (MS-SMB2
-/// 3.3.5.14.1).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lock {
-    /// The open.
-    pub open: DurableFileId,
-    /// What is locked or unlocked, in this order.
-    pub elements: Vec<LockElement>,
-    /// LockSequenceNumber and LockSequenceIndex of the request.
-    pub sequence: LockSequence,
-    /// The dialect of the connection.
-    pub dialect: Dialect,
-    /// Whether server and client announced SMB2_GLOBAL_CAP_MULTI_CHANNEL.
-    pub multichannel: bool,
-}
-
-/// The lock sequence of a LOCK request (MS-SMB2 2.2.26): on the wire `index << 4 | number`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LockSequence {
-    /// An entry of `Open.LockSequenceArray`, 1 to 64. With any other value, repetitions are not recognised.
-    pub index: u32,
-    /// Four bits. The client changes them with every request that uses the entry.
-    pub number: u8,
-}
-
-/// One range of a LOCK request (MS-SMB2 2.2.26.1).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LockElement {
-    /// Its first byte.
-    pub offset: u64,
-    /// Its length in bytes; may be 0.
-    pub length: u64,
-    /// What to do with it.
-    pub kind: LockKind,
-}
-
-/// What to do with a range. A server that lets its client wait (without SMB2_LOCKFLAG_FAIL_IMMEDIATELY) asks
-/// again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LockKind {
-    /// SMB2_LOCKFLAG_SHARED_LOCK.
-    Shared,
-    /// SMB2_LOCKFLAG_EXCLUSIVE_LOCK.
-    Exclusive,
-    /// SMB2_LOCKFLAG_UNLOCK.
-    Unlock,
-}
 
 /// How many entries `Open.LockSequenceArray` has (MS-SMB2 3.3.1.10). On the wire they are counted from 1.
 const LOCK_SEQUENCES: usize = 64;

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::connection::{Connection, CtdbError};
-use super::database::ClusterDatabase;
+use super::{RecordStore, StoreError, Table};
+use crate::ctdb::{ClusterDatabase, Connection, CtdbError};
+use crate::placing::Decide;
 use crate::proc_stat;
-use crate::record_store::{Decide, RecordStore, StoreError, Table};
 use crate::records::ServerId;
 use crate::tdb::{RawRecord, Tdb};
 
@@ -41,7 +41,7 @@ impl ClusterStore {
 impl RecordStore for ClusterStore {
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let deadline = self.deadline();
-        self.databases[table as usize].fetch(&mut self.connection, key, deadline)
+        Ok(self.databases[table as usize].fetch(&mut self.connection, key, deadline)?)
     }
 
     fn prefetch(&mut self, records: &[(Table, Vec<u8>)]) -> Result<(), StoreError> {
@@ -59,7 +59,7 @@ impl RecordStore for ClusterStore {
 
     fn edit(&mut self, table: Table, key: &[u8], decide: &mut Decide<'_>) -> Result<(), StoreError> {
         let deadline = self.deadline();
-        self.databases[table as usize].edit(&mut self.connection, key, deadline, decide)
+        Ok(self.databases[table as usize].edit(&mut self.connection, key, deadline, decide)?)
     }
 
     fn records(&mut self, table: Table) -> Result<Vec<RawRecord>, StoreError> {
