@@ -145,6 +145,11 @@ impl ShareSection {
 
 impl SambaConfig {
     /// Reads `smb_conf` through `testparm`. Blocks for at most ten seconds.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError::Testparm`] if `testparm` fails, [`ConfigError::Wrong`] if a global option prevents
+    /// durable handles.
     pub fn read(testparm: &Path, smb_conf: &Path) -> Result<Self, ConfigError> {
         let dump = TestparmOutput::of(testparm, smb_conf)?;
         if dump.is_set(GLOBAL, PERSISTENT_HANDLES) {

@@ -111,6 +111,10 @@ impl LocalDatabases {
     /// `lock_timeout` limits the wait for one record; in a cluster it includes the wait for the end of a
     /// recovery. The methods block, so do not call them where the shim is answered: smbd may hold the lock of
     /// a record while it waits for that answer.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`] if no smbd (in a cluster: no ctdbd) has the databases open, or they cannot be opened.
     pub fn open(
         libtdb: &Tdb,
         location: &Location,
@@ -147,6 +151,10 @@ impl LocalDatabases {
     }
 
     /// The current record of an open, on this node or elsewhere in the cluster.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaceError::Store`] if a database cannot be read, [`PlaceError::Record`] if a record is damaged.
     pub fn open_global(&mut self, id: DurableFileId) -> Result<Option<OpenGlobal>, PlaceError> {
         let value = self.store.fetch(Table::OpenGlobal, &open_global_key(id))?;
         Ok(value.map(|value| OpenGlobal::decode(self.layout, &value)).transpose()?)
@@ -154,6 +162,10 @@ impl LocalDatabases {
 
     /// The disconnected durable opens: those that were placed, and those that smbd has disconnected itself.
     /// In a cluster, only those whose records are on this node.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaceError::Store`] if a database cannot be read, [`PlaceError::Record`] if a record is damaged.
     pub fn disconnected_opens(&mut self) -> Result<Vec<OpenGlobal>, PlaceError> {
         let mut opens = Vec::new();
         for RawRecord { key, value } in self.store.records(Table::OpenGlobal)? {
@@ -171,6 +183,10 @@ impl LocalDatabases {
 
     /// The opens that are not durable, those of directories among them. Left out are those that only concern
     /// the attributes of a file: clients open them again unnoticed.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaceError::Store`] if a database cannot be read, [`PlaceError::Record`] if a record is damaged.
     pub fn non_durable_opens(&mut self) -> Result<Vec<NonDurableOpen>, PlaceError> {
         /// FILE_READ_DATA, FILE_WRITE_DATA, FILE_APPEND_DATA and FILE_EXECUTE.
         const CONTENT: u32 = 0x27;
@@ -221,6 +237,11 @@ impl LocalDatabases {
 
     /// Removes stale entries and byte-range locks from the records of a file: those of dead processes, and
     /// those of disconnected opens that the cluster does not know.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaceError::Store`] if a database cannot be used, [`PlaceError::Record`] if a record is damaged,
+    /// [`PlaceError::Edit`] if a live process keeps the share modes locked.
     pub fn remove_stale_entries(&mut self, file: FileKey) -> Result<(), PlaceError> {
         let (layout, key) = (self.layout, file_key(file));
         let mut disconnected = match self.store.fetch(Table::Locking, &key)? {
@@ -271,6 +292,10 @@ impl LocalDatabases {
     ///
     /// A record that cannot be read or locked is skipped, and an error is returned at the end. An error that
     /// may be temporary takes precedence over a damaged record.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaceError::Store`] if a database cannot be used, [`PlaceError::Record`] if a record is damaged.
     pub fn remove_stale_locks(&mut self) -> Result<(), PlaceError> {
         self.alive.retain(|_, alive| !*alive);
         let mut all = Ok(());
@@ -300,6 +325,11 @@ impl LocalDatabases {
     /// Removes an orphan that has expired or was reclaimed through another node.
     ///
     /// Changes nothing if a client has reclaimed it here. Removing a missing orphan is no error.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaceError::Store`] if a database cannot be used, [`PlaceError::Record`] if a record is damaged,
+    /// [`PlaceError::Edit`] if a live process keeps the share modes locked.
     pub fn remove(&mut self, id: DurableFileId, file: FileKey) -> Result<Removed, PlaceError> {
         self.alive.retain(|_, alive| !*alive);
         let layout = self.layout;

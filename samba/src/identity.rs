@@ -37,6 +37,10 @@ pub struct ShareIdentity {
 
 impl Identity {
     /// Reads the settings with Samba's own tools in the directory `tools`. Blocks for at most two minutes.
+    ///
+    /// # Errors
+    ///
+    /// [`CommandError`] if `net` or `pdbedit` cannot be run, fails or times out.
     pub fn read(tools: &Path, smb_conf: &Path, shares: &[ShareSection]) -> Result<Self, CommandError> {
         let configfile = [OsStr::new("--configfile"), smb_conf.as_os_str()];
         let ask = |tool: &str, arguments: &[&str]| {

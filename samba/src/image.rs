@@ -93,6 +93,10 @@ impl OpenImage {
     ///
     /// `records` are the other records as they are stored on the same node at that moment, `None` for a
     /// missing one. An open that is just being made has no byte-range locks.
+    ///
+    /// # Errors
+    ///
+    /// [`ImageError`] if the open is not durable, or its records are damaged, missing or inconsistent.
     pub fn capture(
         layout: Layout,
         open_global: &[u8],
@@ -149,6 +153,10 @@ impl OpenImage {
     }
 
     /// Updates the image with a new value of the open's own record.
+    ///
+    /// # Errors
+    ///
+    /// [`ImageError`] if the value is damaged, or the updated image would be inconsistent.
     pub fn update_open_global(&mut self, value: &[u8]) -> Result<ImageChange, ImageError> {
         let mut open_global = OpenGlobal::decode(self.layout, value)?;
         if !open_global.durable {
@@ -172,12 +180,20 @@ impl OpenImage {
     /// Updates the image with a new value of the file's share modes; `None` if the record is deleted.
     ///
     /// Watchers, the lock of the record and other opens of the file make no difference.
+    ///
+    /// # Errors
+    ///
+    /// [`ImageError`] if the value is damaged, or the updated image would be inconsistent.
     pub fn update_locking(&mut self, value: Option<&[u8]>) -> Result<ImageChange, ImageError> {
         let locking = LockingRecord::decode(self.layout, value.unwrap_or_default())?;
         self.update_share_modes(locking.share_modes())
     }
 
     /// The same with decoded share modes. A file may have thousands of opens.
+    ///
+    /// # Errors
+    ///
+    /// [`ImageError`] if the updated image would be inconsistent.
     pub fn update_share_modes(
         &mut self,
         share_modes: Option<&ShareModes>,
@@ -253,6 +269,10 @@ impl OpenImage {
 
     /// Updates the image with a new value of its lease; `None` if the record is deleted. Leases with other
     /// keys are ignored.
+    ///
+    /// # Errors
+    ///
+    /// [`ImageError`] if the value is damaged, or the updated image would be inconsistent.
     pub fn update_lease(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<ImageChange, ImageError> {
         if self.lease_record_key().is_none_or(|own| own != key) {
             return Ok(ImageChange::Same);
@@ -268,6 +288,10 @@ impl OpenImage {
     }
 
     /// Updates the image with what its client has set on the handle.
+    ///
+    /// # Errors
+    ///
+    /// [`ImageError`] if the updated image would be inconsistent.
     pub fn set_handle_state(&mut self, state: &HandleState) -> Result<ImageChange, ImageError> {
         let cookie = DurableCookie {
             position: state.position,
@@ -284,6 +308,10 @@ impl OpenImage {
 
     /// Updates the image with the state that its lease gets when its holder is told to break it to
     /// `break_to`.
+    ///
+    /// # Errors
+    ///
+    /// [`ImageError`] if the updated image would be inconsistent.
     pub fn break_lease(&mut self, break_to: LeaseState) -> Result<ImageChange, ImageError> {
         let Some(lease) = &self.lease else { return Ok(ImageChange::Same) };
         let broken = lease.broken_to(break_to);
@@ -308,6 +336,10 @@ impl OpenImage {
     ///
     /// Refuses a file that is marked for deletion, because the security tokens of the marks cannot be
     /// converted. Also refuses a persistent handle if the new layout has none.
+    ///
+    /// # Errors
+    ///
+    /// [`ImageError::NotInLayout`] in these two cases.
     pub fn in_layout(&self, layout: Layout) -> Result<Self, ImageError> {
         if layout == self.layout {
             return Ok(self.clone());
@@ -333,6 +365,10 @@ impl OpenImage {
     }
 
     /// The image of an open that the cluster knows, [in the layout](Self::in_layout) of the local smbd.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::decode`] and [`Self::in_layout`].
     pub fn of(open: &OpenDescription, layout: Layout) -> Result<Self, ImageError> {
         Ok(Self::decode(&open.image)?.in_layout(layout)?.with_byte_range_locks(open.byte_range_locks.clone()))
     }
@@ -519,6 +555,10 @@ impl OpenImage {
     }
 
     /// Decodes the bytes of [`OpenImage::encode`]. The image has no byte-range locks.
+    ///
+    /// # Errors
+    ///
+    /// [`ImageError`] if the bytes are damaged, or have an unknown format version or layout.
     pub fn decode(bytes: &[u8]) -> Result<Self, ImageError> {
         let mut rest = bytes;
         let version = take_u16(&mut rest, "format version")?;

@@ -139,6 +139,10 @@ pub fn keeps_open_with_locks(image: &OpenImage) -> bool {
 }
 
 /// The open's own record on a surviving node. `local` is the current record under its key.
+///
+/// # Errors
+///
+/// [`EditError::Conflict`] if another open has this id, or a live process holds this open.
 pub fn place_open_global(
     local: Option<&OpenGlobal>,
     image: &OpenImage,
@@ -199,6 +203,10 @@ fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
 }
 
 /// Adds this orphan to the share modes of its file on a surviving node. Returns whether that changes them.
+///
+/// # Errors
+///
+/// [`EditError::Locked`] while a process holds the lock of the share modes.
 pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces) -> Result<bool, EditError> {
     let id = image.durable_file_id();
     let placed =
@@ -388,6 +396,10 @@ pub struct EntryRemoval {
 }
 
 /// The share modes of a file without an orphan.
+///
+/// # Errors
+///
+/// [`EditError::Locked`] while a process holds the lock of the share modes.
 pub fn remove_entry(
     local: Option<LockingRecord>,
     file: FileKey,

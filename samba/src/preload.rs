@@ -48,6 +48,10 @@ pub enum Preload {
 
 impl Preload {
     /// Asks the loader. `smbd` itself is not run.
+    ///
+    /// # Errors
+    ///
+    /// [`CommandError`] if the loader cannot be run, fails or times out.
     pub fn ask(smbd: &Path, shim: &Path) -> Result<Self, CommandError> {
         if is_script(smbd).unwrap_or(false) {
             return Ok(Self::Script);

@@ -137,6 +137,10 @@ impl Tdb {
     ///
     /// Call it before the process installs a handler for SIGCHLD: libtdb tests the machine's mutexes in a
     /// child process, and leaves a handler behind that calls the previous one.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError::Library`] if the library or one of its functions is missing.
     pub fn load() -> Result<Self, LibtdbError> {
         static LOADED: OnceLock<Libtdb> = OnceLock::new();
         static LOADING: Mutex<()> = Mutex::new(());
@@ -221,6 +225,10 @@ unsafe impl Send for TdbFile {}
 
 impl TdbFile {
     /// Opens a database. Fails if no running smbd has it open.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError::NotOpenElsewhere`] if no running smbd has it open, otherwise [`LibtdbError::Open`].
     pub fn open(libtdb: &Tdb, path: &Path, change_count: ChangeCount) -> Result<Self, LibtdbError> {
         let flags = OpenFlags::of_smbd(change_count);
         // smbd uses mutexes if the machine has robust ones and the configuration allows them. Both sides must
@@ -250,6 +258,10 @@ impl TdbFile {
     }
 
     /// The current value of a record.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError`] if libtdb fails.
     pub fn fetch(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, LibtdbError> {
         // SAFETY: the context is open and the key outlives the call.
         let data = unsafe { (self.libtdb.0.fetch)(self.context.as_ptr(), TdbData::of(key)) };
@@ -267,6 +279,10 @@ impl TdbFile {
     }
 
     /// All records. Each has its value at some moment of the call.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError`] if libtdb fails.
     pub fn records(&mut self) -> Result<Vec<RawRecord>, LibtdbError> {
         unsafe extern "C" fn collect(
             _: Context,
@@ -296,6 +312,10 @@ impl TdbFile {
 
     /// Locks the hash chain of a key, so that nothing else can change its record. Waits for at most
     /// `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError::ChainLockTimeout`] after `timeout`, or the error of libtdb.
     pub fn lock_chain<'a>(
         &'a mut self,
         key: &'a [u8],
@@ -347,11 +367,19 @@ pub struct ChainLock<'a> {
 
 impl ChainLock<'_> {
     /// The record's value.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError`] if libtdb fails.
     pub fn fetch(&mut self) -> Result<Option<Vec<u8>>, LibtdbError> {
         self.file.fetch(self.key)
     }
 
     /// Stores the record.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError`] if libtdb fails.
     pub fn store(&mut self, value: &[u8]) -> Result<(), LibtdbError> {
         let (context, key) = (self.file.context.as_ptr(), TdbData::of(self.key));
         // SAFETY: the context is open, key and value outlive the call.
@@ -362,6 +390,10 @@ impl ChainLock<'_> {
     }
 
     /// Deletes the record. It need not exist.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError`] if libtdb fails.
     pub fn delete(&mut self) -> Result<(), LibtdbError> {
         // SAFETY: the context is open and the key outlives the call.
         match unsafe { (self.file.libtdb.0.delete)(self.file.context.as_ptr(), TdbData::of(self.key)) } {

@@ -26,12 +26,20 @@ pub struct SambaVersion {
 
 impl SambaVersion {
     /// Runs an `smbd` binary to get its version. Blocks for at most ten seconds.
+    ///
+    /// # Errors
+    ///
+    /// [`VersionError`] if `smbd -V` fails, times out or prints something else.
     pub fn of_smbd(smbd: impl AsRef<OsStr>) -> Result<Self, VersionError> {
         let output = process::output(smbd.as_ref(), &[OsStr::new("-V")], VERSION_TIMEOUT)?;
         Self::parse(&output)
     }
 
     /// Parses the output of `smbd -V`: `Version 4.17.12-Debian`.
+    ///
+    /// # Errors
+    ///
+    /// [`VersionError::Malformed`] for any other text.
     pub fn parse(printed: &str) -> Result<Self, VersionError> {
         let malformed = || VersionError::Malformed { printed: printed.trim().to_owned() };
         let version = printed.trim().strip_prefix("Version ").ok_or_else(malformed)?;
@@ -80,6 +88,10 @@ impl Layout {
     pub const ALL: [Self; 5] = [Self::V4_17, Self::V4_19, Self::V4_21, Self::V4_22, Self::V4_25];
 
     /// The layout of a version.
+    ///
+    /// # Errors
+    ///
+    /// [`VersionError::Unknown`] if the version is not supported.
     pub fn for_version(version: &SambaVersion) -> Result<Self, VersionError> {
         match (version.major, version.minor) {
             (4, 17) => Ok(Self::V4_17),

@@ -51,6 +51,10 @@ pub struct Connection {
 
 impl Connection {
     /// Connects to ctdbd's socket. `timeout` is the limit for requests that ctdbd can answer by itself.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError::Connect`] if ctdbd does not accept the connection, or the error of the first request.
     pub fn open(socket: &Path, timeout: Duration) -> Result<Self, CtdbError> {
         let deadline = Instant::now() + timeout;
         let stream = connect(socket, deadline)
@@ -75,12 +79,20 @@ impl Connection {
     }
 
     /// The nodes of the cluster, as this node's ctdbd sees them.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn node_map(&mut self) -> Result<Vec<NodeStatus>, CtdbError> {
         let reply = self.query("ask for the nodes", Opcode::GetNodeMap, &[])?;
         Ok(NodeStatus::decode_all(&reply.data)?)
     }
 
     /// Whether the cluster is recovering its databases now. Until it has finished, no record can be migrated.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn is_recovering(&mut self) -> Result<bool, CtdbError> {
         const NORMAL: i32 = 0;
         let reply = self.control("ask for the recovery mode", Opcode::GetRecoveryMode, None, &[])?;
@@ -88,12 +100,20 @@ impl Connection {
     }
 
     /// Whether this node can be banned: the tunable `EnableBans` of ctdb-tunables(7).
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn bans_are_allowed(&mut self) -> Result<bool, CtdbError> {
         Ok(self.tunable("EnableBans")? != 0)
     }
 
     /// How long this node's ctdbd may be silent, at least, before the other nodes recover without it: the
     /// tunables `KeepaliveInterval` and `KeepaliveLimit`, less the interval in which the silence begins.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn keepalive_timeout(&mut self) -> Result<Duration, CtdbError> {
         let interval = Duration::from_secs(self.tunable("KeepaliveInterval")?.into());
         Ok(interval * self.tunable("KeepaliveLimit")?.saturating_sub(1))
@@ -110,6 +130,10 @@ impl Connection {
     /// The number of the recovery from which the records of a node come. It is the same on all nodes that
     /// took part. `None` for a node that has taken part in no recovery since it was started, banned or
     /// stopped.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn generation(&mut self, node: Pnn) -> Result<Option<u32>, CtdbError> {
         const ASK: &str = "ask for the generation of a node";
         const INVALID: u32 = 1;
@@ -125,6 +149,10 @@ impl Connection {
     /// databases do not count. In the next recovery in which it takes part, it gets all records anew.
     ///
     /// If bans are not allowed, this has no effect and returns no error.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn ban(&mut self, time: Duration) -> Result<(), CtdbError> {
         let seconds = u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
         let data = [self.pnn.0.to_ne_bytes(), seconds.to_ne_bytes()].concat();
@@ -133,6 +161,10 @@ impl Connection {
 
     /// The `cluster lock` of ctdb.conf(5), formerly `recovery lock`: it keeps two disconnected parts of a
     /// cluster from both continuing. `None` if there is none.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn cluster_lock(&mut self) -> Result<Option<String>, CtdbError> {
         let reply = self.query("ask for the cluster lock", Opcode::GetClusterLock, &[])?;
         let lock = reply.data.split(|byte| *byte == 0).next().unwrap_or_default();
@@ -141,6 +173,10 @@ impl Connection {
 
     /// The volatile database with this name, which is created if it does not exist. Waits for the end of a
     /// recovery.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn attach(&mut self, name: &str) -> Result<DatabaseId, CtdbError> {
         let reply = self.query("attach a database", Opcode::AttachDatabase, &terminated(name))?;
         let mut fields = Fields { rest: &reply.data, packet: "the attached database" };
@@ -148,6 +184,10 @@ impl Connection {
     }
 
     /// Those of the named databases that exist. Works during a recovery, too.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn find_databases(&mut self, names: &[&str]) -> Result<BTreeMap<String, DatabaseId>, CtdbError> {
         const NAMES: &str = "ask for the databases";
         let reply = self.query(NAMES, Opcode::GetDatabaseMap, &[])?;
@@ -171,6 +211,10 @@ impl Connection {
     }
 
     /// The path of this node's copy of a database.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn database_path(&mut self, database: DatabaseId) -> Result<PathBuf, CtdbError> {
         let data = database.0.to_ne_bytes();
         let mut reply = self.query("ask for a database's path", Opcode::GetDatabasePath, &data)?;
@@ -179,6 +223,10 @@ impl Connection {
     }
 
     /// The flags with which ctdbd has opened its copy of a database. All other processes must use the same.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn open_flags(&mut self, database: DatabaseId) -> Result<i32, CtdbError> {
         let data = database.0.to_ne_bytes();
         let reply = self.query("ask for a database's flags", Opcode::GetOpenFlags, &data)?;
@@ -190,6 +238,10 @@ impl Connection {
     ///
     /// Processes of a node to which this ctdbd is not connected count as ended. If a node is hung, its
     /// processes live as long as CTDB considers the node connected, and this call times out.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn process_exists(&mut self, process: ServerId) -> Result<bool, CtdbError> {
         const ASK: &str = "ask for a process";
         /// The status for "no". Others mean that the answer is unknown.
@@ -220,6 +272,10 @@ impl Connection {
     ///
     /// For CTDB, an empty record and a missing one are the same. The record moves to this node: CTDB can read
     /// from a distance only in databases that were created for that, and those of opens were not.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn fetch(
         &mut self,
         database: DatabaseId,
@@ -235,6 +291,10 @@ impl Connection {
     ///
     /// They may move on at once. A process has a record only if it holds the lock of the record's chain and
     /// then finds this node as the master.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn migrate<'a>(
         &mut self,
         records: impl IntoIterator<Item = (DatabaseId, &'a [u8])>,

@@ -27,6 +27,10 @@ pub struct ClusterDatabase {
 
 impl ClusterDatabase {
     /// Opens this node's copy of an existing database. The name is for error messages.
+    ///
+    /// # Errors
+    ///
+    /// [`DatabaseError`] if ctdbd or libtdb fails, or the database is not volatile.
     pub fn open(
         libtdb: &Tdb,
         connection: &mut Connection,
@@ -47,12 +51,20 @@ impl ClusterDatabase {
     }
 
     /// Whether this node is the master of a record now.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError`] if libtdb fails.
     pub fn is_here(&mut self, key: &[u8], here: Pnn) -> Result<bool, LibtdbError> {
         Ok(self.fetch_here(key, here)?.is_some())
     }
 
     /// A record's value, wherever it is. A record of another node moves here. Waits for the end of a
     /// recovery.
+    ///
+    /// # Errors
+    ///
+    /// [`DatabaseError`] if ctdbd or libtdb fails, or `deadline` passes.
     pub fn fetch(
         &mut self,
         connection: &mut Connection,
@@ -68,6 +80,11 @@ impl ClusterDatabase {
     /// Moves a record to this node and changes it as `decide` says, while nothing else can change it. Without
     /// an error, `decide` is called exactly once; with an error, at most once. It must not block. Waits for
     /// the end of a recovery.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::fetch`]. Also [`CtdbError::Recovering`], [`CtdbError::OnDisk`], and
+    /// [`CtdbError::Elsewhere`] if the record keeps migrating away.
     pub fn edit(
         &mut self,
         connection: &mut Connection,
@@ -98,6 +115,10 @@ impl ClusterDatabase {
     }
 
     /// The records whose master is this node.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError`] if libtdb fails.
     pub fn records_here(&mut self, here: Pnn) -> Result<Vec<RawRecord>, LibtdbError> {
         let records = self.file.records()?.into_iter();
         let of_this_node = records.filter_map(|RawRecord { key, value }| {

@@ -21,6 +21,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// Without the necessary rights (CAP_NET_ADMIN) nothing is closed, and that is no error here. The node map
 /// shows whether the nodes are disconnected.
+///
+/// # Errors
+///
+/// [`CommandError`] if `ss` cannot be run, fails or times out.
 pub fn close_connections(own: SocketAddr, other: SocketAddr) -> Result<(), CommandError> {
     let filter = format!(
         "src {} and dst {} and ( sport = :{} or dport = :{} )",

@@ -31,6 +31,10 @@ pub enum Membership {
 
 impl Connection {
     /// The state of this node's records, compared with all other nodes that can be reached.
+    ///
+    /// # Errors
+    ///
+    /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn membership(&mut self) -> Result<Membership, CtdbError> {
         let own = self.pnn();
         let (mine, others): (Vec<_>, Vec<_>) = self.node_map()?.into_iter().partition(|node| node.pnn == own);

@@ -61,6 +61,10 @@ impl<A: Fn(ServerId) -> bool, K: Fn(DurableFileId) -> bool> LiveHolders<A, K> {
     }
 
     /// The edit that removes stale entries from the share modes of a file.
+    ///
+    /// # Errors
+    ///
+    /// [`EditError::Locked`] while a process holds the lock of the share modes.
     pub fn remove_stale_entries(
         &self,
         local: Option<LockingRecord>,

@@ -33,6 +33,10 @@ impl Layout {
 
 impl OpenGlobal {
     /// Decodes a record's value.
+    ///
+    /// # Errors
+    ///
+    /// [`RecordError`] if the value does not match `layout`.
     pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
         let mut reader = NdrReader::new(Database::OpenGlobal, value);
         let seqnum = layout.codec().read_envelope(&mut reader)?;
@@ -53,6 +57,10 @@ impl OpenGlobal {
 
 impl TconGlobal {
     /// Decodes a record's value.
+    ///
+    /// # Errors
+    ///
+    /// [`RecordError`] if the value does not match `layout`.
     pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
         let mut reader = NdrReader::new(Database::TconGlobal, value);
         let seqnum = layout.codec().read_envelope(&mut reader)?;
@@ -92,6 +100,10 @@ impl TconGlobal {
 
 impl LeaseRecord {
     /// Decodes a record's value.
+    ///
+    /// # Errors
+    ///
+    /// [`RecordError`] if the value does not match `layout`.
     pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
         layout.codec().decode_lease(value)
     }
@@ -113,6 +125,10 @@ impl BrlockEntry {
     }
 
     /// Decodes the value of a record of `brlock.tdb`.
+    ///
+    /// # Errors
+    ///
+    /// [`RecordError`] if the value does not match `layout`.
     pub fn decode_all(layout: Layout, value: &[u8]) -> Result<Vec<Self>, RecordError> {
         layout.codec().decode_brlocks(value)
     }
@@ -136,6 +152,10 @@ pub const LOCKING_PRELUDE: frame::Prelude = frame::Prelude {
 
 impl LockingRecord {
     /// Decodes a record's value.
+    ///
+    /// # Errors
+    ///
+    /// [`RecordError`] if the value does not match `layout`.
     pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
         let mut reader = NdrReader::new(Database::Locking, value);
         if value.is_empty() {

@@ -150,6 +150,11 @@ struct Summary {
 
 impl AppliedStore {
     /// Opens the store in `dir`, which is created if there is none.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Locked`] if another process has it open, [`StoreError::Damaged`] or [`StoreError::Io`]
+    /// if it cannot be read.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         open_unlocked(|| Self::try_open(dir))
     }
@@ -189,6 +194,11 @@ impl AppliedStore {
 
     /// Reads and checks everything. `None` if nothing was ever written. Must be called before the first
     /// write, which continues from the summary that is computed here.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Damaged`] if a checksum or the digest does not match, [`StoreError::Io`] if a read
+    /// fails.
     pub fn load(&self) -> Result<Option<Applied>, StoreError> {
         self.guarded("read the applied state in", |current| {
             let Some(meta) = get(&current.tree, &self.path, META_KEY, Kind::AppliedMeta)? else {
@@ -221,6 +231,10 @@ impl AppliedStore {
 
     /// Writes the changes of some entries and how far they got, all or nothing. If a record is changed twice,
     /// the later change counts. Not synced.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the write fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn write(&self, meta: &[u8], changes: Vec<RecordChange>) -> Result<(), StoreError> {
         let len = |change: &RecordChange| {
             RECORD_OVERHEAD + change.key.len() + change.value.as_ref().map_or(0, Vec::len)
@@ -264,11 +278,19 @@ impl AppliedStore {
     }
 
     /// Waits until everything written so far is on disk.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the write fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn sync(&self) -> Result<(), StoreError> {
         self.guarded_write("sync the applied state in", 0, |current| sync(&self.path, &current.tree))
     }
 
     /// Replaces the whole state, and syncs the new one.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the write fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn replace(
         &self,
         meta: &[u8],

@@ -133,6 +133,10 @@ pub(super) fn append_sealed(frames: &mut Vec<u8>, kind: Kind, context: &[u8], pa
 }
 
 /// Checks a frame, and returns its payload.
+///
+/// # Errors
+///
+/// [`FrameError`] if the frame is damaged, or has another kind or format version.
 pub fn open<'a>(kind: Kind, context: &[u8], framed: &'a [u8]) -> Result<&'a [u8], FrameError> {
     let Some((header, payload)) = framed.split_first_chunk::<HEADER_LEN>() else {
         return Err(FrameError::TooShort(framed.len()));

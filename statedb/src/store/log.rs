@@ -199,6 +199,10 @@ impl LogStore {
     }
 
     /// The positions of the log, and the vote.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] after a failed write.
     pub fn state(&self) -> Result<LogState, StoreError> {
         self.shared.read(|raft_log| {
             let state = raft_log.log_state();
@@ -214,6 +218,11 @@ impl LogStore {
     /// The entries of `range` that the log has, in order and without gaps.
     ///
     /// Stops early when the payloads together exceed `payload_len_max`, but returns at least one entry.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Damaged`] or [`StoreError::Io`] if an entry cannot be read, [`StoreError::Stopped`]
+    /// after a failed write.
     pub fn read(&self, range: Range<u64>, payload_len_max: usize) -> Result<Vec<Entry>, StoreError> {
         self.shared.read(|raft_log| {
             let end = raft_log.log_state().last().map_or(0, |last| last.index + 1).min(range.end);
@@ -234,6 +243,11 @@ impl LogStore {
 
     /// Appends entries, which must follow the last one. They can be read when this returns, and are on
     /// disk when `on_synced` is called.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
+    /// fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn append(
         &self,
         entries: impl IntoIterator<Item = Entry>,
@@ -243,6 +257,10 @@ impl LogStore {
     }
 
     /// The same for entries whose sync nobody waits for. It may begin [`SYNC_PAUSE`] later.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::append`].
     pub fn append_unawaited(
         &self,
         entries: impl IntoIterator<Item = Entry>,
@@ -274,6 +292,11 @@ impl LogStore {
 
     /// Writes the vote. It is on disk when `on_synced` is called; [`election`](super::election) stores it
     /// earlier.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
+    /// fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn save_vote(&self, vote: Vote, on_synced: OnSynced) -> Result<(), StoreError> {
         self.shared.write("save the vote in", Some(on_synced), Hurry::Now, |raft_log| {
             raft_log.save_vote(vote)?;
@@ -283,6 +306,11 @@ impl LogStore {
 
     /// Records that entries are committed up to `position`, or up to the last entry if that comes first. Not
     /// synced by itself: it saves time after a restart, and nothing depends on it.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
+    /// fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn save_committed(&self, position: Position) -> Result<(), StoreError> {
         self.shared.write("save the commit index in", None, Hurry::Now, |raft_log| {
             let state = raft_log.log_state();
@@ -295,6 +323,11 @@ impl LogStore {
     }
 
     /// Removes every entry after `keep`, or all entries if it is `None`. Refuses to remove a committed one.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
+    /// fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn truncate_after(&self, keep: Option<Position>, on_synced: OnSynced) -> Result<(), StoreError> {
         self.shared.write("truncate the log", Some(on_synced), Hurry::Now, |raft_log| {
             let next = keep.map_or(0, |keep| keep.index + 1);
@@ -306,6 +339,11 @@ impl LogStore {
     }
 
     /// Removes every entry up to `upto`. If that is beyond the last entry, the log continues after it.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Refused`] if the write would make the log inconsistent, [`StoreError::Io`] if the write
+    /// fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn purge(&self, upto: Position, on_synced: OnSynced) -> Result<(), StoreError> {
         self.shared.write("purge the log", Some(on_synced), Hurry::Now, |raft_log| {
             // Behind a purged position of a later term, no entry of an earlier term can be valid. raft-log
@@ -322,11 +360,19 @@ impl LogStore {
 
     /// Reports when everything that is in the log now is on disk, including what a killed process has
     /// written.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the write fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn sync(&self, on_synced: OnSynced) -> Result<(), StoreError> {
         self.shared.write("sync the log in", Some(on_synced), Hurry::Now, |_| Ok(()))
     }
 
     /// The size of the log's chunk files, in bytes.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Stopped`] after a failed write.
     pub fn size_on_disk(&self) -> Result<u64, StoreError> {
         self.shared.read(|raft_log| Ok(raft_log.on_disk_size()))
     }

@@ -147,6 +147,10 @@ impl LeftTail {
 
     /// Makes the changes in `log` that it lacks, and waits until they are on disk. Returns whether the log is
     /// now as `writer` has left it. It is not if there is no complete tail of this writer.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`] if the tail cannot be read, or the log cannot be written or synced.
     pub fn restore(&self, writer: Writer, log: &LogStore) -> Result<bool, StoreError> {
         let Some(changes) = self.read(writer)? else { return Ok(false) };
         let mut end = LogEnd::default();
@@ -193,6 +197,10 @@ impl LeftTail {
     }
 
     /// Begins the tail of a new process. What was left is removed.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] if the files cannot be created or written.
     pub fn replace(self, writer: Writer) -> Result<Tail, StoreError> {
         let mut files = Vec::new();
         for name in FILES {

@@ -48,6 +48,10 @@ impl ChannelSequence {
     }
 
     /// Counts a request that has arrived. `is_replay` is SMB2_FLAGS_REPLAY_OPERATION.
+    ///
+    /// # Errors
+    ///
+    /// [`OutdatedRequest`] if the sequence is outdated, or a replay overtakes requests of an earlier channel.
     pub fn begin(&mut self, sequence: u16, is_replay: bool) -> Result<CountedRequest, OutdatedRequest> {
         /// Half of the 16 bits. A sequence that is further ahead counts as older.
         const AHEAD_MAX: u16 = 0x7FFF;
