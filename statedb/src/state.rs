@@ -245,7 +245,7 @@ impl State {
                 Ok(Outcome::Updated)
             }
             Command::MoveAddress { address, from, to } => Ok(self.move_address(address, *from, *to)),
-            Command::FromSmbServer { origin, request } => self.answer(origin, request),
+            Command::FromSmbServer { origin, request } => self.respond(origin, request),
         };
         self.decide_rechecked();
         self.forget_dead_incarnations();
@@ -264,11 +264,11 @@ impl State {
     }
 
     /// Refuses a fenced proposer, and decides each request exactly once.
-    fn answer(&mut self, origin: &Origin, request: &Request) -> Result<Outcome, Rejection> {
+    fn respond(&mut self, origin: &Origin, request: &Request) -> Result<Outcome, Rejection> {
         let owner = origin.owner;
         let outstanding_max = self.limits.outstanding_max;
         let node = self.live_node(owner)?;
-        if let Some(first_outcome) = node.answered.get(&origin.sequence) {
+        if let Some(first_outcome) = node.responses.get(&origin.sequence) {
             return Ok(first_outcome.clone());
         }
         node.advance_window(origin, outstanding_max)?;
@@ -277,7 +277,7 @@ impl State {
         self.report_reclaim(owner, request, &outcome);
 
         let node = self.live_node(owner).expect("a request does not fence its proposer");
-        node.answered.insert(origin.sequence, outcome.clone());
+        node.responses.insert(origin.sequence, outcome.clone());
         self.changes.nodes.insert(owner.node);
         Ok(outcome)
     }

@@ -38,13 +38,13 @@ pub use error::StoreError;
 /// in all. The lock ends with the last copy of a file descriptor, which can be a moment later than its owner:
 /// the kernel may still be cleaning up the process, or a forked child may not have called exec yet.
 const LOCKED_TRIES: u32 = 100;
-const LOCKED_TRY_AGAIN_AFTER: Duration = Duration::from_millis(20);
+const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Opens a store. If it is locked, waits for a moment until the lock ends.
 fn open_unlocked<T>(open: impl Fn() -> Result<T, StoreError>) -> Result<T, StoreError> {
     for _ in 1..LOCKED_TRIES {
         match open() {
-            Err(StoreError::Locked { .. }) => thread::sleep(LOCKED_TRY_AGAIN_AFTER),
+            Err(StoreError::Locked { .. }) => thread::sleep(LOCKED_RETRY_INTERVAL),
             opened_or_failed => return opened_or_failed,
         }
     }

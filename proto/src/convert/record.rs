@@ -34,8 +34,8 @@ impl From<&Record> for PbRecord {
                 directories: directories.encode(),
             }),
             Record::Open(open) => Self::Open(open.encode()),
-            Record::Break(target, under_way) => {
-                Self::BreakInProgress(pb::BreakRecord { target: target.encode(), ..under_way.into() })
+            Record::Break(target, in_progress) => {
+                Self::BreakInProgress(pb::BreakRecord { target: target.encode(), ..in_progress.into() })
             }
             Record::Waiting(waiting) => Self::Waiting(waiting.encode()),
             Record::Delete(file, pending) => {
@@ -88,7 +88,7 @@ oneof_messages! { Record = pb::Record { record } }
 // The key of a row is not part of its checked type.
 messages! {
     Node = pb::NodeRecord {
-        incarnation, instance, state, first_outstanding, superseded, answered, arbiter, registered_at,
+        incarnation, instance, state, first_outstanding, superseded, responses, arbiter, registered_at,
         dead_incarnations, drained_at
     } + { encode(_) { node_id: 0 } }
     ServingNode = pb::ShareRecord { owner } + { encode(_) { share: String::new() } }

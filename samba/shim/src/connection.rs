@@ -12,7 +12,7 @@
 //! A bound process waits without a limit, because the fence will end it. Other processes wait for
 //! [`UNBOUND_WAIT_MAX_NS`] and then refuse the store, so that the client gets an error if there is no
 //! sidecar. After one such wait, they refuse at once until the sidecar is there: `smbd` makes several calls
-//! before it answers a failed tree connect. They also refuse at once for [`REFUSAL_COUNTS_FOR_NS`] after the
+//! before it answers a failed tree connect. They also refuse at once for [`REFUSAL_BACKOFF_NS`] after the
 //! sidecar has refused their hello.
 //!
 //! # Robustness
@@ -50,7 +50,7 @@ const RECONNECT_INTERVAL_NS: u64 = 20_000_000;
 
 /// How long a refused hello counts. The reason may disappear, and hundreds of processes must not retry all
 /// the time.
-const REFUSAL_COUNTS_FOR_NS: u64 = 1_000_000_000;
+const REFUSAL_BACKOFF_NS: u64 = 1_000_000_000;
 
 /// The longest sleep between two checks of the fence.
 const SLEEP_MAX_MS: c_int = 1000;
@@ -78,13 +78,13 @@ pub(crate) fn ask(request: &Request, expected: Vec<Record>) -> Option<Reply> {
         return Some(Reply::Refuse { tdb_error: TdbError::Io });
     }
     fence::check();
-    let answer = answer_to(request, expected);
+    let answer = reply_to(request, expected);
     // The lease may have ended meanwhile. Then the answer is no longer valid.
     fence::check();
     answer
 }
 
-fn answer_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
+fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     let encoded = CONNECTION.with(|connection| connection.encode(request, expected));
     let Some((request_id, frame)) = encoded else { return Some(Reply::Refuse { tdb_error: TdbError::Oom }) };
     let wait = Wait::begin();
@@ -100,7 +100,7 @@ fn answer_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
         };
         if !waits_on {
             TIMED_OUT.store(true, Ordering::Relaxed);
-            Problem::NoAnswer.log_once();
+            Problem::NoReply.log_once();
             return None;
         }
     }
@@ -248,7 +248,7 @@ impl Connection {
     /// The error of the last hello, if it was refused recently.
     fn refusal(&self) -> Option<TdbError> {
         let (tdb_error, refused_at_ns) = self.refused?;
-        (now_ns().saturating_sub(refused_at_ns) < REFUSAL_COUNTS_FOR_NS).then_some(tdb_error)
+        (now_ns().saturating_sub(refused_at_ns) < REFUSAL_BACKOFF_NS).then_some(tdb_error)
     }
 
     /// Sends the records that the sidecar needs. If they cannot be sent, cancels the request and returns the

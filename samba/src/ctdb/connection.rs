@@ -29,7 +29,7 @@ const IN_FLIGHT_MAX: usize = 64;
 
 /// How long to wait for a migration before the request is repeated. During a recovery, ctdbd drops some
 /// requests. For records that are here already, it replies at once.
-const ASK_TO_MIGRATE_AGAIN_AFTER: Duration = Duration::from_millis(250);
+const MIGRATION_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How many bytes are read at once.
 const READ_LEN: usize = 16 << 10;
@@ -304,7 +304,7 @@ impl Connection {
         let requests: Vec<_> = records.into_iter().map(call).collect();
         for requests in requests.chunks(IN_FLIGHT_MAX) {
             loop {
-                let again_at = Instant::now() + ASK_TO_MIGRATE_AGAIN_AFTER;
+                let again_at = Instant::now() + MIGRATION_RETRY_INTERVAL;
                 match self.exchange("migrate a record", requests, deadline.min(again_at)) {
                     Err(CtdbError::Timeout { .. }) if again_at < deadline => {}
                     Err(error) => return Err(error),
@@ -430,7 +430,7 @@ impl Connection {
             };
             // Other packets are messages of the cluster, or late replies.
             let reply = match waiting.remove(&packet.request) {
-                Some(place) => Some((place, packet.answer_to(&requests[place].1)?)),
+                Some(place) => Some((place, packet.reply_to(&requests[place].1)?)),
                 None => None,
             };
             self.received.drain(..length);

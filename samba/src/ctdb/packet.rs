@@ -225,7 +225,7 @@ impl<'a> Packet<'a> {
     }
 
     /// The packet as the reply to this request.
-    pub(super) fn answer_to(&self, request: &Request<'_>) -> Result<Reply, PacketError> {
+    pub(super) fn reply_to(&self, request: &Request<'_>) -> Result<Reply, PacketError> {
         if !request.expects(self.operation) {
             return Err(PacketError::Value { field: "operation", value: self.operation });
         }
@@ -355,7 +355,7 @@ mod tests {
         ) {
             let packet = Packet { operation, request: 1, body: &body };
             for request in [CONTROL, CALL] {
-                if let Ok(reply) = packet.answer_to(&request) {
+                if let Ok(reply) = packet.reply_to(&request) {
                     prop_assert!(reply.data.len() + reply.message.len() <= 3 * body.len());
                 }
             }

@@ -107,7 +107,7 @@ impl LocalDatabases {
                     }
                 }
             }
-            if places.iter().any(|at| is_cut_off(&results[*at])) {
+            if places.iter().any(|at| is_unavailable(&results[*at])) {
                 break;
             }
             tried = end;
@@ -122,7 +122,7 @@ impl LocalDatabases {
         self.alive.retain(|_, alive| !*alive);
         let found = for_each(orphans, |orphan| self.unplaced(orphan));
         let unplaced: Vec<_> = found.iter().filter_map(|found| found.as_ref().ok()?.as_ref()).collect();
-        let shared = if found.iter().any(is_cut_off) {
+        let shared = if found.iter().any(is_unavailable) {
             Err(PlaceError::NotTried)
         } else {
             self.place_shared(&unplaced)
@@ -383,7 +383,7 @@ fn for_each<T, R>(
     let mut has_failed = false;
     let place = |item| {
         let result = if has_failed { Err(PlaceError::NotTried) } else { place(item) };
-        has_failed |= is_cut_off(&result);
+        has_failed |= is_unavailable(&result);
         result
     };
     items.into_iter().map(place).collect()
@@ -396,7 +396,7 @@ fn is_about_file(result: &Result<(), PlaceError>) -> bool {
 }
 
 /// Whether the databases cannot be used now. Each further attempt would take as long as this one.
-fn is_cut_off<R>(result: &Result<R, PlaceError>) -> bool {
+fn is_unavailable<R>(result: &Result<R, PlaceError>) -> bool {
     matches!(result, Err(PlaceError::Store(error)) if !error.is_about_one_record())
 }
 

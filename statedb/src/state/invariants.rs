@@ -41,14 +41,14 @@ impl State {
 pub fn violations(state: &State) -> Vec<String> {
     let mut found = Vec::new();
     opens_are_held_by_a_live_incarnation(state, &mut found);
-    dead_holders_are_down_and_have_opens(state, &mut found);
+    dead_incarnations_are_down_and_have_opens(state, &mut found);
     opens_of_a_served_share_are_held_by_its_serving_node(state, &mut found);
     orphans_outlive_their_connection(state, &mut found);
     deadlines_are_within_reach(state, &mut found);
     shares_are_served_by_a_live_incarnation(state, &mut found);
     shares_with_common_files_have_one_serving_node(state, &mut found);
     addresses_belong_to_a_live_incarnation(state, &mut found);
-    answers_are_within_the_window(state, &mut found);
+    cached_responses_are_within_the_window(state, &mut found);
     superseded_incarnations_are_older(state, &mut found);
     indexes_agree_with_the_records(state, &mut found);
     limits_are_kept(state, &mut found);
@@ -112,7 +112,7 @@ fn opens_are_held_by_a_live_incarnation(state: &State, found: &mut Vec<String>) 
     }
 }
 
-fn dead_holders_are_down_and_have_opens(state: &State, found: &mut Vec<String>) {
+fn dead_incarnations_are_down_and_have_opens(state: &State, found: &mut Vec<String>) {
     for (owner, opens) in state.dead_incarnations() {
         if state.is_up(owner) || opens == 0 {
             found.push(format!("{owner} is listed as dead, with {opens} opens"));
@@ -185,16 +185,16 @@ fn shares_with_common_files_have_one_serving_node(state: &State, found: &mut Vec
     }
 }
 
-fn answers_are_within_the_window(state: &State, found: &mut Vec<String>) {
+fn cached_responses_are_within_the_window(state: &State, found: &mut Vec<String>) {
     for (node, entry) in state.nodes() {
         let first = entry.first_outstanding;
         let is_stray = |sequence: &&u64| {
             sequence.checked_sub(first).is_none_or(|ahead| ahead >= state.limits().outstanding_max)
         };
-        if let Some(stray) = entry.answered.keys().find(is_stray) {
+        if let Some(stray) = entry.responses.keys().find(is_stray) {
             found.push(format!("node {node} keeps the answer to {stray}, its window begins at {first}"));
         }
-        if entry.state != NodeState::Up && !entry.answered.is_empty() {
+        if entry.state != NodeState::Up && !entry.responses.is_empty() {
             found.push(format!("node {node} is down and still has answers"));
         }
     }
@@ -256,7 +256,7 @@ fn opens_of_target(state: &State, target: BreakTarget) -> Vec<&Open> {
 }
 
 fn breaks_are_of_something_that_is_cached(state: &State, found: &mut Vec<String>) {
-    for (target, under_way) in state.breaks() {
+    for (target, in_progress) in state.breaks() {
         let opens = opens_of_target(state, target);
         if opens.is_empty() {
             found.push(format!("{target} has a break but no open"));
@@ -266,7 +266,7 @@ fn breaks_are_of_something_that_is_cached(state: &State, found: &mut Vec<String>
             if open.description.break_target() != target {
                 found.push(format!("open {} does not belong to {target}, which has a break", id(open)));
             }
-            let (to, required) = (under_way.to, under_way.required);
+            let (to, required) = (in_progress.to, in_progress.required);
             if caching == to || caching.0 & to.0 != to.0 || to.0 & required.0 != required.0 {
                 found.push(format!("open {} caches {caching}, its break is to {to}, {required}", id(open)));
             }
@@ -275,10 +275,10 @@ fn breaks_are_of_something_that_is_cached(state: &State, found: &mut Vec<String>
 }
 
 fn breaks_of_a_connected_holder_have_a_deadline(state: &State, found: &mut Vec<String>) {
-    for (target, under_way) in state.breaks() {
+    for (target, in_progress) in state.breaks() {
         let is_connected =
             opens_of_target(state, target).iter().any(|open| open.connected_through().is_some());
-        if is_connected && under_way.ack_until.is_none() {
+        if is_connected && in_progress.ack_until.is_none() {
             found.push(format!("the break of {target} has no deadline"));
         }
     }
@@ -290,8 +290,8 @@ fn breaking_opens_have_a_break(state: &State, found: &mut Vec<String>) {
         let OpenDescription { oplock_state, durability, .. } = open.description;
         let is_breaking = oplock_state == OplockState::Breaking;
         let has_part = open.connected_through().is_some() || durability == Durability::Persistent;
-        let is_under_way = state.break_in_progress(open.description.break_target()).is_some();
-        if (is_breaking && !is_under_way) || (has_part && is_under_way && !is_breaking) {
+        let is_in_progress = state.break_in_progress(open.description.break_target()).is_some();
+        if (is_breaking && !is_in_progress) || (has_part && is_in_progress && !is_breaking) {
             found.push(format!("open {} is {oplock_state}, the table of breaks disagrees", id(open)));
         }
     }
@@ -337,8 +337,8 @@ fn waiting_requests_wait_for_a_break(state: &State, found: &mut Vec<String>) {
         if !state.is_up(owner) {
             found.push(format!("the request of entry {index} belongs to {owner}, which is not up"));
         }
-        let answered = state.node(owner.node).and_then(|node| node.answered.get(&waiting.sequence));
-        if answered.is_some_and(|outcome| *outcome != Outcome::BreakPending) {
+        let cached = state.node(owner.node).and_then(|node| node.responses.get(&waiting.sequence));
+        if cached.is_some_and(|outcome| *outcome != Outcome::BreakPending) {
             found.push(format!("the request of entry {index} waits and is answered"));
         }
     }
@@ -483,10 +483,10 @@ fn windows_only_move_forward(before: &State, after: &State, found: &mut Vec<Stri
             if later.first_outstanding < earlier.first_outstanding {
                 found.push(format!("the window of node {node} went back"));
             }
-            for (sequence, outcome) in &earlier.answered {
+            for (sequence, outcome) in &earlier.responses {
                 // Only an interim answer may be replaced by another one.
                 let is_final = *outcome != Outcome::BreakPending;
-                if is_final && later.answered.get(sequence).is_some_and(|later| later != outcome) {
+                if is_final && later.responses.get(sequence).is_some_and(|later| later != outcome) {
                     found.push(format!("node {node} would get another answer to {sequence} than before"));
                 }
             }

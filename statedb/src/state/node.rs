@@ -51,7 +51,7 @@ pub struct Node {
     pub first_outstanding: u64,
     /// The answers that the proposer may not have received yet, by sequence. There are at most
     /// `Limits::outstanding_max`. Empty while the node is down.
-    pub answered: BTreeMap<u64, Outcome>,
+    pub responses: BTreeMap<u64, Outcome>,
     /// The log index of the command by which an operator has drained the node. `None` if it may have clients.
     pub drained_at: Option<u64>,
 }
@@ -67,7 +67,7 @@ impl Node {
             dead_incarnations: BTreeMap::new(),
             registered_at,
             first_outstanding: 0,
-            answered: BTreeMap::new(),
+            responses: BTreeMap::new(),
             drained_at: None,
         }
     }
@@ -104,7 +104,7 @@ impl Node {
             return Err(Rejection::TooManyOutstanding { limit: outstanding_max });
         }
         self.first_outstanding = first_outstanding;
-        while let Some(oldest) = self.answered.first_entry().filter(|entry| *entry.key() < first_outstanding)
+        while let Some(oldest) = self.responses.first_entry().filter(|entry| *entry.key() < first_outstanding)
         {
             oldest.remove();
         }
@@ -207,7 +207,7 @@ impl State {
         node.state = NodeState::Down { since: now };
         node.dead_incarnations.insert(incarnation, now);
         // All further requests of this incarnation are refused, so these answers are not needed any more.
-        node.answered.clear();
+        node.responses.clear();
         self.changes.nodes.insert(id);
 
         self.release_shares_of(owner);

@@ -198,9 +198,9 @@ impl OpenDescription {
     /// Whether `other` describes the same open at a later time. Its CreateGuid may be missing then: Samba
     /// forgets it when a client reclaims a v2 open with DHnC (MS-SMB2 2.2.13.2.4).
     pub(super) fn is_same_open(&self, other: &Self) -> bool {
-        let has_forgotten_guid = other.create_guid == CreateGuid::default();
+        let has_lost_guid = other.create_guid == CreateGuid::default();
         self.durable_file_id == other.durable_file_id
-            && (self.create_guid == other.create_guid || has_forgotten_guid)
+            && (self.create_guid == other.create_guid || has_lost_guid)
             && self.durable_owner == other.durable_owner
             && self.share == other.share
             && self.file == other.file

@@ -96,7 +96,7 @@ impl State {
         let shares = self.shares().map(|(name, serving)| Record::Share(name.clone(), serving));
         let directories = self.directories.clone().into_iter();
         let directories = directories.map(|(name, directories)| Record::Directories(name, directories));
-        let breaks = self.breaks().map(|(target, under_way)| Record::Break(target, under_way));
+        let breaks = self.breaks().map(|(target, in_progress)| Record::Break(target, in_progress));
         let waiting = self.waiting_requests().map(|waiting| Record::Waiting(Box::new(waiting.clone())));
         let deletes = self.deletes_pending().map(|(file, pending)| Record::Delete(file, pending.clone()));
         let addresses = self.public_addresses();
@@ -137,7 +137,7 @@ impl State {
                     state.directories.insert(name, directories).is_none()
                 }
                 Record::Open(open) => state.opens.insert(*open).is_none(),
-                Record::Break(target, under_way) => state.breaks.insert(target, under_way).is_none(),
+                Record::Break(target, in_progress) => state.breaks.insert(target, in_progress).is_none(),
                 Record::Waiting(waiting) => state.waiting.insert(*waiting).is_none(),
                 Record::Delete(file, pending) => state.deletes.insert(file, pending).is_none(),
                 Record::Address(address, owner) => state.public_addresses.insert(address, owner).is_none(),

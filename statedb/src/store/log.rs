@@ -656,14 +656,14 @@ fn sync_files(dir: &Path, config: &WalConfig) -> Result<(), StoreError> {
     for (age, path) in paths.iter().rev().enumerate() {
         File::open(path).and_then(|file| file.sync_all()).map_err(failed)?;
         if age < UNSYNCED_CHUNKS_MAX {
-            repeat_failed_writes(path).map_err(failed)?;
+            retry_failed_writes(path).map_err(failed)?;
         }
     }
     Ok(())
 }
 
 /// Writes a synced file again if the disk has not got what is in the page cache.
-fn repeat_failed_writes(path: &Path) -> io::Result<()> {
+fn retry_failed_writes(path: &Path) -> io::Result<()> {
     let cached = fs::read(path)?;
     fadvise(File::open(path)?, 0, None, Advice::DontNeed)?;
     if fs::read(path).is_ok_and(|on_disk| on_disk == cached) {

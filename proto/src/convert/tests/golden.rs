@@ -446,12 +446,12 @@ fn records() -> Named<Record> {
         dead_incarnations: BTreeMap::new(),
         registered_at: 0,
         first_outstanding: 38,
-        answered: [(38, Outcome::Granted), (39, Outcome::Rejected(fenced()))].into(),
+        responses: [(38, Outcome::Granted), (39, Outcome::Rejected(fenced()))].into(),
         drained_at: None,
     };
     let together = Node {
         arbiter: Arbiter::SmbCluster,
-        answered: [(38, Outcome::Rejected(Rejection::OpenChanged(OPEN)))].into(),
+        responses: [(38, Outcome::Rejected(Rejection::OpenChanged(OPEN)))].into(),
         ..node.clone()
     };
     let down = Node { state: NodeState::Down { since: Timestamp(10_000) }, ..node.clone() };
@@ -460,7 +460,7 @@ fn records() -> Named<Record> {
     let drained = Node { drained_at: Some(100), ..node.clone() };
     let dead_incarnations = [(Incarnation(1), Timestamp(96))].into();
     let after_a_death = Node { dead_incarnations, ..node.clone() };
-    let node_cluster = Node { arbiter: Arbiter::Cluster, answered: rejected, ..node.clone() };
+    let node_cluster = Node { arbiter: Arbiter::Cluster, responses: rejected, ..node.clone() };
 
     let open_since = |description, arbiter, state, opened_at| {
         Record::Open(Box::new(Open { description, arbiter, state, opened_at }))
@@ -472,7 +472,7 @@ fn records() -> Named<Record> {
     let waits =
         |keeper| OpenState::Disconnected { keeper, durable_open_scavenger_timeout: Timestamp(70_000) };
 
-    let under_way = Break {
+    let in_progress = Break {
         to: LeaseState(LeaseState::READ | LeaseState::HANDLE),
         required: LeaseState(LeaseState::READ),
         ack_until: Some(Timestamp(90)),
@@ -499,8 +499,8 @@ fn records() -> Named<Record> {
         ("meta-next-event", meta(93)),
         ("node-cluster", Record::Node(NodeId(1), node_cluster)),
         ("open-cluster", open(description(), Arbiter::Cluster, connected(Some(SessionId(94))))),
-        ("break-oplock", Record::Break(BreakTarget::Oplock(OPEN), Break { ack_until: None, ..under_way })),
-        ("break-lease", Record::Break(BreakTarget::Lease(LEASE), under_way)),
+        ("break-oplock", Record::Break(BreakTarget::Oplock(OPEN), Break { ack_until: None, ..in_progress })),
+        ("break-lease", Record::Break(BreakTarget::Lease(LEASE), in_progress)),
         (
             "waiting-create",
             waiting(WaitingAction::Create { durable_file_id: OPEN, create: Box::new(create()) }),

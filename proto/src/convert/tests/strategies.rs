@@ -618,7 +618,7 @@ prop_compose! {
         arbiter in select(&ARBITERS[..]),
         down_since in option::of(until()),
         dead_incarnations in btree_map(any::<u64>().prop_map(Incarnation), until(), 0..3),
-        answered in btree_map(any::<u64>(), outcome(), 0..4),
+        responses in btree_map(any::<u64>(), outcome(), 0..4),
         drained_at in option::of(any::<u64>()),
     ) -> Node {
         Node {
@@ -630,7 +630,7 @@ prop_compose! {
             dead_incarnations,
             registered_at,
             first_outstanding,
-            answered,
+            responses,
             drained_at,
         }
     }
@@ -659,7 +659,7 @@ fn public_address() -> impl Strategy<Value = PublicAddress> {
 pub(super) fn record() -> impl Strategy<Value = Record> {
     let log_id = any::<(u64, u64)>().prop_map(|(term, index)| LogId { term, index });
     let target = prop_oneof![id().prop_map(BreakTarget::Oplock), lease_id().prop_map(BreakTarget::Lease)];
-    let under_way = (lease_state(), lease_state(), option::of(until()))
+    let in_progress = (lease_state(), lease_state(), option::of(until()))
         .prop_map(|(to, required, ack_until)| Break { to, required, ack_until });
     let delete_state =
         prop_oneof![Just(DeleteState::Pending), option::of(owner()).prop_map(DeleteState::Due),];
@@ -681,7 +681,7 @@ pub(super) fn record() -> impl Strategy<Value = Record> {
         (share_name(), btree_set(directory(), 0..3))
             .prop_map(|(share, directories)| Record::Directories(share, directories)),
         open().prop_map(|open| Record::Open(Box::new(open))),
-        (target, under_way).prop_map(|(target, under_way)| Record::Break(target, under_way)),
+        (target, in_progress).prop_map(|(target, in_progress)| Record::Break(target, in_progress)),
         waiting().prop_map(|waiting| Record::Waiting(Box::new(waiting))),
         (file(), pending).prop_map(|(file, pending)| Record::Delete(file, pending)),
         (public_address(), owner()).prop_map(|(address, owner)| Record::Address(address, owner)),

@@ -15,7 +15,7 @@ pub(crate) enum Problem {
     /// The fence cannot be armed, so this process may not serve protected shares.
     NoFence,
     /// The sidecar did not answer.
-    NoAnswer,
+    NoReply,
     /// The VFS module cannot be registered.
     NoModule,
     /// A sync of a file has failed.
@@ -40,7 +40,7 @@ impl Problem {
                 c"holdfast: cannot create a timer or a thread (RLIMIT_SIGPENDING, RLIMIT_NPROC, TasksMax?); \
                   tree connects are refused, because this process could not be fenced"
             }
-            Self::NoAnswer => {
+            Self::NoReply => {
                 c"holdfast: the sidecar did not answer in time and a store was refused; \
                   is `holdfast run` up, and its run directory the one in HOLDFAST_RUN_DIR?"
             }

@@ -43,12 +43,12 @@ use crate::{connection, fence};
 const ANNOUNCED_FOR_NS: i64 = 250_000_000;
 
 /// A change may take this long to reach the file system, so it needs an announcement that reaches as far.
-const CHANGED_WITHIN_NS: i64 = ANNOUNCED_FOR_NS / 2;
+const CHANGE_DURATION_MAX_NS: i64 = ANNOUNCED_FOR_NS / 2;
 
 /// A file is synced and reported when it has not changed for this long.
 const IDLE_AFTER_NS: u64 = 1_000_000_000;
 
-/// How often idle files are looked for, as long as there are changed ones. Less than [`CHANGED_WITHIN_NS`],
+/// How often idle files are looked for, as long as there are changed ones. Less than [`CHANGE_DURATION_MAX_NS`],
 /// so that the announcement of a slow write is renewed in time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -196,9 +196,9 @@ impl Drop for Forgets {
 /// Announces a change that is about to be made.
 pub(super) fn before_change(file: FileId, change: Change) {
     unsynced::note(file, Part::Inode);
-    announce(file, change, CHANGED_WITHIN_NS);
+    announce(file, change, CHANGE_DURATION_MAX_NS);
     // The first announcement has expired if it has waited for an election. Otherwise this does nothing.
-    announce(file, change, CHANGED_WITHIN_NS);
+    announce(file, change, CHANGE_DURATION_MAX_NS);
 }
 
 /// The same for an asynchronous write.
@@ -525,7 +525,7 @@ fn poll() {
         sync_waiting(file);
         if files::with(file, |known| known.writing > 0) == Some(true) {
             // A write in flight may reach the file at any time. No client knows of it yet.
-            announce(file, Change::WriteTime, CHANGED_WITHIN_NS);
+            announce(file, Change::WriteTime, CHANGE_DURATION_MAX_NS);
         }
         match is_settling(file).flatten() {
             Some(false) => end_background_sync(file),

@@ -13,7 +13,7 @@ use crate::abi::vfs;
 
 /// A program that sets the access time to the present also sets the change time. The two differ by at most
 /// one tick of the kernel's clock.
-const SET_TOGETHER_WITHIN_NS: u64 = 10_000_000;
+const CLOCK_TICK_MAX_NS: u64 = 10_000_000;
 
 /// A file as it is now.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +54,7 @@ impl Found {
         }
         let is_announced = found.change_time_ns <= until_ns;
         let is_unchanged = has_same_data && found.change_time_ns == synced.change_time_ns;
-        let was_only_accessed = self.access_time_ns.abs_diff(found.change_time_ns) <= SET_TOGETHER_WITHIN_NS
+        let was_only_accessed = self.access_time_ns.abs_diff(found.change_time_ns) <= CLOCK_TICK_MAX_NS
             && (has_same_data || (synced.change_time_ns..=until_ns).contains(&found.write_time_ns));
         if is_announced || is_unchanged || was_only_accessed { Ok(()) } else { Err(Refusal::FileChanged) }
     }

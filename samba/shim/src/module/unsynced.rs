@@ -22,7 +22,7 @@ const SLOTS: usize = 1 << 18;
 
 /// After this time the kernel has written a change by itself: ten times the default of
 /// `vm.dirty_expire_centisecs`.
-const WRITTEN_BACK_WITHIN_US: u64 = 300_000_000;
+const WRITEBACK_DELAY_MAX_US: u64 = 300_000_000;
 
 /// The low bits of a slot are the tag. The others are the time in microseconds, which wraps around.
 const TAG_BITS: u32 = 24;
@@ -106,7 +106,7 @@ fn now_us() -> u64 {
 /// Whether a slot is in use and has not expired. Its time may be one microsecond ahead.
 fn is_current(value: u64) -> bool {
     let age_us = ((now_us() + 1) << TAG_BITS).wrapping_sub(value - tag_in(value)) >> TAG_BITS;
-    value != 0 && age_us < WRITTEN_BACK_WITHIN_US
+    value != 0 && age_us < WRITEBACK_DELAY_MAX_US
 }
 
 #[cfg(test)]

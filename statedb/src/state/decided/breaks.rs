@@ -44,22 +44,22 @@ impl BreakTable {
     }
 
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (BreakTarget, Break)> {
-        self.by_target.iter().map(|(target, under_way)| (*target, *under_way))
+        self.by_target.iter().map(|(target, in_progress)| (*target, *in_progress))
     }
 
-    pub(crate) fn insert(&mut self, target: BreakTarget, under_way: Break) -> Option<Break> {
+    pub(crate) fn insert(&mut self, target: BreakTarget, in_progress: Break) -> Option<Break> {
         let before = self.remove(target);
-        self.by_deadline.extend(under_way.ack_until.map(|until| (until, target)));
-        self.by_target.insert(target, under_way);
+        self.by_deadline.extend(in_progress.ack_until.map(|until| (until, target)));
+        self.by_target.insert(target, in_progress);
         before
     }
 
     pub(crate) fn remove(&mut self, target: BreakTarget) -> Option<Break> {
-        let under_way = self.by_target.remove(&target)?;
-        if let Some(until) = under_way.ack_until {
+        let in_progress = self.by_target.remove(&target)?;
+        if let Some(until) = in_progress.ack_until {
             self.by_deadline.remove(&(until, target));
         }
-        Some(under_way)
+        Some(in_progress)
     }
 
     /// Up to `max` breaks whose deadline has passed at `now`, ordered by deadline.
@@ -226,8 +226,8 @@ impl State {
         match action {
             BreakAction::Ask => self.ask_for_ack(target, to, to),
             BreakAction::RequireMore => {
-                if let Some(under_way) = self.breaks.get(target) {
-                    self.put_break(target, Break { required: under_way.required.and(to), ..under_way });
+                if let Some(in_progress) = self.breaks.get(target) {
+                    self.put_break(target, Break { required: in_progress.required.and(to), ..in_progress });
                 }
             }
             BreakAction::Lower => self.lower(target, holder.held, to),
@@ -294,8 +294,8 @@ impl State {
         let target = BreakTarget::Oplock(id);
         let open = self.connected_open(owner, id)?;
         let file = open.description.file;
-        let Some(under_way) = self.breaks.get(target) else { return Err(Rejection::OplockNotBreaking(id)) };
-        let accepted = caching::accept_oplock_ack(under_way.to, level);
+        let Some(in_progress) = self.breaks.get(target) else { return Err(Rejection::OplockNotBreaking(id)) };
+        let accepted = caching::accept_oplock_ack(in_progress.to, level);
         // An acknowledgement with an invalid level ends the oplock all the same.
         self.end_break(target, accepted.unwrap_or(Oplock::None).caching());
         self.clear_replay_eligible(id);
@@ -317,8 +317,8 @@ impl State {
         let target = BreakTarget::Lease(lease);
         let open = self.opens.of_lease(lease).find(|open| open.connected_through() == Some(owner));
         let file = open.ok_or(Rejection::LeaseNotFound(lease))?.description.file;
-        let Some(under_way) = self.breaks.get(target) else { return Err(Rejection::LeaseNotBreaking(lease)) };
-        if !caching::accept_lease_ack(under_way.to, state) {
+        let Some(in_progress) = self.breaks.get(target) else { return Err(Rejection::LeaseNotBreaking(lease)) };
+        if !caching::accept_lease_ack(in_progress.to, state) {
             return Err(Rejection::LeaseStateNotAccepted(lease));
         }
         self.end_break(target, state);
@@ -337,7 +337,7 @@ impl State {
             let file = self.opens_of(*target).next().map(|open| open.description.file);
             file.into_iter().for_each(|file| self.orphan_opens_of_file(file));
             // The break of a dead holder has ended with it.
-            self.breaks.get(*target).is_some_and(|under_way| under_way.ack_until.is_some())
+            self.breaks.get(*target).is_some_and(|in_progress| in_progress.ack_until.is_some())
         });
         for target in &due {
             let from = self.caching_of(*target);
@@ -354,15 +354,15 @@ impl State {
     /// An open with a break in progress is disconnected. If no other client can acknowledge for its lease,
     /// the break ends. That of a persistent open is repeated when the client reclaims it.
     pub(crate) fn holder_disconnected(&mut self, target: BreakTarget) {
-        let Some(under_way) = self.breaks.get(target) else { return };
+        let Some(in_progress) = self.breaks.get(target) else { return };
         if self.opens_of(target).any(|open| open.connected_through().is_some()) {
             return;
         }
         if self.opens_of(target).any(|open| open.description.durability == Durability::Persistent) {
-            self.put_break(target, Break { ack_until: None, ..under_way });
+            self.put_break(target, Break { ack_until: None, ..in_progress });
         } else {
             self.remove_break(target);
-            self.set_caching(target, under_way.required);
+            self.set_caching(target, in_progress.required);
         }
     }
 
@@ -376,10 +376,10 @@ impl State {
 
     /// Ends an acknowledged break. If less than `acknowledged` is required by now, the next break begins.
     fn end_break(&mut self, target: BreakTarget, acknowledged: LeaseState) {
-        let Some(under_way) = self.breaks.get(target) else { return };
+        let Some(in_progress) = self.breaks.get(target) else { return };
         self.remove_break(target);
         self.set_caching(target, acknowledged);
-        let wanted = acknowledged.and(under_way.required);
+        let wanted = acknowledged.and(in_progress.required);
         if wanted == acknowledged {
             return;
         }
@@ -390,11 +390,11 @@ impl State {
         }
     }
 
-    pub(crate) fn put_break(&mut self, target: BreakTarget, under_way: Break) {
+    pub(crate) fn put_break(&mut self, target: BreakTarget, in_progress: Break) {
         // This also covers a break that is made stricter, which changes no open.
         let can_be_reclaimed = self.opens_of(target).any(|open| open.description.outlives_its_connection());
         self.has_revoked |= can_be_reclaimed;
-        self.breaks.insert(target, under_way);
+        self.breaks.insert(target, in_progress);
         self.changes.breaks.insert(target);
     }
 

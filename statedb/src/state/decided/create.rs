@@ -41,8 +41,8 @@ impl State {
         if was_in_use && self.opens.get(id).is_none() {
             return Err(Rejection::DurableFileIdInUse(id));
         }
-        if let Some(answered_before) = self.replay(owner, create)? {
-            return Ok(answered_before);
+        if let Some(replayed) = self.replay(owner, create)? {
+            return Ok(replayed);
         }
         self.check_id_is_free(id)?;
         match self.open_or_break(owner, id, create)? {
@@ -132,7 +132,7 @@ impl State {
         }
         let is_lease_breaking =
             lease.is_some_and(|lease| self.breaks.get(BreakTarget::Lease(lease)).is_some());
-        let GrantedDurability { durability, timeout, answer, is_replay_eligible } =
+        let GrantedDurability { durability, timeout, response, is_replay_eligible } =
             durability::grant(create, oplock, &self.limits);
         let durable_request = create.contexts.durable_request_v2;
         let description = OpenDescription {
@@ -177,7 +177,7 @@ impl State {
             create_action: create.create_action,
             oplock,
             is_lease_breaking,
-            durable: answer,
+            durable: response,
         })
     }
 

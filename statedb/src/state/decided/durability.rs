@@ -35,7 +35,7 @@ pub(crate) struct GrantedDurability {
     /// How long the open outlives its connection; zero if it does not.
     pub(crate) timeout: Millis,
     /// The durability context in the response.
-    pub(crate) answer: Option<DurableResponse>,
+    pub(crate) response: Option<DurableResponse>,
     /// `Open.IsReplayEligible`. Also for opens that are not durable: a client that sends a CreateGuid may
     /// have to repeat its CREATE, whatever was granted.
     pub(crate) is_replay_eligible: bool,
@@ -53,14 +53,14 @@ pub(crate) fn grant(create: &Create, granted: Oplock, limits: &Limits) -> Grante
     GrantedDurability {
         durability,
         timeout,
-        answer: answer(durability, timeout, granted),
+        response: response(durability, timeout, granted),
         is_replay_eligible: is_replay_eligible(create, durability),
     }
 }
 
 /// The durability context in the response to a client that is told it may cache `answered`. A replay may be
 /// told less than the open has. Durability that depends on handle caching is then left out.
-pub(crate) fn answer(durability: Durability, timeout: Millis, answered: Oplock) -> Option<DurableResponse> {
+pub(crate) fn response(durability: Durability, timeout: Millis, answered: Oplock) -> Option<DurableResponse> {
     match durability {
         Durability::Persistent => Some(DurableResponse::V2 { timeout, persistent: true }),
         Durability::DurableV2 if answered.has_handle_caching() => {
@@ -161,9 +161,9 @@ mod tests {
                 } else {
                     (Durability::NotDurable, Millis(0), None)
                 };
-                let GrantedDurability { durability, timeout, answer, is_replay_eligible } =
+                let GrantedDurability { durability, timeout, response, is_replay_eligible } =
                     granted(&create_with(requested, DHNQ), oplock);
-                assert_eq!((durability, timeout, answer), expected, "{requested} asked, {oplock} granted");
+                assert_eq!((durability, timeout, response), expected, "{requested} asked, {oplock} granted");
                 assert!(!is_replay_eligible, "version 1 has no CreateGuid to recognise a replay by");
             }
         }
@@ -172,17 +172,17 @@ mod tests {
     /// row 2.3.4: the granted caching decides.
     #[test]
     fn v2_is_granted_where_handle_caching_was_granted() {
-        let answer = DurableResponse::V2 { timeout: Millis(60_000), persistent: false };
+        let response = DurableResponse::V2 { timeout: Millis(60_000), persistent: false };
         for requested in every_oplock() {
             for oplock in every_oplock() {
                 let expected = if has_h(oplock) {
-                    (Durability::DurableV2, Millis(60_000), Some(answer))
+                    (Durability::DurableV2, Millis(60_000), Some(response))
                 } else {
                     (Durability::NotDurable, Millis(0), None)
                 };
                 let granted = granted(&create_with(requested, dh2q(60_000, false)), oplock);
                 assert_eq!(
-                    (granted.durability, granted.timeout, granted.answer),
+                    (granted.durability, granted.timeout, granted.response),
                     expected,
                     "{oplock} granted"
                 );
@@ -196,7 +196,7 @@ mod tests {
             let expected = GrantedDurability {
                 durability: Durability::NotDurable,
                 timeout: Millis(0),
-                answer: None,
+                response: None,
                 is_replay_eligible: false,
             };
             assert_eq!(
@@ -221,7 +221,7 @@ mod tests {
                 let expected = GrantedDurability {
                     durability: Durability::NotDurable,
                     timeout: Millis(0),
-                    answer: None,
+                    response: None,
                     is_replay_eligible: false,
                 };
                 assert_eq!(granted(&create, oplock), expected, "{oplock} {contexts:?}");
@@ -278,7 +278,7 @@ mod tests {
                 let granted = granted(&create, oplock);
                 assert_eq!(granted.durability, expected, "{oplock}, combination {combination}");
                 let is_answered_as_persistent =
-                    matches!(granted.answer, Some(DurableResponse::V2 { persistent: true, .. }));
+                    matches!(granted.response, Some(DurableResponse::V2 { persistent: true, .. }));
                 assert_eq!(is_answered_as_persistent, combination == 7, "{oplock} {combination}");
             }
         }
@@ -310,7 +310,7 @@ mod tests {
                 create.share.continuously_available = continuously_available;
                 let granted = granted(&create, Oplock::Batch);
                 assert_eq!(granted.timeout, Millis(expected), "{contexts:?} {ca_timeout:?}");
-                let answered = match granted.answer {
+                let answered = match granted.response {
                     Some(DurableResponse::V2 { timeout, .. }) => timeout,
                     Some(DurableResponse::V1) => Millis(expected),
                     None => panic!("not durable: {contexts:?}"),
@@ -331,7 +331,7 @@ mod tests {
             let mut create = create_with(Oplock::Batch, contexts);
             create.share.continuously_available = true;
             let granted = grant(&create, Oplock::Batch, &limits);
-            assert_eq!((granted.timeout, granted.answer), (Millis(10_000), Some(expected)));
+            assert_eq!((granted.timeout, granted.response), (Millis(10_000), Some(expected)));
         }
     }
 
@@ -405,7 +405,7 @@ mod tests {
                 (Durability::Resilient, None),
                 (Durability::Persistent, v2(true)),
             ] {
-                assert_eq!(answer(durability, timeout, oplock), expected, "{durability} {oplock}");
+                assert_eq!(response(durability, timeout, oplock), expected, "{durability} {oplock}");
             }
         }
     }

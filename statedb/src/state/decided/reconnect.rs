@@ -78,8 +78,8 @@ impl State {
     /// Whether the response contains SMB2_LEASE_FLAG_BREAK_IN_PROGRESS. Not for a saved break, which is
     /// announced after the response.
     pub(crate) fn is_lease_breaking(&self, open: &OpenDescription) -> bool {
-        let under_way = open.lease_id().and_then(|lease| self.breaks.get(BreakTarget::Lease(lease)));
-        under_way.is_some_and(|under_way| under_way.ack_until.is_some())
+        let in_progress = open.lease_id().and_then(|lease| self.breaks.get(BreakTarget::Lease(lease)));
+        in_progress.is_some_and(|in_progress| in_progress.ack_until.is_some())
     }
 }
 

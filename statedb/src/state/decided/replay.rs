@@ -29,7 +29,7 @@ impl State {
             return if is_persistent_replay { Err(Rejection::NothingToReplay) } else { Ok(None) };
         };
         check_replay(open, create, request)?;
-        let mut opened = answer_again(&open.description, create);
+        let mut opened = replayed_response(&open.description, create);
         opened.is_lease_breaking = self.is_lease_breaking(&open.description);
         if let OpenState::Disconnected { .. } = open.state {
             check_cluster_decides(open)?;
@@ -98,7 +98,7 @@ fn check_replay(open: &Open, create: &Create, request: DurableRequestV2) -> Resu
 /// The response that the client has missed. It contains the current state of a lease. If the client now
 /// requests less than the oplock of the open, it is told the requested level, and the open keeps its own. It
 /// is never told more than the open has.
-fn answer_again(open: &OpenDescription, create: &Create) -> Opened {
+fn replayed_response(open: &OpenDescription, create: &Create) -> Opened {
     let oplock = match open.oplock {
         held @ Oplock::Lease(_) => held,
         held if create.requested.caching().is_within(held.caching()) => create.requested,
@@ -110,7 +110,7 @@ fn answer_again(open: &OpenDescription, create: &Create) -> Opened {
         create_action: open.create_action,
         oplock,
         is_lease_breaking: false,
-        durable: answer(open.durability, open.durable_open_timeout, oplock),
+        durable: response(open.durability, open.durable_open_timeout, oplock),
     }
 }
 
@@ -225,7 +225,7 @@ mod tests {
             Create { path: "other.txt".into(), ..replay.clone() },
         ] {
             assert_eq!(check(&open, &replay), Ok(()));
-            assert_eq!(answer_again(&open.description, &replay).create_action, CreateAction::Opened);
+            assert_eq!(replayed_response(&open.description, &replay).create_action, CreateAction::Opened);
         }
     }
 
@@ -251,7 +251,7 @@ mod tests {
         ] {
             for (requested, expected) in [None, LevelII, Exclusive, Batch].into_iter().zip(answers) {
                 let open = connected(held, Durability::DurableV2, SESSION).description;
-                let answer = answer_again(&open, &replayed(requested));
+                let answer = replayed_response(&open, &replayed(requested));
                 let durable = (expected == Batch)
                     .then_some(DurableResponse::V2 { timeout: open.durable_open_timeout, persistent: false });
                 assert_eq!((answer.oplock, answer.durable), (expected, durable), "{held}, asked {requested}");
@@ -265,7 +265,7 @@ mod tests {
         for held in (0..8).map(|state| lease(7, state)) {
             for requested in (0..8).map(|state| lease(7, state)) {
                 let open = connected(held, Durability::DurableV2, SESSION).description;
-                assert_eq!(answer_again(&open, &replayed(requested)).oplock, held, "asked {requested}");
+                assert_eq!(replayed_response(&open, &replayed(requested)).oplock, held, "asked {requested}");
             }
         }
     }

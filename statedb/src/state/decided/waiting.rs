@@ -209,7 +209,7 @@ impl State {
         let Ok(node) = self.live_node(owner) else { return };
         // The request had only an interim answer. This is the final one.
         if sequence >= node.first_outstanding {
-            node.answered.insert(sequence, outcome.clone());
+            node.responses.insert(sequence, outcome.clone());
             self.changes.nodes.insert(owner.node);
         }
         self.emit(Some(owner), EventKind::RequestFinished { sequence, outcome });
