@@ -25,8 +25,8 @@ pub fn open_global_durable_min_len(layout: Layout) -> u32 {
     not_durable_len + LONGEST_SID_ADDS + 1
 }
 
-/// An `open_global` value that makes smbd take the id for one in use, but that no client can reclaim. The
-/// open is disconnected, so smbd looks for no process, and it is not durable, so smbd refuses a reconnect.
+/// An `open_global` value that makes smbd consider the id in use, but that no client can reclaim. The open is
+/// disconnected, so smbd looks for no process, and it is not durable, so smbd refuses a reconnect.
 #[must_use]
 pub fn in_use_record(layout: Layout) -> Vec<u8> {
     let no_user = SecurityId { revision: 1, authority: [0; 6], sub_authorities: vec![0] };

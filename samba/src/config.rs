@@ -14,7 +14,7 @@ use thiserror::Error;
 
 use crate::process::{self, CommandError};
 
-/// The limit for testparm, which takes about 20 ms.
+/// The timeout for testparm, which takes about 20 ms.
 const TESTPARM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The options that a share needs for durable handles.

@@ -14,7 +14,7 @@
 //!
 //! It does not support persistent databases, transactions, messages and public addresses. It can change the
 //! cluster in two ways: ban this node for a while ([`Connection::ban`]), and close the connections to another
-//! node, so that CTDB takes that node for dead ([`close_connections`]).
+//! node, so that CTDB considers that node dead ([`close_connections`]).
 
 mod connection;
 mod database;

@@ -35,7 +35,7 @@ use crate::records::{
 use crate::tdb::{RawRecord, Tdb};
 use crate::version::Layout;
 
-/// How long to wait before another look at a share-mode record that a process is changing.
+/// The retry interval for a share-mode record that a process is changing.
 const LOCKED_POLL: Duration = Duration::from_millis(2);
 
 /// The length of an open's key: [`open_global_key`].
@@ -89,7 +89,7 @@ impl NonDurableOpen {
 pub struct LocalDatabases {
     layout: Layout,
     store: Box<dyn RecordStore>,
-    /// The limit of the wait for one record.
+    /// The timeout for one record.
     lock_timeout: Duration,
     /// Whether processes that records name were alive when that was last checked.
     alive: HashMap<ServerId, bool>,
@@ -106,11 +106,11 @@ type IsKnown = Arc<dyn Fn(DurableFileId) -> bool + Send + Sync>;
 type MayExist = Arc<dyn Fn(DurableFileId, &str) -> bool + Send + Sync>;
 
 impl LocalDatabases {
-    /// Opens the databases. Fails if no smbd, or in a cluster no ctdbd, has them open.
+    /// Opens the databases.
     ///
     /// `lock_timeout` limits the wait for one record; in a cluster it includes the wait for the end of a
-    /// recovery. The methods block, so do not call them where the shim is answered: smbd may hold the lock of
-    /// a record while it waits for that answer.
+    /// recovery. The methods block, so do not call them on a thread that serves the shim: smbd may hold the
+    /// lock of a record while it waits for that reply.
     ///
     /// # Errors
     ///
@@ -217,7 +217,7 @@ impl LocalDatabases {
         Ok(found)
     }
 
-    /// Repeats `attempt` while other processes change the records of the file.
+    /// Retries `attempt` while other processes change the records of the file.
     fn retry_while_changed<R>(
         &mut self,
         attempt: impl Fn(&mut Self) -> Result<R, PlaceError>,
@@ -324,7 +324,7 @@ impl LocalDatabases {
 
     /// Removes an orphan that has expired or was reclaimed through another node.
     ///
-    /// Changes nothing if a client has reclaimed it here. Removing a missing orphan is no error.
+    /// Changes nothing if a client has reclaimed it here. Idempotent.
     ///
     /// # Errors
     ///
@@ -454,7 +454,7 @@ fn disconnected_in_locks(locks: &[BrlockEntry]) -> Vec<DurableFileId> {
     disconnected.map(|lock| DurableFileId(lock.smblctx)).collect()
 }
 
-/// Answers whether a process runs.
+/// Whether a process runs.
 type IsAlive<'a> = &'a dyn Fn(ServerId) -> bool;
 
 /// Whether a process lives. One that was not checked yet counts as alive, and is noted in `unknown`.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::config::ShareSection;
 use crate::process::{self, CommandError};
 
-/// The limit for `net` and `pdbedit`. They take some 10 ms, or seconds if there are many users.
+/// The timeout for `net` and `pdbedit`. They take some 10 ms, or seconds if there are many users.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings that have to be the same on every node.

@@ -189,7 +189,7 @@ impl OpenImage {
         self.update_share_modes(locking.share_modes())
     }
 
-    /// The same with decoded share modes. A file may have thousands of opens.
+    /// Like [`Self::update_locking`], with decoded share modes. A file may have thousands of opens.
     ///
     /// # Errors
     ///

@@ -19,7 +19,7 @@
 //! # What must stay true
 //!
 //! - Records of other opens never change, except for the data that all opens of a file share.
-//! - An open that is already placed is not changed, so placing it twice has the effect of placing it once.
+//! - An open that is already placed is not changed, so placing is idempotent.
 //! - A record of another open under the same persistent id is a conflict and is never overwritten. Nor is a
 //!   record of the same open that a live process holds. Remains of a dead process are replaced.
 //! - While a process holds the lock of a share-mode record, no other process changes that record.
@@ -477,7 +477,7 @@ pub enum EditError {
         /// The holder of that open.
         holder: Holder,
     },
-    /// A process is changing the share modes. Try again.
+    /// A process is changing the share modes. Retry.
     #[error("process {holder} is changing the share modes of file {file}")]
     Locked {
         /// The file.

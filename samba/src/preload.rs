@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::process::{self, CommandError};
 
-/// The limit for the loader, which looks at about a hundred libraries.
+/// The timeout for the loader, which looks at about a hundred libraries.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The functions of Samba that the shim replaces. Samba calls each from another library, so the loader has to

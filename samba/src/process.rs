@@ -1,4 +1,4 @@
-//! Runs Samba's own programs, with a time limit.
+//! Runs Samba's own programs, with a timeout.
 
 use std::ffi::OsStr;
 use std::io::{self, Read};
@@ -39,7 +39,7 @@ pub enum CommandError {
     Timeout {
         /// The program and its arguments.
         command: String,
-        /// The time limit.
+        /// The timeout.
         timeout: Duration,
     },
     /// It has failed.
@@ -52,7 +52,7 @@ pub enum CommandError {
     },
 }
 
-/// Runs `program` and returns its standard output. The program is killed at the time limit.
+/// Runs `program` and returns its standard output. The program is killed at the timeout.
 pub(crate) fn output(
     program: &OsStr,
     arguments: &[&OsStr],
@@ -68,7 +68,7 @@ pub(crate) struct Printed {
 }
 
 /// Runs `program` with additional environment variables and returns its output. The program is killed at the
-/// time limit.
+/// timeout.
 pub(crate) fn printed(
     program: &OsStr,
     arguments: &[&OsStr],
@@ -116,7 +116,7 @@ fn read_to_end(pipe: impl Read + Send + 'static) -> mpsc::Receiver<io::Result<Ve
     thread::spawn(move || {
         let mut bytes = Vec::new();
         let result = pipe.take(OUTPUT_MAX).read_to_end(&mut bytes).map(|_| bytes);
-        // There is no receiver any more after the time limit.
+        // There is no receiver any more after the timeout.
         let _ = sender.send(result);
     });
     receiver

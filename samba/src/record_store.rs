@@ -120,7 +120,7 @@ impl PlainStore {
 
 impl RecordStore for PlainStore {
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        // Without the chain lock, a fetch waits without a limit while smbd has locked the record.
+        // Without the chain lock, a fetch waits without a timeout while smbd has locked the record.
         let Self { files, lock_timeout, .. } = self;
         Ok(files[table as usize].lock_chain(key, *lock_timeout)?.fetch()?)
     }

@@ -12,8 +12,8 @@
 //!   the same database in one process.
 //! - libtdb has an unprotected list of the open databases of a process. So only one thread at a time opens or
 //!   closes a database, and the library is never unloaded.
-//! - An smbd that waits for this process may hold a chain lock. So every wait for such a lock has a limit,
-//!   and the code that answers the shim never waits for one.
+//! - An smbd that waits for this process may hold a chain lock. So every wait for such a lock has a timeout,
+//!   and the code that serves the shim never waits for one.
 
 #![expect(unsafe_code, reason = "libtdb is a C library")]
 
@@ -36,7 +36,7 @@ use thiserror::Error;
 /// The name of the library in every distribution. Its interface has been stable for more than ten years.
 const LIBRARY: &str = "libtdb.so.1";
 
-/// How long to wait before another attempt to take a chain lock.
+/// The retry interval for a chain lock.
 const CHAIN_LOCK_POLL: Duration = Duration::from_millis(1);
 
 /// Flags of `tdb_open` (tdb.h).
@@ -224,7 +224,7 @@ pub struct TdbFile {
 unsafe impl Send for TdbFile {}
 
 impl TdbFile {
-    /// Opens a database. Fails if no running smbd has it open.
+    /// Opens a database.
     ///
     /// # Errors
     ///

@@ -13,7 +13,7 @@ use nix::unistd::{Uid, User};
 use crate::identity::users_in;
 use crate::process;
 
-/// The limit for each call of `wbinfo` and `pdbedit`. A list of handles must not wait long for names.
+/// The timeout for each call of `wbinfo` and `pdbedit`. A list of handles must not wait long for names.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many SIDs one call of `wbinfo` resolves.
@@ -48,7 +48,7 @@ impl UserNames {
         }
     }
 
-    /// Looks up the names that are not known yet. Blocks for some milliseconds, or until a time limit.
+    /// Looks up the names that are not known yet. Blocks for some milliseconds, or until a timeout.
     pub fn learn<'a>(&mut self, sids: impl IntoIterator<Item = &'a str>) {
         let unknown = sids.into_iter().filter(|sid| !self.names.contains_key(*sid));
         let unknown: BTreeSet<_> = unknown.map(str::to_owned).collect();

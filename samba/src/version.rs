@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::process::{self, CommandError};
 
-/// The limit for `smbd -V`, which takes milliseconds.
+/// The timeout for `smbd -V`, which takes milliseconds.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A version of Samba.
@@ -115,7 +115,7 @@ impl Layout {
     /// Whether its `smbd` keeps an open after the loss of the connection if the open has byte-range locks
     /// under a lease without write caching. Newer versions close it, as Windows does (smbtorture's
     /// durable-open.lock-noW-lease): 4.20 from 4.20.6 on, and 4.21 from 4.21.1 on. Older releases of these
-    /// two count as newer ones, so that the answer belongs to the layout.
+    /// two count as newer ones, so that the reply belongs to the layout.
     pub(crate) fn keeps_locks_without_write_caching(self) -> bool {
         match self {
             Self::V4_17 | Self::V4_19 => true,
@@ -123,8 +123,7 @@ impl Layout {
         }
     }
 
-    /// Whether its `smbd` gives an open back while the file has other opens. That came with the same
-    /// releases.
+    /// Whether its `smbd` grants a reclaim while the file has other opens. That came with the same releases.
     #[must_use]
     pub fn reclaims_beside_other_opens(self) -> bool {
         !self.keeps_locks_without_write_caching()
@@ -163,7 +162,7 @@ impl fmt::Display for Layout {
 #[derive(Debug, Error)]
 pub enum VersionError {
     /// smbd could not be run.
-    #[error("smbd does not tell its version; check that it is installed and where")]
+    #[error("cannot get the version of smbd; check that it is installed, and its path")]
     Command(#[from] CommandError),
     /// The output of smbd has another format.
     #[error("{printed:?} is not what smbd -V prints, such as \"Version 4.17.12-Debian\"")]

@@ -24,7 +24,7 @@ pub const SESSION: SessionId = SessionId(1);
 /// A lease state whose break other opens have to wait for.
 pub const RWH: u32 = LeaseState::READ | LeaseState::WRITE | LeaseState::HANDLE;
 
-/// The default times.
+/// The default timeouts.
 pub const TIMING: Timing = Timing {
     heartbeat_interval: Millis(40),
     leader_lease: Millis(120),

@@ -9,7 +9,7 @@
 //!
 //! # The arbiter
 //!
-//! An SMB server registers with an [`Arbiter`]: what decides between its opens and those of others.
+//! An SMB server registers with an [`Arbiter`]: the party that resolves conflicts between opens.
 //!
 //! - *The cluster.* The server sends a [`Create`] before it opens a file, for every open, durable or not. The
 //!   cluster decides about share modes, oplocks, leases, byte-range locks, reconnects, replays and deletions,
@@ -17,8 +17,8 @@
 //!   tell them which oplocks and leases to break. A request that waits for a break is decided in the log
 //!   entry that ends the break.
 //! - *The server itself*, like a single Samba. It reports its decisions. Since it does not know the opens of
-//!   other servers, a share has one serving node at a time. An open that contradicts another server's all the
-//!   same is refused.
+//!   other servers, a share has one serving node at a time. An open that contradicts another server's anyway
+//!   is refused.
 //! - *Servers that agree among themselves*, like Samba under CTDB. Their reports are recorded, and
 //!   contradictions are announced.
 //!
@@ -54,9 +54,9 @@
 //! - Before an open or a share moves to another node, it has no owner or serving node for a moment.
 //! - A node's incarnation never decreases. One that was superseded or declared down is never up again.
 //! - Cluster time never goes back.
-//! - Shorter times apply alone only after every promise made with the longer ones has expired
+//! - Shorter timeouts apply alone only after every promise made with the longer ones has expired
 //!   (`state::settings`).
-//! - `answered < first_outstanding + outstanding_max`, and a repeated request gets the same answer.
+//! - `sequence < first_outstanding + outstanding_max`, and a retry gets the same response.
 //!
 //! # What is left out
 //!
@@ -66,7 +66,7 @@
 //!   them.
 //! - The file system: names, sizes, times and data are the responsibility of the SMB server. It finds the
 //!   file, and checks the user's access, before it asks.
-//! - Waiting for byte-range locks: a server whose client waits asks again.
+//! - Waiting for byte-range locks: a server whose client waits retries.
 
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;

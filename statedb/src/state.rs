@@ -98,7 +98,7 @@ use open_table::OpenTable;
 pub struct Changes {
     /// Opens that were granted, changed or closed.
     pub opens: BTreeSet<DurableFileId>,
-    /// Nodes that registered, went down, or were answered.
+    /// Nodes that registered, went down, or have a new cached response.
     pub nodes: BTreeSet<NodeId>,
     /// Shares that got or lost a serving node.
     pub shares: BTreeSet<ShareName>,
@@ -142,7 +142,7 @@ pub struct State {
     now: Timestamp,
     nodes: BTreeMap<NodeId, Node>,
     shares: BTreeMap<ShareName, ServingNode>,
-    /// Where the shares lead to that are in use.
+    /// The directories of the shares in use.
     directories: BTreeMap<ShareName, BTreeSet<Directory>>,
     opens: OpenTable,
     breaks: BreakTable,
@@ -151,7 +151,7 @@ pub struct State {
     public_addresses: BTreeMap<PublicAddress, Owner>,
     next_event: u64,
 
-    // Not part of the state's value: output that its readers take.
+    // Not part of the state's value: output for its readers.
     changes: Changes,
     events: Vec<Event>,
     transitions: Vec<Transition>,
@@ -163,7 +163,7 @@ pub struct State {
 }
 
 impl PartialEq for State {
-    /// Compares what the replicas have agreed on, not what their readers have taken.
+    /// Compares what the replicas have agreed on, not the output for their readers.
     fn eq(&self, other: &Self) -> bool {
         self.limits == other.limits
             && self.settings == other.settings
@@ -263,7 +263,7 @@ impl State {
         assert!(applied.is_none_or(|applied| applied.index < log_id.index), "entry skipped out of order");
     }
 
-    /// Refuses a fenced proposer, and decides each request exactly once.
+    /// Rejects a fenced proposer. A retry gets the cached response, so every request is idempotent.
     fn respond(&mut self, origin: &Origin, request: &Request) -> Result<Outcome, Rejection> {
         let owner = origin.owner;
         let outstanding_max = self.limits.outstanding_max;
@@ -320,7 +320,7 @@ impl State {
         }
     }
 
-    /// Tells operators whether a client has its open back.
+    /// Tells operators whether a reclaim has succeeded.
     fn report_reclaim(&mut self, owner: Owner, request: &Request, outcome: &Outcome) {
         let Some(open) = request.reclaims() else { return };
         match outcome {
@@ -330,7 +330,7 @@ impl State {
             Outcome::Opened(Opened { how: OpenedHow::Reconnected, durable_file_id: open, .. }) => {
                 self.emit(None, EventKind::Reclaimed { open: *open, owner });
             }
-            // A restarted sidecar repeats a request whose answer it has lost.
+            // A restarted sidecar retries a request whose response it has lost.
             Outcome::Rejected(Rejection::OpenConnected { owner: current, .. }) if *current == owner => {}
             Outcome::Rejected(rejection) => {
                 self.emit(None, EventKind::ReclaimRefused { open, owner, rejection: rejection.clone() });

@@ -2,8 +2,8 @@
 //!
 //! - [`log`] holds the Raft log and the vote in a write-ahead log. What it has acknowledged survives
 //!   the loss of the process and of power.
-//! - [`tail`] has the newest changes of the log in memory, so that a killed process has not forgotten them
-//!   even if the disk lacks them.
+//! - [`tail`] has the newest changes of the log in memory, so that a killed process does not lose them even
+//!   if the disk lacks them.
 //! - [`election`] also stores the vote, so that it can be given before it is on disk, and what a node has to
 //!   know after a crash in order to vote safely.
 //! - [`applied`] holds the stored copy of the applied state, so that a restart loads it instead of replaying
@@ -18,8 +18,8 @@
 //! - Damaged bytes are detected when they are read, and reported as [`StoreError::Damaged`] with the file and
 //!   the position. They are never used. The remedy is always the same: the node's data is moved away, and the
 //!   node is rebuilt from its peers.
-//! - After a failed write a store accepts nothing more. Its memory is then ahead of the disk, and a second
-//!   attempt could not tell how far.
+//! - After a failed write a store accepts nothing more. Its memory is then ahead of the disk, and a retry
+//!   could not know by how much.
 
 use std::thread;
 use std::time::Duration;
@@ -34,9 +34,9 @@ pub mod tail;
 
 pub use error::StoreError;
 
-/// How often a locked directory is tried again before that is an error, and how long to wait in between: 2 s
-/// in all. The lock ends with the last copy of a file descriptor, which can be a moment later than its owner:
-/// the kernel may still be cleaning up the process, or a forked child may not have called exec yet.
+/// The number of retries for a locked directory, and their interval: 2 s in all. The lock ends with the last
+/// copy of a file descriptor, which can be a moment later than its owner: the kernel may still be cleaning up
+/// the process, or a forked child may not have called exec yet.
 const LOCKED_TRIES: u32 = 100;
 const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -1,4 +1,4 @@
-//! Conversions of the requests of an SMB server, and of the answers.
+//! Conversions of the requests of an SMB server, and of the responses.
 
 use statedb::{Arbiter, OpenDescription, Outcome, Request};
 
@@ -44,8 +44,8 @@ impl TryFrom<pb::HandleRequest> for ReceivedRequest {
     }
 }
 
-/// The answer to a decided request. `open` is the open of an `Opened` that its server may not know yet. `now`
-/// is cluster time at this node.
+/// The response to a decided request. `open` is the open of an `Opened` that its server may not know yet.
+/// `now` is cluster time at this node.
 #[must_use]
 pub fn final_response(
     outcome: &Outcome,

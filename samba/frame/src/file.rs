@@ -57,7 +57,7 @@ pub enum Refusal {
     NotOpened = 5,
     /// Samba has refused before it opened the file, because of the request or of the share modes.
     NotTried = 6,
-    /// The same in a share that the client may only read.
+    /// Like `NotTried`, in a share that the client may only read.
     NotTriedReadOnly = 7,
 }
 

@@ -15,23 +15,23 @@
 //!
 //! # Sequence
 //!
-//! A connection begins with [`Request::Hello`], answered by [`Reply::Welcome`] or a refusal. After that, a
-//! process has at most one request in flight. [`Reply::Need`] is not a final answer: the process sends the
+//! A connection begins with [`Request::Hello`], followed by [`Reply::Welcome`] or a refusal. After that, a
+//! process has at most one request in flight. [`Reply::Need`] is not a final reply: the process sends the
 //! records ([`Request::Records`]) under the same request id, and continues to wait. It may also send records
-//! that it expects the sidecar to need ahead of its request, under the same id; they answer any need that
+//! that it expects the sidecar to need ahead of its request, under the same id; they satisfy any `Need` that
 //! they cover.
 //!
-//! After a lost connection, the process sends Hello again and repeats its request. So the sidecar may get a
+//! After a lost connection, the process sends Hello again and retries its request. So the sidecar may get a
 //! request that it has already handled. A new request id cancels the previous request.
 //!
 //! # Obligations of the sidecar
 //!
 //! - It creates its page before it listens, because a process maps the page before it connects.
-//! - It answers each process independently of all others. A process asks while it holds the chain lock of a
-//!   record. So an answer that waits for another process or for that lock may never come, and the records of
-//!   [`Reply::Need`] may take as long as the answer to another process. Only [`Request::Look`] and
-//!   [`Request::ReclaimRefused`] are certainly sent without any lock, and their answers may wait for a lock.
-//! - It answers `Proceed` only after the page names the instance of the process
+//! - It serves each process independently of all others. A process asks while it holds the chain lock of a
+//!   record. So a reply that waits for another process or for that lock may never come, and the records of
+//!   [`Reply::Need`] may take as long as the reply to another process. Only [`Request::Look`] and
+//!   [`Request::ReclaimRefused`] are certainly sent without any lock, and their replies may wait for a lock.
+//! - It replies `Proceed` only after the page names the instance of the process
 //!   ([`crate::LeaseWriter::bind`]) and contains the bits of what was granted.
 //! - It treats a reset connection like a closed one: a process may end with an unread reply.
 
@@ -118,8 +118,9 @@ pub enum Request {
         file_state: FileState,
     },
     /// May a client enter the share of this tree connect? Its record is stored, and `smbd` has found the
-    /// directory of the share. The client is answered after [`Reply::Proceed`], or after [`Reply::Skip`] if
-    /// the share is not protected. After [`Reply::Retry`], the process looks at the directory and asks again.
+    /// directory of the share. The client gets its response after [`Reply::Proceed`], or after
+    /// [`Reply::Skip`] if the share is not protected. After [`Reply::Retry`], the process checks the
+    /// directory and retries.
     EnterShare {
         /// The TreeId, which is the key of the record.
         tree_id: u32,
@@ -154,7 +155,7 @@ pub enum Request {
     /// - for a new tree connect under CTDB, because the client may have to wait until the files that a dead
     ///   node should have deleted are gone.
     ///
-    /// The answer may take until CTDB has recovered, or until the other process has given up the open. It is
+    /// The reply may take until CTDB has recovered, or until the other process has given up the open. It is
     /// valid only for this moment, so it is asked for each time before the lock is taken.
     Look {
         /// The database.
@@ -163,8 +164,8 @@ pub enum Request {
         key: Vec<u8>,
     },
     /// Reports a message that asks another process to break an oplock or a lease of a tracked file. No record
-    /// shows that it is under way, and its sender does not always wait for the result. `smbd` sends it
-    /// whatever the answer is.
+    /// shows that the break is in flight, and its sender does not always wait for the result. `smbd` sends it
+    /// whatever the reply is.
     Break {
         /// The receiver: its server id in Samba's format.
         receiver: [u8; 24],
@@ -172,14 +173,14 @@ pub enum Request {
         message: Vec<u8>,
     },
     /// Reports what a client has set on a durable handle, before it gets its response. `smbd` keeps the new
-    /// state whatever the answer is.
+    /// state whatever the reply is.
     Handle {
         /// The open: the low half of its persistent id.
         open: u32,
         /// The new state.
         state: HandleState,
     },
-    /// Announces changes of a tracked file. `smbd` makes them whatever the answer is. Without
+    /// Announces changes of a tracked file. `smbd` makes them whatever the reply is. Without
     /// [`Reply::Proceed`], it syncs them before it acknowledges them.
     Changing {
         /// The key of the file in `locking.tdb`.
@@ -241,14 +242,14 @@ pub enum Request {
         /// The NTSTATUS with which Samba has refused, or 0.
         status: u32,
     },
-    /// The answer to [`Reply::Need`], with the same keys in the same order. Or, ahead of a request, the
+    /// The reply to [`Reply::Need`], with the same keys in the same order. Or, ahead of a request, the
     /// records that the sidecar will probably need.
     Records {
         /// The records as they are stored now.
         records: Vec<Record>,
     },
     /// The records of [`Reply::Need`] could not be read. The process has returned this error to `smbd`, and
-    /// expects no answer.
+    /// expects no reply.
     Abandon {
         /// The error that `smbd` got.
         tdb_error: TdbError,
@@ -268,17 +269,17 @@ pub enum Reply {
         tdb_error: TdbError,
     },
     /// Do not make the call, but let it succeed. `smbd` will find out by itself that it has nothing to change
-    /// there, and give its client the usual answer.
+    /// there, and give its client the usual response.
     Skip,
-    /// These records are needed before an answer is possible.
+    /// These records are needed before a reply is possible.
     Need {
         /// The keys of the records.
         keys: Vec<RecordKey>,
     },
-    /// The process must end at once, without storing or answering anything more. Its instance was superseded,
-    /// or any answer to its client would be wrong. The client reconnects.
+    /// The process must end at once, without another store or response. Its instance was superseded, or any
+    /// response to its client would be wrong. The client reconnects.
     Fence,
-    /// The storage of the share may not be mounted yet. Ask again in a moment.
+    /// The storage of the share may not be mounted yet. Retry shortly.
     Retry,
     /// The reclaim is refused unless the file is in one of these states.
     Compare {

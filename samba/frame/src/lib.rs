@@ -4,7 +4,7 @@
 //! always agree:
 //!
 //! - **Frames** on a unix stream socket ([`frame`]). A process asks before it stores or deletes a record, and
-//!   before it reads the record of an open that another node may have had ([`Request`]). The sidecar answers
+//!   before it reads the record of an open that another node may have had ([`Request`]). The sidecar replies
 //!   ([`Reply`]). Each process has at most one request in flight, because `smbd` uses its databases in one
 //!   thread.
 //! - **A shared page** ([`page`]): a small file that the sidecar writes and every process maps. With a few

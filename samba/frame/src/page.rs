@@ -36,8 +36,8 @@
 //!
 //! # What must stay true
 //!
-//! - *A set bit may be wrong, a clear bit may not.* A wrong set bit costs one unnecessary request. A clear
-//!   bit for a tracked key would let a change pass without a request. So the bits are set before the
+//! - *False positives are allowed, false negatives are not.* A false positive costs one unnecessary request.
+//!   A clear bit for a tracked key would let a change pass without a request. So the bits are set before the
 //!   corresponding grant is acknowledged, and [`PageWriter::replace_all`] sets the new bits before it clears
 //!   the old ones.
 //! - The file is never truncated: a process that has mapped it would crash. A file with another layout is
@@ -46,9 +46,9 @@
 //! - `lease_deadline_ns` is never read for another instance: it changes from one to the next while
 //!   `instance_tag` is 0 ([`LeaseWriter::bind`], [`PageReader::serving_until`]).
 //!
-//! Bits are read and written with sequentially consistent operations. The sidecar sets a bit and then answers
-//! a request over the socket. A process that learns of this answer in any way must also see the bit, and the
-//! strongest ordering ensures that in every case. For the reader, it costs no more than a plain load.
+//! Bits are read and written with sequentially consistent operations. The sidecar sets a bit and then replies
+//! to a request over the socket. A process that learns of this reply in any way must also see the bit, and
+//! the strongest ordering ensures that in every case. For the reader, it costs no more than a plain load.
 
 #![expect(unsafe_code, reason = "the page is a file mapped into memory")]
 
@@ -345,7 +345,7 @@ impl PageWriter {
     }
 
     /// Tracks a persistent id: processes ask before they store or delete its record, and no new open gets it
-    /// here. A second call with the same id has no effect.
+    /// here. Idempotent.
     pub fn set_id(&mut self, persistent_id: u32) {
         self.ids.insert(&self.mapping.layout().ids, persistent_id, id_bit(persistent_id));
     }
@@ -515,7 +515,7 @@ impl LeaseWriter {
     pub fn bind(&self, service: &BoundService, deadline_ns: u64) {
         let (layout, tag) = (self.mapping.layout(), instance_tag(&service.instance));
         if layout.instance_tag.load(Ordering::SeqCst) != tag {
-            // Processes of the previous instance must not take the new deadline for theirs.
+            // Processes of the previous instance must not mistake the new deadline for theirs.
             self.unbind();
         }
         layout.incarnation.store(service.incarnation, Ordering::SeqCst);
@@ -685,28 +685,28 @@ impl PageReader {
         (unchanged && (1..=IN_USE_RECORD_MAX).contains(&length)).then_some(length)
     }
 
-    /// Whether this persistent id may be tracked. False is always right.
+    /// Whether this persistent id may be tracked. Never a false negative.
     pub fn may_track_id(&self, persistent_id: u32) -> bool {
         is_set(&self.mapping.layout().ids, id_bit(persistent_id))
     }
 
-    /// Whether another node may have, or have had, the open with this persistent id. False is always right.
+    /// Whether another node may have, or have had, the open with this persistent id. Never a false negative.
     pub fn must_ask_before_read(&self, persistent_id: u32) -> bool {
         let layout = self.mapping.layout();
         is_set(&layout.elsewhere, id_bit(persistent_id)) || layout.look_at_all.load(Ordering::SeqCst) != 0
     }
 
-    /// Whether this file id may be tracked. False is always right.
+    /// Whether this file id may be tracked. Never a false negative.
     pub fn may_track_file(&self, file_id: &[u8]) -> bool {
         is_set(&self.mapping.layout().files, key_bit(file_id))
     }
 
-    /// Whether several tracked opens may have this file. False is always right.
+    /// Whether several tracked opens may have this file. Never a false negative.
     pub fn may_share_file(&self, file_id: &[u8]) -> bool {
         self.may_track_file(&shared(file_id))
     }
 
-    /// Whether this file may have to be deleted for a dead process. False is always right.
+    /// Whether this file may have to be deleted for a dead process. Never a false negative.
     pub fn may_delete_file(&self, file_id: &[u8]) -> bool {
         self.may_track_file(file_id) && self.may_track_file(&deleted(file_id))
     }
@@ -716,7 +716,7 @@ impl PageReader {
         self.mapping.layout().deleters_wanted.load(Ordering::SeqCst)
     }
 
-    /// Whether this lease may be tracked. False is always right.
+    /// Whether this lease may be tracked. Never a false negative.
     pub fn may_track_lease(&self, lease: &[u8]) -> bool {
         is_set(&self.mapping.layout().leases, key_bit(lease))
     }

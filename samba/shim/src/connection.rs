@@ -1,4 +1,4 @@
-//! The connection of this process to the sidecar. It sends requests, waits for the answers, and repeats them
+//! The connection of this process to the sidecar. It sends requests, waits for the replies, and retries them
 //! after a lost connection.
 //!
 //! # Connecting
@@ -7,12 +7,12 @@
 //! can access. This thread keeps that user, while the thread that sends requests mostly acts as its client's
 //! user. So the sidecar sees the same user on every connection, and other users cannot connect.
 //!
-//! # Time limits
+//! # Timeouts
 //!
-//! A bound process waits without a limit, because the fence will end it. Other processes wait for
+//! A bound process waits without a timeout, because the fence will end it. Other processes wait for
 //! [`UNBOUND_WAIT_MAX_NS`] and then refuse the store, so that the client gets an error if there is no
 //! sidecar. After one such wait, they refuse at once until the sidecar is there: `smbd` makes several calls
-//! before it answers a failed tree connect. They also refuse at once for [`REFUSAL_BACKOFF_NS`] after the
+//! before it responds to a failed tree connect. They also refuse at once for [`REFUSAL_BACKOFF_NS`] after the
 //! sidecar has refused their hello.
 //!
 //! # Robustness
@@ -40,22 +40,22 @@ use crate::fence::event::Event;
 use crate::fence::exclusive::Exclusive;
 use crate::fence::instance::{self, Process};
 
-/// How long a process waits for an answer before it is bound. This is longer than the cluster needs to elect
-/// a leader and to declare a node down, and short enough that the client gets the refusal. Samba's own
-/// clients give up a tree connect after 20 s, Windows after 60 s.
+/// How long a process waits for a reply before it is bound. This is longer than the cluster needs to elect a
+/// leader and to declare a node down, and short enough that the client gets the refusal. Samba's own clients
+/// give up a tree connect after 20 s, Windows after 60 s.
 const UNBOUND_WAIT_MAX_NS: u64 = 15_000_000_000;
 
 /// How long to wait for a connection before the thread is woken again.
 const RECONNECT_INTERVAL_NS: u64 = 20_000_000;
 
-/// How long a refused hello counts. The reason may disappear, and hundreds of processes must not retry all
+/// The backoff after a refused hello. The reason may disappear, and hundreds of processes must not retry all
 /// the time.
 const REFUSAL_BACKOFF_NS: u64 = 1_000_000_000;
 
 /// The longest sleep between two checks of the fence.
 const SLEEP_MAX_MS: c_int = 1000;
 
-/// The length of the longest answer to a hello: a refusal with its error.
+/// The length of the longest reply to a hello: a refusal with its error.
 const HELLO_RESPONSE_LEN_MAX: usize = HEADER_LEN + 1;
 
 /// The minimum number of the connection's descriptor. When a process dies, the kernel closes its descriptors
@@ -67,8 +67,8 @@ const DESCRIPTOR_MIN: c_int = 500;
 /// The request id of Hello. Other requests have higher ones.
 const HELLO_ID: u32 = 0;
 
-/// Sends a request and waits for the answer. It does not return if this process must end. `expected` are
-/// records that the sidecar will probably need. `None` if there was no answer in the time that an unbound
+/// Sends a request and waits for the reply. It does not return if this process must end. `expected` are
+/// records that the sidecar will probably need. `None` if there was no reply in the time that an unbound
 /// process waits.
 pub(crate) fn ask(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     // `smbd` should be protected, but the run directory is unusable, so there is no sidecar to ask.
@@ -79,7 +79,7 @@ pub(crate) fn ask(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     }
     fence::check();
     let answer = reply_to(request, expected);
-    // The lease may have ended meanwhile. Then the answer is no longer valid.
+    // The lease may have ended meanwhile. Then the reply is no longer valid.
     fence::check();
     answer
 }
@@ -165,7 +165,7 @@ struct Connection {
     fd: c_int,
     /// Device and inode of the socket, to recognise it.
     file: (libc::dev_t, libc::ino_t),
-    /// Whether the answer to Hello has been read.
+    /// Whether the reply to Hello has been read.
     welcomed: bool,
     /// The encoded Hello of this process. It is prepared because the thread that sends it must not allocate
     /// memory.
@@ -177,11 +177,11 @@ struct Connection {
     refused: Option<(TdbError, u64)>,
 }
 
-/// Why an exchange ended without an answer.
+/// Why an exchange ended without a reply.
 enum Failure {
-    /// There is no connection, or it broke: try again.
+    /// There is no connection, or it broke: retry.
     Lost,
-    /// The time limit has passed.
+    /// The timeout has passed.
     TimedOut,
 }
 
@@ -198,13 +198,13 @@ impl Connection {
         Some((self.request_id, frame))
     }
 
-    /// Sends a request and waits for the answer. Closes the connection if there is none.
+    /// Sends a request and waits for the reply. Closes the connection if there is none.
     fn converse(&mut self, request_id: u32, frame: &[u8], wait: &Wait) -> Result<Reply, Failure> {
         if let Some(tdb_error) = self.refusal().filter(|_| !fence::is_bound()) {
             return Ok(Reply::Refuse { tdb_error });
         }
         let conversed = self.exchange(request_id, frame, wait);
-        // After a timeout during the hello, a partial answer may be left in the connection.
+        // After a timeout during the hello, a partial reply may be left in the connection.
         if conversed.as_ref().is_err_and(|failure| matches!(failure, Failure::Lost) || !self.welcomed) {
             self.disconnect();
         }
@@ -320,7 +320,7 @@ impl Connection {
         file_of(self.fd) == Some(self.file)
     }
 
-    /// Reads the answer to the hello if it has arrived. Returns whether the sidecar has closed the connection
+    /// Reads the reply to the hello if it has arrived. Returns whether the sidecar has closed the connection
     /// or refused the hello. Does not allocate memory.
     fn is_broken(&mut self) -> bool {
         if self.fd < 0 || !self.is_own() {
@@ -345,7 +345,7 @@ impl Connection {
         ready > 0 && entry.revents & (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) != 0
     }
 
-    /// Reads the answer to the hello, if it is complete. A malformed answer counts as a refusal.
+    /// Reads the reply to the hello, if it is complete. A malformed reply counts as a refusal.
     fn hello_response(&self) -> Option<Reply> {
         const NONSENSE: Reply = Reply::Refuse { tdb_error: TdbError::Io };
 
@@ -355,11 +355,10 @@ impl Connection {
         if !(HEADER_LEN..=HELLO_RESPONSE_LEN_MAX).contains(&len) {
             return Some(NONSENSE);
         }
-        // The answer is removed from the socket. Otherwise the end of this process would reset the
-        // connection.
+        // The reply is removed from the socket. Otherwise the end of this process would reset the connection.
         let answer = answer.get_mut(..len)?;
         self.receive_whole(answer, 0)?;
-        // None of the answers of this length allocates memory when it is decoded.
+        // None of the replies of this length allocates memory when it is decoded.
         Some(Reply::decode(answer).map_or(NONSENSE, |(_, reply)| reply))
     }
 
@@ -470,7 +469,7 @@ fn would_block_or_interrupted() -> bool {
     matches!(errno(), libc::EAGAIN | libc::EINTR)
 }
 
-/// The time limit of one request, over all attempts.
+/// The timeout of one request, over all attempts.
 struct Wait {
     began_ns: u64,
 }
@@ -480,7 +479,7 @@ impl Wait {
         Self { began_ns: now_ns() }
     }
 
-    /// Fails if the time limit has passed. Ends the process if the lease has ended.
+    /// Fails if the timeout has passed. Ends the process if the lease has ended.
     fn check(&self) -> Result<(), Failure> {
         fence::check();
         if !fence::is_bound() && now_ns() - self.began_ns >= UNBOUND_WAIT_MAX_NS {

@@ -40,7 +40,7 @@
 //! - `errno` after a call is that of libtdb.
 //! - A process that was ever bound never outlives the service lease: the kernel has the timer.
 //! - A forked child never uses its parent's connection or timer.
-//! - A process waits for the sidecar while it holds the chain lock of a record. So the sidecar must answer
+//! - A process waits for the sidecar while it holds the chain lock of a record. So the sidecar must serve
 //!   each process independently of all others, and must not need a chain lock for that. The exceptions are in
 //!   [`frame::frame`].
 

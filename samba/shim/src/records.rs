@@ -321,7 +321,7 @@ unsafe fn instead_of_store(tdb: *mut Context, key: Data, pieces: &[Data]) -> Opt
     })
 }
 
-/// The same for a delete.
+/// Like [`instead_of_store`], for a delete.
 ///
 /// # Safety
 ///
@@ -334,7 +334,7 @@ unsafe fn instead_of_delete(tdb: *mut Context, key: Data) -> Option<c_int> {
 }
 
 /// Asks the sidecar if the record concerns the cluster, and returns whether it must not be read. Never asks
-/// under a lock, because the answer may depend on a process that waits for this lock.
+/// under a lock, because the reply may depend on a process that waits for this lock.
 ///
 /// # Safety
 ///
@@ -405,7 +405,7 @@ fn instead_of(
         let error = match (connection::ask(&request, expected), database, change) {
             (Some(Reply::Proceed), _, _) => return None,
             (Some(Reply::Skip), _, _) => return Some(DONE),
-            // A tree connect that was never admitted may be deleted without an answer. If the delete failed,
+            // A tree connect that was never admitted may be deleted without a reply. If the delete failed,
             // `smbd` would close the connection instead of sending its client an error.
             (None, Database::TconGlobal, TdbWrite::Delete) => return None,
             (Some(Reply::Refuse { tdb_error }), _, _) => tdb_error,
@@ -439,7 +439,7 @@ fn is_part_of_close(database: Database, key: &[u8]) -> bool {
 }
 
 /// The part of a change that the sidecar has to know; `None` if nothing in it concerns opens. The cluster
-/// knows the stored value, because every store needs its consent. The exception is a store during a CLOSE
+/// knows the stored value, because every store is approved by it. The exception is a store during a CLOSE
 /// that concerns no other open.
 ///
 /// Two values of share modes often differ only in the processes that wait for the record or hold its lock. Of

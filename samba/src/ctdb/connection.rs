@@ -20,14 +20,14 @@ use super::packet::{Call, DatabaseId, Fields, Opcode, Packet, PacketError, Pnn, 
 use super::record::RecordHeader;
 use crate::records::ServerId;
 
-/// How long to wait before another attempt while ctdbd has too many connections to accept.
+/// The retry interval while ctdbd has too many connections to accept.
 const CONNECT_POLL: Duration = Duration::from_millis(10);
 
 /// How many requests are in flight at most. Their replies fit into the socket's buffers, so ctdbd need not
 /// queue them. More would not speed up a migration, because the other nodes' ctdbds are busy by then.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// How long to wait for a migration before the request is repeated. During a recovery, ctdbd drops some
+/// How long to wait for a migration before the request is retried. During a recovery, ctdbd drops some
 /// requests. For records that are here already, it replies at once.
 const MIGRATION_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -37,7 +37,7 @@ const READ_LEN: usize = 16 << 10;
 /// A connection to the ctdbd of this node.
 ///
 /// Calls block, but not longer than their documentation says. After [`CtdbError::Refused`] and
-/// [`CtdbError::Timeout`] the request can be repeated. After any other error the connection is closed, and
+/// [`CtdbError::Timeout`] the request can be retried. After any other error the connection is closed, and
 /// every call fails.
 #[derive(Debug)]
 pub struct Connection {
@@ -50,7 +50,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to ctdbd's socket. `timeout` is the limit for requests that ctdbd can answer by itself.
+    /// Connects to ctdbd's socket. `timeout` applies to requests that ctdbd serves locally.
     ///
     /// # Errors
     ///
@@ -61,7 +61,7 @@ impl Connection {
             .map_err(|source| CtdbError::Connect { socket: socket.to_owned(), source: Arc::new(source) })?;
         let mut connection =
             Self { stream, received: Vec::new(), last_request: 0, timeout, pnn: Pnn(u32::MAX) };
-        let Reply { status, .. } = connection.control("ask for its number", Opcode::GetPnn, None, &[])?;
+        let Reply { status, .. } = connection.control("get the node number", Opcode::GetPnn, None, &[])?;
         connection.pnn = Pnn(status.cast_unsigned());
         Ok(connection)
     }
@@ -72,7 +72,7 @@ impl Connection {
         self.pnn
     }
 
-    /// The limit for requests that ctdbd can answer by itself.
+    /// The timeout for requests that ctdbd serves locally.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         self.timeout
@@ -84,7 +84,7 @@ impl Connection {
     ///
     /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn node_map(&mut self) -> Result<Vec<NodeStatus>, CtdbError> {
-        let reply = self.query("ask for the nodes", Opcode::GetNodeMap, &[])?;
+        let reply = self.query("get the nodes", Opcode::GetNodeMap, &[])?;
         Ok(NodeStatus::decode_all(&reply.data)?)
     }
 
@@ -95,7 +95,7 @@ impl Connection {
     /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn is_recovering(&mut self) -> Result<bool, CtdbError> {
         const NORMAL: i32 = 0;
-        let reply = self.control("ask for the recovery mode", Opcode::GetRecoveryMode, None, &[])?;
+        let reply = self.control("get the recovery mode", Opcode::GetRecoveryMode, None, &[])?;
         Ok(reply.status != NORMAL)
     }
 
@@ -123,19 +123,19 @@ impl Connection {
     fn tunable(&mut self, name: &str) -> Result<u32, CtdbError> {
         let name = terminated(name);
         let data = [&length_of(&name)?.to_ne_bytes()[..], &name].concat();
-        let reply = self.query("ask for a tunable", Opcode::GetTunable, &data)?;
+        let reply = self.query("get a tunable", Opcode::GetTunable, &data)?;
         Fields { rest: &reply.data, packet: "the tunable" }.u32("value").map_err(Into::into)
     }
 
     /// The number of the recovery from which the records of a node come. It is the same on all nodes that
-    /// took part. `None` for a node that has taken part in no recovery since it was started, banned or
+    /// participated. `None` for a node that has participated in no recovery since it was started, banned or
     /// stopped.
     ///
     /// # Errors
     ///
     /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn generation(&mut self, node: Pnn) -> Result<Option<u32>, CtdbError> {
-        const ASK: &str = "ask for the generation of a node";
+        const ASK: &str = "get the generation of a node";
         const INVALID: u32 = 1;
         let Reply { status, message, data, .. } = self.control(ASK, Opcode::GetVnnMap, Some(node), &[])?;
         if status != 0 {
@@ -146,7 +146,7 @@ impl Connection {
     }
 
     /// Bans this node for a time in whole seconds, as `ctdb ban` does. From then on, its copies of volatile
-    /// databases do not count. In the next recovery in which it takes part, it gets all records anew.
+    /// databases do not count. In the next recovery in which it participates, it gets all records anew.
     ///
     /// If bans are not allowed, this has no effect and returns no error.
     ///
@@ -159,14 +159,14 @@ impl Connection {
         self.query("ban this node", Opcode::SetBanState, &data).map(drop)
     }
 
-    /// The `cluster lock` of ctdb.conf(5), formerly `recovery lock`: it keeps two disconnected parts of a
-    /// cluster from both continuing. `None` if there is none.
+    /// The `cluster lock` of ctdb.conf(5), formerly `recovery lock`: it prevents a split brain. `None` if
+    /// there is none.
     ///
     /// # Errors
     ///
     /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn cluster_lock(&mut self) -> Result<Option<String>, CtdbError> {
-        let reply = self.query("ask for the cluster lock", Opcode::GetClusterLock, &[])?;
+        let reply = self.query("get the cluster lock", Opcode::GetClusterLock, &[])?;
         let lock = reply.data.split(|byte| *byte == 0).next().unwrap_or_default();
         Ok((!lock.is_empty()).then(|| String::from_utf8_lossy(lock).into_owned()))
     }
@@ -189,7 +189,7 @@ impl Connection {
     ///
     /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn find_databases(&mut self, names: &[&str]) -> Result<BTreeMap<String, DatabaseId>, CtdbError> {
-        const NAMES: &str = "ask for the databases";
+        const NAMES: &str = "get the databases";
         let reply = self.query(NAMES, Opcode::GetDatabaseMap, &[])?;
         let mut fields = Fields { rest: &reply.data, packet: "the map of databases" };
         let mut ids: Vec<[u8; 4]> = Vec::new();
@@ -217,7 +217,7 @@ impl Connection {
     /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn database_path(&mut self, database: DatabaseId) -> Result<PathBuf, CtdbError> {
         let data = database.0.to_ne_bytes();
-        let mut reply = self.query("ask for a database's path", Opcode::GetDatabasePath, &data)?;
+        let mut reply = self.query("get a database's path", Opcode::GetDatabasePath, &data)?;
         reply.data.truncate(reply.data.iter().position(|byte| *byte == 0).unwrap_or(reply.data.len()));
         Ok(PathBuf::from(OsString::from_vec(reply.data)))
     }
@@ -229,7 +229,7 @@ impl Connection {
     /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn open_flags(&mut self, database: DatabaseId) -> Result<i32, CtdbError> {
         let data = database.0.to_ne_bytes();
-        let reply = self.query("ask for a database's flags", Opcode::GetOpenFlags, &data)?;
+        let reply = self.query("get a database's flags", Opcode::GetOpenFlags, &data)?;
         let mut fields = Fields { rest: &reply.data, packet: "the open flags" };
         Ok(i32::from_ne_bytes(fields.take("flags")?))
     }
@@ -243,8 +243,8 @@ impl Connection {
     ///
     /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn process_exists(&mut self, process: ServerId) -> Result<bool, CtdbError> {
-        const ASK: &str = "ask for a process";
-        /// The status for "no". Others mean that the answer is unknown.
+        const ASK: &str = "get a process";
+        /// The status for "no". Any other means "unknown".
         const NO: i32 = -1;
         const NODES_MAX: u32 = 0xF000_0000;
         /// The unique id of a process that has registered none.
@@ -271,7 +271,7 @@ impl Connection {
     /// The value of a record, wherever it is. Waits for the end of a recovery.
     ///
     /// For CTDB, an empty record and a missing one are the same. The record moves to this node: CTDB can read
-    /// from a distance only in databases that were created for that, and those of opens were not.
+    /// remotely only in databases that were created for that, and those of opens were not.
     ///
     /// # Errors
     ///
@@ -329,10 +329,10 @@ impl Connection {
         let id = database.0.to_ne_bytes();
         let data = [&id[..], &padding, header.as_bytes(), &key_length.to_ne_bytes(), key].concat();
         let order = Request::Order { opcode: Opcode::ScheduleForDeletion, data: &data };
-        self.send("have a record deleted", &[(0, order)], deadline)
+        self.send("schedule a record for deletion", &[(0, order)], deadline)
     }
 
-    /// Sends a control that this ctdbd answers by itself. Any status but zero is an error.
+    /// Sends a control that this ctdbd serves locally. Any status but zero is an error.
     fn query(&mut self, operation: &'static str, opcode: Opcode, data: &[u8]) -> Result<Reply, CtdbError> {
         let reply = self.control(operation, opcode, None, data)?;
         if reply.status == 0 {
@@ -378,7 +378,7 @@ impl Connection {
         Ok(replies)
     }
 
-    /// Numbers grow, so that a late reply is not taken for that of a newer request. 0 is the number of
+    /// Numbers grow, so that a late reply is not mistaken for that of a newer request. 0 is the number of
     /// messages.
     fn next_request(&mut self) -> u32 {
         self.last_request = self.last_request.wrapping_add(1).max(1);
@@ -479,7 +479,7 @@ fn connect(socket: &Path, deadline: Instant) -> io::Result<UnixStream> {
     }
 }
 
-/// Reads or writes before a deadline. Repeats the call when a signal interrupts it.
+/// Reads or writes before a deadline. Retries when a signal interrupts it.
 fn bounded(
     operation: &'static str,
     deadline: Instant,
@@ -532,13 +532,13 @@ pub enum CtdbError {
         operation: &'static str,
     },
     /// There was no reply in time. The cluster may be recovering, or a node may be hung.
-    #[error("cannot {operation}: ctdbd did not answer in time; `ctdb status` tells whether it is recovering")]
+    #[error("cannot {operation}: request to ctdbd timed out; check `ctdb status` for a recovery")]
     Timeout {
         /// What was tried.
         operation: &'static str,
     },
     /// ctdbd has refused the request.
-    #[error("cannot {operation}: ctdbd says {status} {message}")]
+    #[error("cannot {operation}: ctdbd returned {status} {message}")]
     Refused {
         /// What was tried.
         operation: &'static str,
@@ -565,7 +565,7 @@ pub enum CtdbError {
         flags: i32,
     },
     /// The cluster is recovering its databases. They cannot be used until it has finished.
-    #[error("the cluster is recovering its databases; `ctdb status` tells why, if that does not end")]
+    #[error("the cluster is recovering its databases; check `ctdb status` if this persists")]
     Recovering,
     /// Samba keeps a record on disk, for a persistent handle.
     #[error("a record of {name} belongs to a persistent handle, which Samba keeps on disk by itself")]

@@ -1,6 +1,6 @@
 //! Closes the connections between two ctdbds.
 //!
-//! CTDB takes a node for dead when the connection to it closes, or (by default) after 25 s of silence. A
+//! CTDB considers a node dead when the connection to it closes, or (by default) after 25 s of silence. A
 //! machine that loses power or its network, or that hangs, closes no connection.
 
 use std::ffi::OsStr;
@@ -13,11 +13,11 @@ use crate::process::{self, CommandError};
 /// is part of iproute2, which CTDB itself needs.
 const SS: &str = "ss";
 
-/// The limit for one call of it.
+/// The timeout for `ss`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Closes the connections between the ctdbd of this node, which listens at `own`, and the one at `other`.
-/// Each then takes the other for dead. They connect again as soon as both respond.
+/// Each then considers the other dead. They connect again as soon as both respond.
 ///
 /// Without the necessary rights (CAP_NET_ADMIN) nothing is closed, and that is no error here. The node map
 /// shows whether the nodes are disconnected.

@@ -1,22 +1,22 @@
 //! Whether this node's copies of the cluster's records are current.
 //!
-//! CTDB takes a node that does not answer for dead, and recovers without it. If the node was only hung or cut
-//! off, its ctdbd later joins the others again with outdated copies. CTDB compares copies by how often a
-//! record has moved between nodes, not by the recovery they come from. So an outdated copy can replace a
-//! current one. Then closed opens and released locks come back, and new ones are lost.
+//! CTDB considers an unresponsive node dead, and recovers without it. If the node was only hung or
+//! partitioned, its ctdbd later joins the others again with outdated copies. CTDB compares copies by how
+//! often a record has moved between nodes, not by the recovery they come from. So an outdated copy can
+//! replace a current one. Then closed opens and released locks come back, and new ones are lost.
 
 use std::thread;
 use std::time::Duration;
 
 use super::connection::{Connection, CtdbError};
 
-/// Within this time, all nodes hear that a recovery has begun. CTDB tells them at the same moment.
+/// Within this time, all nodes learn that a recovery has begun. CTDB tells them at the same moment.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The state of this node's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Membership {
-    /// This node took part in the same recovery as the others.
+    /// This node participated in the same recovery as the others.
     Member,
     /// The other nodes have recovered without this one, and it has not noticed. Its records must not reach
     /// them.
@@ -25,7 +25,7 @@ pub enum Membership {
     Undecided,
     /// This node is inactive: it has just started, or is banned or stopped. Its records do not count.
     Outside,
-    /// No other active node answers.
+    /// No other active node is reachable.
     Alone,
 }
 

@@ -31,7 +31,7 @@ impl NodeStatus {
         self.flags & (Self::DISCONNECTED | Self::DELETED) == 0
     }
 
-    /// Whether the node takes part in the cluster's databases.
+    /// Whether the node participates in the cluster's databases.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.is_connected() && self.flags & (Self::BANNED | Self::STOPPED) == 0

@@ -17,8 +17,8 @@ use crate::records::{
 };
 
 /// For how many orphans the records are fetched in advance, and those of a file are stored at once. Other
-/// processes use them too. With more orphans, the first records would move to another node again before their
-/// turn, or change before they are stored. With fewer, there would be more waits for other nodes.
+/// processes use them too. With more orphans, the first records would move to another node again before they
+/// are used, or change before they are stored. With fewer, there would be more waits for other nodes.
 const PLACED_AT_ONCE: usize = 64;
 
 /// An orphan of which a record is missing.
@@ -75,7 +75,7 @@ impl LocalDatabases {
         order.sort_by_key(|at| file(*at));
         let mut results: Vec<_> = orphans.iter().map(|_| Err(PlaceError::NotTried)).collect();
         self.leases.clear();
-        // How many of them, in this order, were tried, and have their records here.
+        // How many of the orphans, in this order, were tried, and how many are prefetched.
         let (mut tried, mut fetched) = (0, 0);
         for places in order.chunk_by(|one, next| file(*one) == file(*next)) {
             let (end, mut has_failed) = (tried + places.len(), false);
@@ -173,7 +173,7 @@ impl LocalDatabases {
                 Ok((edit.map(|open| open.encode(layout)), ()))
             })
         };
-        // If this clean-up fails, the next removal repeats it. The first error is the important one.
+        // If this clean-up fails, the next removal retries it. The first error is the important one.
         match &placed {
             Err(PlaceError::Contradicted { .. }) if *is_there => drop(self.remove(id, file)),
             Err(_) if !is_there => drop(self.remove_shared(file, *traces)),
@@ -367,7 +367,7 @@ impl LocalDatabases {
         files.retain(|_, results| results.iter().all(is_settled));
         let removed = for_each(files.keys(), |file| self.remove_stale_entries(*file));
         for (removed, mut results) in removed.into_iter().zip(files.into_values()) {
-            // smbd refuses a reclaim while there is a stale entry, so an orphan has to be tried again.
+            // smbd refuses a reclaim while there is a stale entry, so an orphan has to be retried.
             if let (Err(error), Some(result)) = (removed, results.iter_mut().find(|result| result.is_ok())) {
                 **result = Err(error);
             }
@@ -389,7 +389,7 @@ fn for_each<T, R>(
     items.into_iter().map(place).collect()
 }
 
-/// Whether an orphan cannot be placed because of records that it shares with the others of its file.
+/// Whether placing has failed in a record that all orphans of the file share.
 fn is_about_file(result: &Result<(), PlaceError>) -> bool {
     use PlaceError::{Changed, Edit, NotTried, Record, Store};
     matches!(result, Err(Changed { .. } | Edit(EditError::Locked { .. }) | NotTried | Record(_) | Store(_)))

@@ -46,7 +46,7 @@ pub enum Problem {
         expected: &'static str,
     },
     /// The two copies of a time stamp differ. Samba marshals each time stamp twice.
-    #[error("it differs from what its first pass says")]
+    #[error("the two copies of the time stamp differ")]
     SecondPass,
     /// A string has no terminator at its end, or one before its end.
     #[error("the string is not terminated at its end")]

@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-/// What decides between the opens of an SMB service and those of others: which of them may share a file, and
-/// cache it.
+/// The party that resolves conflicts between opens: which of them may share a file, and cache it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arbiter {
     /// The cluster. The service asks before it opens a file, and can serve a share at the same time as

@@ -20,7 +20,7 @@ impl State {
         let reason = match open.holder() {
             Some(holder) if holder == owner => match open.state {
                 OpenState::Connected { .. } => None,
-                // Its client is away, so its SMB server has a reason of its own.
+                // Its client is disconnected, so its SMB server has a reason of its own.
                 OpenState::Disconnected { .. } if open.has_expired(self.now) => Some(CloseReason::Expired),
                 OpenState::Disconnected { .. } => Some(CloseReason::Purged),
             },
@@ -35,7 +35,7 @@ impl State {
         Ok(Outcome::Closed)
     }
 
-    /// Closes an open that an operator has named. A connected one stays: only its SMB server can close it.
+    /// Closes an open for an operator. A connected one stays: only its SMB server can close it.
     pub(super) fn close_by_operator(&mut self, id: DurableFileId) -> Result<Outcome, Rejection> {
         let open = |state: &Self| state.opens.get(id).cloned().ok_or(Rejection::OpenNotFound(id));
         // An open of a dead incarnation may not be an orphan yet.
@@ -67,14 +67,14 @@ impl State {
         Outcome::Expired { closed, breaks_ended }
     }
 
-    /// Removes an open and everything that belongs to it. With a `reason`, its client has not asked for this,
-    /// and the open's SMB server is told.
+    /// Removes an open and everything that belongs to it. With a `reason`, its client has not requested the
+    /// close, and the open's SMB server is told.
     pub(super) fn close_open(&mut self, id: DurableFileId, reason: Option<CloseReason>) {
         self.close_open_for(id, reason, None);
     }
 
-    /// Like `close_open`, for an SMB server that wants the file (`requested_by`). If a deletion of the file
-    /// becomes due by this, that server deletes it.
+    /// Like `close_open`, for an SMB server that wants the file (`requested_by`). If the close makes a
+    /// deletion due, that server deletes the file.
     pub(super) fn close_open_for(
         &mut self,
         id: DurableFileId,
@@ -109,9 +109,9 @@ impl State {
     /// Disconnects an open. Returns until when its client can reclaim it; `None` if the protocol does not
     /// keep the open, which is closed then.
     ///
-    /// The client was promised a time after the loss (MS-SMB2 2.2.14.2.12). It counts from this entry, or
-    /// from the verdict on the open's SMB server: never from an earlier moment that a node may have seen. An
-    /// open that is disconnected already keeps its first deadline.
+    /// The client was promised a timeout after the disconnect (MS-SMB2 2.2.14.2.12). It counts from this
+    /// entry, or from the verdict on the open's SMB server: never from an earlier moment that a node may have
+    /// seen. An open that is disconnected already keeps its first deadline.
     pub(super) fn disconnect_open(&mut self, id: DurableFileId, keeper: Option<Owner>) -> Option<Timestamp> {
         let open = self.opens.get(id)?;
         if deletes_its_file(open) || !open.description.outlives_its_connection() || loses_its_locks(open) {
@@ -189,8 +189,8 @@ impl State {
             .ok_or(Rejection::FileClosed(id))
     }
 
-    /// Changes the description of an open. `edit` must not change what the open is found by: its id,
-    /// ClientGuid, CreateGuid, file and lease key.
+    /// Changes the description of an open. `edit` must not change an indexed field: its id, ClientGuid,
+    /// CreateGuid, file and lease key.
     pub(super) fn edit_open(&mut self, id: DurableFileId, edit: impl FnOnce(&mut OpenDescription)) {
         if let Some(description) = self.opens.description_mut(id) {
             let before = description.caching_after_reclaim();
@@ -201,13 +201,13 @@ impl State {
         }
     }
 
-    /// Records that a client has used its open. So it has received the answer to its CREATE, and will not
+    /// Records that a client has used its open. So it has received the response to its CREATE, and will not
     /// replay it any more (MS-SMB2 3.3.5.14, 3.3.5.22).
     pub(super) fn clear_replay_eligible(&mut self, id: DurableFileId) {
         self.edit_open(id, |open| open.is_replay_eligible = false);
     }
 
-    /// Cancels the operations that wait to be done through an open.
+    /// Cancels the waiting operations of an open.
     fn cancel_operations_of(&mut self, open: &Open) {
         let id = open.description.durable_file_id;
         for index in self.waiting.of_file(open.description.file) {

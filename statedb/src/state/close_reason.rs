@@ -17,9 +17,9 @@ pub enum CloseReason {
     Operator,
     /// Its process or node has died while acknowledged changes were not on stable storage.
     Dirty,
-    /// Somebody else has changed its file.
+    /// Another client or a local program has changed its file.
     FileChanged,
-    /// Its file has gone back to an older state.
+    /// Its file was rolled back to an older state.
     FileRolledBack,
     /// Its file was not found.
     FileMissing,
@@ -34,7 +34,7 @@ pub enum CloseReason {
 }
 
 impl CloseReason {
-    /// Whether its client could not have the open back, although it may have come in time.
+    /// Whether the open could not be reclaimed, even by a client that reconnected in time.
     #[must_use]
     pub fn is_refusal(self) -> bool {
         !matches!(

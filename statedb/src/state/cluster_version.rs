@@ -5,8 +5,8 @@ use std::fmt;
 /// The commands, rules and fields that the cluster uses: those of this version and of all earlier ones.
 ///
 /// It is one of the settings. A new cluster begins with 0. The leader raises the version when every node
-/// supports a newer one, and it never falls. So a rule that is new in a release applies on every replica from
-/// the same log entry on. It asks for the version of the cluster, never for that of the program.
+/// supports a newer one, and never lowers it. So a rule that is new in a release applies on every replica
+/// from the same log entry on. A rule checks the cluster version, never the release.
 ///
 /// Every release supports all earlier versions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -21,9 +21,9 @@ pub enum Command {
     RegisterNode {
         /// The node.
         node: NodeId,
-        /// The name its SMB service gave itself.
+        /// The random id of this start of its SMB service.
         instance: Instance,
-        /// What decides between the opens of this SMB service and others.
+        /// The arbiter of its opens.
         arbiter: Arbiter,
     },
     /// The failure detector has found this incarnation dead. No effect if the node has a later incarnation,
@@ -48,15 +48,14 @@ pub enum Command {
         /// Some of these opens.
         opens: Vec<DurableFileId>,
     },
-    /// Changes the cluster's times and limits.
+    /// Changes the cluster's timeouts and limits.
     ChangeSettings(Box<ChangeSettings>),
     /// An operator closes an open whose client is disconnected.
     CloseOpen {
         /// The open.
         open: DurableFileId,
     },
-    /// What a node has seen of a failover. Changes nothing: it is in the log for the history that operators
-    /// read.
+    /// What a node has seen of a failover. Changes nothing: it is logged for the failover history.
     Observe(Observation),
     /// Every replica computes a digest of its state after this entry, and they compare the digests. Changes
     /// nothing. Since [`ClusterVersion::COMPARES_STATES`](super::ClusterVersion::COMPARES_STATES).
@@ -79,8 +78,8 @@ pub enum Command {
     /// A hook has ended on a node. Changes nothing: it is in the log for operators. Since
     /// [`ClusterVersion::DRAINS_NODES`](super::ClusterVersion::DRAINS_NODES).
     ReportHook(HookReport),
-    /// An SMB service takes a free public address, or its owner gives it away. No effect if the address
-    /// belongs to another one by now. Since
+    /// An SMB service acquires a free public address, or its owner releases or transfers it. No effect if the
+    /// address belongs to another one by now. Since
     /// [`ClusterVersion::DRAINS_NODES`](super::ClusterVersion::DRAINS_NODES).
     MoveAddress {
         /// The address.
@@ -99,10 +98,10 @@ pub enum Command {
     },
 }
 
-/// A node that the leader does not hear. For the history that operators read.
+/// A node whose heartbeats the leader misses. For the failover history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Silence {
-    /// How long it has been silent.
+    /// The time since its last heartbeat.
     pub lasted: Millis,
     /// The leader.
     pub leader: NodeId,
@@ -129,19 +128,19 @@ pub enum ObservationKind {
         /// Their number by now.
         orphans: u64,
     },
-    /// After that, it has let the first client in.
+    /// After that, it has admitted the first client.
     Admitted,
 }
 
-/// The origin of a request, and the number by which its repetition is recognised.
+/// The origin of a request, and the number that makes retries idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     /// The node, and the incarnation that it believes to have.
     pub owner: Owner,
-    /// Numbers the requests of this incarnation. A repetition has the number of the original.
+    /// Numbers the requests of this incarnation. A retry has the number of the original.
     pub sequence: u64,
-    /// Every request below this sequence has been answered, so those answers can be forgotten. The first
-    /// request of a restarted sidecar sets it above all that its earlier run can still have on the way.
+    /// Every request below this sequence is complete, so its cached response can be evicted. The first
+    /// request of a restarted sidecar sets it above all that its earlier run can still have in flight.
     pub first_outstanding: u64,
 }
 
@@ -231,24 +230,24 @@ pub enum Request {
     /// The proposer has no tree connect to the share any more.
     ReleaseShare(ShareName),
     /// The same as [`Self::ServeShare`], if clients of the share find their files in these directories.
-    /// Refused while another node uses a share that leads to the same files.
+    /// Refused while another node uses a share with the same files.
     ServeShareAt {
         /// The share.
         share: ShareName,
-        /// Some of the directories that it leads to: there can be others for each client.
+        /// Some of its directories: there can be others for each client.
         directories: BTreeSet<Directory>,
     },
     /// The same as [`Self::Reclaim`], if the proposer has further checks to make. The reclaim counts with
-    /// [`Self::GrantClaim`]. After [`Self::Disconnect`], the client can try again.
+    /// [`Self::GrantClaim`]. After [`Self::Disconnect`], the client can retry.
     Claim(Reclaim),
-    /// A client is about to be told that it has the open of a claim back.
+    /// The SMB server is about to grant a claimed reclaim.
     GrantClaim {
         /// The open.
         open: DurableFileId,
         /// The time that was left until its deadline at the claim.
         left: Millis,
     },
-    /// No client can have the open of a claim back. It is closed.
+    /// A claimed open cannot be reclaimed by any client. It is closed.
     RefuseClaim {
         /// The open.
         open: DurableFileId,
@@ -298,7 +297,7 @@ pub struct LocksChange {
     pub open: DurableFileId,
     /// Locks that were released. A lock that the open does not have is ignored.
     pub released: Vec<ByteRangeLock>,
-    /// Locks that were taken. The same lock may occur several times.
+    /// Locks that were acquired. The same lock may occur several times.
     pub taken: Vec<ByteRangeLock>,
 }
 
@@ -321,7 +320,7 @@ impl LocksChange {
         change
     }
 
-    /// Leaves out taken locks that are among `known`, the locks that the open has now: this change may have
+    /// Leaves out new locks that are among `known`, the locks that the open has now: this change may have
     /// been applied already.
     #[must_use]
     pub fn without_known(mut self, known: &[ByteRangeLock]) -> Self {
@@ -352,7 +351,7 @@ impl LocksChange {
     }
 }
 
-/// A client's reconnect, as its SMB server understood it.
+/// A client's reconnect, as its SMB server has decoded it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reclaim {
     /// The open.

@@ -8,9 +8,9 @@ use crate::state::{
     LeaseId, Millis, Oplock, SessionId, ShareAccess, ShareName, Sid,
 };
 
-/// A CREATE request, field for field (MS-SMB2 2.2.13). Its SMB server has found or created the file, and has checked the
-/// user's access. It has not answered the client yet. Nor has it emptied a file that is to be overwritten:
-/// other clients may first have to write back what they cache.
+/// A CREATE request, field for field (MS-SMB2 2.2.13). Its SMB server has found or created the file, and has
+/// checked the user's access. It has not responded to the client yet. Nor has it emptied a file that is to be
+/// overwritten: other clients may first have to write back what they cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Create {
     /// The persistent id for the open. `None` lets the cluster choose one that was never used.

@@ -2,7 +2,7 @@
 //!
 //! The deletion of a file is *pending* once it is decided: an open with delete-on-close was closed, or the
 //! client has set FileDispositionInformation. It is *due* when the file has no opens any more. Then one SMB
-//! server is told to delete the file, and reports when it has. Until then the file cannot be opened. If that
+//! server is told to delete the file, and reports the deletion. Until then the file cannot be opened. If that
 //! server dies, another one is told.
 //!
 //! SMB servers that decide for themselves also delete for themselves. The exception is a server that dies
@@ -39,7 +39,7 @@ pub struct DeletePending {
     pub state: DeleteState,
 }
 
-/// Where the deletion of a file stands.
+/// The progress of a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeleteState {
     /// The file still has opens.

@@ -1,4 +1,4 @@
-//! Events: what the cluster tells SMB servers and operators without being asked.
+//! Events: what the cluster tells SMB servers and operators unsolicited.
 //!
 //! Every replica gives the same events the same numbers, so a listener can continue at another node. The
 //! state contains only the next number, not the events. A listener that has missed events reads the state
@@ -28,7 +28,7 @@ pub struct Event {
     pub subject: Option<Subject>,
 }
 
-/// What an operator wants to know of the open that an event is about, as it was then.
+/// The open that an event is about, as it was then. For operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
     /// Its share.
@@ -86,7 +86,7 @@ pub enum EventKind {
         open: DurableFileId,
         /// The level that is left.
         to: OplockLevel,
-        /// Until when its acknowledgement is waited for; `None` if none is needed.
+        /// The deadline for the acknowledgement; `None` if none is needed.
         ack_until: Option<Timestamp>,
     },
     /// A client must give up caching by a lease: Lease Break Notification (MS-SMB2 2.2.23.2, 3.3.4.7).
@@ -101,7 +101,7 @@ pub enum EventKind {
         epoch: LeaseEpoch,
         /// The version of the lease, which decides the form of the notification.
         version: LeaseVersion,
-        /// Until when its acknowledgement is waited for; `None` if none is needed.
+        /// The deadline for the acknowledgement; `None` if none is needed.
         ack_until: Option<Timestamp>,
     },
     /// A request that had to wait is decided.
@@ -118,7 +118,7 @@ pub enum EventKind {
         /// Through which SMB service.
         owner: Owner,
     },
-    /// A client did not get its open back.
+    /// A reclaim was refused.
     ReclaimRefused {
         /// The open that the client has named.
         open: DurableFileId,
@@ -179,7 +179,7 @@ pub enum EventKind {
     /// A hook has ended.
     HookEnded(HookReport),
     /// An SMB server has reported an open that excludes an open of another one. The serving node of a share
-    /// prevents this, so the file can be reached in a second way. The later open was refused.
+    /// prevents this, so the file is reachable by a second path. The later open was refused.
     ConflictRefused {
         /// The open that was refused.
         open: DurableFileId,

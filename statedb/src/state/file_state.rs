@@ -1,4 +1,4 @@
-//! What the cluster knows about the data behind an open, so that a handle comes back only with its data.
+//! What the cluster knows about the data behind an open, so that a handle is reclaimed only with its data.
 //!
 //! An SMB server announces that it is about to change a file ([`FileChanging`]), and reports when the changes
 //! are on stable storage ([`FileSynced`]). One announcement covers all changes until a time that it names, so

@@ -10,7 +10,7 @@ use std::sync::Arc;
 pub struct LogId {
     /// The term of the leader that proposed the entry.
     pub term: u64,
-    /// Where the entry stands in the log. The first entry has index 0.
+    /// The position of the entry in the log. The first entry has index 0.
     pub index: u64,
 }
 
@@ -23,8 +23,8 @@ pub struct NodeId(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u64);
 
-/// A random name that one start of an SMB service gives itself. If only the sidecar restarts, instance and
-/// incarnation stay the same.
+/// The random id of one start of an SMB service. If only the sidecar restarts, instance and incarnation stay
+/// the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instance(pub [u8; 16]);
 

@@ -192,10 +192,10 @@ fn cached_responses_are_within_the_window(state: &State, found: &mut Vec<String>
             sequence.checked_sub(first).is_none_or(|ahead| ahead >= state.limits().outstanding_max)
         };
         if let Some(stray) = entry.responses.keys().find(is_stray) {
-            found.push(format!("node {node} keeps the answer to {stray}, its window begins at {first}"));
+            found.push(format!("node {node} caches the response to {stray}, its window begins at {first}"));
         }
         if entry.state != NodeState::Up && !entry.responses.is_empty() {
-            found.push(format!("node {node} is down and still has answers"));
+            found.push(format!("node {node} is down and still has cached responses"));
         }
     }
 }
@@ -339,7 +339,7 @@ fn waiting_requests_wait_for_a_break(state: &State, found: &mut Vec<String>) {
         }
         let cached = state.node(owner.node).and_then(|node| node.responses.get(&waiting.sequence));
         if cached.is_some_and(|outcome| *outcome != Outcome::BreakPending) {
-            found.push(format!("the request of entry {index} waits and is answered"));
+            found.push(format!("the request of entry {index} waits and has a final response"));
         }
     }
 }
@@ -484,10 +484,10 @@ fn windows_only_move_forward(before: &State, after: &State, found: &mut Vec<Stri
                 found.push(format!("the window of node {node} went back"));
             }
             for (sequence, outcome) in &earlier.responses {
-                // Only an interim answer may be replaced by another one.
+                // Only an interim response may be replaced by another one.
                 let is_final = *outcome != Outcome::BreakPending;
                 if is_final && later.responses.get(sequence).is_some_and(|later| later != outcome) {
-                    found.push(format!("node {node} would get another answer to {sequence} than before"));
+                    found.push(format!("node {node} would get another response to {sequence} than before"));
                 }
             }
         }

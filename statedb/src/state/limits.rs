@@ -13,7 +13,7 @@ pub struct Limits {
     pub durable_open_timeout_max: Millis,
     /// Shares that have a serving node.
     pub shares_max: u64,
-    /// How far a proposer's sequence may be ahead of its oldest unanswered request. A proposer that observes
+    /// How far a proposer's sequence may be ahead of its oldest outstanding request. A proposer that observes
     /// this is never refused for it. At least 1.
     pub outstanding_max: u64,
     /// Requests that wait for breaks.
@@ -25,7 +25,7 @@ pub struct Limits {
     /// How many opens one log entry closes because they have expired, or disconnects because their node has
     /// died. Further entries do the rest. At least 1.
     pub opens_per_entry_max: u64,
-    /// How long the acknowledgement of a break is waited for (MS-SMB2 3.3.2.1, 3.3.2.5).
+    /// The timeout for the acknowledgement of a break (MS-SMB2 3.3.2.1, 3.3.2.5).
     pub break_timeout: Millis,
     /// The same for the oplock of a persistent open.
     pub persistent_oplock_break_timeout: Millis,

@@ -22,7 +22,7 @@ pub struct Lock {
 /// The lock sequence of a LOCK request (MS-SMB2 2.2.26): on the wire `index << 4 | number`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LockSequence {
-    /// An entry of `Open.LockSequenceArray`, 1 to 64. With any other value, repetitions are not recognised.
+    /// An entry of `Open.LockSequenceArray`, 1 to 64. With any other value, replays are not detected.
     pub index: u32,
     /// Four bits. The client changes them with every request that uses the entry.
     pub number: u8,
@@ -39,8 +39,8 @@ pub struct LockElement {
     pub kind: LockKind,
 }
 
-/// What to do with a range. A server that lets its client wait (without SMB2_LOCKFLAG_FAIL_IMMEDIATELY) asks
-/// again.
+/// What to do with a range. A server that lets its client wait (without SMB2_LOCKFLAG_FAIL_IMMEDIATELY)
+/// retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockKind {
     /// SMB2_LOCKFLAG_SHARED_LOCK.

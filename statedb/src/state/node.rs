@@ -1,5 +1,5 @@
-//! The nodes of the cluster, as the log knows them: registration, death, and answering each request exactly
-//! once.
+//! The nodes of the cluster, as the log knows them: registration, death, and the response cache that makes
+//! requests idempotent.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,17 +27,17 @@ pub enum NodeState {
     },
 }
 
-/// A node, and the answers that its proposer may still ask for.
+/// A node, and the cached responses for retries of its proposer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     /// The newest start of its SMB service.
     pub incarnation: Incarnation,
-    /// The name that this start gave itself.
+    /// The random id of this start.
     pub instance: Instance,
     /// The newest of the earlier starts. They may not register again, because other nodes may have their
     /// opens by now.
     pub superseded: BTreeMap<Incarnation, Instance>,
-    /// What decides between its opens and those of others.
+    /// The arbiter of its opens.
     pub arbiter: Arbiter,
     /// Whether its SMB service may act.
     pub state: NodeState,
@@ -46,10 +46,10 @@ pub struct Node {
     /// The log index of the newest start's registration. The service that has been up for longest has the
     /// smallest.
     pub registered_at: u64,
-    /// The proposer has every answer below this sequence. Those answers are forgotten, and requests below it
-    /// are refused.
+    /// The proposer has every response below this sequence. Those are evicted from the cache, and requests
+    /// below it are refused.
     pub first_outstanding: u64,
-    /// The answers that the proposer may not have received yet, by sequence. There are at most
+    /// The responses that the proposer may not have received yet, by sequence. There are at most
     /// `Limits::outstanding_max`. Empty while the node is down.
     pub responses: BTreeMap<u64, Outcome>,
     /// The log index of the command by which an operator has drained the node. `None` if it may have clients.
@@ -91,14 +91,14 @@ impl Node {
         self.superseded.iter().find(|(_, earlier)| **earlier == instance).map(|(incarnation, _)| *incarnation)
     }
 
-    /// Makes room for the answer to a new request, and forgets the answers that the proposer has received.
+    /// Makes room for the response to a new request, and evicts the responses that the proposer has received.
     /// Nothing changes if the request is refused.
     pub(super) fn advance_window(&mut self, origin: &Origin, outstanding_max: u64) -> Result<(), Rejection> {
         let sequence = origin.sequence;
         if sequence < self.first_outstanding {
             return Err(Rejection::ResponseEvicted { sequence });
         }
-        // The proposer cannot have the answer to this request yet, whatever it says.
+        // The proposer cannot have the response to this request yet, whatever it says.
         let first_outstanding = origin.first_outstanding.min(sequence).max(self.first_outstanding);
         if sequence - first_outstanding >= outstanding_max {
             return Err(Rejection::TooManyOutstanding { limit: outstanding_max });
@@ -163,7 +163,7 @@ impl State {
             self.node_down(id, before.incarnation);
         }
         let incarnation = registered.incarnation;
-        // What does not belong to one start of the service.
+        // These outlive an incarnation.
         let (dead_incarnations, drained_at) = match self.nodes.remove(&id) {
             Some(before) => (before.dead_incarnations, before.drained_at),
             None => Default::default(),
@@ -175,13 +175,13 @@ impl State {
         Ok(self.registered(incarnation))
     }
 
-    /// The answer to a registration.
+    /// The response to a registration.
     ///
-    /// Each answered request takes a log entry, and at most `outstanding_max` others are on the way. A run of
+    /// Each completed request takes a log entry, and at most `outstanding_max` others are in flight. A run of
     /// the sidecar that registers at entry *i* begins to count at *i* × `outstanding_max`. So it has not
     /// reached *j* × `outstanding_max` when a later run registers at entry *j*: no two runs use the same
     /// sequence. The first request of the later run moves the window past everything that the earlier one can
-    /// still have on the way.
+    /// still have in flight.
     fn registered(&self, incarnation: Incarnation) -> Outcome {
         let first_sequence = self.registration_index().saturating_mul(self.limits.outstanding_max);
         Outcome::Registered { incarnation, first_sequence }
@@ -206,7 +206,7 @@ impl State {
         };
         node.state = NodeState::Down { since: now };
         node.dead_incarnations.insert(incarnation, now);
-        // All further requests of this incarnation are refused, so these answers are not needed any more.
+        // All further requests of this incarnation are refused, so these responses are not needed any more.
         node.responses.clear();
         self.changes.nodes.insert(id);
 
@@ -257,7 +257,7 @@ mod tests {
             (10, 0, Ok(()), 10),
             (13, 10, Ok(()), 10),
             (14, 10, Err(Rejection::TooManyOutstanding { limit: 4 }), 10),
-            // An answer cannot be acknowledged before it is given.
+            // A response cannot be acknowledged before it is given.
             (14, 99, Ok(()), 14),
             (u64::MAX, u64::MAX, Ok(()), u64::MAX),
         ] {

@@ -110,7 +110,7 @@ pub struct OpenDescription {
     pub share_access: ShareAccess,
     /// The options of the CREATE.
     pub create_options: CreateOptions,
-    /// What the CREATE did to the file. The answer to a replay repeats it.
+    /// What the CREATE did to the file. The response to a replay has the same value.
     pub create_action: CreateAction,
     /// The oplock or lease: what its client may cache.
     pub oplock: Oplock,
@@ -196,7 +196,7 @@ impl OpenDescription {
     }
 
     /// Whether `other` describes the same open at a later time. Its CreateGuid may be missing then: Samba
-    /// forgets it when a client reclaims a v2 open with DHnC (MS-SMB2 2.2.13.2.4).
+    /// drops it when a client reclaims a v2 open with DHnC (MS-SMB2 2.2.13.2.4).
     pub(super) fn is_same_open(&self, other: &Self) -> bool {
         let has_lost_guid = other.create_guid == CreateGuid::default();
         self.durable_file_id == other.durable_file_id

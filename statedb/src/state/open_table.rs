@@ -1,4 +1,4 @@
-//! All opens, and the ways to find them.
+//! All opens, and their indexes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hash;
@@ -53,7 +53,7 @@ pub struct OpenCounts {
     pub kept: usize,
 }
 
-/// What an open is found by, apart from its id and its state.
+/// The index keys of an open, apart from its id and its state.
 #[derive(Clone, PartialEq, Eq)]
 struct Keys {
     file: FileKey,

@@ -9,7 +9,7 @@
 //! # What must stay true in between
 //!
 //! - Before a request about a file is decided, the opens of dead incarnations in that file become orphans. So
-//!   each answer is the same as after all those entries.
+//!   each response is the same as after all those entries.
 //! - Deadlines count from the verdict, whenever an open becomes an orphan.
 //! - A share gets a serving node only after all its opens are orphans, or closed.
 

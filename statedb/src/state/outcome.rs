@@ -12,18 +12,18 @@ pub enum Outcome {
         /// A new one for a new instance; otherwise the one that the instance already has.
         incarnation: Incarnation,
         /// The sequence for the proposer's first request. It is above all that an earlier run of the sidecar
-        /// can still have on the way, so their requests cannot be confused.
+        /// can still have in flight, so their requests cannot be confused.
         first_sequence: u64,
     },
     /// The incarnation is fenced. Nothing has changed if it already was. The opens that are not listed here
-    /// follow in the answers to `OrphanOpens`.
+    /// follow in the responses to `OrphanOpens`.
     NodeDown {
         /// The opens that are orphans now.
         disconnected: Vec<DurableFileId>,
         /// The opens that are closed, because they do not outlive a connection.
         closed: Vec<DurableFileId>,
     },
-    /// The time for these opens, or for the acknowledgements of these breaks, is up.
+    /// These opens, or the acknowledgements of these breaks, have timed out.
     Expired {
         /// The closed opens, ordered by deadline.
         closed: Vec<DurableFileId>,
@@ -33,10 +33,10 @@ pub enum Outcome {
     /// The CREATE has succeeded; its client may be told.
     Opened(Opened),
     /// The CREATE or operation waits until others have given up caching. A `RequestFinished` event reports
-    /// the result, and so does a repetition of the request.
+    /// the result, and so does a retry of the request.
     BreakPending,
     /// The CREATE has purged a disconnected open whose client wanted the file deleted. The SMB server has to
-    /// delete the file, report `FileDeleted`, and ask again.
+    /// delete the file, report `FileDeleted`, and retry.
     DeleteFirst {
         /// The file.
         file: FileKey,
@@ -47,7 +47,7 @@ pub enum Outcome {
     BreakAcknowledged,
     /// The byte ranges are locked or unlocked.
     Locked {
-        /// Whether this was a repetition of a request that is done already.
+        /// Whether this was a replay of a completed request.
         is_replay: bool,
     },
     /// The operation can proceed: no other client caches what it changes.
@@ -78,7 +78,7 @@ pub enum Outcome {
     /// The open is closed.
     Closed,
     /// The proposer serves the share. It has to place the orphans of the share before it admits a client. As
-    /// the answer to a release: it still serves the share, because a client has an open there.
+    /// the response to a release: it still serves the share, because a client has an open there.
     ShareServed,
     /// The proposer does not serve the share, or does so no longer.
     ShareReleased,

@@ -1,8 +1,8 @@
 //! Which SMB service has which public address.
 //!
 //! Clients connect to public addresses, which move between the nodes. An address belongs to one incarnation
-//! at a time. It is free when that one is declared down, or has given it away. The nodes themselves take free
-//! addresses: only they know whether they can use one.
+//! at a time. It is free when that one is declared down, or has released it. The nodes themselves acquire
+//! free addresses: only they know whether they can use one.
 
 use std::fmt;
 use std::sync::Arc;

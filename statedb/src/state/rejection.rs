@@ -24,8 +24,8 @@ mod ntstatus {
     pub(super) const INVALID_DEVICE_STATE: u32 = 0xC000_0184;
     pub(super) const INVALID_LOCK_RANGE: u32 = 0xC000_01A1;
     pub(super) const DUPLICATE_OBJECTID: u32 = 0xC000_022A;
-    /// The client should try again or elsewhere, and must not conclude that its handle is lost: its own
-    /// CREATE is in progress, a persistent open has precedence, or the open is at another node.
+    /// The client should retry or elsewhere, and must not conclude that its handle is lost: its own CREATE is
+    /// in progress, a persistent open has precedence, or the open is at another node.
     pub(super) const FILE_NOT_AVAILABLE: u32 = 0xC000_0467;
 }
 
@@ -43,7 +43,7 @@ macro_rules! with_ntstatus {
         }
 
         impl Rejection {
-            /// The NTSTATUS that an SMB server answers with (MS-SMB2 3.3.5.9.7, 3.3.5.9.12).
+            /// The NTSTATUS that an SMB server returns (MS-SMB2 3.3.5.9.7, 3.3.5.9.12).
             #[must_use]
             pub fn ntstatus(&self) -> u32 {
                 match self {
@@ -70,15 +70,15 @@ with_ntstatus! {
             /// The node's newest incarnation, if it ever registered.
             current: Option<Incarnation>,
         } => FILE_NOT_AVAILABLE,
-        /// The sequence is below the proposer's window. The answer was acknowledged and is forgotten; or an
-        /// earlier run of the sidecar has sent the request.
-        #[error("the answer to request {sequence} is no longer stored")]
+        /// The sequence is below the proposer's window. The response was acknowledged and evicted from the
+        /// cache; or an earlier run of the sidecar has sent the request.
+        #[error("the response to request {sequence} is no longer stored")]
         ResponseEvicted {
             /// The sequence of the request.
             sequence: u64,
         } => INTERNAL_ERROR,
-        /// The proposer has too many outstanding requests. This one was not processed, and can be repeated
-        /// after others have been answered.
+        /// The proposer has too many outstanding requests. This one was not processed, and can be retried
+        /// after others have completed.
         #[error("more than {limit} requests are outstanding")]
         TooManyOutstanding {
             /// The limit.
@@ -158,7 +158,7 @@ with_ntstatus! {
         /// An open with this CreateGuid exists already.
         #[error("open {0} already has this CreateGuid")]
         CreateGuidInUse(DurableFileId) => DUPLICATE_OBJECTID,
-        /// The CREATE that this one repeats still waits.
+        /// The CREATE that this one replays still waits.
         #[error("the same CREATE is still waiting")]
         CreatePending => FILE_NOT_AVAILABLE,
         /// The replay of a CREATE for a persistent open that does not exist, or has been used since.
@@ -283,10 +283,10 @@ with_ntstatus! {
             limit: Millis,
         } => INSUFFICIENT_RESOURCES,
         /// An operator keeps clients away from the node of the proposer.
-        #[error("node {0} is drained: it gets no clients until an operator ends that")]
+        #[error("node {0} is drained: it gets no clients until an operator undrains it")]
         NodeDrained(NodeId) => FILE_NOT_AVAILABLE,
         /// The node has never registered an SMB service.
-        #[error("node {0} has never had an SMB service, or is no node of this cluster")]
+        #[error("node {0} has never had an SMB service, or is not in this cluster")]
         NodeNotFound(NodeId) => INTERNAL_ERROR,
         /// As many nodes as allowed have registered.
         #[error("{limit} nodes have registered, which is the limit")]
@@ -297,7 +297,7 @@ with_ntstatus! {
         /// The settings have changed since the proposer read them.
         #[error("the settings have changed in the meantime")]
         SettingsOutdated => INTERNAL_ERROR,
-        /// With these times, two SMB services could have the same open.
+        /// With these timeouts, two SMB services could have the same open.
         #[error(
             "self_fence_after + clock_skew_max < node_down_after does not hold: \
              two nodes could have the same open"

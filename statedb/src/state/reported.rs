@@ -83,7 +83,7 @@ impl State {
         Ok(Outcome::Reclaimed)
     }
 
-    /// The same for a server that has further checks to make. The open is its own meanwhile.
+    /// Like `reclaim`, for a server that has further checks to make. It owns the open meanwhile.
     pub(super) fn claim(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<Outcome, Rejection> {
         let id = reclaim.durable_file_id;
         self.take_over_open(owner, reclaim)?;

@@ -1,4 +1,4 @@
-//! Notices when an entry *revokes* caching: a client that reclaims its open afterwards gets less of its
+//! Detects when an entry *revokes* caching: a client that reclaims its open afterwards gets less of its
 //! oplock or lease back than before, or no open at all.
 //!
 //! Other clients may then change the file. If a power failure undid such an entry, the first client would

@@ -1,18 +1,18 @@
-//! The times and limits that the cluster has agreed on, and how they change while SMB services run. The
+//! The timeouts and limits that the cluster has agreed on, and how they change while SMB services run. The
 //! [`ClusterVersion`] is beside them.
 //!
-//! # What the times promise
+//! # What the timeouts guarantee
 //!
-//! No two SMB services may have the same open. Three times ensure that, together with the rule that
+//! No two SMB services may have the same open. Three timeouts ensure that, together with the rule that
 //! `self_fence_after + clock_skew_max < node_down_after` ([`Timing::is_safe`]):
 //!
 //! - A leader grants **service leases**. A service lease ends `self_fence_after` after the leader sent the
-//!   newest heartbeats that a majority has accepted. The answer that grants it contains its length, so the
-//!   settings of the asking node do not matter.
+//!   newest heartbeats that a quorum has accepted. The response that grants it contains its length, so the
+//!   settings of the requesting node do not matter.
 //! - A follower that accepts a heartbeat votes for no other node for **`leader_lease`**, by its own settings,
 //!   however old they are. A leader relies on the shortest value that the cluster ever had
 //!   ([`Settings::leader_lease_min`]).
-//! - A leader declares a node **down** `node_down_after` after it last answered that node, and no earlier
+//! - A leader declares a node **down** `node_down_after` after its last response to that node, and no earlier
 //!   than `node_down_after − leader_lease_min` after its own election
 //!   ([`Settings::node_down_after_election`]).
 //!
@@ -21,8 +21,8 @@
 //!
 //! # How they change
 //!
-//! Changed times may apply alone only after every promise made with the earlier ones has expired. So a change
-//! takes two log entries:
+//! Changed timeouts may apply alone only after every promise made with the earlier ones has expired. So a
+//! change takes two log entries:
 //!
 //! ```text
 //!  change-settings   from here on the old and the new times apply together: the safer one of each
@@ -35,20 +35,20 @@
 //!
 //! # Why that is safe
 //!
-//! Take a service lease that leader *G* granted while the times *P* applied there. A majority accepted
+//! Take a service lease that leader *G* granted while the timeouts *P* applied there. A quorum accepted
 //! heartbeats that *G* had sent at *f*, so the lease ends at *f* + `self_fence_after`(P). Let *L* be a leader
 //! that declares the node down later. It must not do so before that end.
 //!
 //! - **P still applies at L,** alone or with others. If *L* is *G*, it waits for `node_down_after`(P) or
-//!   longer since its last answer. Otherwise *L* was elected `leader_lease_min` after *f* or later, because a
-//!   member of that majority voted for it. It waits for `node_down_after`(P) − `leader_lease_min` more, or
+//!   longer since its last response. Otherwise *L* was elected `leader_lease_min` after *f* or later, because
+//!   a member of that quorum voted for it. It waits for `node_down_after`(P) − `leader_lease_min` more, or
 //!   longer.
 //! - **P does not apply at L any more.** Then some leader *M* has proposed to settle, after it had led for
 //!   `node_down_after`(P) with the change applied. If *M* is *G*, it has granted no lease of that length
-//!   since. If *M* was elected after *G*, no majority has accepted a heartbeat of *G* since. In both cases
-//!   the lease was over before the proposal. *G* cannot have been elected after *M*. If its log had the
-//!   entry, *G* had applied it before its first answer. If not, the first entry of *G*'s term was committed,
-//!   and so the entry of the change never can be.
+//!   since. If *M* was elected after *G*, no quorum has accepted a heartbeat of *G* since. In both cases the
+//!   lease was over before the proposal. *G* cannot have been elected after *M*. If its log had the entry,
+//!   *G* had applied it before its first response. If not, the first entry of *G*'s term was committed, and
+//!   so the entry of the change never can be.
 //!
 //! Nothing here depends on when a node applies an entry, on cluster time, or on how long a commit takes. A
 //! leader that is slow to apply a change continues to grant longer leases, but it begins to wait only after
@@ -60,7 +60,8 @@ use std::fmt;
 
 use crate::state::{ClusterVersion, Limits, Millis, Outcome, Rejection, State};
 
-/// The times for heartbeats, leases and verdicts. The sample configuration explains what each of them costs.
+/// The timeouts for heartbeats, leases and verdicts. The sample configuration explains what each of them
+/// costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// How often every node sends a heartbeat to every other one.
@@ -69,11 +70,11 @@ pub struct Timing {
     pub leader_lease: Millis,
     /// How long a disk may take to sync the log.
     pub disk_sync_max: Millis,
-    /// How long an SMB service may serve after its leader has sent heartbeats that a majority accepted.
+    /// How long an SMB service may serve after its leader has sent heartbeats that a quorum accepted.
     pub self_fence_after: Millis,
     /// How far the clocks of two nodes may drift apart within `node_down_after`.
     pub clock_skew_max: Millis,
-    /// How long the leader waits after its last answer to a node before it declares the node down.
+    /// How long the leader waits after its last response to a node before it declares the node down.
     pub node_down_after: Millis,
 }
 
@@ -85,10 +86,10 @@ impl Timing {
         fenced.is_some_and(|fenced| fenced < self.node_down_after.0)
     }
 
-    /// How long the SMB services can be without an answer when their leader dies: until its leader lease is
-    /// over, a new leader is elected, and its first entry is on the disks of a majority. The five heartbeats
-    /// are the age of the last answer, the heartbeats by which the nodes learn that there is no leader, the
-    /// election (two), and the next question. A sync may have to wait for the one before it.
+    /// How long the SMB services can be without a response when their leader dies: until its leader lease is
+    /// over, a new leader is elected, and its first entry is on the disks of a quorum. The five heartbeats
+    /// are the age of the last response, the heartbeats by which the nodes learn that there is no leader, the
+    /// election (two), and the next lease request. A sync may have to wait for the one before it.
     #[must_use]
     pub fn leaderless_at_most(&self) -> Millis {
         let heartbeats = self.heartbeat_interval.0.saturating_mul(5);
@@ -96,8 +97,8 @@ impl Timing {
         Millis(self.leader_lease.0.saturating_add(heartbeats).saturating_add(syncs))
     }
 
-    /// Times that keep the promises made with either of two: short service leases and long waits. With rare
-    /// heartbeats a short service lease could end too early, so the shorter interval applies.
+    /// Timeouts that keep the promises made with either of two: short service leases and long waits. With
+    /// rare heartbeats a short service lease could end too early, so the shorter interval applies.
     #[must_use]
     pub fn safer(&self, other: &Self) -> Self {
         Self {
@@ -116,9 +117,9 @@ impl Timing {
 pub struct Settings {
     /// The log index of the last change.
     pub changed_at: u64,
-    /// The requested times.
+    /// The requested timeouts.
     pub timing: Timing,
-    /// Earlier times, which apply as well until every promise made with them has expired. `None` if only
+    /// Earlier timeouts, which apply as well until every promise made with them has expired. `None` if only
     /// `timing` applies.
     pub earlier: Option<Timing>,
     /// The shortest `leader_lease` that the cluster ever had. Nodes that lag behind may still use it.
@@ -130,13 +131,13 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The times that apply now.
+    /// The timeouts in force.
     #[must_use]
     pub fn in_force(&self) -> Timing {
         self.earlier.map_or(self.timing, |earlier| self.timing.safer(&earlier))
     }
 
-    /// How long a new leader waits before it may declare a node down from which it hears nothing.
+    /// How long a new leader waits before it may declare an unreachable node down.
     #[must_use]
     pub fn node_down_after_election(&self) -> Millis {
         Millis(self.in_force().node_down_after.0.saturating_sub(self.leader_lease_min.0))
@@ -162,15 +163,15 @@ pub struct ChangeSettings {
 /// What a [`ChangeSettings`] changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettingsChange {
-    /// New times and limits. The limits apply at once.
+    /// New timeouts and limits. The limits apply at once.
     Set {
-        /// The times.
+        /// The timeouts.
         timing: Timing,
         /// The limits.
         limits: Limits,
     },
-    /// From now on only the new times apply, because every promise made with earlier ones has expired. Only
-    /// the leader can know that: see the module's documentation.
+    /// From now on only the new timeouts apply, because every promise made with earlier ones has expired.
+    /// Only the leader can know that: see the module's documentation.
     Settle,
     /// Raises the cluster version, because every node supports the new one. The leader knows that.
     Upgrade(ClusterVersion),
@@ -212,7 +213,7 @@ impl State {
         Ok(Outcome::SettingsChanged)
     }
 
-    /// Makes settings apply.
+    /// Puts settings into force.
     pub(super) fn set_settings(&mut self, settings: Settings) {
         self.limits = settings.limits;
         self.settings = Some(settings);

@@ -15,8 +15,8 @@ use std::collections::BTreeSet;
 
 use crate::state::{Directory, Outcome, Owner, Rejection, ShareName, State};
 
-/// How many directories are known of one share. If its clients have more, the one that contains them all
-/// stands for them.
+/// How many directories are known of one share. If its clients have more, their common ancestor replaces
+/// them.
 const DIRECTORIES_MAX: usize = 1024;
 
 /// The node that serves a share now.
@@ -142,7 +142,7 @@ impl State {
         self.serves(owner, share) || self.directories_of(share).is_some_and(serves_another)
     }
 
-    /// The incarnation because of which `owner` cannot serve a share. It serves the share, or has connected
+    /// The incarnation that prevents `owner` from serving a share. It serves the share, or has connected
     /// opens there, whose oplocks the SMB server of `owner` would not know. Or it is down, and its opens
     /// there are not all orphans yet.
     #[must_use]

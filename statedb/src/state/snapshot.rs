@@ -24,7 +24,7 @@ pub enum Record {
     Node(NodeId, Node),
     /// A share and its serving node.
     Share(ShareName, ServingNode),
-    /// A share and where it leads to.
+    /// A share and its directories.
     Directories(ShareName, BTreeSet<Directory>),
     /// An open.
     Open(Box<Open>),

@@ -1,8 +1,8 @@
 //! What becomes of opens: they are lost, reclaimed or closed.
 //!
 //! This is output for operators: for the history of failovers and of single opens, and for statistics.
-//! Nothing is decided by it. Unlike events, transitions have no numbers, and no SMB server hears of them.
-//! Most closes are no events, because a busy cluster closes thousands of opens in a second.
+//! Nothing is decided by it. Unlike events, transitions have no numbers, and are not sent to SMB servers.
+//! Most closes emit no event, because a busy cluster closes thousands of opens in a second.
 
 use crate::state::{CloseReason, DurableFileId, Millis, Open, OpenState, Owner, State, Subject};
 
@@ -13,7 +13,7 @@ pub struct Transition {
     pub open: DurableFileId,
     /// What has become of it.
     pub kind: TransitionKind,
-    /// What else an operator wants to know of it.
+    /// Its share, path, user and client.
     pub subject: Subject,
 }
 

@@ -3,9 +3,9 @@
 //!
 //! A batch contains the changes of some log entries *and* how far they got. So the copy is always the state
 //! after some entry. It is written without waiting for the disk and may lag behind the log, which is replayed
-//! from there. It is never ahead of the log, because only committed entries are applied.
-//! [`AppliedStore::sync`] protects everything written so far against a loss of power. It has to be called
-//! before the log is purged.
+//! from there. Only committed entries are applied, but after a power loss the copy may be ahead of the synced
+//! part of the log. [`AppliedStore::sync`] protects everything written so far against a loss of power. It has
+//! to be called before the log is purged.
 //!
 //! # Damage
 //!
@@ -49,7 +49,7 @@ const META_KEY: &[u8] = &[0];
 /// How many bytes sled may hold in memory. The state is in memory already, so this only serves writes.
 const CACHE_CAPACITY: u64 = 16 * 1024 * 1024;
 
-/// A batch of more records is written in parts ([`redo`]). sled needs about 80 MiB for so many.
+/// A batch of more records is written in parts ([`redo`]). sled needs about 80 MiB for a batch of this size.
 const WHOLE_RECORDS_MAX: usize = 16 * 1024;
 
 /// How many records a part of a large batch or of a snapshot has.
@@ -343,7 +343,7 @@ impl AppliedStore {
         StoreError::damaged(&self.path, format_args!("key {}", Hex(key)), found)
     }
 
-    /// The same for an operation that writes about so many bytes. For a snapshot, their number is not known.
+    /// Like `guarded`, for a write of about `bytes` bytes. The size of a snapshot is not known.
     fn guarded_write(
         &self,
         operation: &'static str,
@@ -415,11 +415,11 @@ fn sync_file(path: &Path) -> Result<(), StoreError> {
     File::open(path).and_then(|file| file.sync_all()).map_err(|error| StoreError::io("sync", path, error))
 }
 
-/// Checks that the disk has space for so many bytes, and for what sled has not written yet. If a write fails
+/// Checks that the disk has space for `bytes` bytes, and for what sled has not written yet. If a write fails
 /// in the middle, sled may not be able to read the database any more.
 fn check_space(dir: &Path, bytes: usize) -> Result<(), StoreError> {
     let Ok(disk) = statvfs(dir) else {
-        // The directory does not exist yet, or the write itself will tell.
+        // The directory does not exist yet, or the write itself will fail.
         return Ok(());
     };
     if disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_MIN + bytes as u64 {
@@ -429,7 +429,7 @@ fn check_space(dir: &Path, bytes: usize) -> Result<(), StoreError> {
 }
 
 /// Keeps a database with a failed write open until the process ends. When the last reference to a database is
-/// dropped, sled flushes it. After some failed writes it would wait for ever then, and with it every other
+/// dropped, sled flushes it. After some failed writes it would wait forever then, and with it every other
 /// database of this process.
 fn leak(db: &Db) {
     std::mem::forget(db.clone());

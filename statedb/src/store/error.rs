@@ -75,7 +75,7 @@ pub enum StoreError {
     },
 
     /// The store has failed before, or was closed.
-    #[error("the store {} accepts nothing more: {reason}", path.display())]
+    #[error("the store {} has stopped: {reason}", path.display())]
     Stopped {
         /// The directory.
         path: PathBuf,

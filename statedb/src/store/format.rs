@@ -43,7 +43,7 @@ pub enum Kind {
     Generation = 4,
     /// The newest vote of a node.
     Vote = 5,
-    /// What a node remembers for elections beside its vote.
+    /// A node's election state besides its vote.
     Election = 6,
     /// A change of the log, in the memory of the machine.
     TailChange = 7,

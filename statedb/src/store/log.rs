@@ -15,7 +15,7 @@
 //!
 //! A process that dies during a write leaves an incomplete record at the end of the newest chunk. That record
 //! was never acknowledged, so the next start cuts it off. A damaged byte must not be mistaken for this, or
-//! everything after it would be lost unnoticed. `raft-log` takes any record for incomplete whose decoding
+//! everything after it would be lost unnoticed. `raft-log` considers any record incomplete whose decoding
 //! runs past the end of the file. So no length or tag is used before it is checked: positions and votes have
 //! a fixed size and a crc32 of their own, payloads a checked header. A damaged byte then always fails a
 //! checksum, wherever it is, and the log does not open.
@@ -256,7 +256,7 @@ impl LogStore {
         self.append_in(Hurry::Now, entries, on_synced)
     }
 
-    /// The same for entries whose sync nobody waits for. It may begin [`SYNC_PAUSE`] later.
+    /// Like [`Self::append`], if no caller waits for the sync, which may begin [`SYNC_PAUSE`] later.
     ///
     /// # Errors
     ///
@@ -535,8 +535,8 @@ impl Callback for Sync {
 }
 
 impl Drop for Sync {
-    /// A sync thread that stops does not call the callbacks in its queue. Without this they would wait for
-    /// ever.
+    /// A sync thread that stops does not call the callbacks in its queue. Without this they would wait
+    /// forever.
     fn drop(&mut self) {
         if self.callbacks.is_empty() {
             return;

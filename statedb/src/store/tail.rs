@@ -4,12 +4,12 @@
 //! still have them. The files of the log cannot ensure this: a write to them may have to wait for a sync in
 //! progress. Files in memory (tmpfs) also survive the process, and writing to them takes microseconds.
 //!
-//! Two files take turns. When the current one has 8 MiB, and all changes in the other one
-//! are synced, the other one is emptied and becomes the current one. So together they always have every
-//! change that may not be on disk.
+//! Two files alternate. When the current one has 8 MiB, and all changes in the other one are synced, the
+//! other one is emptied and becomes the current one. So together they always have every change that may not
+//! be on disk.
 //!
-//! After a restart, [`LeftTail::restore`] makes the changes that the log lacks. If the machine has crashed,
-//! the files are gone, and the node may have forgotten entries ([`election`](super::election)).
+//! After a restart, [`LeftTail::restore`] applies the changes that the log lacks. If the machine has crashed,
+//! the files are gone, and the node may have lost unsynced entries ([`election`](super::election)).
 
 use std::fmt;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -116,7 +116,7 @@ fn split_payload<'a>(frames: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(payload)
 }
 
-/// What an earlier process has left. The directory is locked.
+/// The tail that an earlier process has left. The directory is locked.
 #[derive(Debug)]
 pub struct LeftTail {
     dir: PathBuf,
@@ -130,7 +130,7 @@ impl LeftTail {
     ///
     /// [`StoreError::Locked`] if another process uses it.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
-        // Entries have the names of users' files. The directories above are not only for this.
+        // Entries contain users' file names, so the directory is private. Its parents are shared.
         let above = dir.parent().map_or(Ok(()), fs::create_dir_all);
         let created = above.and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(dir));
         created.map_err(|error| StoreError::io("create", dir, error))?;
@@ -145,8 +145,8 @@ impl LeftTail {
         })
     }
 
-    /// Makes the changes in `log` that it lacks, and waits until they are on disk. Returns whether the log is
-    /// now as `writer` has left it. It is not if there is no complete tail of this writer.
+    /// Applies the changes that `log` lacks, and waits until they are on disk. Returns whether the log is now
+    /// as `writer` has left it. It is not if there is no complete tail of this writer.
     ///
     /// # Errors
     ///
@@ -248,7 +248,7 @@ impl LogEnd {
         self.entries.truncate(self.entries.partition_point(|entry| entry.position.index < from));
     }
 
-    /// Makes the changes in a log that it lacks. Returns false if entries before them are missing.
+    /// Applies the changes that a log lacks. Returns false if entries before them are missing.
     fn restore(self, log: &LogStore) -> Result<bool, StoreError> {
         let next = |position: Option<Position>| position.map_or(0, |position| position.index + 1);
         if let Some(purged) = self.purged

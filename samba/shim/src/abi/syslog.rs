@@ -14,7 +14,7 @@ pub(crate) enum Problem {
     NoRandom,
     /// The fence cannot be armed, so this process may not serve protected shares.
     NoFence,
-    /// The sidecar did not answer.
+    /// A request to the sidecar has timed out.
     NoReply,
     /// The VFS module cannot be registered.
     NoModule,
@@ -41,7 +41,7 @@ impl Problem {
                   tree connects are refused, because this process could not be fenced"
             }
             Self::NoReply => {
-                c"holdfast: the sidecar did not answer in time and a store was refused; \
+                c"holdfast: a request to the sidecar timed out and a store was refused; \
                   is `holdfast run` up, and its run directory the one in HOLDFAST_RUN_DIR?"
             }
             Self::NoModule => {

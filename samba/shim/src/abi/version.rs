@@ -68,7 +68,7 @@ impl Version {
     }
 }
 
-/// The version of the running Samba in its own words. Empty if this program is not part of Samba.
+/// The version of the running Samba as it prints it. Empty if this program is not part of Samba.
 pub(crate) fn name() -> &'static CStr {
     // SAFETY: takes a C string.
     let function = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"samba_version_string".as_ptr()) };

@@ -1,6 +1,6 @@
 //! Samba's VFS: the table of a module's operations, and the calls of the next module.
 //!
-//! The places of the operations in `struct vfs_fn_pointers` differ between versions. So they are not compiled
+//! The slots of the operations in `struct vfs_fn_pointers` differ between versions. So they are not compiled
 //! in: [`Table::set`] asks Samba's own dispatcher for each. Samba calls a module through this table, so no
 //! linker flag can bind these calls.
 
@@ -101,7 +101,7 @@ pub(crate) struct OpenHow {
 pub(crate) struct Table([*const c_void; SLOTS]);
 
 thread_local! {
-    /// While a place is searched: whether the dispatcher has called one of the places in question.
+    /// During the search for a slot: whether the dispatcher has called one of the candidate slots.
     static IS_HIT: Cell<bool> = const { Cell::new(false) };
     /// The parent of the requests that are returned to the dispatcher meanwhile.
     static PARENT: Cell<Opaque> = const { Cell::new(ptr::null_mut()) };
@@ -133,7 +133,7 @@ impl Table {
     }
 }
 
-/// The place of an operation in the table, by a binary search with Samba's `smb_vfs_call_OPERATION`.
+/// The slot of an operation in the table, by a binary search with Samba's `smb_vfs_call_OPERATION`.
 fn place_of(operation: &str) -> Option<usize> {
     /// As many as the operation with the most arguments has, after the handle.
     type Dispatcher = unsafe extern "C" fn(

@@ -1,9 +1,9 @@
 //! The instance: the process that opens the databases first, and all processes that it forks.
 //!
-//! Its name is drawn once and inherited by fork, so all these processes use the same one. A program that one
-//! of them executes, such as a script, does not belong to it. It must not become an instance of its own
-//! either, because the sidecar would take that for a restart of `smbd` and end the first instance. Therefore
-//! the run directory is removed from the environment when the name is drawn.
+//! Its random id is generated once and inherited by fork, so all these processes use the same one. A program
+//! that one of them executes, such as a script, does not belong to it. It must not become an instance of its
+//! own either, because the sidecar would mistake that for a restart of `smbd` and end the first instance.
+//! Therefore the run directory is removed from the environment when the id is generated.
 //!
 //! With an unusable run directory, there is no instance. The database calls are still interposed, so that
 //! tree connects are refused: an `smbd` that should be protected does not serve without protection.
@@ -19,7 +19,7 @@ use crate::abi::version;
 pub(crate) struct Process {
     /// Random bytes that identify the instance, and authenticate its processes to the sidecar.
     pub(crate) instance: [u8; 16],
-    /// The process that drew them.
+    /// The process that generated them.
     pub(crate) main_pid: u32,
     /// The path of the shared page.
     pub(crate) page_path: CString,

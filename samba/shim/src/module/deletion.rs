@@ -5,7 +5,8 @@
 //! and closes it. So the rights of the user, the share modes, the recycle bin and the audit log apply. If a
 //! file hangs, only its deleter does, and the sidecar asks for another one.
 //!
-//! Until then no record has a mark for deletion. So a client that opens such a file is asked about.
+//! Until then no record has a mark for deletion. So a client that opens such a file causes a request to the
+//! sidecar.
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString};
@@ -24,7 +25,7 @@ use crate::abi::{Opaque, vfs};
 use crate::fence::instance;
 use crate::{connection, fence};
 
-/// How often the main process looks whether a deleter is wanted. A client may wait for that.
+/// How often the main process checks whether a deleter is wanted. A client may wait for that.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The name of a deleter in `ps`.
@@ -48,7 +49,7 @@ thread_local! {
 }
 
 /// Asks the sidecar whether a client may have a file open, if that may have to be deleted. With `may_write`,
-/// the answer cancels the deletion, so Samba must have granted that access.
+/// the reply cancels the deletion, so Samba must have granted that access.
 pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), Status> {
     let stat = name.stat();
     let existing = (stat.nlink != 0).then(|| conn.file_id(&stat).key());
@@ -65,7 +66,7 @@ pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), 
     }
 }
 
-/// Makes the main process look whether a deleter is wanted.
+/// Makes the main process check whether a deleter is wanted.
 pub(super) fn start() {
     if let Some(events) = Events::main() {
         events.after(POLL_INTERVAL, poll);
@@ -77,7 +78,7 @@ fn poll() {
         return;
     }
     let wanted = fence::page().map_or(0, |page| page.deleters_wanted());
-    // SAFETY: Samba forks its own helpers in the same way, and reaps every child. The sidecar asks again if
+    // SAFETY: Samba forks its own helpers in the same way, and reaps every child. The sidecar retries if
     // there is no new process.
     if FORKED_FOR.replace(wanted) != wanted && unsafe { libc::fork() } == 0 {
         run_deleter();
@@ -94,7 +95,7 @@ fn run_deleter() {
         libc::prctl(libc::PR_SET_NAME, PROCESS_NAME.as_ptr());
         smbd::smbd_reinit_after_fork(smbd::global_messaging_context(), events, true, ptr::null())
     };
-    // Only now: until then, the event loop has them.
+    // Not earlier: until now the event loop has used these sockets.
     connection::client::close_listeners();
     while status == status::SUCCESS
         && let Some(Reply::Delete(deletion)) = connection::ask(&Request::NextDeletion, Vec::new())
@@ -171,8 +172,7 @@ fn session_of(frame: &Frame, deletion: &Deletion) -> Result<Opaque, Status> {
     // SAFETY: the strings are C strings, and there is room for each result. This process has no other thread
     // that looks up users.
     unsafe {
-        // The number that the dead node had for the user stands in if the SID is unknown here, but never
-        // root.
+        // If the SID is unknown here, the dead node's uid is used, unless it is root.
         if !(smbd::dom_sid_parse(owner.as_ptr(), &mut sid) && smbd::sid_to_uid(&sid, &mut uid)) {
             uid = Some(deletion.uid).filter(|uid| *uid != 0).ok_or(status::NO_SUCH_USER)?;
         }

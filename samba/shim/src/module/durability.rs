@@ -38,24 +38,25 @@ use crate::abi::syslog::Problem;
 use crate::abi::tevent::Events;
 use crate::{connection, fence};
 
-/// How far an announcement reaches. A program on the server that changes a file within this time after a
+/// How long an announcement is valid. A program on the server that changes a file within this time after a
 /// client is not noticed. It is shorter than the time until a silent node is declared down.
 const ANNOUNCED_FOR_NS: i64 = 250_000_000;
 
-/// A change may take this long to reach the file system, so it needs an announcement that reaches as far.
+/// A change may take this long to reach the file system, so it needs an announcement that is valid for as
+/// long.
 const CHANGE_DURATION_MAX_NS: i64 = ANNOUNCED_FOR_NS / 2;
 
 /// A file is synced and reported when it has not changed for this long.
 const IDLE_AFTER_NS: u64 = 1_000_000_000;
 
-/// How often idle files are looked for, as long as there are changed ones. Less than [`CHANGE_DURATION_MAX_NS`],
+/// The poll interval for idle files, as long as there are changed ones. Less than [`CHANGE_DURATION_MAX_NS`],
 /// so that the announcement of a slow write is renewed in time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many files are synced in the background at the same time. Each takes a thread.
 const BACKGROUND_SYNCS_MAX: usize = 64;
 
-/// Expired announcements of files without durable opens are forgotten when there are so many.
+/// At this number, expired announcements of files without durable opens are evicted.
 const OTHERS_MAX: usize = 64;
 
 /// What an operation changes.
@@ -114,7 +115,7 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, is_new: bool) -> Resu
     Ok(FileState { synced, changing_until_ns: until_ns, is_dirty, root_device: share.root_device })
 }
 
-/// The same for an open that Samba has given back to its client. The cluster knows `known` of it.
+/// Like [`protect`], for an open that its client has reclaimed. The cluster knows `known` of it.
 pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &FileState) {
     let file = fsp.file_id();
     add(fsp, id, share, known.synced);
@@ -201,7 +202,7 @@ pub(super) fn before_change(file: FileId, change: Change) {
     announce(file, change, CHANGE_DURATION_MAX_NS);
 }
 
-/// The same for an asynchronous write.
+/// Like [`before_change`], for an asynchronous write.
 pub(super) fn before_write(file: FileId, change: Change) {
     before_change(file, change);
     if files::with(file, |known| known.writing += 1).is_some() {
@@ -221,7 +222,7 @@ pub(super) fn after_change(file: FileId, change: Change) {
     }
 }
 
-/// The same for an asynchronous write, which ends when it may be acknowledged.
+/// Like [`after_change`], for an asynchronous write, which ends when it may be acknowledged.
 pub(super) fn after_write(file: FileId, change: Change, write: Waiter) {
     files::with(file, |known| known.writing = known.writing.saturating_sub(1));
     if !note_change(file, change) {
@@ -347,7 +348,7 @@ fn begin_sync(file: FileId, through: Option<Fsp>, waits: bool) -> Option<(Plan, 
     Some((plan, changes))
 }
 
-/// Notes the result of a sync that covers so many changes.
+/// Notes the result of a sync that covers this number of changes.
 fn end_sync(file: FileId, changes: u64, synced: Synced) -> Synced {
     // The kernel reports an error to only one of two syncs.
     end_background_sync(file);
@@ -434,8 +435,8 @@ fn take_error(file: FileId) -> Synced {
     files::with(file, |known| known.unreported_error.take()).flatten().map_or(Ok(()), Err)
 }
 
-/// Reports that a file had this state after so many changes, which are synced. Does nothing if a client has
-/// changed it since.
+/// Reports that a file had this state after this number of changes, which are synced. Does nothing if a
+/// client has changed it since.
 fn report(file: FileId, changes: u64, synced: FileStamp) {
     let request = files::with(file, |known| {
         known.note_clock(synced);
@@ -474,7 +475,7 @@ fn settle_now(fsp: Fsp) {
     }
 }
 
-/// The same in the background.
+/// Like [`settle_now`], in the background.
 fn settle(file: FileId) {
     let Some(fsp) = any_open(file) else { return };
     // SAFETY: the file is open. Samba's own timers do this, too.
@@ -553,7 +554,7 @@ impl File {
         self.clock_ahead_ns = self.clock_ahead_ns.max(stamp.change_time_ns.saturating_sub(time_of_day_ns()));
     }
 
-    /// How far an announcement reaches that is made now.
+    /// The end of an announcement that is made now.
     fn horizon_ns(&self) -> i64 {
         time_of_day_ns().saturating_add(self.clock_ahead_ns).saturating_add(ANNOUNCED_FOR_NS)
     }

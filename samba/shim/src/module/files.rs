@@ -47,7 +47,7 @@ pub(super) struct File {
     pub(super) clock_ahead_ns: i64,
     /// The number of changes so far.
     pub(super) changes: u64,
-    /// Their number after the last one that a client has made, and not Samba by itself.
+    /// `changes` after the last change by a client, as opposed to Samba itself.
     pub(super) of_clients: u64,
     /// How many of them are synced.
     pub(super) synced: u64,
@@ -55,11 +55,11 @@ pub(super) struct File {
     pub(super) changed_at_ns: u64,
     /// The directories in which its entries have changed since the last sync, except that of its name.
     pub(super) directories: Vec<CString>,
-    /// Whether a sync has failed. The page cache may then differ from the storage for ever.
+    /// Whether a sync has failed. The page cache may then differ from the storage forever.
     pub(super) has_failed: bool,
     /// The `errno` of a failed sync in the background, until a client gets it.
     pub(super) unreported_error: Option<c_int>,
-    /// The asynchronous writes that have not ended. Those that Samba has cancelled count for ever.
+    /// The asynchronous writes that have not ended. Those that Samba has cancelled count forever.
     pub(super) writing: usize,
     /// Whether a sync is in progress that the next writes wait for.
     pub(super) is_syncing: bool,

@@ -78,11 +78,11 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     {
         (Some(conn), Some(Reply::Compare { known })) => (conn, known),
         (Some(conn), _) if matches!(tree_connect::entered(conn), Ok(None)) => return reconnect(),
-        // The open would go on without its syncs. The client reconnects.
+        // The open would continue without write-through. The client reconnects.
         _ => fence::end_process(),
     };
     let begun = Reclaim { conn, open, known, cookie: None, fsp: None, refusal: None };
-    // A protected open comes back only in a protected share.
+    // A protected open is reclaimed only in a protected share.
     let (share, status, ended) = match tree_connect::entered(conn) {
         Ok(Some(share)) => {
             RECLAIM.set(Some(begun));

@@ -30,7 +30,7 @@ impl Found {
     /// Reads the metadata of an open file through the modules of its share.
     pub(super) fn of(fsp: Fsp) -> Option<Self> {
         let mut stat = Stat::zeroed();
-        // SAFETY: the file is open, and there is room for the answer.
+        // SAFETY: the file is open, and there is room for the reply.
         if unsafe { vfs::smb_vfs_call_fstat(fsp.conn().top().next(), fsp, &raw mut stat) } != 0 {
             return None;
         }

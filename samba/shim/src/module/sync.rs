@@ -56,7 +56,7 @@ impl Waiter {
         }
     }
 
-    /// Ends the operation, with an error if the sync has failed. Samba then answers its client.
+    /// Ends the operation, with an error if the sync has failed. Samba then responds to its client.
     pub(super) fn finish(self, synced: Synced) {
         if let Err(error) = synced {
             self.set_outcome(Outcome { result: -1, aio: AioState { error, duration_ns: 0 } });

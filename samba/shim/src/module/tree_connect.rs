@@ -17,7 +17,7 @@ use crate::abi::vfs::{self, Handle, Word};
 use crate::abi::{Opaque, libtdb, set_errno};
 use crate::connection;
 
-/// The pause before the module looks again for storage that is not mounted yet.
+/// The pause before the module checks again for storage that is not mounted yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A share whose durable opens the cluster knows.
@@ -29,7 +29,7 @@ pub(super) struct Protected {
     pub(super) root_device: u64,
 }
 
-/// How far a tree connect is.
+/// The progress of a tree connect.
 #[derive(Clone, Copy)]
 enum Gate {
     Connected,

@@ -1,6 +1,6 @@
 //! The number of chain locks that this process holds, in any database.
 //!
-//! A request whose answer may wait for other processes ([`frame::Request::Look`]) must not be sent under a
+//! A request whose reply may wait for other processes ([`frame::Request::Look`]) must not be sent under a
 //! lock that one of them may need. Samba takes chain locks only with `tdb_chainlock`, and libtdb's own locks
 //! end with each call.
 

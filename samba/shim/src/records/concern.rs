@@ -19,7 +19,7 @@ pub(crate) enum TdbWrite {
 /// Whether the sidecar has to be asked before this change.
 ///
 /// Without a page there is no sidecar yet, so no client is connected to a share, and there should be no
-/// changes. If there is one all the same, it has to wait for the sidecar.
+/// changes. If there is one anyway, it has to wait for the sidecar.
 pub(crate) fn must_ask(page: Option<&PageReader>, database: Database, key: &[u8], change: TdbWrite) -> bool {
     let Some(page) = page else { return true };
     match database {

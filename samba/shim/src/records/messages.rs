@@ -58,7 +58,7 @@ fn report_break(receiver: ServerId, message: &[u8]) {
     }
     keeping_errno(|| {
         let Some(message) = copy_of(message) else { return };
-        // The answer is ignored: `smbd` would change the file in any case.
+        // The reply is ignored: `smbd` would change the file in any case.
         let _ = connection::ask(&Request::Break { receiver: bytes_of(receiver), message }, Vec::new());
     });
 }

@@ -2,12 +2,12 @@
 //!
 //! This is a set of bits that several ids share, so it has a fixed size, and adding an id costs almost
 //! nothing. Bits are never cleared. An id may wrongly count as the process's own. Then the sidecar is not
-//! asked, and `smbd` answers a client that reconnects too early in the same way as without this library. But
-//! a client that reconnects gets a newly forked process, whose set is empty.
+//! asked, and `smbd` responds to a client that reconnects too early in the same way as without this library.
+//! But a client that reconnects gets a newly forked process, whose set is empty.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// 2^16 bits: a process with a thousand opens takes one of seventy others for its own.
+/// 2^16 bits: a process with a thousand opens has a false positive for one in seventy other opens.
 const BITS: usize = 1 << 16;
 
 // Samba uses its databases in one thread, so no ordering is needed.

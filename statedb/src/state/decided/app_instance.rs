@@ -1,7 +1,7 @@
 //! A clustered application restarts, and its new instance takes over the files of the earlier one (MS-SMB2
 //! 3.3.5.9.13).
 //!
-//! The earlier instance may be cut off and still running. Its opens are closed without asking its client.
+//! The earlier instance may be partitioned and still running. Its opens are closed without asking its client.
 //! Versions prevent an older instance from taking over the files of a newer one.
 
 use crate::state::{

@@ -23,11 +23,10 @@ pub enum BreakTarget {
 pub struct Break {
     /// What the client may cache afterwards, in the terms of leases: for an oplock, READ is level II.
     pub to: LeaseState,
-    /// What the client has to go down to in the end. If this is less than `to`, another break follows the
-    /// acknowledgement.
+    /// The final target of the break. If this is less than `to`, another break follows the acknowledgement.
     pub required: LeaseState,
-    /// Until when the acknowledgement is waited for. `None` while a persistent open is disconnected: its
-    /// client is asked when it reclaims the open.
+    /// The deadline for the acknowledgement. `None` while a persistent open is disconnected: its client is
+    /// asked when it reclaims the open.
     pub ack_until: Option<Timestamp>,
 }
 
@@ -110,7 +109,7 @@ struct Holder {
 enum BreakAction {
     /// Its client is asked, and has to acknowledge.
     Ask,
-    /// A break is in progress already. More is required after it.
+    /// A break is in flight; break further once it is acknowledged.
     RequireMore,
     /// No acknowledgement is needed. Its client is notified if it is connected.
     Lower,
@@ -121,7 +120,7 @@ enum BreakAction {
 }
 
 impl State {
-    /// Breaks what others cache of the file of an open. True if an acknowledgement has to be waited for.
+    /// Breaks what others cache of the file of an open. True if the request must wait for an acknowledgement.
     pub(crate) fn break_others(&mut self, id: DurableFileId, cause: BreakCause) -> Result<bool, Rejection> {
         let Some(open) = self.opens.get(id) else { return Ok(false) };
         let Some(owner) = open.connected_through() else { return Ok(false) };
@@ -144,8 +143,8 @@ impl State {
     }
 
     /// Breaks what others cache of a file. `cause` says why an open has to give up caching, or `None`. True
-    /// if an acknowledgement has to be waited for. Refused, without any change, if a disconnected persistent
-    /// open would have to give up caching, and its client could not even do so after a reclaim.
+    /// if the request must wait for an acknowledgement. Refused, without any change, if a disconnected
+    /// persistent open would have to give up caching, and its client could not even do so after a reclaim.
     pub(crate) fn break_for(
         &mut self,
         request: BreakRequest,
@@ -254,7 +253,7 @@ impl State {
         self.notify(target, from, to, None);
     }
 
-    /// Asks the client of a holder to go down to `to`, over any of its connections.
+    /// Sends the client of a holder a break to `to`, over any of its connections.
     fn ask_for_ack(&mut self, target: BreakTarget, to: LeaseState, required: LeaseState) {
         let from = self.caching_of(target);
         let until = self.now.after(self.break_timeout(target));
@@ -296,7 +295,7 @@ impl State {
         let file = open.description.file;
         let Some(in_progress) = self.breaks.get(target) else { return Err(Rejection::OplockNotBreaking(id)) };
         let accepted = caching::accept_oplock_ack(in_progress.to, level);
-        // An acknowledgement with an invalid level ends the oplock all the same.
+        // An acknowledgement with an invalid level ends the oplock anyway.
         self.end_break(target, accepted.unwrap_or(Oplock::None).caching());
         self.clear_replay_eligible(id);
         self.recheck_waiting_for(file);
@@ -317,7 +316,9 @@ impl State {
         let target = BreakTarget::Lease(lease);
         let open = self.opens.of_lease(lease).find(|open| open.connected_through() == Some(owner));
         let file = open.ok_or(Rejection::LeaseNotFound(lease))?.description.file;
-        let Some(in_progress) = self.breaks.get(target) else { return Err(Rejection::LeaseNotBreaking(lease)) };
+        let Some(in_progress) = self.breaks.get(target) else {
+            return Err(Rejection::LeaseNotBreaking(lease));
+        };
         if !caching::accept_lease_ack(in_progress.to, state) {
             return Err(Rejection::LeaseStateNotAccepted(lease));
         }
@@ -351,8 +352,8 @@ impl State {
         due.len() as u64
     }
 
-    /// An open with a break in progress is disconnected. If no other client can acknowledge for its lease,
-    /// the break ends. That of a persistent open is repeated when the client reclaims it.
+    /// Handles the disconnect of an open with a break in progress. If no other client can acknowledge for its
+    /// lease, the break ends. The break of a persistent open is sent again when the client reclaims it.
     pub(crate) fn holder_disconnected(&mut self, target: BreakTarget) {
         let Some(in_progress) = self.breaks.get(target) else { return };
         if self.opens_of(target).any(|open| open.connected_through().is_some()) {

@@ -1,7 +1,7 @@
 //! Detects requests on an open that come too late, because the client has moved on to another channel
 //! (MS-SMB2 3.3.5.2.10).
 //!
-//! When a client loses a channel, it repeats its unanswered requests on another one, with the next channel
+//! When a client loses a channel, it retries its outstanding requests on another one, with the next channel
 //! sequence. A request that still arrives from the lost channel must not be processed: it could undo later
 //! ones.
 //!
@@ -22,16 +22,16 @@ pub struct ChannelSequence {
     outstanding_before: u64,
 }
 
-/// A request in flight. [`ChannelSequence::end`] takes it back when it is answered.
+/// A request in flight. Pass it to [`ChannelSequence::end`] when it completes.
 #[derive(Debug)]
 #[must_use = "without `end`, replays are refused for ever"]
 pub struct CountedRequest {
     generation: u64,
 }
 
-/// The request comes too late; or it is a replay and comes too early, because the original may still be in
-/// progress. A WRITE, SET_INFO or IOCTL is answered with STATUS_FILE_NOT_AVAILABLE. Any other request is
-/// processed all the same, and not counted.
+/// The request has an outdated channel sequence; or it is a replay, and the original may still be in
+/// progress. A WRITE, SET_INFO or IOCTL fails with STATUS_FILE_NOT_AVAILABLE. Any other request is processed
+/// anyway, and not counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutdatedRequest {
     /// The channel sequence of the request.
@@ -74,7 +74,7 @@ impl ChannelSequence {
         Ok(CountedRequest { generation: self.generation })
     }
 
-    /// Ends a request that is answered (MS-SMB2 3.3.4.1).
+    /// Ends a completed request (MS-SMB2 3.3.4.1).
     pub fn end(&mut self, request: CountedRequest) {
         let count = if request.generation == self.generation {
             &mut self.outstanding

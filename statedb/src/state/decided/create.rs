@@ -36,8 +36,8 @@ impl State {
         }
         let was_in_use = self.opens.get(id).is_some();
         self.close_earlier_app_instances(create)?;
-        // The SMB server that had this id is told that the open is closed. It could take that for the new
-        // open.
+        // The SMB server that had this id is told that the open is closed. It could mistake that event for
+        // one about the new open.
         if was_in_use && self.opens.get(id).is_none() {
             return Err(Rejection::DurableFileIdInUse(id));
         }
@@ -108,7 +108,7 @@ impl State {
     }
 
     /// Refuses a CREATE that conflicts with an open of an SMB server that decides for itself: that server
-    /// cannot handle a break. As between separate SMB servers, the files can be reached in a second way.
+    /// cannot handle a break. As between separate SMB servers, the files are reachable by a second path.
     fn refuse_conflict_with_reported(&mut self, id: DurableFileId, create: &Create) -> Result<(), Rejection> {
         let reported = self.opens.of_file(create.file).filter(|open| open.arbiter != Arbiter::Cluster);
         let conflicting =

@@ -37,7 +37,7 @@ pub(crate) struct GrantedDurability {
     /// The durability context in the response.
     pub(crate) response: Option<DurableResponse>,
     /// `Open.IsReplayEligible`. Also for opens that are not durable: a client that sends a CreateGuid may
-    /// have to repeat its CREATE, whatever was granted.
+    /// have to retry its CREATE, whatever was granted.
     pub(crate) is_replay_eligible: bool,
 }
 
@@ -58,8 +58,8 @@ pub(crate) fn grant(create: &Create, granted: Oplock, limits: &Limits) -> Grante
     }
 }
 
-/// The durability context in the response to a client that is told it may cache `answered`. A replay may be
-/// told less than the open has. Durability that depends on handle caching is then left out.
+/// The durability context in the response to a client that is granted `answered`. A replay may be told less
+/// than the open has. Durability that depends on handle caching is then left out.
 pub(crate) fn response(durability: Durability, timeout: Millis, answered: Oplock) -> Option<DurableResponse> {
     match durability {
         Durability::Persistent => Some(DurableResponse::V2 { timeout, persistent: true }),
@@ -390,7 +390,7 @@ mod tests {
         }
     }
 
-    /// Every durability with every oplock that the answer to a replay can contain.
+    /// Every durability with every oplock that the response to a replay can contain.
     ///
     /// row 7.check.level: DH2Q only if the answered level allows durability.
     #[test]

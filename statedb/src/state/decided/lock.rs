@@ -1,8 +1,8 @@
-//! Byte-range locks, and the array of lock sequences by which a repeated LOCK is recognised (MS-SMB2
-//! 3.3.5.14, MS-FSA 2.1.4.10).
+//! Byte-range locks, and the array of lock sequences by which a replayed LOCK is detected (MS-SMB2 3.3.5.14,
+//! MS-FSA 2.1.4.10).
 //!
 //! A lock belongs to its open, and counts while the open is disconnected, too. No LOCK waits here: if a
-//! client wants to wait, its SMB server asks again.
+//! client wants to wait, its SMB server retries.
 //!
 //! What must stay true: a range that one open has locked exclusively is locked by no other open.
 
@@ -20,7 +20,7 @@ const INVALID: u8 = 0xFF;
 const NUMBER_MASK: u8 = 0xF;
 
 impl State {
-    /// Locks or unlocks byte ranges of an open. A repeated request changes nothing.
+    /// Locks or unlocks byte ranges of an open. A replay changes nothing.
     pub(crate) fn lock(&mut self, owner: Owner, lock: &Lock) -> Result<Outcome, Rejection> {
         let id = lock.open;
         let open = &self.connected_open(owner, id)?.description;
@@ -31,7 +31,8 @@ impl State {
         if is_replay {
             return Ok(Outcome::Locked { is_replay: true });
         }
-        // The new number shows that the client has the answer to its earlier request, even if this one fails.
+        // The new number shows that the client has the response to its earlier request, even if this one
+        // fails.
         if let Some(entry) = entry {
             self.set_lock_sequence(id, entry, INVALID);
         }
@@ -113,8 +114,8 @@ impl State {
 }
 
 impl Lock {
-    /// The entry of `Open.LockSequenceArray` for this request, counted from 0. `None` if its repetition is
-    /// not recognised.
+    /// The entry of `Open.LockSequenceArray` for this request, counted from 0. `None` if a replay cannot be
+    /// detected.
     fn sequence_entry(&self, open: &OpenDescription) -> Option<usize> {
         let is_kept = open.durability != Durability::NotDurable;
         let can_come_again = is_kept || (self.dialect >= Dialect::Smb300 && self.multichannel);
@@ -428,7 +429,7 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(state.lock(OWNER, &refused), Err(Rejection::LockNotGranted { with: ID }));
         }
-        // The client knows the answer to its first request, so this is not a replay.
+        // The client knows the response to its first request, so this is not a replay.
         assert_eq!(state.lock(OWNER, &first), Err(Rejection::LockNotGranted { with: ID }));
         state.lock(OWNER, &sequenced(1, 3, element(0, 10, Unlock))).unwrap();
         assert_eq!(state.lock(OWNER, &refused), Ok(Outcome::Locked { is_replay: false }));

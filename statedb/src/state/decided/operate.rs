@@ -99,7 +99,7 @@ impl State {
     /// not count.
     ///
     /// If all clients of these files perhaps only cache their handles, they are asked to give that up, so
-    /// that they close what no application uses. The rename does not wait for that, but its client can repeat
+    /// that they close what no application uses. The rename does not wait for that, but its client can retry
     /// it.
     fn check_no_open_below(&mut self, id: DurableFileId, owner: Owner) -> Result<(), Rejection> {
         let files = self.files_below(id);

@@ -83,8 +83,8 @@ impl State {
     }
 }
 
-/// Refuses an open on which an SMB server has decided for itself: only such servers can give it back to its
-/// client. Any other open can be reclaimed through any node, even if its keeper is up.
+/// Refuses an open on which an SMB server has decided for itself: only such servers can grant its reclaim.
+/// Any other open can be reclaimed through any node, even if its keeper is up.
 pub(crate) fn check_cluster_decides(open: &Open) -> Result<(), Rejection> {
     if open.arbiter != Arbiter::Cluster {
         return Err(Rejection::NotOwner { open: open.description.durable_file_id, holder: open.holder() });
@@ -93,8 +93,8 @@ pub(crate) fn check_cluster_decides(open: &Open) -> Result<(), Rejection> {
 }
 
 /// The checks of MS-SMB2 3.3.5.9.7 (`DHnC`) or 3.3.5.9.12 (`DH2C`) on the open that was found. First come all
-/// that end in OBJECT_NAME_NOT_FOUND, then the name, then the user: a client can tell no other order apart.
-/// For `DHnC` the specification compares the name earlier, but clients rely on the order here.
+/// that end in OBJECT_NAME_NOT_FOUND, then the name, then the user: a client can observe no other order. For
+/// `DHnC` the specification compares the name earlier, but clients rely on the order here.
 fn check_reconnect(
     open: &Open,
     create: &Create,

@@ -1,4 +1,4 @@
-//! Replays of a CREATE: a client that has lost its connection before the response repeats the request with
+//! Replays of a CREATE: a client that has lost its connection before the response retries the request with
 //! SMB2_FLAGS_REPLAY_OPERATION (MS-SMB2 3.3.5.9 and 3.3.5.9.10).
 //!
 //! An open is recognised by ClientGuid and CreateGuid until its client uses it: by then the client has the
@@ -12,7 +12,7 @@ use crate::state::{
 };
 
 impl State {
-    /// Answers a CREATE that was made before; `None` if it has to be decided as a new one.
+    /// The response to a replayed CREATE; `None` if it has to be decided as a new one.
     pub(crate) fn replay(&mut self, owner: Owner, create: &Create) -> Result<Option<Outcome>, Rejection> {
         let Some(request) = create.contexts.durable_request_v2 else { return Ok(None) };
         // Without a CreateGuid, the request cannot refer to an earlier CREATE.
@@ -60,13 +60,13 @@ impl State {
     }
 }
 
-/// Checks that the CREATE repeats the one that made the open, with the same user and in an allowed session.
+/// Checks that the CREATE replays the one that made the open, with the same user and in an allowed session.
 fn check_replay(open: &Open, create: &Create, request: DurableRequestV2) -> Result<(), Rejection> {
     let description = &open.description;
     let id = description.durable_file_id;
     if !create.is_replay {
         // On a scale-out share, the client may have moved to another node before the loss was noticed. It has
-        // to ask again (smbtorture's replay5).
+        // to retry (smbtorture's replay5).
         let is_lost_persistent =
             open.deadline().is_some() && description.durability == Durability::Persistent;
         return Err(if is_lost_persistent && create.share.scale_out {

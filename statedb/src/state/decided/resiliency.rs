@@ -18,7 +18,8 @@ impl State {
         self.connected_open(owner, id)?;
         let timeout = granted_timeout(timeout, dialect, &self.limits)?;
         self.edit_open(id, |open| {
-            // A persistent open stays persistent, which is more: it excludes others while it is disconnected.
+            // A persistent open stays persistent, which is stronger: it excludes others while it is
+            // disconnected.
             if open.durability != Durability::Persistent {
                 open.durability = Durability::Resilient;
                 open.durable_open_timeout = timeout;

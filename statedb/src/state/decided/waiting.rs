@@ -159,8 +159,8 @@ impl State {
         Ok(Outcome::BreakPending)
     }
 
-    /// Marks the requests for this file as possibly ready: what they wait for may be given up. They are
-    /// decided again at the end of this command, after all its other changes.
+    /// Marks the requests for this file as possibly unblocked. They are decided again at the end of this
+    /// command, after all its other changes.
     pub(crate) fn recheck_waiting_for(&mut self, file: FileKey) {
         self.files_to_recheck.insert(file);
     }
@@ -207,7 +207,7 @@ impl State {
         self.changes.waiting.insert(index);
         let WaitingRequest { owner, sequence, .. } = waiting;
         let Ok(node) = self.live_node(owner) else { return };
-        // The request had only an interim answer. This is the final one.
+        // The request had only an interim response. This is the final one.
         if sequence >= node.first_outstanding {
             node.responses.insert(sequence, outcome.clone());
             self.changes.nodes.insert(owner.node);

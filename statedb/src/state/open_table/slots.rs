@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::unordered_map::UnorderedMap;
 use crate::state::Open;
 
-/// The place of an open in memory. It stays the same as long as the open exists.
+/// The position of an open in memory. It stays the same as long as the open exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slot(NonZeroU32);
 
@@ -26,7 +26,7 @@ pub(super) struct Slots {
 ///
 /// Taking a copy of a million opens takes a millisecond, because the copy shares them with the state. While
 /// it exists, the state copies what it changes, `CHUNK_LEN` opens at a time. So do not keep a copy for a
-/// reader that may never come.
+/// reader that may stall.
 #[derive(Clone, Debug)]
 pub struct CopiedOpens(Vec<Chunk>);
 
@@ -191,7 +191,7 @@ impl CopiedOpens {
 }
 
 impl Slot {
-    /// The slot that has this many before it.
+    /// The slot with this index.
     fn at(before: usize) -> Self {
         let number = u32::try_from(before + 1).ok().and_then(NonZeroU32::new);
         Self(number.expect("there are fewer than 2^32 opens"))

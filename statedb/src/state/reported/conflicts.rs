@@ -2,9 +2,8 @@
 //! the file.
 //!
 //! Between separate SMB servers, the serving node of a share prevents conflicts. A conflict that is reported
-//! all the same means that the files can be reached in a second way, for example through two shares. The
-//! reported open is refused. SMB servers that agree among themselves are always right: their reports are
-//! recorded.
+//! anyway means that the files are reachable by a second path, for example through two shares. The reported
+//! open is refused. SMB servers that agree among themselves are always right: their reports are recorded.
 
 use crate::state::share_mode;
 use crate::state::{Arbiter, CloseReason, EventKind, Open, OpenDescription, Owner, Rejection, State};

@@ -53,7 +53,7 @@ pub(super) fn resume(dir: &Path, tree: &Tree) -> Result<(), StoreError> {
 }
 
 fn begin(dir: &Path, tree: &Tree, batch: &[Put]) -> Result<(), StoreError> {
-    // The batch is only right on top of all earlier ones.
+    // The batch is only valid on top of all earlier ones.
     sync(dir, tree)?;
     let path = dir.join(INCOMPLETE);
     let written = write_file(&path, batch).and_then(|()| fs::rename(&path, dir.join(REDO)));
