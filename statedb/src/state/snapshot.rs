@@ -1,7 +1,6 @@
 //! Converts a [`State`] to a stream of records, and back.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use crate::state::{
     Break, BreakTarget, CopiedOpens, DeletePending, Directory, FileKey, Limits, LogId, Node, NodeId, Open,
@@ -41,24 +40,15 @@ pub enum Record {
 }
 
 /// Why a stream of records is not a valid state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// The stream has no meta record.
+    #[error("the snapshot has no meta record: it is truncated or empty")]
     NoMeta,
     /// Two records have the same key.
+    #[error("the snapshot has two records with the same key")]
     Duplicate,
 }
-
-impl fmt::Display for SnapshotError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NoMeta => "the snapshot has no meta record: it is cut off or empty",
-            Self::Duplicate => "the snapshot has two records with the same key",
-        })
-    }
-}
-
-impl std::error::Error for SnapshotError {}
 
 /// All records of a state at one moment, which can be sent or stored while further commands are applied.
 #[derive(Clone, Debug)]

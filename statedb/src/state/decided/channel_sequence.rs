@@ -9,8 +9,6 @@
 //! counts the requests that are in flight on its node. After a failover none is, because the earlier node is
 //! fenced. So an open that is reclaimed on another node starts with the channel sequence of the reconnect.
 
-use std::fmt;
-
 /// `Open.ChannelSequence`, with the number of requests in flight that used it or an earlier one. Needed only
 /// for the dialects of SMB 3.x, and for requests that name an open.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +30,8 @@ pub struct CountedRequest {
 /// The request has an outdated channel sequence; or it is a replay, and the original may still be in
 /// progress. A WRITE, SET_INFO or IOCTL fails with STATUS_FILE_NOT_AVAILABLE. Any other request is processed
 /// anyway, and not counted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("channel sequence {sequence:#06x} is older than {newest:#06x}")]
 pub struct OutdatedRequest {
     /// The channel sequence of the request.
     pub sequence: u16,
@@ -84,14 +83,6 @@ impl ChannelSequence {
         *count = count.saturating_sub(1);
     }
 }
-
-impl fmt::Display for OutdatedRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "channel sequence {:#06x} is older than {:#06x}", self.sequence, self.newest)
-    }
-}
-
-impl std::error::Error for OutdatedRequest {}
 
 #[cfg(test)]
 mod tests {

@@ -9,7 +9,7 @@ use crate::state::share_mode;
 use crate::state::{
     Arbiter, BreakTarget, Create, CreateAction, DeleteState, Durability, DurableFileId, EventKind, FileKey,
     Lease, LeaseId, Open, OpenDescription, OpenState, Opened, OpenedHow, Oplock, OplockState, Outcome, Owner,
-    State, WaitingAction,
+    Rejection, State, WaitingAction,
 };
 
 impl State {

@@ -169,7 +169,9 @@ impl LockElement {
 mod tests {
     use super::*;
     use crate::fixtures::{ID, OWNER, SESSION, connected, disconnected, lease};
-    use crate::state::{AccessMask, ClientGuid, EventKind, Incarnation, LeaseState, Limits, Oplock};
+    use crate::state::{
+        AccessMask, ClientGuid, EventKind, Incarnation, LeaseState, Limits, LockSequence, Oplock,
+    };
 
     const OTHER: DurableFileId = DurableFileId(8);
     const MAX: u64 = u64::MAX;

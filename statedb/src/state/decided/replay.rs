@@ -4,7 +4,7 @@
 //! An open is recognised by ClientGuid and CreateGuid until its client uses it: by then the client has the
 //! response. After that, a CREATE with the same CreateGuid is a new one.
 
-use super::durability::{answer, wants_persistent};
+use super::durability::{response, wants_persistent};
 use super::reconnect::check_cluster_decides;
 use crate::state::{
     Create, CreateGuid, Durability, DurableRequestV2, Open, OpenDescription, OpenState, Opened, OpenedHow,
