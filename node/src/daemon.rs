@@ -340,11 +340,8 @@ impl PeerRequestHandler for Arc<Parts> {
     }
 
     async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
-        // There is a lookup only under CTDB.
-        match self.smb_service.get().and_then(|service| service.open_lookup()) {
-            Some(open_lookup) => open_lookup.is_settled(open, applied).await,
-            None => false,
-        }
+        let Some(service) = self.smb_service.get() else { return false };
+        service.is_settled(open, applied).await
     }
 
     async fn remember_clients(&self, of: NodeId, clients: Vec<ConnectedClients>) -> Result<(), WireError> {

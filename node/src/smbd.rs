@@ -3,7 +3,7 @@
 //! | module | what |
 //! |---|---|
 //! | [`service`] | accepts processes of `smbd`; registers, fences and declares down its incarnations |
-//! | `incarnation` | one registered start of `smbd`: who answers which question |
+//! | `incarnation` | one registered start of `smbd`: who answers which request |
 //! | [`connection`] | one process: frames in, frames out |
 //! | [`capture`] | stores and deletes of records, turned into requests |
 //! | [`local_opens`] | the opens of this `smbd`, and how the cluster learns of their changes |
@@ -28,8 +28,10 @@ pub mod admission;
 pub mod capture;
 pub mod config;
 pub mod connection;
+mod context;
 pub mod ctdb;
 mod drain;
+mod file_state;
 mod group_commit;
 pub mod hooks;
 mod incarnation;
@@ -40,7 +42,9 @@ pub mod orphans;
 pub mod problems;
 pub mod processes;
 pub mod refused;
+mod registrar;
 pub mod service;
+mod shares;
 mod storage;
 pub mod topology;
 pub mod tree_connects;

@@ -10,7 +10,7 @@
 
 mod breaks;
 mod claims;
-pub(super) mod file_state;
+mod file_changes;
 mod handle_state;
 mod locks;
 mod previous_process;
@@ -26,11 +26,12 @@ use frame::{Database, RecordKey};
 use futures::{StreamExt, TryStreamExt, stream};
 use samba::records::{OpenGlobal, ServerId, open_global_key};
 use samba::{CaptureResult, ImageError, OpenImage};
-use statedb::{CreateOptions, DurableFileId, Open, OpenDescription, Outcome, Rejection, Request};
+use statedb::{CreateOptions, DurableFileId, OpenDescription, Outcome, Rejection, Request};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use super::connection::{ConnectionError, NewOpen, SmbdConnection};
+use super::file_state;
 use super::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
 use super::orphans::crashed_processes::CrashedProcesses;
 use super::processes::is_ending_or_killed;
@@ -194,9 +195,7 @@ impl Capture {
             }
             // After a refused claim, smbd stores the record as disconnected. That would overwrite the record
             // of the open's owner if the nodes share it.
-            (None, None) if self.opens.smbd.topology.shares_records() && self.is_held_elsewhere(id) => {
-                Err(Refused::NotOwned(id))
-            }
+            (None, None) if self.overwrites_other_holder(id) => Err(Refused::NotOwned(id)),
             // The share is not protected, or the open has expired meanwhile.
             (None, None) => Ok(()),
         }
@@ -234,9 +233,9 @@ impl Capture {
         Ok(known.open_global().open_volatile_id != record.open_volatile_id)
     }
 
-    fn is_held_elsewhere(&self, id: DurableFileId) -> bool {
-        let holder = self.opens.replica.read(|state| state.open(id).and_then(Open::holder));
-        holder.is_some_and(|owner| owner != self.opens.proposer.owner())
+    fn overwrites_other_holder(&self, id: DurableFileId) -> bool {
+        let LocalOpens { replica, smbd, proposer, .. } = &*self.opens;
+        replica.read(|state| smbd.topology.overwrites_other_holder(state, id, proposer.owner()))
     }
 
     /// Reports a new durable open, of which `image` may have been captured.
@@ -384,7 +383,7 @@ impl Capture {
         let before = OpenImage::of(&local.description, self.opens.smbd.layout)?;
         let mut image = before.clone();
         image.update_open_global(value)?;
-        let local = if is_back && !self.opens.smbd.topology.shares_records() {
+        let local = if is_back && self.opens.smbd.topology.is_only_writer() {
             // Only the process has changed. A surviving node writes that field anew.
             LocalOpen { description: described(&image, &local.description), ..local }
         } else {

@@ -20,7 +20,7 @@ use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use tokio::net::unix::UCred;
 
-use super::capture::file_state::stamp_of;
+use super::file_state::stamp_of;
 
 /// How long a process may take to read one of its own records. That takes microseconds, unless the process is
 /// stopped, or another process that waits for the cluster has locked the record. After this time the process
@@ -184,6 +184,60 @@ pub enum ShimRequest {
 }
 
 impl ShimRequest {
+    /// Checks a decoded request. `None` if it concerns no open and no tree connect. The error names a message
+    /// that is no request.
+    fn of(request: Request) -> Result<Option<Self>, &'static str> {
+        Ok(match request {
+            Request::Store { database, key, value } if database != Database::OpenGlobal => {
+                Self::about_record(database, &key, Some(value))
+            }
+            Request::Delete { database, key } => Self::about_record(database, &key, None),
+            Request::StoreOpen { value, tree_id, deletes_file, file_state, .. } => {
+                Some(Self::StoreOpen { value, new_open: NewOpen { tree_id, deletes_file, file_state } })
+            }
+            Request::Locks { key, released, taken } => {
+                file_of_key(&key).map(|file| Self::ChangeLocks { file, released, taken })
+            }
+            Request::EnterShare { tree_id, directory, device } => {
+                let root = Root {
+                    directory: Directory::new(&String::from_utf8_lossy(&directory)),
+                    device: Some(device).filter(|device| *device != 0),
+                };
+                Some(Self::EnterShare { tree_id, root })
+            }
+            Request::Look { database: Database::OpenGlobal, key } => {
+                open_of_key(&key).map(Self::BeforeOpenLookup)
+            }
+            Request::Look { database: Database::TconGlobal, .. } => Some(Self::BeforeTreeConnect),
+            Request::Break { receiver, message } => {
+                Some(Self::Break { receiver: ServerId::from_bytes(receiver), message })
+            }
+            Request::Handle { open, state } => Some(Self::Handle(open_of(open), state)),
+            Request::Changing { file, opens, until_ns, changes_data, is_dirty } => {
+                file_of_key(&file).map(|file| {
+                    let opens = opens.into_iter().map(open_of).collect();
+                    Self::FileChanging(FileChanging { file, opens, until_ns, changes_data, is_dirty })
+                })
+            }
+            Request::Synced { file, opens, until_ns, synced } => file_of_key(&file).map(|file| {
+                let opens = opens.into_iter().map(open_of).collect();
+                Self::FileSynced(FileSynced { file, opens, until_ns, synced: stamp_of(synced) })
+            }),
+            Request::Reclaiming { open } => Some(Self::Reclaiming(open_of(open))),
+            Request::ReclaimRefused { open, tree_id, refusal } => {
+                Some(Self::ReclaimRefused { open: open_of(open), tree_id, refusal })
+            }
+            Request::Opening { file, path, may_write } => {
+                file_of_key(&file).map(|file| Self::Opening { file, path, may_write })
+            }
+            Request::NextDeletion => Some(Self::NextDeletion),
+            Request::Deleted { file, result, status } => {
+                file_of_key(&file).map(|file| Self::Deleted { file, result, status })
+            }
+            other => return Err(name_of(&other)),
+        })
+    }
+
     /// Whether a record may be changed. `None` if its key belongs to no open and no tree connect: Samba keeps
     /// its replay cache in the same databases.
     fn about_record(database: Database, key: &[u8], value: Option<Vec<u8>>) -> Option<Self> {
@@ -222,7 +276,7 @@ impl ShimRequest {
     }
 }
 
-/// The decision about a question.
+/// The decision about a request.
 #[derive(Debug)]
 pub enum Decision {
     /// The process gets this reply.
@@ -253,6 +307,24 @@ pub struct NewOpen {
     pub file_state: frame::FileState,
 }
 
+fn name_of(request: &Request) -> &'static str {
+    match request {
+        Request::Hello { .. } => "a hello",
+        Request::Store { .. } | Request::StoreOpen { .. } => "a store",
+        Request::Locks { .. } => "a change of locks",
+        Request::EnterShare { .. } => "a request to enter a share",
+        Request::Delete { .. } => "a delete",
+        Request::Look { .. } => "a lookup",
+        Request::Break { .. } => "a break",
+        Request::Handle { .. } => "the state of a handle",
+        Request::Changing { .. } | Request::Synced { .. } => "a change of a file",
+        Request::Reclaiming { .. } | Request::ReclaimRefused { .. } => "a reclaim",
+        Request::Opening { .. } | Request::NextDeletion | Request::Deleted { .. } => "a deletion",
+        Request::Records { .. } => "records",
+        Request::Abandon { .. } => "a refusal",
+    }
+}
+
 fn open_of(id: u32) -> DurableFileId {
     DurableFileId(id.into())
 }
@@ -273,8 +345,8 @@ pub struct SmbdConnection {
     peer: UCred,
     /// The request that is being decided.
     request_id: u32,
-    /// How many questions the process has asked.
-    questions: u64,
+    /// How many requests the process has asked.
+    requests: u64,
     /// Records that came with the request, because the process expects that they will be needed.
     expected: Vec<Record>,
     client_address: Arc<str>,
@@ -292,7 +364,7 @@ impl SmbdConnection {
             received,
             peer,
             request_id: 0,
-            questions: 0,
+            requests: 0,
             expected,
             client_address: "".into(),
             is_scavenger: None,
@@ -311,11 +383,11 @@ impl SmbdConnection {
         self.peer.uid()
     }
 
-    /// Whether the last question is the first one on this connection. A previous sidecar may have decided it
+    /// Whether the last request is the first one on this connection. A previous sidecar may have decided it
     /// before, and ended before it could answer.
     #[must_use]
-    pub fn is_first_question(&self) -> bool {
-        self.questions == 1
+    pub fn is_first_request(&self) -> bool {
+        self.requests == 1
     }
 
     /// The address of the client that the process serves. Empty if it serves none.
@@ -324,7 +396,7 @@ impl SmbdConnection {
         &self.client_address
     }
 
-    /// Whether the process is Samba's scavenger. It has set its name before it sends the first question.
+    /// Whether the process is Samba's scavenger. It has set its name before it sends the first request.
     pub fn is_scavenger(&mut self) -> bool {
         let pid = self.pid();
         *self.is_scavenger.get_or_insert_with(|| {
@@ -342,84 +414,30 @@ impl SmbdConnection {
                 let samba_version = String::from_utf8_lossy(&samba_version).into_owned();
                 Ok(Hello { protocol, instance, main_process: main_pid, pid, samba_version })
             }
-            (_, other) => Err(self.unexpected(&other, "a hello")),
+            (_, other) => Err(self.unexpected(name_of(&other), "a hello")),
         }
     }
 
-    /// Waits for the next question of the process; `None` when it has closed the connection.
-    pub async fn next_question(&mut self) -> Result<Option<ShimRequest>, ConnectionError> {
+    /// Waits for the next request of the process; `None` when it has closed the connection.
+    pub async fn next_request(&mut self) -> Result<Option<ShimRequest>, ConnectionError> {
         let mut ahead = None;
         while let Some((request_id, request)) = self.receive().await? {
-            let question = match request {
-                Request::Store { database, key, value } if database != Database::OpenGlobal => {
-                    ShimRequest::about_record(database, &key, Some(value))
-                }
-                Request::Delete { database, key } => ShimRequest::about_record(database, &key, None),
-                Request::StoreOpen { value, tree_id, deletes_file, file_state, .. } => {
-                    Some(ShimRequest::StoreOpen {
-                        value,
-                        new_open: NewOpen { tree_id, deletes_file, file_state },
-                    })
-                }
-                Request::Locks { key, released, taken } => {
-                    file_of_key(&key).map(|file| ShimRequest::ChangeLocks { file, released, taken })
-                }
-                Request::EnterShare { tree_id, directory, device } => {
-                    let root = Root {
-                        directory: Directory::new(&String::from_utf8_lossy(&directory)),
-                        device: Some(device).filter(|device| *device != 0),
-                    };
-                    Some(ShimRequest::EnterShare { tree_id, root })
-                }
-                Request::Look { database: Database::OpenGlobal, key } => {
-                    open_of_key(&key).map(ShimRequest::BeforeOpenLookup)
-                }
-                Request::Look { database: Database::TconGlobal, .. } => Some(ShimRequest::BeforeTreeConnect),
-                Request::Break { receiver, message } => {
-                    Some(ShimRequest::Break { receiver: ServerId::from_bytes(receiver), message })
-                }
-                Request::Handle { open, state } => Some(ShimRequest::Handle(open_of(open), state)),
-                Request::Changing { file, opens, until_ns, changes_data, is_dirty } => file_of_key(&file)
-                    .map(|file| {
-                        let opens = opens.into_iter().map(open_of).collect();
-                        ShimRequest::FileChanging(FileChanging {
-                            file,
-                            opens,
-                            until_ns,
-                            changes_data,
-                            is_dirty,
-                        })
-                    }),
-                Request::Synced { file, opens, until_ns, synced } => file_of_key(&file).map(|file| {
-                    let opens = opens.into_iter().map(open_of).collect();
-                    ShimRequest::FileSynced(FileSynced { file, opens, until_ns, synced: stamp_of(synced) })
-                }),
-                Request::Reclaiming { open } => Some(ShimRequest::Reclaiming(open_of(open))),
-                Request::ReclaimRefused { open, tree_id, refusal } => {
-                    Some(ShimRequest::ReclaimRefused { open: open_of(open), tree_id, refusal })
-                }
-                Request::Opening { file, path, may_write } => {
-                    file_of_key(&file).map(|file| ShimRequest::Opening { file, path, may_write })
-                }
-                Request::NextDeletion => Some(ShimRequest::NextDeletion),
-                Request::Deleted { file, result, status } => {
-                    file_of_key(&file).map(|file| ShimRequest::Deleted { file, result, status })
-                }
+            let request = match request {
                 Request::Records { records } if ahead.is_none() => {
                     ahead = Some((request_id, records));
                     continue;
                 }
                 // The shim has already refused the change to smbd.
                 Request::Abandon { .. } => continue,
-                other => return Err(self.unexpected(&other, "a question")),
+                other => ShimRequest::of(other).map_err(|what| self.unexpected(what, "a request"))?,
             };
             self.request_id = request_id;
             let expected = ahead.take().filter(|(of_request, _)| *of_request == request_id);
             self.expected = expected.map_or_else(Vec::new, |(_, records)| records);
-            match question {
-                Some(question) => {
-                    self.questions += 1;
-                    return Ok(Some(question));
+            match request {
+                Some(request) => {
+                    self.requests += 1;
+                    return Ok(Some(request));
                 }
                 None => self.reply(&Reply::Proceed).await?,
             }
@@ -443,12 +461,12 @@ impl SmbdConnection {
         match self.receive_within(PEER_TIMEOUT).await? {
             (request_id, Request::Records { records }) if request_id == self.request_id => Ok(records),
             (_, Request::Abandon { .. }) => Err(ConnectionError::Abandoned),
-            (_, other) => Err(self.unexpected(&other, "records")),
+            (_, other) => Err(self.unexpected(name_of(&other), "records")),
         }
     }
 
-    /// Sends the decision about the last question.
-    pub async fn answer(&mut self, decision: Decision) -> Result<(), ConnectionError> {
+    /// Sends the decision about the last request.
+    pub async fn respond(&mut self, decision: Decision) -> Result<(), ConnectionError> {
         match decision {
             Decision::Reply(reply) => self.reply(&reply).await,
             Decision::IncarnationOver => self.reply(&Reply::Fence).await,
@@ -490,22 +508,7 @@ impl SmbdConnection {
         ConnectionError::Frame { pid: self.pid(), source }
     }
 
-    fn unexpected(&self, request: &Request, expected: &'static str) -> ConnectionError {
-        let what = match request {
-            Request::Hello { .. } => "a hello",
-            Request::Store { .. } | Request::StoreOpen { .. } => "a store",
-            Request::Locks { .. } => "a change of locks",
-            Request::EnterShare { .. } => "a request to enter a share",
-            Request::Delete { .. } => "a delete",
-            Request::Look { .. } => "a lookup",
-            Request::Break { .. } => "a break",
-            Request::Handle { .. } => "the state of a handle",
-            Request::Changing { .. } | Request::Synced { .. } => "a change of a file",
-            Request::Reclaiming { .. } | Request::ReclaimRefused { .. } => "a reclaim",
-            Request::Opening { .. } | Request::NextDeletion | Request::Deleted { .. } => "a deletion",
-            Request::Records { .. } => "records",
-            Request::Abandon { .. } => "a refusal",
-        };
+    fn unexpected(&self, what: &'static str, expected: &'static str) -> ConnectionError {
         ConnectionError::Unexpected { pid: self.pid(), what, expected }
     }
 }

@@ -1,76 +1,159 @@
-//! What only a CTDB cluster needs. Without CTDB none of this runs.
+//! What only a CTDB cluster needs. The rest of the sidecar calls [`Ctdb`] and [`record_changed`] in every
+//! topology; without CTDB they do nothing.
 //!
 //! | module | what |
 //! |---|---|
-//! | [`open_lookup`] | when `smbd` may read the record of an open that another node had |
-//! | `keeper` | which node places the orphans |
+//! | `open_lookup` | when `smbd` may read the record of an open that another node had |
 //! | `remote_opens` | the effects of a changed record on opens of other nodes |
 //! | `recoveries` | cleans up after a recovery, and ends `smbd` when its ctdbd hangs |
 //! | `dead_peers` | disconnects nodes that died without closing their connections |
-//! | `stale_records` | keeps old records out after this node has hung |
+//! | `stale_records` | keeps stale records out after this node has hung |
 
 mod dead_peers;
-pub(super) mod keeper;
-pub mod open_lookup;
+mod open_lookup;
 mod recoveries;
-pub(super) mod remote_opens;
+mod remote_opens;
 mod stale_records;
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use frame::Reply;
 use samba::CtdbError;
 use samba::ctdb::Connection;
+use statedb::{DurableFileId, Owner};
 use tokio_util::sync::CancellationToken;
+use tracing::error;
 
 use self::open_lookup::OpenLookup;
-pub(super) use self::recoveries::Loss;
+use self::recoveries::Loss;
+pub(super) use self::remote_opens::record_changed;
+use super::context::Context;
+use super::hooks::Hooks;
+use super::key_filter::KeyFilter;
+use super::local_opens::LocalOpens;
 use super::orphans::crashed_processes::CrashedProcesses;
-use crate::cluster::service_lease::ServiceLease;
+use super::orphans::progress::Reconciled;
+use super::topology::Topology;
+use super::tree_connects::gate::{Gate, GateDecision};
+use crate::cluster::replica::Replica;
 use crate::support::os;
-use crate::support::tasks;
+use crate::support::tasks::spawn_lasting;
 
-/// How long the ctdbd of this node may take to answer, also for another ctdbd that it asks.
+/// How long the local ctdbd may take to respond, including a request that it forwards.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Pause between two questions to ctdbd about the same thing. After a recovery, a stale lock may cost clients
-/// their batch oplocks for this long.
+/// How often ctdbd is polled. After a recovery, a stale lock may cost clients their batch oplocks for this
+/// long.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Starts the tasks that work with the ctdbd of this node, until `stop` is cancelled. `on_loss` ends the SMB
-/// service of this node: see [`recoveries`].
-pub(super) fn start(
-    socket: &Path,
-    open_lookup: &Arc<OpenLookup>,
-    lease: &Arc<ServiceLease>,
-    crashed_processes: &Arc<CrashedProcesses>,
-    on_loss: impl Fn(Loss) + Send + 'static,
-    stop: &CancellationToken,
-) {
-    tasks::spawn_lasting("ctdb-open-lookup", Arc::clone(open_lookup).run(stop.clone()));
-    tasks::spawn_lasting(
-        "ctdb-stale-records",
-        stale_records::watch(socket.to_owned(), Arc::clone(lease), stop.clone()),
-    );
-    tasks::spawn_lasting(
-        "ctdb-dead-peers",
-        dead_peers::watch(open_lookup.replica.clone(), socket.to_owned(), stop.clone()),
-    );
-    let crashed_processes = Arc::clone(crashed_processes);
-    tasks::spawn_lasting(
-        "ctdb-recoveries",
-        recoveries::watch(socket.to_owned(), crashed_processes, on_loss, stop.clone()),
-    );
+/// This node's part in a CTDB cluster, if it has one. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Ctdb(Option<Member>);
+
+#[derive(Clone, Debug)]
+struct Member {
+    socket: Arc<Path>,
+    open_lookup: Arc<OpenLookup>,
 }
 
-/// Asks the ctdbd with this socket, on a thread that may block.
-async fn ask<R: Send + 'static>(
+impl Ctdb {
+    /// Starts no task yet.
+    pub fn new(
+        topology: &Topology,
+        replica: Replica,
+        key_filter: Arc<KeyFilter>,
+        reconciled: Reconciled,
+    ) -> Self {
+        Self(topology.ctdbd_socket().map(|socket| Member {
+            socket: socket.into(),
+            open_lookup: Arc::new(OpenLookup::new(replica, key_filter, reconciled)),
+        }))
+    }
+
+    /// Starts the tasks that watch ctdbd until `stop` is cancelled. They call `end_incarnation` when the
+    /// databases of this node are lost: see [`recoveries`].
+    pub fn start(
+        &self,
+        context: &Context,
+        crashed_processes: &Arc<CrashedProcesses>,
+        end_incarnation: impl Fn(Owner) + Send + 'static,
+        stop: &CancellationToken,
+    ) {
+        let Some(Member { socket, open_lookup }) = &self.0 else { return };
+        let Context { replica, lease, .. } = context.clone();
+        spawn_lasting("ctdb-open-lookup", Arc::clone(open_lookup).run(stop.clone()));
+        let stale_records = stale_records::watch(socket.to_path_buf(), Arc::clone(&lease), stop.clone());
+        spawn_lasting("ctdb-stale-records", stale_records);
+        spawn_lasting("ctdb-dead-peers", dead_peers::watch(replica, socket.to_path_buf(), stop.clone()));
+        let on_loss = move |loss: Loss| {
+            let Some(owner) = *lease.owner().borrow() else { return };
+            let (why, advice) = loss.cause_and_remedy();
+            error!(incarnation = %owner.incarnation, advice, "{why}; ending the smbd processes of this node, so that clients can reclaim their handles on another node");
+            end_incarnation(owner);
+        };
+        let crashed_processes = Arc::clone(crashed_processes);
+        let recoveries = recoveries::watch(socket.to_path_buf(), crashed_processes, on_loss, stop.clone());
+        spawn_lasting("ctdb-recoveries", recoveries);
+    }
+
+    /// Notes a new incarnation of the SMB service.
+    pub fn begin(&self, main_process: u32, opens: Arc<LocalOpens>) {
+        if let Some(member) = &self.0 {
+            member.open_lookup.begin(main_process, opens);
+        }
+    }
+
+    /// Whether this node confirms to a peer that the records of an open are final.
+    pub async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
+        let Some(member) = &self.0 else { return false };
+        member.open_lookup.is_settled(open, applied).await
+    }
+
+    /// Holds `smbd` until the record of an open is final. Without CTDB, that is after `locally_settled`.
+    pub async fn before_open_lookup(
+        &self,
+        open: DurableFileId,
+        locally_settled: impl Future<Output = ()>,
+    ) -> Reply {
+        let Some(member) = &self.0 else {
+            locally_settled.await;
+            return Reply::Proceed;
+        };
+        member.open_lookup.reply_when_settled(open).await
+    }
+
+    /// Holds a client before `smbd` locks the record of its tree connect. Without CTDB it waits at the gate
+    /// instead. The result of `crashed_opens_placed` is ignored: the tree connect waits for that again.
+    pub async fn before_tree_connect(&self, gate: &Gate, crashed_opens_placed: impl Future) -> GateDecision {
+        if let Some(member) = &self.0 {
+            if gate.keeps_clients_out() {
+                return GateDecision::Drained;
+            }
+            member.open_lookup.wait_for_deletions().await;
+            crashed_opens_placed.await;
+        }
+        GateDecision::Enter
+    }
+
+    /// Has ctdbd move its public addresses to other nodes. False if that has failed.
+    pub async fn disable(&self, hooks: &Hooks) -> bool {
+        self.0.is_none() || hooks.run_like_hook("ctdb", "disable").await
+    }
+
+    /// Has ctdbd take public addresses again. False if that has failed.
+    pub async fn enable(&self, hooks: &Hooks) -> bool {
+        self.0.is_none() || hooks.run_like_hook("ctdb", "enable").await
+    }
+}
+
+/// Sends requests to the ctdbd with this socket, on a blocking thread.
+async fn call<R: Send + 'static>(
     socket: &Path,
     timeout: Duration,
-    question: impl FnOnce(&mut Connection) -> Result<R, CtdbError> + Send + 'static,
+    requests: impl FnOnce(&mut Connection) -> Result<R, CtdbError> + Send + 'static,
 ) -> Result<R, CtdbError> {
     let socket = socket.to_owned();
-    let ask = move || question(&mut Connection::open(&socket, timeout)?);
-    os::run_blocking(ask).await
+    os::run_blocking(move || requests(&mut Connection::open(&socket, timeout)?)).await
 }

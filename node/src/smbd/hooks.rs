@@ -15,7 +15,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use statedb::{ClusterVersion, Command, EventKind, HookReport, Incarnation, NodeId, ShareName};
 use tokio::process;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -31,10 +31,13 @@ const WITHIN: Duration = Duration::from_secs(60);
 /// [`HookEvent::Released`] run, and those for [`HookEvent::TakeOver`] may fail once and run again.
 const WITHIN_WHILE_CLIENTS_WAIT: Duration = Duration::from_secs(12);
 
+/// Pause before a failed hook is retried while no client waits. Each attempt is an event of the cluster.
+pub(super) const HOOK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
 /// How many bytes of the output are reported.
 const OUTPUT_MAX: usize = 1000;
 
-/// How often events of other nodes are read.
+/// Events are read at most this often, so that a busy node reads them in batches.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The bits of a file's mode that let others than its owner change it.
@@ -91,6 +94,7 @@ pub struct Hooks {
     /// The incarnation of this node's SMB service for which hooks have brought storage. Locked while they
     /// take the storage away or bring it back.
     storage: Mutex<Option<Incarnation>>,
+    taken_over: Notify,
     /// This file also names that incarnation.
     has_storage: PathBuf,
     /// This file names the drain from [`HookEvent::Draining`] until [`HookEvent::Undrained`].
@@ -103,7 +107,14 @@ impl Hooks {
     pub fn new(dir: PathBuf, data_dir: &Path, replica: Replica) -> Self {
         let has_storage = data_dir.join("has-storage");
         let storage = Mutex::new(noted(&has_storage).map(Incarnation));
-        Self { dir, replica, storage, has_storage, drained: data_dir.join("drained") }
+        Self {
+            dir,
+            replica,
+            storage,
+            taken_over: Notify::new(),
+            has_storage,
+            drained: data_dir.join("drained"),
+        }
     }
 
     /// Whether there are any.
@@ -124,11 +135,14 @@ impl Hooks {
         note(&self.drained, known);
     }
 
-    /// The incarnation of this node's SMB service for which hooks have brought storage. `None` if there is no
-    /// such storage, or while hooks run for it.
-    #[must_use]
-    pub fn storage_is_for(&self) -> Option<Incarnation> {
-        *self.storage.try_lock().ok()?
+    /// The incarnation for which hooks have taken over storage, once no hook runs for the storage.
+    pub async fn storage_user(&self) -> Option<Incarnation> {
+        *self.storage.lock().await
+    }
+
+    /// Resolves when [`Self::storage_user`] has become another incarnation. For one waiting task.
+    pub async fn storage_taken_over(&self) {
+        self.taken_over.notified().await;
     }
 
     /// Runs the hooks for [`HookEvent::Released`] after the end of the incarnation for which the storage has
@@ -160,6 +174,7 @@ impl Hooks {
                     }
                     // First, because a hook that fails may have brought a part of it.
                     *storage = Some(*incarnation);
+                    self.taken_over.notify_one();
                     note(&self.has_storage, Some(incarnation.0));
                 }
                 self.run_all(event).await
@@ -194,12 +209,12 @@ impl Hooks {
         have_succeeded
     }
 
-    /// Tells the ctdbd of this node to move its addresses away (`disable`) or to take some again (`enable`).
-    /// False if it has failed. The result is reported as that of a hook.
-    pub async fn run_ctdb(&self, command: &str) -> bool {
-        let (ctdb, arguments) = (Path::new("ctdb"), [command.to_owned()]);
-        let result = run(ctdb, &arguments, Instant::now() + WITHIN, self.replica.id()).await;
-        self.report(ctdb, &arguments, result).await
+    /// Runs another program with the timeout of a hook, and reports its result like that of one. False if it
+    /// has failed.
+    pub async fn run_like_hook(&self, program: &str, argument: &str) -> bool {
+        let (program, arguments) = (Path::new(program), [argument.to_owned()]);
+        let result = run(program, &arguments, Instant::now() + WITHIN, self.replica.id()).await;
+        self.report(program, &arguments, result).await
     }
 
     /// Reports the result of a program, and returns whether it has succeeded.

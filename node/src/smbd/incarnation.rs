@@ -1,4 +1,4 @@
-//! One registered start of the SMB service: it answers the questions of its processes, and notices when one
+//! One registered start of the SMB service: it answers the requests of its processes, and notices when one
 //! of them has died.
 
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use frame::{Reply, TdbError};
 use samba::records::TconGlobal;
-use statedb::{Directory, Instance, Owner, ShareName};
+use statedb::{Directory, DurableFileId, Instance, Owner, ShareName};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -15,7 +15,7 @@ use tracing::{debug, error, info, warn};
 use super::CHECK_AGAIN_AFTER;
 use super::capture::Capture;
 use super::connection::{ConnectionError, Decision, Root, ShimRequest, SmbdConnection};
-use super::ctdb::open_lookup::OpenLookup;
+use super::ctdb::Ctdb;
 use super::local_opens::LocalOpens;
 use super::orphans::deletions::Deletions;
 use super::orphans::progress::Reconciled;
@@ -24,6 +24,7 @@ use super::refused::Refused;
 use super::tree_connects::TreeConnect;
 use super::tree_connects::gate::{Gate, GateDecision, HELD_MAX};
 use super::unconnected_processes::UnconnectedProcesses;
+use crate::history::History;
 use crate::history::opens::Found;
 
 /// How long the other processes may take to exit when the whole service is dying. They get their signals
@@ -34,9 +35,6 @@ const SERVICE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Incarnation {
     pub(super) instance: Instance,
-    pub(super) owner: Owner,
-    /// The process that accepts clients and forks a process for each.
-    pub(super) main_process: u32,
     pub(super) processes: Arc<Processes>,
     pub(super) unconnected: UnconnectedProcesses,
     pub(super) gate: Arc<Gate>,
@@ -44,24 +42,31 @@ pub(super) struct Incarnation {
     pub(super) capture: Capture,
     pub(super) deletions: Arc<Deletions>,
     pub(super) reconciled: Reconciled,
-    /// Only under CTDB.
-    pub(super) open_lookup: Option<Arc<OpenLookup>>,
+    pub(super) ctdb: Ctdb,
+    pub(super) history: Arc<History>,
     /// Whether the process of each open is known. After a restart of this sidecar it is read from the
     /// records.
     pub(super) is_known: watch::Sender<bool>,
-    /// Cancelled when the incarnation is over, for any reason.
-    pub(super) ended: CancellationToken,
 }
 
 impl Incarnation {
+    pub(super) fn owner(&self) -> Owner {
+        self.opens.proposer.owner()
+    }
+
+    /// Cancelled when the incarnation is over, for any reason.
+    pub(super) fn ended(&self) -> &CancellationToken {
+        self.opens.proposer.ended()
+    }
+
     /// Decides about a step for which a process asks permission.
     pub(super) async fn decide(
         &self,
-        question: ShimRequest,
+        request: ShimRequest,
         connection: &mut SmbdConnection,
     ) -> Result<Decision, ConnectionError> {
-        let consequence = question.consequence_if_unknown();
-        match self.reply_to(question, connection).await {
+        let consequence = request.consequence_if_unknown();
+        match self.reply_to(request, connection).await {
             Ok(reply) => Ok(Decision::Reply(reply)),
             Err(refused) => refused.into_decision(connection.pid(), consequence),
         }
@@ -69,14 +74,14 @@ impl Incarnation {
 
     async fn reply_to(
         &self,
-        question: ShimRequest,
+        request: ShimRequest,
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
         let (opens, process) = (&self.opens, connection.pid());
-        if question.may_end_open() && connection.is_scavenger() && opens.ends_open_too_early(&question)? {
+        if request.may_end_open() && connection.is_scavenger() && opens.ends_open_too_early(&request)? {
             return Ok(Reply::Skip);
         }
-        match question {
+        match request {
             ShimRequest::StoreOpen { value, new_open } => {
                 self.capture.open_stored(&value, new_open, connection).await?;
             }
@@ -85,7 +90,7 @@ impl Incarnation {
                 opens.shared_record_changed(record, value.as_deref(), connection).await?;
             }
             ShimRequest::ChangeLocks { file, released, taken } => {
-                opens.locks_changed(file, &released, &taken, connection.is_first_question()).await?;
+                opens.locks_changed(file, &released, &taken, connection.is_first_request()).await?;
             }
             ShimRequest::Break { receiver, message } => {
                 opens.before_break(receiver, &message, connection).await?;
@@ -114,45 +119,42 @@ impl Incarnation {
                 return self.tree_connect_stored(TreeConnect { process, tree_id }, &value).await;
             }
             ShimRequest::EnterShare { tree_id, root } => {
-                let connect = TreeConnect { process, tree_id };
-                let Some(share) = self.gate.share_of(&connect) else { return Ok(Reply::Skip) };
-                let reply = self.enter(connect, &share, &root).await?;
-                if reply == Reply::Proceed {
-                    self.deletions.finish_in(&share).await;
-                }
-                return Ok(reply);
+                return self.share_entered(TreeConnect { process, tree_id }, &root).await;
             }
             ShimRequest::DeleteTreeConnect(tree_id) => {
                 self.gate.leave(&TreeConnect { process, tree_id }).await?;
             }
             // The scavenger reads the record of an open before it deletes that.
             ShimRequest::BeforeOpenLookup(_) if connection.is_scavenger() => {}
-            // smbd looks for an open of another process when a client wants to reclaim it.
             ShimRequest::BeforeOpenLookup(open) => {
-                let reply = match &self.open_lookup {
-                    Some(open_lookup) => open_lookup.reply_when_settled(open).await,
-                    None => {
-                        self.capture.wait_for_previous_process(open, process, &self.reconciled).await;
-                        Reply::Proceed
-                    }
-                };
-                let found = opens.replica.read(|state| Found::from(state.open(open)));
-                opens.smbd.history.opens.asked(open, connection.client_address(), found);
-                return Ok(reply);
+                return Ok(self.before_open_lookup(open, connection).await);
             }
             ShimRequest::BeforeTreeConnect => {
-                if let Some(open_lookup) = &self.open_lookup {
-                    if self.gate.keeps_clients_out() {
-                        return Ok(reply_to(&GateDecision::Drained));
-                    }
-                    open_lookup.wait_for_deletions().await;
-                    // The share is not known yet, so this waits for all shares and ignores a timeout. The
-                    // tree connect waits again, and is refused if it must be.
-                    let _ = self.crashed_opens_ready(None, HELD_MAX).await;
-                }
+                // The share is not known yet, so this waits for all shares.
+                let placed = self.crashed_opens_ready(None, HELD_MAX);
+                return Ok(reply_to(&self.ctdb.before_tree_connect(&self.gate, placed).await));
             }
         }
         Ok(Reply::Proceed)
+    }
+
+    /// Holds a process that looks up an open of another process, because its client wants to reclaim it.
+    async fn before_open_lookup(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
+        let disconnected = self.capture.wait_for_previous_process(open, connection.pid(), &self.reconciled);
+        let reply = self.ctdb.before_open_lookup(open, disconnected).await;
+        let found = self.opens.replica.read(|state| Found::from(state.open(open)));
+        self.history.opens.asked(open, connection.client_address(), found);
+        reply
+    }
+
+    /// Handles a tree connect for which `smbd` has determined the directory of the share.
+    async fn share_entered(&self, connect: TreeConnect, root: &Root) -> Result<Reply, Refused> {
+        let Some(share) = self.gate.share_of(&connect) else { return Ok(Reply::Skip) };
+        let reply = self.enter(connect, &share, root).await?;
+        if reply == Reply::Proceed {
+            self.deletions.finish_in(&share).await;
+        }
+        Ok(reply)
     }
 
     /// Handles a tree connect for which `smbd` has not determined the directory of the share yet.
@@ -207,15 +209,15 @@ impl Incarnation {
 
     /// Disconnects the opens and tree connects of a process that has exited. May be called several times.
     pub(super) async fn process_has_ended(&self, pid: u32) {
-        if is_ending_or_killed(self.main_process) {
+        if is_ending_or_killed(self.processes.main_process) {
             // If the whole service is dying, all its opens become orphans and there is nothing to do here. If
             // only this process has died, the others are still alive after this time.
             tokio::select! {
                 () = tokio::time::sleep(SERVICE_EXIT_TIMEOUT) => {}
-                () = self.ended.cancelled() => {}
+                () = self.ended().cancelled() => {}
             }
         }
-        if self.ended.is_cancelled() || is_ending(self.main_process) {
+        if self.ended().is_cancelled() || is_ending(self.processes.main_process) {
             return;
         }
         let left = async {
@@ -257,7 +259,7 @@ impl Incarnation {
         self.processes.kill_all();
         if tokio::time::timeout(fenced_within, self.processes.all_ended()).await.is_err() {
             let stuck = self.processes.ids();
-            error!(incarnation = %self.owner.incarnation, ?stuck, "these processes of smbd were killed but are stuck in the kernel (state D in ps); other nodes take over their handles, and data that they were writing may still reach the disk");
+            error!(incarnation = %self.owner().incarnation, ?stuck, "these processes of smbd were killed but are stuck in the kernel (state D in ps); other nodes take over their handles, and data that they were writing may still reach the disk");
         }
     }
 }

@@ -10,9 +10,9 @@ use tracing::info;
 
 use super::admission::Refusal;
 use super::problems::Problems;
+use super::shares::Shares;
 use super::topology::Topology;
-use super::tree_connects::shares::Shares;
-use crate::history::History;
+
 use crate::smbd::config::SambaConfig;
 
 /// Why the sidecar cannot serve the `smbd` beside it.
@@ -59,8 +59,6 @@ pub struct SmbdSetup {
     pub libtdb: Tdb,
     /// Held while the databases are open: libtdb refuses to open one twice in a process.
     pub databases: Mutex<()>,
-    /// Gets the reclaim attempts at this node, and its steps in a failover.
-    pub history: Arc<History>,
 }
 
 impl SmbdSetup {
@@ -69,25 +67,13 @@ impl SmbdSetup {
     /// # Errors
     ///
     /// If this Samba cannot be served. The error says what to change.
-    pub fn read(
-        config: &SambaConfig,
-        problems: Arc<Problems>,
-        history: Arc<History>,
-    ) -> Result<Self, SmbServiceError> {
+    pub fn read(config: &SambaConfig, problems: Arc<Problems>) -> Result<Self, SmbServiceError> {
         let version = SambaVersion::of_smbd(&config.smbd)?;
         let layout = Layout::for_version(&version)?;
         let shares = Arc::new(Shares::read(config, problems)?);
         let topology = Topology::of(&shares.config());
-        info!(%version, ?layout, databases = ?topology.databases(), "this version of smbd is supported");
-        Ok(Self {
-            version,
-            layout,
-            topology,
-            shares,
-            libtdb: Tdb::load()?,
-            databases: Mutex::default(),
-            history,
-        })
+        info!(%version, ?layout, databases = ?topology.0, "this version of smbd is supported");
+        Ok(Self { version, layout, topology, shares, libtdb: Tdb::load()?, databases: Mutex::default() })
     }
 
     /// Checks that the records of an `smbd` have the layout that this sidecar uses. `running` is the version

@@ -12,8 +12,8 @@ use frame::{Database, RecordKey};
 use samba::records::{Holder, LockingRecord, OpenGlobal, ShareModes, SharedRecord, file_key};
 use samba::{ImageChange, ImageError, OpenImage};
 use statedb::{
-    Arbiter, DurableFileId, FileKey, ImageDigest, Open, OpenDescription, OpenState, Outcome, Rejection,
-    Request, State, Update,
+    ClusterVersion, DurableFileId, FileKey, ImageDigest, Open, OpenDescription, OpenState, Outcome,
+    Rejection, Request, State, Update,
 };
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -80,6 +80,12 @@ impl LocalOpens {
     /// may be delayed to share its commit. Requests that go to the proposer directly can overtake it then.
     pub(super) async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
         self.group_commit.run(async || self.proposer.propose(request).await).await
+    }
+
+    /// Whether the cluster records the states of files. It does not while a node has an older release.
+    #[must_use]
+    pub fn knows_file_states(&self) -> bool {
+        self.proposer.cluster_has(ClusterVersion::KNOWS_FILE_STATES)
     }
 
     /// The opens as they are now.
@@ -177,16 +183,11 @@ impl LocalOpens {
         }
     }
 
-    /// The opens that share a record and that this node does not have. If the nodes share the records, these
-    /// are the opens of all other nodes. Otherwise they are the orphans whose files this node serves. Only
+    /// The opens that share a record, that this node does not have, and that its stores can affect. Only
     /// those for which `is_meant` is true are copied.
     pub(super) fn others_sharing(&self, record: SharedRecord, is_meant: impl Fn(&Open) -> bool) -> Vec<Open> {
-        let (owner, is_common) = (self.proposer.owner(), self.smbd.topology.shares_records());
         let mut others: Vec<Open> = self.replica.read(|state| {
-            let concerns = |open: &&Open| match is_common {
-                true => open.arbiter == Arbiter::SmbCluster,
-                false => open.holder().is_none() && state.serves_files_of(owner, &open.description.share),
-            };
+            let concerns = |open: &&Open| self.smbd.topology.can_affect(state, open, self.proposer.owner());
             opens_sharing(state, record).filter(concerns).filter(|open| is_meant(open)).cloned().collect()
         });
         // A reclaimed orphan is an open of this node as soon as its claim is answered. On a follower the
@@ -231,8 +232,7 @@ impl LocalOpens {
             self.key_filter.track(description);
         }
         let (mut replaces, opens): (Vec<_>, Vec<_>) = changed.into_iter().unzip();
-        if !self.smbd.topology.shares_records() {
-            // No other node changes opens of this node.
+        if self.smbd.topology.is_only_writer() {
             replaces.clear();
         }
         self.propose_update(Update { opens, replaces, locks: Vec::new() }).await

@@ -4,5 +4,6 @@
 pub mod crashed_processes;
 pub(super) mod databases;
 pub mod deletions;
+mod plan;
 pub mod progress;
 pub mod reconciler;

@@ -20,13 +20,14 @@ use tokio::sync::watch;
 use tracing::debug;
 
 use super::admission::descends_from;
+use crate::support::os;
 use crate::support::tcp_table::{TcpTable, sockets_of};
 
 /// The living processes of one incarnation of the SMB service.
 #[derive(Debug)]
 pub struct Processes {
     /// The process that accepts clients. All others descend from it.
-    main_process: u32,
+    pub main_process: u32,
     living: Mutex<BTreeMap<u32, Arc<OwnedFd>>>,
     /// The number of living processes. Changes wake the waiting tasks.
     count: watch::Sender<usize>,
@@ -187,13 +188,13 @@ pub fn is_ending_or_killed(pid: u32) -> bool {
 /// cannot be determined, the answer is yes.
 pub async fn has_client(pid: u32) -> bool {
     // On a thread that may block, because a process can have thousands of open files.
-    let found = tokio::task::spawn_blocking(move || {
+    let found = os::run_blocking(move || {
         by_sockets(pid).or_else(|error| {
             debug!(pid, %error, "cannot copy the sockets of a process; reading the list of all connections");
             by_table(pid)
         })
     });
-    !matches!(found.await, Ok(Ok(false)))
+    !matches!(found.await, Ok(false))
 }
 
 /// Asks the sockets of the process. Some kernels forbid that (`kernel.yama.ptrace_scope = 3`).

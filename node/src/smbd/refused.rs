@@ -15,7 +15,7 @@ pub enum Refused {
     /// The cluster has not decided.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The process did not answer a question.
+    /// The process did not answer a request.
     #[error("cannot fetch records from the process")]
     Connection(#[from] ConnectionError),
     /// A record is invalid.

@@ -1,20 +1,43 @@
 //! How the `smbd`s of the nodes are related: separate, or one CTDB cluster.
 //!
-//! This is the only module that knows the difference. The others ask it what follows from the topology.
-//! What only a CTDB cluster needs is in [`super::ctdb`].
+//! Only this module and [`super::ctdb`] know the difference. The others ask for the rule that they need.
 
+use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use samba::databases::Location;
-use statedb::Arbiter;
+use statedb::{Arbiter, DurableFileId, NodeId, NodeState, Open, Owner, ShareName, State};
 
-/// How the `smbd` of this node is related to those of the other nodes.
+/// How the `smbd` of this node is related to those of the other nodes. Contains where its databases are.
 #[derive(Clone, Debug)]
-pub struct Topology(Location);
+pub struct Topology(pub Location);
+
+/// Which node places an orphan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placer {
+    /// This node, and no other.
+    OnlyThisNode,
+    /// This node. Others may place copies in their own databases.
+    ThisNode,
+    /// Another node.
+    OtherNode,
+}
+
+/// How a drain ends the processes of clients.
+#[derive(Clone, Copy, Debug)]
+pub struct DrainRules {
+    /// How many clients are disconnected at a time.
+    pub batch_max: usize,
+    /// How long a process may take to finish its requests and exit before it is killed.
+    pub exit_timeout: Duration,
+    /// Whether a process is killed earlier if it is still disconnecting its opens. It needs a few commits for
+    /// each open while its client waits. The sidecar disconnects the remaining opens concurrently.
+    pub kills_disconnecting: bool,
+}
 
 impl Topology {
     /// The topology that `smb.conf` describes.
-    #[must_use]
     pub fn of(config: &samba::config::SambaConfig) -> Self {
         Self(match &config.clustering {
             Some(clustering) => Location::Clustered { socket: clustering.ctdbd_socket.clone() },
@@ -22,14 +45,7 @@ impl Topology {
         })
     }
 
-    /// Where the databases of this `smbd` are.
-    #[must_use]
-    pub fn databases(&self) -> &Location {
-        &self.0
-    }
-
-    /// The socket of the ctdbd on this node. `None` without CTDB.
-    #[must_use]
+    /// The socket of the ctdbd on this node, for [`super::ctdb`]. `None` without CTDB.
     pub fn ctdbd_socket(&self) -> Option<&Path> {
         match &self.0 {
             Location::Clustered { socket } => Some(socket),
@@ -37,22 +53,123 @@ impl Topology {
         }
     }
 
-    /// Whether all nodes use the same records. Then other nodes change the records of this node's opens, and
-    /// the death of a node may remove records, or bring back older ones.
-    #[must_use]
-    pub fn shares_records(&self) -> bool {
+    fn is_ctdb(&self) -> bool {
         self.ctdbd_socket().is_some()
     }
 
-    /// Whether each share has one serving node, because the `smbd`s do not know of each other's opens.
-    #[must_use]
-    pub fn has_serving_nodes(&self) -> bool {
-        !self.shares_records()
+    /// What decides whether two opens exclude each other.
+    pub fn arbiter(&self) -> Arbiter {
+        if self.is_ctdb() { Arbiter::SmbCluster } else { Arbiter::SmbServer }
     }
 
-    /// What decides whether two opens exclude each other.
-    #[must_use]
-    pub fn arbiter(&self) -> Arbiter {
-        if self.shares_records() { Arbiter::SmbCluster } else { Arbiter::SmbServer }
+    /// Whether each share has one serving node, because the `smbd`s do not know of each other's opens.
+    pub fn has_serving_nodes(&self) -> bool {
+        !self.is_ctdb()
+    }
+
+    /// Whether each node needs its own range of persistent ids. Under CTDB, all search one database.
+    pub fn needs_id_ranges(&self) -> bool {
+        !self.is_ctdb()
+    }
+
+    /// Whether no other node changes the records of this node's opens.
+    pub fn is_only_writer(&self) -> bool {
+        !self.is_ctdb()
+    }
+
+    /// Whether the records of an orphan are this node's own copy, which no other node removes.
+    pub fn copies_orphans(&self) -> bool {
+        !self.is_ctdb()
+    }
+
+    /// Whether an entry or a lock counts as stale if its open is unknown. Then this node must have applied
+    /// all committed entries before it edits records.
+    pub fn drops_unknown_entries(&self) -> bool {
+        self.is_ctdb()
+    }
+
+    /// Whether a store of an open's record by `here` would overwrite the record of another holder.
+    pub fn overwrites_other_holder(&self, state: &State, id: DurableFileId, here: Owner) -> bool {
+        self.is_ctdb() && state.open(id).and_then(Open::holder).is_some_and(|holder| holder != here)
+    }
+
+    /// Whether a store by `here` can affect an open that it does not hold. Under CTDB it can affect the opens
+    /// of all nodes. Otherwise only the orphans whose files it serves.
+    pub fn can_affect(&self, state: &State, open: &Open, here: Owner) -> bool {
+        match self.is_ctdb() {
+            true => open.arbiter == Arbiter::SmbCluster,
+            false => open.holder().is_none() && state.serves_files_of(here, &open.description.share),
+        }
+    }
+
+    /// Which node places the orphans of a share, as `here` sees it.
+    pub fn placer(&self, state: &State, share: &ShareName, here: Owner) -> Placer {
+        if self.is_ctdb() {
+            let is_keeper = keeper_of_orphans(state) == Some(here.node);
+            return if is_keeper { Placer::OnlyThisNode } else { Placer::OtherNode };
+        }
+        match state.serving_node(share) {
+            Some(serving) if serving.owner != here => Placer::OtherNode,
+            _ => Placer::ThisNode,
+        }
+    }
+
+    /// The incarnations whose death can lose records of this node. CTDB loses the records that a dead node
+    /// used last, whichever node has their opens.
+    pub fn record_holders(&self, state: &State) -> BTreeSet<Owner> {
+        let up = state.nodes().filter(|(_, node)| self.is_ctdb() && node.state == NodeState::Up);
+        up.map(|(node, known)| Owner { node, incarnation: known.incarnation }).collect()
+    }
+
+    /// How a drain ends the processes of clients.
+    pub fn drain_rules(&self) -> DrainRules {
+        if self.is_ctdb() {
+            // In batches, because the other nodes serve clients of their own. Only a process that hangs is
+            // killed: the client's new `smbd` waits for the end of the old session, and is not notified of a
+            // kill. The client would wait until it gives up.
+            DrainRules { batch_max: 50, exit_timeout: Duration::from_secs(20), kills_disconnecting: false }
+        } else {
+            DrainRules {
+                batch_max: usize::MAX,
+                exit_timeout: Duration::from_secs(1),
+                kills_disconnecting: true,
+            }
+        }
+    }
+}
+
+/// The node that places the orphans of a CTDB cluster and removes them when they expire. It is the node that
+/// has been up for longest, so a node that joins does not interrupt it. If it dies, the next one takes over.
+pub fn keeper_of_orphans(state: &State) -> Option<NodeId> {
+    let up =
+        state.nodes().filter(|(_, node)| node.arbiter == Arbiter::SmbCluster && node.state == NodeState::Up);
+    up.min_by_key(|(_, node)| node.registered_at).map(|(id, _)| id)
+}
+
+#[cfg(test)]
+mod tests {
+    use statedb::{Command, Instance, Limits, LogId, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn a_node_that_joins_does_not_become_the_keeper_of_orphans() {
+        let mut state = State::new(Limits::DEFAULT);
+        let mut index = 0..;
+        let mut start = |state: &mut State, node: u64, instance: u8| {
+            let (node, instance) = (NodeId(node), Instance([instance; 16]));
+            let start = Command::RegisterNode { node, instance, arbiter: Arbiter::SmbCluster };
+            let index = index.next().expect("there is no end");
+            state.apply(LogId { term: 1, index }, Timestamp(0), &start);
+        };
+        assert_eq!(keeper_of_orphans(&state), None);
+        start(&mut state, 2, 1);
+        start(&mut state, 1, 2);
+        start(&mut state, 3, 3);
+        assert_eq!(keeper_of_orphans(&state), Some(NodeId(2)));
+        start(&mut state, 2, 4);
+        assert_eq!(keeper_of_orphans(&state), Some(NodeId(1)));
+        start(&mut state, 3, 5);
+        assert_eq!(keeper_of_orphans(&state), Some(NodeId(1)));
     }
 }

@@ -9,7 +9,6 @@
 
 pub mod gate;
 mod mounts;
-pub mod shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -10,6 +10,7 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -113,7 +114,7 @@ impl<F: Fn(u32) -> bool> Watch<F> {
     pub(super) async fn run(
         self,
         was_protected: impl Fn() -> bool,
-        problems: &Problems,
+        problems: Arc<Problems>,
         stop: CancellationToken,
     ) {
         let mut before: Option<RunningSmbd> = None;

@@ -14,11 +14,12 @@ use statedb::{AccessMask, CloseReason, DurableFileId, Millis, Outcome, Reclaim, 
 use tracing::{info, warn};
 
 use super::super::connection::SmbdConnection;
+use super::super::file_state;
 use super::super::local_opens::LocalOpen;
 use super::super::orphans::databases::with_databases;
 use super::super::refused::Refused;
 use super::super::tree_connects::TreeConnect;
-use super::{Capture, file_state};
+use super::Capture;
 use crate::support::error_chain::chain;
 
 /// A claim that Samba has not decided yet.

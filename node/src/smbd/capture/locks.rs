@@ -11,15 +11,15 @@ use super::super::local_opens::LocalOpens;
 use super::super::refused::Refused;
 
 impl LocalOpens {
-    /// Reports the locks of a file that smbd is about to release and to take. With `is_first_question`, the
-    /// process may be repeating a question that an earlier run of this sidecar has decided. Then locks that
+    /// Reports the locks of a file that smbd is about to release and to take. With `is_first_request`, the
+    /// process may be repeating a request that an earlier run of this sidecar has decided. Then locks that
     /// the cluster already knows are left out.
     pub async fn locks_changed(
         &self,
         file: FileKey,
         released: &[u8],
         taken: &[u8],
-        is_first_question: bool,
+        is_first_request: bool,
     ) -> Result<(), Refused> {
         let decode = |locks| BrlockEntry::decode_all(self.smbd.layout, locks);
         let (released, taken) = (decode(released)?, decode(taken)?);
@@ -29,7 +29,7 @@ impl LocalOpens {
         for open in opens {
             let [released, taken] = [&released, &taken].map(|locks| BrlockEntry::ranges_of(open, locks));
             let mut change = LocksChange::between(open, released, taken);
-            if is_first_question && let Some(local) = self.index().get(open) {
+            if is_first_request && let Some(local) = self.index().get(open) {
                 change = change.without_known(&local.description.byte_range_locks);
             }
             self.report_locks(change).await?;

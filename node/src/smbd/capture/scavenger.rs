@@ -15,9 +15,9 @@ use super::super::refused::Refused;
 
 impl LocalOpens {
     /// Whether this step of the scavenger would end an open whose client has it, or may still reclaim it.
-    pub fn ends_open_too_early(&self, question: &ShimRequest) -> Result<bool, Refused> {
+    pub fn ends_open_too_early(&self, request: &ShimRequest) -> Result<bool, Refused> {
         let has_time_left = |state: &State, open: &Open| open.deadline().is_none_or(|end| end > state.now());
-        let record = match question {
+        let record = match request {
             ShimRequest::DeleteOpen(id) => {
                 let is_early = |state: &State| state.open(*id).is_some_and(|open| has_time_left(state, open));
                 return Ok(self.replica.read(is_early));
@@ -32,7 +32,7 @@ impl LocalOpens {
         for Open { description, .. } in kept {
             // The cluster's description of an open of this node may be older than the last reclaim.
             let newest = self.index().get(description.durable_file_id).map(|local| local.description.clone());
-            if self.is_ended_by(question, &newest.unwrap_or(description))? {
+            if self.is_ended_by(request, &newest.unwrap_or(description))? {
                 return Ok(true);
             }
         }
@@ -40,13 +40,13 @@ impl LocalOpens {
     }
 
     /// Whether a change of a record takes an open, its lease or its locks out of it.
-    fn is_ended_by(&self, question: &ShimRequest, description: &OpenDescription) -> Result<bool, Refused> {
+    fn is_ended_by(&self, request: &ShimRequest, description: &OpenDescription) -> Result<bool, Refused> {
         let layout = self.smbd.layout;
         let has_locks = |locks: &[u8]| {
             let locks = BrlockEntry::decode_all(layout, locks)?;
             Ok::<_, Refused>(!BrlockEntry::ranges_of(description.durable_file_id, &locks).is_empty())
         };
-        match question {
+        match request {
             ShimRequest::ChangeLocks { released, .. } => has_locks(released),
             ShimRequest::ChangeShared { record: SharedRecord::ShareModes(_), value } => {
                 let mut image = OpenImage::of(description, layout)?;

@@ -8,7 +8,7 @@ use statedb::{DurableFileId, FileKey, ImageDigest, LeaseId, Open, OpenDescriptio
 use tracing::{debug, info};
 
 use super::super::connection::SmbdConnection;
-use super::super::ctdb::remote_opens;
+use super::super::ctdb;
 use super::super::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
 use super::super::processes::is_ending_or_killed;
 use super::super::refused::Refused;
@@ -49,10 +49,7 @@ impl LocalOpens {
             }
             SharedRecord::Locks(file) => self.locks_stored(file, value).await?,
         }
-        if self.smbd.topology.shares_records() {
-            remote_opens::record_changed(self, record, value, connection).await?;
-        }
-        Ok(())
+        ctdb::record_changed(self, record, value, connection).await
     }
 
     async fn report_effects(
@@ -109,7 +106,7 @@ impl LocalOpens {
     ) -> Result<Effects, Refused> {
         let record = SharedRecord::ShareModes(file);
         // If the nodes share the record, any of them may have removed an entry: see `remote_opens`.
-        let is_only_ours = !self.smbd.topology.shares_records();
+        let is_only_ours = self.smbd.topology.is_only_writer();
         let mut effects = Effects::default();
         // The record may be anything if it concerns no protected open.
         let locking = LazyCell::new(|| LockingRecord::decode(self.smbd.layout, value.unwrap_or_default()));

@@ -27,12 +27,13 @@ use super::POLL_INTERVAL;
 use crate::cluster::raft::StateChange;
 use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
+use crate::support::{os, tasks};
 
 /// How long another node's ctdbd may take to answer through the ctdbd of this node. It takes milliseconds. A
 /// mistake costs a recovery, but affects no client: no `smbd` serves there.
 const PEER_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How many questions it must leave unanswered to count as dead.
+/// How many requests it must leave unanswered to count as dead.
 const ASKED_TIMES: usize = 2;
 
 /// When to give up. By then CTDB has noticed the death itself.
@@ -72,10 +73,9 @@ pub(super) async fn watch(replica: Replica, socket: PathBuf, stop: CancellationT
                 });
                 if !images.is_empty() {
                     let socket = socket.clone();
-                    // Not waited for: another node may die meanwhile.
-                    drop(tokio::task::spawn_blocking(move || {
-                        disconnect_unresponsive(&socket, nodes_of(&images))
-                    }));
+                    let disconnect = move || disconnect_unresponsive(&socket, nodes_of(&images));
+                    // Not awaited: another node may die meanwhile.
+                    tasks::spawn("ctdb-disconnect", os::run_blocking(disconnect));
                 }
             }
             // Without this module CTDB notices the death later.

@@ -13,7 +13,7 @@
 //!
 //! # What must stay true
 //!
-//! - An answer is valid from the moment of the question. If the node dies afterwards while it has the record,
+//! - An answer is valid from the moment of the request. If the node dies afterwards while it has the record,
 //!   CTDB makes `smbd` wait until it has recovered, and the shim asks again.
 //! - Every wait ends. If there is no reliable answer in time, the client is disconnected and connects again.
 
@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use frame::Reply;
-use statedb::{Arbiter, DeleteState, DurableFileId, FileKey, NodeId, Open, Owner, State};
+use statedb::{Arbiter, DeleteState, DurableFileId, FileKey, Open, Owner, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -33,8 +33,8 @@ use super::super::key_filter::KeyFilter;
 use super::super::local_opens::LocalOpens;
 use super::super::orphans::progress::Reconciled;
 use super::super::processes::is_ending_or_killed;
+use super::super::topology::keeper_of_orphans;
 use super::super::tree_connects::gate::HELD_MAX;
-use super::keeper::keeper_of_orphans;
 use crate::cluster::raft::StateChange;
 use crate::cluster::replica::Replica;
 
@@ -46,11 +46,10 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 /// opens.
 const HEARTBEATS_MISSED_MAX: u32 = 2;
 
-/// Answers questions about the records of opens, from this node's `smbd` and from other nodes.
+/// Answers requests about the records of opens, from this node's `smbd` and from other nodes.
 #[derive(Debug)]
 pub struct OpenLookup {
-    pub(super) replica: Replica,
-    node: NodeId,
+    replica: Replica,
     key_filter: Arc<KeyFilter>,
     reconciled: Reconciled,
     smbd: Mutex<Option<Smbd>>,
@@ -70,9 +69,9 @@ struct Smbd {
 impl OpenLookup {
     /// Starts without an `smbd`.
     #[must_use]
-    pub fn new(replica: Replica, node: NodeId, key_filter: Arc<KeyFilter>, reconciled: Reconciled) -> Self {
+    pub fn new(replica: Replica, key_filter: Arc<KeyFilter>, reconciled: Reconciled) -> Self {
         let (smbd, in_use) = (Mutex::default(), Mutex::default());
-        Self { replica, node, key_filter, reconciled, smbd, in_use }
+        Self { replica, key_filter, reconciled, smbd, in_use }
     }
 
     /// Sets the opens of a new incarnation of the SMB service, and its main process.
@@ -158,7 +157,9 @@ impl OpenLookup {
                 let mut asked = BTreeMap::new();
                 for open in state.deleting_opens() {
                     let through = open.connected_through().map(|owner| owner.node);
-                    if let Some(node) = through.filter(|node| *node != self.node && !living.contains(node)) {
+                    if let Some(node) =
+                        through.filter(|node| *node != self.replica.id() && !living.contains(node))
+                    {
                         asked.insert(node, open.description.durable_file_id);
                     }
                 }
@@ -207,10 +208,10 @@ impl OpenLookup {
                 Some(Some(owner)) if self.running() == Some(owner) => return,
                 Some(owner) => {
                     // This node is up, so there is always a keeper.
-                    let node = owner.map(|owner| owner.node).or(keeper).unwrap_or(self.node);
+                    let node = owner.map(|owner| owner.node).or(keeper).unwrap_or(self.replica.id());
                     // A living node answers within a heartbeat interval, unless it must wait itself.
                     let timeout = self.replica.timeouts().now().heartbeat_interval();
-                    let is_settled = if node == self.node {
+                    let is_settled = if node == self.replica.id() {
                         self.is_settled(open, applied).await
                     } else {
                         self.replica.peers().is_settled_at(node, open, applied, timeout).await
@@ -240,7 +241,7 @@ impl OpenLookup {
                 Some((Some(owner), is_kept)) => {
                     (owner == smbd.opens.proposer.owner() && smbd.has(open), is_kept)
                 }
-                Some((None, _)) => (keeper == Some(self.node), true),
+                Some((None, _)) => (keeper == Some(self.replica.id()), true),
             };
             // A client that has moved to the other node would be refused there: its old process still has the
             // open. The other node asks again.

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::super::orphans::crashed_processes::CrashedProcesses;
-use super::{POLL_INTERVAL, RESPONSE_TIMEOUT, ask};
+use super::{POLL_INTERVAL, RESPONSE_TIMEOUT, call};
 use crate::support::error_chain::chain;
 
 /// The other nodes recover without a hanging ctdbd after some time. Its `smbd`s are ended after this fraction
@@ -34,11 +34,26 @@ const TIMEOUT_DIVISOR: u32 = 2;
 
 /// Why the databases of this node do not count any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in super::super) enum Loss {
+pub(super) enum Loss {
     /// ctdbd has hung for so long that the other nodes may soon recover without it.
     Hang,
     /// ctdbd is stopped or banned.
     Inactive,
+}
+
+impl Loss {
+    pub(super) fn cause_and_remedy(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Hang => (
+                "ctdbd hangs, and the other nodes will recover without it",
+                "stop ctdbd, then start it and smbd again",
+            ),
+            Self::Inactive => (
+                "ctdbd is stopped or banned",
+                "smbd works again after `ctdb continue`, or when the ban is over",
+            ),
+        }
+    }
 }
 
 /// Calls [`CrashedProcesses::report_stale_locks`] after each recovery, and `on_loss` once each time that the
@@ -92,7 +107,7 @@ struct Silence {
 }
 
 impl Silence {
-    /// Adds a question that got no answer for `waited`. Returns whether the silence has just become too long.
+    /// Adds a request that got no answer for `waited`. Returns whether the silence has just become too long.
     fn is_too_long_after(&mut self, waited: Duration) -> bool {
         // A longer wait means that this sidecar was stopped, which says nothing about ctdbd.
         self.lasts += waited.min(RESPONSE_TIMEOUT) + POLL_INTERVAL;
@@ -119,7 +134,7 @@ async fn look(socket: &Path) -> Result<Ctdbd, CtdbError> {
         let is_active = recovery.is_some();
         Ok(Ctdbd { is_active, recovery: recovery.filter(|_| !is_under_way), keepalive_timeout })
     };
-    ask(socket, RESPONSE_TIMEOUT, look).await
+    call(socket, RESPONSE_TIMEOUT, look).await
 }
 
 #[cfg(test)]

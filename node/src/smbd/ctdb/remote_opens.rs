@@ -36,7 +36,7 @@ use tracing::{debug, info, warn};
 use super::super::connection::SmbdConnection;
 use super::super::local_opens::{LocalOpens, described, opens_sharing};
 use super::super::refused::Refused;
-use super::ask;
+use super::call;
 use crate::support::error_chain::chain;
 
 /// How long ctdbd may take to say whether a process lives, while `smbd` waits in a store. It asks at most one
@@ -52,12 +52,15 @@ struct Effects {
 
 /// Reports the effects of a changed record on opens that the process does not serve itself. Opens of other
 /// processes of this node count only if their entries are missing.
-pub(in super::super) async fn record_changed(
+pub async fn record_changed(
     local: &LocalOpens,
     record: SharedRecord,
     value: Option<&[u8]>,
     connection: &mut SmbdConnection,
 ) -> Result<(), Refused> {
+    if local.smbd.topology.ctdbd_socket().is_none() {
+        return Ok(());
+    }
     let mut has_caught_up = false;
     loop {
         let Effects { changed, missing } = effects(local, record, value, connection.pid())?;
@@ -207,7 +210,7 @@ async fn ended(local: &LocalOpens, processes: impl Iterator<Item = ServerId>) ->
         }
         Ok(ended)
     };
-    ask(socket, CTDBD_TIMEOUT, find_ended).await.unwrap_or_else(|error| {
+    call(socket, CTDBD_TIMEOUT, find_ended).await.unwrap_or_else(|error| {
         warn!(error = %chain(&error), "ctdbd does not say which processes live; assuming that all do");
         HashSet::new()
     })

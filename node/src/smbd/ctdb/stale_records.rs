@@ -21,14 +21,14 @@ use samba::ctdb::{Connection, Membership};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
-use super::{RESPONSE_TIMEOUT, ask};
+use super::{RESPONSE_TIMEOUT, call};
 use crate::cluster::service_lease::ServiceLease;
 
-/// Pause between two questions while the records may be old. After the ctdbds see each other again, it takes
+/// Pause between two requests while the records may be old. After the ctdbds see each other again, it takes
 /// about a second until a recovery reads all records.
 const DOUBTFUL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Pause between two questions while there is no lease but the records are known to be current.
+/// Pause between two requests while there is no lease but the records are known to be current.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the ban lasts. If a ctdbd has not frozen its databases by the end of the ban, it bans itself for
@@ -79,5 +79,5 @@ async fn ban_if_stale(socket: &Path) -> Result<Membership, CtdbError> {
         }
         Ok(membership)
     };
-    ask(socket, RESPONSE_TIMEOUT, ban_if_stale).await
+    call(socket, RESPONSE_TIMEOUT, ban_if_stale).await
 }

@@ -6,22 +6,23 @@ use std::time::{Duration, SystemTime};
 use samba::OpenImage;
 use samba::databases::{LocalDatabases, Orphan, PlaceError, StoreError};
 use statedb::{DurableFileId, FileKey, OpenDescription};
-use tracing::{debug, error};
+use tracing::debug;
 
 use super::super::installation::SmbdSetup;
 use super::super::key_filter::KeyFilter;
 use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
+use crate::support::os;
 
 /// An orphan that cannot be placed for this long is closed before a client may enter its share here.
 /// Temporary causes end earlier: a record that `smbd` has locked, or a database that it is creating. A client
 /// waits longer than this (`HELD_MAX` of the gate).
-pub(super) const CLOSED_AFTER: Duration = Duration::from_secs(5);
+pub(super) const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for a record that `smbd` has locked. `smbd` holds such a lock while it waits for the
 /// cluster, so this is longer than an election. The wait is on a separate thread, and the work is tried
 /// again.
-pub(super) const RECORD_LOCKED_AT_MOST: Duration = Duration::from_secs(2);
+pub(super) const RECORD_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Does `work` on the databases, on a thread that may block. `None` if they cannot be opened yet.
 pub(in crate::smbd) async fn with_databases<R: Send + 'static>(
@@ -33,10 +34,10 @@ pub(in crate::smbd) async fn with_databases<R: Send + 'static>(
     let (smbd, replica, key_filter) = (Arc::clone(smbd), replica.clone(), Arc::clone(key_filter));
     let work = move || {
         let _one_at_a_time = smbd.databases.lock().unwrap_or_else(PoisonError::into_inner);
-        let (location, layout) = (smbd.topology.databases(), smbd.layout);
+        let (location, layout) = (&smbd.topology.0, smbd.layout);
         // Closed after each use: as long as one is open, a new smbd cannot clear the databases of its
         // predecessor.
-        let databases = LocalDatabases::open(&smbd.libtdb, location, layout, RECORD_LOCKED_AT_MOST)?;
+        let databases = LocalDatabases::open(&smbd.libtdb, location, layout, RECORD_LOCK_TIMEOUT)?;
         let is_known = move |id| replica.read(|state| state.open(id).is_some());
         let shares = Arc::clone(&smbd.shares);
         // The key_filter knows an open from before it is granted, and the state of a follower only after
@@ -45,17 +46,8 @@ pub(in crate::smbd) async fn with_databases<R: Send + 'static>(
         let mut databases = databases.with_known_opens(is_known, may_exist);
         Ok::<_, StoreError>(work(&mut databases))
     };
-    match tokio::task::spawn_blocking(work).await {
-        Ok(Ok(result)) => Some(result),
-        Ok(Err(error)) => {
-            debug!(error = %chain(&error), "cannot open the databases of smbd yet");
-            None
-        }
-        Err(error) => {
-            error!(%error, "a task that changes the databases of smbd has failed");
-            None
-        }
-    }
+    let result = os::run_blocking(work).await;
+    result.inspect_err(|error| debug!(error = %chain(error), "cannot open the databases of smbd yet")).ok()
 }
 
 /// What became of an orphan.
@@ -104,7 +96,7 @@ pub(super) fn place_all(
                     PlaceError::Contradicted { .. } | PlaceError::NotPreserved { .. } => Duration::ZERO,
                     // Until CTDB has recovered, no client can open any file.
                     PlaceError::Store(StoreError::Ctdb(_)) => Duration::MAX,
-                    _ => CLOSED_AFTER,
+                    _ => PLACE_TIMEOUT,
                 },
             },
         };

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
 use super::super::CHECK_AGAIN_AFTER;
-use super::super::capture::file_state;
+use super::super::file_state;
 use super::super::local_opens::LocalOpens;
 use super::super::processes::is_ending_or_killed;
 use super::databases::with_databases;

@@ -18,17 +18,18 @@
 //! they differ.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex as SyncMutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::join_all;
-use statedb::{Directory, Outcome, Owner, Rejection, Request, ShareName, State};
-use tokio::sync::Mutex;
+use statedb::{Directory, NodeId, Outcome, Owner, Rejection, Request, ShareName, State};
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
 use super::super::connection::Root;
+use super::super::context::Context;
 use super::super::installation::SmbdSetup;
 use super::super::local_opens::LocalOpens;
 use super::super::orphans::progress::Reconciled;
@@ -36,6 +37,7 @@ use super::mounts::Mounts;
 use super::{TreeConnect, TreeConnects};
 use crate::cluster::proposer::{Proposer, RequestError};
 use crate::cluster::replica::Replica;
+use crate::history::History;
 use crate::smbd::hooks::{HookEvent, Hooks};
 use crate::support::os;
 
@@ -86,13 +88,14 @@ pub struct Gate {
     reconciled: Reconciled,
     smbd: Arc<SmbdSetup>,
     hooks: Arc<Hooks>,
+    history: Arc<History>,
     tree_connects: SyncMutex<TreeConnects>,
     share_gates: SyncMutex<BTreeMap<ShareName, Arc<Mutex<ShareGate>>>>,
     /// The newest drain in which this node has begun to disconnect its clients: its
     /// [`drained_at`](statedb::Node::drained_at). 0 if there is none.
     empties_for: AtomicU64,
     /// Whether clients have left shares that were not released, because this node was drained.
-    has_left_shares: AtomicBool,
+    has_left_shares: watch::Sender<bool>,
 }
 
 /// The state of one share. Locked while the share is requested or released, which exclude each other.
@@ -138,22 +141,23 @@ impl Gate {
     pub fn new(
         opens: Arc<LocalOpens>,
         reconciled: Reconciled,
-        hooks: Arc<Hooks>,
+        context: &Context,
         tree_connects: TreeConnects,
     ) -> Self {
         // An SMB service that starts on a drained node gets no clients at all. If only the sidecar was
         // restarted, its clients go on working until the hooks for the drain have run.
-        let drain = opens.replica.read(|state| drain_of(state, opens.proposer.owner()));
+        let drain = opens.replica.read(|state| drain_of(state, opens.replica.id()));
         let emptied = drain.filter(|_| tree_connects.processes().is_empty());
         Self {
             empties_for: AtomicU64::new(emptied.unwrap_or_default()),
-            has_left_shares: AtomicBool::new(drain.is_some()),
+            has_left_shares: watch::Sender::new(drain.is_some()),
             replica: opens.replica.clone(),
             proposer: Arc::clone(&opens.proposer),
             reconciled,
             smbd: Arc::clone(&opens.smbd),
             opens,
-            hooks,
+            hooks: Arc::clone(&context.hooks),
+            history: Arc::clone(&context.history),
             tree_connects: SyncMutex::new(tree_connects),
             share_gates: SyncMutex::default(),
         }
@@ -162,7 +166,7 @@ impl Gate {
     /// Whether an operator has drained this node.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        self.replica.read(|state| drain_of(state, self.proposer.owner()).is_some())
+        self.replica.read(|state| drain_of(state, self.replica.id()).is_some())
     }
 
     /// Lets no more clients in as long as this drain lasts.
@@ -174,7 +178,7 @@ impl Gate {
     /// the drain have run: no other node could serve them before.
     #[must_use]
     pub fn keeps_clients_out(&self) -> bool {
-        let drain = self.replica.read(|state| drain_of(state, self.proposer.owner()));
+        let drain = self.replica.read(|state| drain_of(state, self.replica.id()));
         drain == Some(self.empties_for.load(Ordering::Relaxed))
     }
 
@@ -489,7 +493,7 @@ impl Gate {
         }
         match tree_connects.insert(connect, share, unserved_at) {
             Ok(()) => {
-                self.smbd.history.failovers.admitted();
+                self.history.failovers.admitted();
                 GateDecision::Enter
             }
             Err(error) => {
@@ -504,7 +508,7 @@ impl Gate {
     pub async fn leave(&self, connect: &TreeConnect) -> Result<(), RequestError> {
         let left = self.tree_connects().remove(connect);
         if self.is_drained() {
-            self.has_left_shares.store(true, Ordering::Relaxed);
+            self.has_left_shares.send_replace(true);
             return Ok(());
         }
         self.release(left.into_iter().collect()).await
@@ -514,7 +518,7 @@ impl Gate {
     pub async fn leave_all(&self, process: u32) -> Result<(), RequestError> {
         let left = self.tree_connects().remove_all(process);
         if self.is_drained() {
-            self.has_left_shares.store(true, Ordering::Relaxed);
+            self.has_left_shares.send_replace(true);
             return Ok(());
         }
         self.release(left).await
@@ -533,7 +537,13 @@ impl Gate {
 
     /// Releases what clients have left while this node was drained. To be called after that.
     pub async fn release_left(&self) -> Result<(), RequestError> {
-        if self.has_left_shares.swap(false, Ordering::Relaxed) { self.release_unused().await } else { Ok(()) }
+        if self.has_left_shares.send_replace(false) { self.release_unused().await } else { Ok(()) }
+    }
+
+    /// Resolves when [`Self::release_left`] has something to release.
+    pub async fn until_shares_left(&self) {
+        // The sender lives in `self`, so the wait cannot fail.
+        let _ = self.has_left_shares.subscribe().wait_for(|has_left| *has_left).await;
     }
 
     /// The share of a tree connect; `None` if the share is not protected.
@@ -597,7 +607,7 @@ impl Gate {
     }
 }
 
-/// The drain of the node with this SMB service: its [`drained_at`](statedb::Node::drained_at).
-fn drain_of(state: &State, owner: Owner) -> Option<u64> {
-    state.node(owner.node).and_then(|node| node.drained_at)
+/// The current drain of a node: its [`drained_at`](statedb::Node::drained_at).
+pub fn drain_of(state: &State, node: NodeId) -> Option<u64> {
+    state.node(node).and_then(|node| node.drained_at)
 }

@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::super::problems::Problems;
+use super::problems::Problems;
 use crate::support::error_chain::chain;
-use crate::support::tasks;
+use crate::support::{os, tasks};
 
 /// The options of a share may be this old when a client enters it. If they are older, `testparm` runs first,
 /// which takes about 30 ms.
@@ -187,15 +187,14 @@ impl Shares {
             return;
         }
         let (testparm, smb_conf) = (self.testparm.clone(), self.smb_conf.clone());
-        let read = tokio::task::spawn_blocking(move || SambaConfig::read(&testparm, &smb_conf)).await;
+        let read = os::run_blocking(move || SambaConfig::read(&testparm, &smb_conf)).await;
         let mut known = self.known();
         known.read_at = Instant::now();
         match read {
-            Ok(Ok(config)) => known.config = Arc::new(config),
-            Ok(Err(error)) => {
+            Ok(config) => known.config = Arc::new(config),
+            Err(error) => {
                 warn!(error = %chain(&error), "cannot read the share options of smb.conf; using the previous ones");
             }
-            Err(error) => warn!(%error, "the task that runs testparm has failed"),
         }
         self.report(&known);
     }

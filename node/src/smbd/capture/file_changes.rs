@@ -1,0 +1,36 @@
+//! Changes of files, which `smbd` announces and reports ([`statedb::FileState`]). The sidecar passes them on,
+//! and never looks at a file itself.
+
+use statedb::{FileChanging, FileSynced, Outcome, Request};
+
+use super::super::local_opens::LocalOpens;
+use super::super::refused::Refused;
+
+impl LocalOpens {
+    /// Reports changes that a process is about to make. False if the cluster cannot record them: the process
+    /// then syncs them before it acknowledges them.
+    pub async fn file_changing(&self, report: FileChanging) -> Result<bool, Refused> {
+        if !self.knows_file_states() {
+            return Ok(false);
+        }
+        // The shared page may be wrong about a file.
+        if !self.key_filter.has_file(report.file) {
+            return Ok(true);
+        }
+        let (is_dirty, request) = (report.is_dirty, Request::FileChanging(report));
+        let (_, outcome) = match is_dirty {
+            // A power cut of all nodes takes the changes. It must not take this entry, too.
+            true => self.proposer.propose_synced(request).await?,
+            false => self.proposer.propose(request).await?,
+        };
+        Ok(outcome == Outcome::Updated)
+    }
+
+    /// Reports that the changes of a process are on stable storage.
+    pub async fn file_synced(&self, report: FileSynced) -> Result<(), Refused> {
+        if self.knows_file_states() {
+            self.proposer.propose(Request::FileSynced(report)).await?;
+        }
+        Ok(())
+    }
+}

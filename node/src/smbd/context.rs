@@ -1,0 +1,43 @@
+//! What the SMB service gets from the rest of the sidecar.
+
+use std::sync::Arc;
+
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+
+use super::hooks::Hooks;
+use super::problems::Problems;
+use crate::cluster::replica::Replica;
+use crate::cluster::service_lease::ServiceLease;
+use crate::history::History;
+use crate::support::metrics::gauge;
+
+/// The other parts of the sidecar. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Context {
+    /// The replicated state.
+    pub replica: Replica,
+    /// How long `smbd` may serve.
+    pub lease: Arc<ServiceLease>,
+    /// Gets the reclaim attempts at this node, and its steps in a failover.
+    pub history: Arc<History>,
+    /// The programs of the administrator.
+    pub hooks: Arc<Hooks>,
+    /// Gets what keeps `smbd` unprotected.
+    pub problems: Arc<Problems>,
+    /// Gets how long each request of `smbd` waits, in seconds.
+    pub waits: Histogram,
+    /// The position of this node among the ids of the cluster, which chooses its range of persistent ids.
+    pub slot: u8,
+}
+
+impl Context {
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        let help = "0 if an smbd runs on this node that Holdfast does not protect";
+        registry.register("smbd_protected", help, gauge(!self.problems.are_of_smbd()));
+        let help = "Shares in use on this node that are not protected because of their options in smb.conf";
+        registry.register("unprotected_shares", help, gauge(self.problems.unprotected_shares()));
+        let help = "How long smbd waits for a response of this sidecar. Tree connects and reclaims may be held for seconds";
+        registry.register("smbd_wait_seconds", help, self.waits.clone());
+    }
+}

@@ -1,0 +1,435 @@
+//! The incarnations of this node's SMB service: registered, reattached, fenced, declared down.
+//!
+//! One start of `smbd` is an *instance*, which names itself. When the cluster registers it, it becomes an
+//! *incarnation*. An incarnation ends in one of two ways. Its last process has exited, and this sidecar
+//! commits `NodeDown` within milliseconds. Or the cluster has declared it down, and this sidecar ends its
+//! processes.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex as SyncMutex};
+use std::time::Duration;
+
+use statedb::{Instance, NodeState, Owner};
+use tokio::sync::{Mutex, watch};
+use tracing::{debug, error, info, warn};
+
+use super::admission::{self, Refusal};
+use super::capture::Capture;
+use super::connection::Hello;
+use super::context::Context;
+use super::ctdb::Ctdb;
+use super::incarnation::Incarnation;
+use super::installation::SmbdSetup;
+use super::key_filter::KeyFilter;
+use super::local_opens::LocalOpens;
+use super::orphans::crashed_processes::CrashedProcesses;
+use super::orphans::deletions::Deletions;
+use super::orphans::progress::Reconciled;
+use super::orphans::reconciler::{FoundOpens, Reconciler};
+use super::processes::{Processes, is_ending};
+use super::tree_connects::TreeConnects;
+use super::tree_connects::gate::Gate;
+use super::unconnected_processes::UnconnectedProcesses;
+use crate::cluster::proposer::Proposer;
+use crate::cluster::registration::Registered;
+use crate::support::{os, tasks};
+
+/// How many ended instances are remembered. A process that outlives its instance must not register it again.
+/// Each entry takes a restart of `smbd`.
+const ENDED_INSTANCES_MAX: usize = 1024;
+
+/// After the main process has exited, its children exit one after the other and close the files of their
+/// clients. If none exits for this long, the remaining ones hang and are killed. This is short because no
+/// client is served until then, neither here nor by another node.
+const NEXT_CHILD_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long the processes of a running service may take to connect after a restart of this sidecar. They try
+/// it several times a second, each time they read the shared page.
+const REREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The directory, inside the private directory, that records the tree connects of each process.
+const TREE_CONNECTS_DIR: &str = "tree-connects";
+
+/// Whether an `smbd` is registered with this run of the sidecar.
+#[derive(Clone, Debug)]
+pub(super) enum Phase {
+    /// None is. After a restart of the sidecar, a running one may not have connected yet.
+    Unregistered,
+    /// The previous incarnation is being ended, or the registration waits for a quorum.
+    Registering,
+    /// This is the newest incarnation. It may have ended.
+    Registered(Arc<Incarnation>),
+}
+
+/// Registers and ends incarnations, and has what outlives them.
+#[derive(Debug)]
+pub(super) struct Registrar {
+    pub(super) context: Context,
+    pub(super) smbd: Arc<SmbdSetup>,
+    pub(super) key_filter: Arc<KeyFilter>,
+    pub(super) crashed_processes: Arc<CrashedProcesses>,
+    pub(super) ctdb: Ctdb,
+    pub(super) run_dir: PathBuf,
+    reconciled: Reconciled,
+    found: watch::Receiver<Option<FoundOpens>>,
+    phase: watch::Sender<Phase>,
+    /// Held during a registration, so that two processes of one instance do not register it twice.
+    registration: Mutex<()>,
+    /// Makes the requests of the newest incarnation.
+    proposer: watch::Sender<Option<Arc<Proposer>>>,
+    ended: SyncMutex<BTreeSet<Instance>>,
+}
+
+impl Registrar {
+    /// Starts without an incarnation. The caller runs the reconciler, which is subscribed already.
+    pub(super) fn new(
+        context: Context,
+        smbd: Arc<SmbdSetup>,
+        key_filter: Arc<KeyFilter>,
+        run_dir: PathBuf,
+    ) -> (Self, Reconciler) {
+        let (crashed_processes, proposer) = (Arc::default(), watch::Sender::default());
+        let reconciler = Reconciler::new(
+            context.clone(),
+            Arc::clone(&smbd),
+            Arc::clone(&key_filter),
+            Arc::clone(&crashed_processes),
+            proposer.subscribe(),
+        );
+        let reconciled = reconciler.reconciled();
+        let registrar = Self {
+            ctdb: Ctdb::new(
+                &smbd.topology,
+                context.replica.clone(),
+                Arc::clone(&key_filter),
+                reconciled.clone(),
+            ),
+            context,
+            smbd,
+            key_filter,
+            crashed_processes,
+            run_dir,
+            reconciled,
+            found: reconciler.found(),
+            phase: watch::Sender::new(Phase::Unregistered),
+            registration: Mutex::default(),
+            proposer,
+            ended: SyncMutex::default(),
+        };
+        (registrar, reconciler)
+    }
+
+    /// The phase, and its changes.
+    pub(super) fn phase(&self) -> watch::Receiver<Phase> {
+        self.phase.subscribe()
+    }
+
+    /// The running incarnation. `None` if there is none, or while `smbd` is being registered.
+    pub(super) fn running(&self) -> Option<Arc<Incarnation>> {
+        match &*self.phase.borrow() {
+            Phase::Registered(current) if !current.ended().is_cancelled() => Some(Arc::clone(current)),
+            _ => None,
+        }
+    }
+
+    /// Whether the `smbd` with this main process is registered, or may be about to be.
+    pub(super) fn may_know(&self, main_process: u32) -> bool {
+        match &*self.phase.borrow() {
+            Phase::Unregistered => false,
+            Phase::Registering => true,
+            Phase::Registered(current) => current.processes.main_process == main_process,
+        }
+    }
+
+    /// Resolves when no process of an incarnation is left. During a registration, that is unknown.
+    pub(super) async fn until_ended(&self, incarnation: statedb::Incarnation) {
+        let (replica, mut phases) = (&self.context.replica, self.phase());
+        let owner = Owner { node: replica.id(), incarnation };
+        loop {
+            let phase = phases.borrow_and_update().clone();
+            let has_ended = async {
+                match phase {
+                    Phase::Unregistered => replica.changed(&true, |state| state.is_up(owner)).await,
+                    Phase::Registering => std::future::pending().await,
+                    Phase::Registered(current) if current.owner() == owner => {
+                        current.ended().cancelled().await;
+                        current.processes.all_ended().await;
+                    }
+                    // The next incarnation is registered after the end of this one.
+                    Phase::Registered(_) => {}
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = phases.changed() => {}
+                () = has_ended => return,
+            }
+        }
+    }
+
+    /// Ends the lease that this sidecar has continued after its restart, if the running service does not
+    /// register again.
+    pub(super) async fn end_unclaimed_lease(self: Arc<Self>) {
+        let Some(kept) = *self.context.lease.owner().borrow() else { return };
+        tokio::time::sleep(REREGISTER_TIMEOUT).await;
+        // Locked while smbd is being registered, which takes longer if it has many opens.
+        let _registration = self.registration.lock().await;
+        if matches!(*self.phase.borrow(), Phase::Unregistered) {
+            warn!(incarnation = %kept.incarnation, "smbd is running but has not registered again; ending its lease");
+            self.context.lease.end(kept);
+        }
+    }
+
+    /// Ends an incarnation. When its processes have exited, or its lease is over, it is declared down.
+    pub(super) fn end_incarnation(&self, owner: Owner) {
+        self.context.lease.end(owner);
+        if let Some(proposer) = self.proposer.borrow().as_ref().filter(|proposer| proposer.owner() == owner) {
+            proposer.ended().cancel();
+        }
+    }
+
+    /// The incarnation of a process, registered now if it is new. `None` if the process must exit.
+    pub(super) async fn join(
+        self: &Arc<Self>,
+        hello: &Hello,
+        pid: u32,
+    ) -> Result<Option<Arc<Incarnation>>, Refusal> {
+        if hello.protocol != frame::frame::PROTOCOL {
+            return Err(Refusal::Protocol { theirs: hello.protocol, ours: frame::frame::PROTOCOL });
+        }
+        if hello.pid != pid {
+            return Err(Refusal::PidNamespace { theirs: hello.pid, ours: pid });
+        }
+        let not_descended = || match is_ending(pid) {
+            // A short-lived helper process that has already exited.
+            true => Ok(None),
+            false => Err(Refusal::NotDescended { pid, main_process: hello.main_process }),
+        };
+        let incarnation = {
+            let _registration = self.registration.lock().await;
+            match self.running().filter(|running| running.instance.0 == hello.instance) {
+                Some(incarnation) => incarnation,
+                None if !admission::descends_from(pid, hello.main_process) => return not_descended(),
+                None => match self.replace_current(hello).await? {
+                    Some(incarnation) => incarnation,
+                    None => return Ok(None),
+                },
+            }
+        };
+        match self.watch_process(&incarnation, pid) {
+            Ok(()) => Ok(Some(incarnation)),
+            Err(error) => {
+                debug!(pid, %error, "cannot watch a process");
+                not_descended()
+            }
+        }
+    }
+
+    /// Registers an instance in place of the current one. `None` if it must exit. An instance that is refused
+    /// or must exit leaves the current one unchanged.
+    async fn replace_current(self: &Arc<Self>, hello: &Hello) -> Result<Option<Arc<Incarnation>>, Refusal> {
+        let instance = Instance(hello.instance);
+        if self.ended.lock().expect("no holder of this lock can panic").contains(&instance) {
+            return Ok(None);
+        }
+        self.smbd.check_layout_of(&hello.samba_version)?;
+        let known = self
+            .context
+            .replica
+            .read(|state| state.node(self.context.replica.id()).map(|node| (node.instance, node.state)));
+        let reattaches = known == Some((instance, NodeState::Up));
+        // No lease that a process may still hold is longer.
+        let fenced_within = self.context.replica.timeouts().now().node_down_after();
+        match self.phase.send_replace(Phase::Registering) {
+            Phase::Registered(before) => {
+                self.mark_ended(&before);
+                before.end_processes(fenced_within).await;
+            }
+            // Processes that an earlier run of this sidecar accepted may still be running. They exit when
+            // their lease is over.
+            _ if known.is_some_and(|(_, state)| state == NodeState::Up) && !reattaches => {
+                self.context.lease.unbind();
+                tokio::time::sleep(fenced_within).await;
+            }
+            _ => {}
+        }
+        let current = self.register(instance, hello.main_process).await;
+        self.phase.send_replace(current.clone().map_or(Phase::Unregistered, Phase::Registered));
+        if current.is_some() {
+            self.context.problems.clear();
+        }
+        Ok(current)
+    }
+
+    async fn register(self: &Arc<Self>, instance: Instance, main_process: u32) -> Option<Arc<Incarnation>> {
+        let directory = self.run_dir.join(frame::PRIVATE_DIR).join(TREE_CONNECTS_DIR);
+        let tree_connects = match TreeConnects::open(&directory, instance) {
+            Ok(tree_connects) => tree_connects,
+            Err(error) => {
+                error!(run_dir = %self.run_dir.display(), %error, "refusing smbd: cannot record its tree connects in the run directory");
+                return None;
+            }
+        };
+        let Some(registered) = self.context.replica.register(instance, self.smbd.topology.arbiter()).await
+        else {
+            self.remember_ended(instance);
+            return None;
+        };
+        let Registered { owner, proposer, .. } = registered;
+        let incarnation =
+            Arc::new(self.new_incarnation(instance, main_process, &proposer, tree_connects).await);
+        // After a restart of this sidecar, the reconciler has already read the list from the records.
+        if *self.context.lease.owner().borrow() != Some(owner) {
+            self.crashed_processes.clear();
+        }
+        self.ctdb.begin(main_process, Arc::clone(&incarnation.opens));
+        tasks::spawn("forget-closed", Arc::clone(&incarnation.opens).forget_closed());
+        self.proposer.send_replace(Some(proposer));
+        self.context.lease.begin(owner);
+        let mut until = self.context.lease.until();
+        tokio::select! {
+            until = until.wait_for(Option::is_some) => drop(until.ok()?),
+            () = incarnation.ended().cancelled() => return None,
+        }
+        self.context.lease.bind(owner, instance, main_process);
+        // The main process may send nothing for hours. As long as it lives, the service can accept clients.
+        if let Err(error) = self.watch_process(&incarnation, main_process) {
+            warn!(main_process, %error, "the main process of smbd has already exited");
+        }
+        tasks::spawn("learn-processes", Arc::clone(self).learn_processes(Arc::clone(&incarnation)));
+        tasks::spawn("incarnation", Arc::clone(self).watch_until_end(Arc::clone(&incarnation)));
+        Some(incarnation)
+    }
+
+    async fn new_incarnation(
+        &self,
+        instance: Instance,
+        main_process: u32,
+        proposer: &Arc<Proposer>,
+        tree_connects: TreeConnects,
+    ) -> Incarnation {
+        let (proposer, replica) = (Arc::clone(proposer), self.context.replica.clone());
+        let own = replica.opens_of(proposer.owner()).await;
+        info!(incarnation = %proposer.owner().incarnation, opens = own.len(), "smbd is registered");
+        // After a restart of this sidecar there may be hundreds of thousands of opens, and other tasks need
+        // this thread.
+        let (smbd, key_filter) = (Arc::clone(&self.smbd), Arc::clone(&self.key_filter));
+        let opens = Arc::new(
+            os::run_blocking(move || LocalOpens::new(proposer, replica, smbd, key_filter, own)).await,
+        );
+        let gate =
+            Arc::new(Gate::new(Arc::clone(&opens), self.reconciled.clone(), &self.context, tree_connects));
+        Incarnation {
+            instance,
+            processes: Arc::new(Processes::new(main_process)),
+            unconnected: UnconnectedProcesses::default(),
+            capture: Capture::new(Arc::clone(&opens), Arc::clone(&gate), Arc::clone(&self.crashed_processes)),
+            deletions: Deletions::start(Arc::clone(&opens)),
+            gate,
+            opens,
+            reconciled: self.reconciled.clone(),
+            ctdb: self.ctdb.clone(),
+            history: Arc::clone(&self.context.history),
+            is_known: watch::Sender::new(false),
+        }
+    }
+
+    /// Learns from the records which process has which open. They contain something new only after a restart
+    /// of this sidecar.
+    async fn learn_processes(self: Arc<Self>, incarnation: Arc<Incarnation>) {
+        let mut found = self.found.clone();
+        let of_this = |found: &Option<FoundOpens>| {
+            found.as_ref().is_some_and(|found| found.incarnation == incarnation.owner())
+        };
+        let found = tokio::select! {
+            found = found.wait_for(of_this) => found.ok().and_then(|found| found.clone()),
+            () = incarnation.ended().cancelled() => return,
+        };
+        let (found, missing) = found.map(|found| (found.opens, found.missing)).unwrap_or_default();
+        let opens = Arc::clone(&incarnation.opens);
+        let mut processes = os::run_blocking(move || opens.learn_processes(found)).await;
+        for open in missing {
+            if let Err(error) = incarnation.capture.record_is_missing(open).await {
+                debug!(durable_file_id = %open, %error, "cannot close an open whose record is missing");
+            }
+        }
+        processes.extend(incarnation.gate.processes());
+        for process in processes {
+            incarnation.unconnected.expect(process);
+            match self.watch_process(&incarnation, process) {
+                Ok(()) => {}
+                // It exited while no sidecar was running.
+                Err(_) => incarnation.process_has_ended(process).await,
+            }
+        }
+        incarnation.is_known.send_replace(true);
+        // While this node is drained, hooks run first, and the shares are released later.
+        if !incarnation.gate.is_drained() && incarnation.gate.release_unused().await.is_err() {
+            debug!("the incarnation ended before it released its unused shares");
+        }
+    }
+
+    /// Waits for the end of an incarnation. Then ends its lease and its processes, and declares it down.
+    async fn watch_until_end(self: Arc<Self>, incarnation: Arc<Incarnation>) {
+        let owner = incarnation.owner();
+        tokio::select! {
+            () = incarnation.processes.all_ended_after_first() => {
+                let why = self.why_ended();
+                warn!(incarnation = %owner.incarnation, "{why}; declaring this node down");
+                self.mark_ended(&incarnation);
+                // No process is left that could serve clients, so there is no lease to wait for.
+                self.context.replica.declare_down(owner).await;
+            }
+            () = incarnation.processes.children_hang(NEXT_CHILD_EXIT_TIMEOUT) => {
+                let left = incarnation.processes.ids();
+                warn!(incarnation = %owner.incarnation, ?left, "the main process of smbd has exited, but these children have not; killing them");
+                self.mark_ended(&incarnation);
+                incarnation.end_processes(self.context.replica.timeouts().now().node_down_after()).await;
+                self.context.replica.declare_down(owner).await;
+            }
+            () = incarnation.ended().cancelled() => {
+                self.mark_ended(&incarnation);
+                incarnation.processes.kill_all();
+            }
+        }
+    }
+
+    /// Why the last process of smbd has ended: it has exited, or its lease was over.
+    fn why_ended(&self) -> String {
+        let until = *self.context.lease.until().borrow();
+        match until.filter(|until| until.left().is_zero()) {
+            // The lease counts from the moment at which a majority was last heard.
+            Some(until) => {
+                let silence = self.context.replica.timeouts().now().self_fence_after() + until.elapsed();
+                format!("smbd was ended by its fence: no majority was reached for {} ms", silence.as_millis())
+            }
+            None => "the last smbd process has exited".to_owned(),
+        }
+    }
+
+    fn mark_ended(&self, incarnation: &Incarnation) {
+        incarnation.ended().cancel();
+        self.remember_ended(incarnation.instance);
+        self.context.lease.end(incarnation.owner());
+    }
+
+    fn watch_process(self: &Arc<Self>, incarnation: &Arc<Incarnation>, pid: u32) -> io::Result<()> {
+        let Some(ended) = incarnation.processes.watch(pid)? else { return Ok(()) };
+        let incarnation = Arc::clone(incarnation);
+        tasks::spawn("smbd-process", async move {
+            ended.await;
+            incarnation.process_has_ended(pid).await;
+        });
+        Ok(())
+    }
+
+    fn remember_ended(&self, instance: Instance) {
+        let mut ended = self.ended.lock().expect("no holder of this lock can panic");
+        if ended.len() >= ENDED_INSTANCES_MAX {
+            ended.pop_first();
+        }
+        ended.insert(instance);
+    }
+}
