@@ -80,7 +80,7 @@ pub struct NodeConfig {
     /// A unix socket through which an SMB server on this machine can reach the sidecar. Its owner and its
     /// group may use it.
     pub handle_socket: Option<PathBuf>,
-    /// The directory with the hooks of this node. See [`crate::smbd::hooks`].
+    /// The directory with the hooks of this node. See `docs/operating/hooks.md`.
     #[serde(default = "default_hooks_dir")]
     pub hooks_dir: PathBuf,
     /// Where to serve health and metrics over HTTP. By default they are not served.

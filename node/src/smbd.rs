@@ -1,58 +1,60 @@
 //! The Samba beside this node: the socket of the shim, and everything that follows from its requests.
 //!
+//! Each module imports only those in its own row and below.
+//!
 //! | module | what |
 //! |---|---|
-//! | [`service`] | accepts processes of `smbd`; registers, fences and declares down its incarnations |
-//! | `incarnation` | one registered start of `smbd`: who answers which request |
-//! | [`connection`] | one process: frames in, frames out |
-//! | [`capture`] | stores and deletes of records, turned into requests |
-//! | [`local_opens`] | the opens of this `smbd`, and how the cluster learns of their changes |
-//! | `group_commit` | lets concurrent requests share a commit while the machine is overloaded |
-//! | [`tree_connects`] | when a client may enter a share, and which clients have |
-//! | [`orphans`] | places orphans in this node's databases, and has `smbd` delete files for a dead one |
-//! | `drain` | empties this node while an operator keeps clients away from it |
-//! | `storage` | has hooks take the storage away when `smbd` has ended |
-//! | [`topology`] | separate `smbd`s or a CTDB cluster, and what follows from that |
-//! | [`ctdb`] | what only a CTDB cluster needs |
-//! | [`installation`] | version and configuration of `smbd` |
-//! | [`key_filter`] | the shared page |
-//! | [`refused`] | why a step of `smbd` is not allowed, and what its client hears |
-//! | [`admission`] | which processes are accepted as those of `smbd` |
-//! | [`processes`], `unconnected_processes` | which processes are alive, and which may be about to exit |
-//! | [`unprotected`], [`problems`] | finds, reports and ends an `smbd` that runs without Holdfast |
+//! | `service` | prepares the run directory, starts the tasks, and accepts the processes of `smbd` |
+//! | `drain`, `storage` | empty a drained node; run the hooks that release the storage of a dead `smbd` |
+//! | `registrar` | registers, fences and declares down the incarnations of `smbd` |
+//! | `incarnation` | one registered start of `smbd`: dispatches its requests |
+//! | `capture` | turns stores and deletes of records into proposals |
+//! | `ctdb` | what only a CTDB cluster needs |
+//! | `tree_connects` | when a client may enter a share, and which clients have |
+//! | `orphans` | places orphans in this node's databases, and has `smbd` delete files for a dead one |
+//! | `local_opens`, `group_commit` | the opens of this `smbd`, and how their changes are replicated |
+//! | `connection`, `refused`, `file_state` | one process: its requests, and the replies to it |
+//! | `unprotected` | finds, reports and ends an `smbd` that runs without Holdfast |
+//! | `installation`, `shares`, `topology` | version and configuration of `smbd`; separate, or a CTDB cluster |
+//! | `admission`, `processes`, `unconnected_processes` | which processes belong to `smbd`, and are alive |
+//! | `key_filter` | the shared page |
+//! | [`config`], `context`, `hooks`, `problems` | `[samba]`, and what the rest of the sidecar provides |
 //!
 //! Only the list of tree connects is needed after a crash. The rest is rebuilt from the log and from the next
 //! requests of `smbd`.
 
-pub mod admission;
-pub mod capture;
+mod admission;
+mod capture;
 pub mod config;
-pub mod connection;
+mod connection;
 mod context;
-pub mod ctdb;
+mod ctdb;
 mod drain;
 mod file_state;
 mod group_commit;
-pub mod hooks;
+pub(crate) mod hooks;
 mod incarnation;
-pub mod installation;
-pub mod key_filter;
-pub mod local_opens;
-pub mod orphans;
-pub mod problems;
-pub mod processes;
-pub mod refused;
+mod installation;
+mod key_filter;
+mod local_opens;
+mod orphans;
+mod problems;
+pub(crate) mod processes;
+mod refused;
 mod registrar;
-pub mod service;
+pub(crate) mod service;
 mod shares;
 mod storage;
-pub mod topology;
-pub mod tree_connects;
+mod topology;
+mod tree_connects;
 mod unconnected_processes;
-pub mod unprotected;
+pub(crate) mod unprotected;
 
 use std::time::Duration;
 
-/// Pause before the next look at something that another process or node is about to do. A client waits for
-/// it.
-const CHECK_AGAIN_AFTER: Duration = Duration::from_millis(5);
+/// How long a client waits for its share. Clients give up on a request after 20 s (Samba's own tools) or
+/// more. With any usable settings, a dead node is declared down earlier.
+pub const HELD_MAX: Duration = Duration::from_secs(15);
+
+/// How often another process or node is polled while a client waits for it.
+const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -12,7 +12,7 @@ const GENERATIONS_MAX: usize = 8;
 
 /// Why a process is not accepted. The text is for operators and names the remedy.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     /// The library is from another release.
     #[error(
         "the library that smbd has loaded uses version {theirs} of the protocol, \
@@ -21,7 +21,7 @@ pub enum Refusal {
     Protocol {
         /// The library's version.
         theirs: u16,
-        /// This program's.
+        /// This program's version.
         ours: u16,
     },
     /// The process ids in Samba's records would refer to other processes here, or to none.
@@ -50,7 +50,7 @@ pub enum Refusal {
     /// Holdfast does not know the records of this version.
     #[error("smbd cannot be protected, and this sidecar would not start again: {0}")]
     UnknownSamba(#[source] samba::VersionError),
-    /// Its records may have another layout.
+    /// The records of the process may have another layout.
     #[error(
         "smbd runs Samba {running}, but holdfast was started with Samba {known}, \
          whose records have another layout: restart smbd if it is the older one, then restart holdfast"
@@ -64,14 +64,12 @@ pub enum Refusal {
 }
 
 /// Whether processes of a user can belong to `smbd`: the user is root, or the one of this sidecar.
-#[must_use]
-pub fn is_trusted(uid: u32) -> bool {
+pub(crate) fn is_trusted(uid: u32) -> bool {
     uid == 0 || uid == nix::unistd::geteuid().as_raw()
 }
 
 /// Whether a process is `ancestor` or descends from it. A process that has exited descends from none.
-#[must_use]
-pub fn descends_from(pid: u32, ancestor: u32) -> bool {
+pub(crate) fn descends_from(pid: u32, ancestor: u32) -> bool {
     let parent = |pid: &u32| ProcStat::of((*pid).into()).ok().flatten().map(|stat| stat.parent);
     std::iter::successors(Some(pid), parent).take(GENERATIONS_MAX).any(|pid| pid == ancestor)
 }

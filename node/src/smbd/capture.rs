@@ -1,8 +1,7 @@
 //! Turns the records that `smbd` is about to store into requests to the cluster.
 //!
-//! **Commit, then speak.** `smbd` waits in its store until the reply, and its client gets no answer before
-//! that. So the reply is sent only when the cluster has decided. The exception is a CLOSE, which promises the
-//! client nothing.
+//! **Commit, then speak.** `smbd` waits in its store until the reply, and only then responds to its client.
+//! So the reply is sent only after the commit. The exception is a CLOSE, which promises the client nothing.
 //!
 //! This module handles the open's own record: a new open, a claim, the loss of a client, a close. Its
 //! submodules handle the records that several opens share, and what no record contains. Changes that concern
@@ -48,32 +47,35 @@ const FETCH_ROUNDS_MAX: usize = 3;
 const NO_TREE_CONNECT: u32 = 0;
 
 /// How many opens of a crashed process are disconnected at the same time.
-const DISCONNECTED_AT_A_TIME: usize = 64;
+const DISCONNECT_CONCURRENCY: usize = 64;
 
-/// How long a node that has deleted a file may take to report that its opens are closed. That takes a commit,
-/// or the verdict on the node if it dies in between.
+/// How long a node that has deleted a file may take to report that its opens are closed: one commit, or the
+/// failure detection if the node dies.
 const DELETED_FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pause before such a grant is requested again. Each refusal sends an event to all listeners.
-const GRANT_RETRY_AFTER: Duration = Duration::from_millis(50);
+/// Pause before such a grant is retried. Each refusal sends an event to all listeners.
+const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Turns changes of the opens' own records into requests.
 #[derive(Debug)]
-pub struct Capture {
+pub(crate) struct Capture {
     opens: Arc<LocalOpens>,
     gate: Arc<Gate>,
     crashed_processes: Arc<CrashedProcesses>,
     /// Index of the newest log entry that disconnected an open of a crashed process.
     dead_process_index: AtomicU64,
-    /// The last open that each process was allowed to store as disconnected, until its end is dealt with.
+    /// The last open that each process was allowed to store as disconnected, until its exit is handled.
     last_disconnected: Mutex<BTreeMap<u32, DurableFileId>>,
     claims: Mutex<BTreeMap<DurableFileId, claims::Claim>>,
 }
 
 impl Capture {
     /// The capture of the incarnation with these opens.
-    #[must_use]
-    pub fn new(opens: Arc<LocalOpens>, gate: Arc<Gate>, crashed_processes: Arc<CrashedProcesses>) -> Self {
+    pub(crate) fn new(
+        opens: Arc<LocalOpens>,
+        gate: Arc<Gate>,
+        crashed_processes: Arc<CrashedProcesses>,
+    ) -> Self {
         let (dead_process_index, last_disconnected) = (AtomicU64::new(0), Mutex::default());
         Self {
             opens,
@@ -86,20 +88,20 @@ impl Capture {
     }
 
     /// Disconnects the opens of a process that has exited while the rest of `smbd` lives, as after a clean
-    /// loss of the connection. The reconciler rewrites their records. May be called several times.
-    pub async fn process_ended(&self, process: u32) -> Result<(), RequestError> {
+    /// loss of the connection. The reconciler rewrites their records. Idempotent.
+    pub(crate) async fn process_ended(&self, process: u32) -> Result<(), RequestError> {
         let mut served = self.opens.index().of_process(process);
         let last_disconnected = self.last_disconnected().get(&process).copied();
         // A process that exits normally disconnects its tree connects first.
         if !self.gate.entered(process).is_empty() {
             self.crashed_processes.report_stale_locks();
-            // It may have been killed before it has stored that.
+            // The process may have been killed before it stored its last disconnect.
             served.extend(last_disconnected);
         }
         let _disconnecting = (!served.is_empty()).then(|| self.crashed_processes.begin());
         let disconnect = |id| self.disconnect_for_dead_process(id, process);
         let served = stream::iter(served).map(Ok);
-        served.try_for_each_concurrent(DISCONNECTED_AT_A_TIME, disconnect).await?;
+        served.try_for_each_concurrent(DISCONNECT_CONCURRENCY, disconnect).await?;
         // Until now, a client that wants to reclaim the open waits.
         self.last_disconnected().remove(&process);
         Ok(())
@@ -107,14 +109,12 @@ impl Capture {
 
     /// The log index up to which the databases must be reconciled before clients can reclaim all opens of
     /// crashed processes.
-    #[must_use]
-    pub fn dead_process_index(&self) -> u64 {
+    pub(crate) fn dead_process_index(&self) -> u64 {
         self.dead_process_index.load(Ordering::Acquire)
     }
 
     /// Whether a process has begun to disconnect its opens, because its client is gone.
-    #[must_use]
-    pub fn disconnects_opens(&self, process: u32) -> bool {
+    pub(crate) fn disconnects_opens(&self, process: u32) -> bool {
         self.last_disconnected().contains_key(&process)
     }
 
@@ -125,11 +125,11 @@ impl Capture {
     /// Disconnects an open of a process that has exited, and has its records rewritten. The last request of
     /// the process may have disconnected the open already, but the process has not stored that.
     async fn disconnect_for_dead_process(&self, id: DurableFileId, process: u32) -> Result<(), RequestError> {
-        // Otherwise it is closed, or another process has reclaimed it meanwhile.
+        // Otherwise the open is closed, or another process has reclaimed it meanwhile.
         let is_left = |local: &&LocalOpen| local.process.is_none_or(|served_by| served_by == process);
         let file = self.opens.index().get(id).filter(is_left).map(|local| local.description.file);
         let Some(file) = file else { return Ok(()) };
-        // That request may still be in progress.
+        // The last request of the process may still be in progress.
         let _in_order = self.opens.lock_file(file).await;
         let is_done = |local: &LocalOpen| local.process.is_none() && self.crashed_processes.contains(id);
         if self.opens.index().get(id).filter(is_left).is_none_or(is_done) {
@@ -149,7 +149,7 @@ impl Capture {
     }
 
     /// Decides whether the record of an open may be stored.
-    pub async fn open_stored(
+    pub(crate) async fn open_stored(
         &self,
         value: &[u8],
         new_open: NewOpen,
@@ -188,7 +188,7 @@ impl Capture {
                 let Some(open) = known else {
                     return self.granted(value, image, process, new_open, connection).await;
                 };
-                // It may have been granted, but the sidecar was restarted before it could answer.
+                // The open may have been granted by a sidecar that was restarted before it could respond.
                 let is_granted = open.connected_through() == Some(self.opens.proposer.owner());
                 let local = LocalOpen::committed(open.description, is_granted.then_some(process));
                 self.update_or_reclaim(local, value, process).await
@@ -252,7 +252,7 @@ impl Capture {
         }
         let connect = TreeConnect { process: connection.pid(), tree_id: new_open.tree_id };
         let Some(share) = self.gate.share_of(&connect) else {
-            debug!(tree_id = new_open.tree_id, "a durable open of a share that is not protected");
+            debug!(tree_id = new_open.tree_id, "ignoring a durable open in an unprotected share");
             return Ok(());
         };
         match self.gate.ensure_served(&connect).await? {
@@ -275,7 +275,7 @@ impl Capture {
             Err(Refused::Image(ImageError::NoShareModeEntry { id, .. } | ImageError::NoLease { id, .. }))
                 if self.was_purged(id, connection).await? =>
             {
-                debug!(durable_file_id = %id, "a client tries to reclaim an open that was purged");
+                debug!(durable_file_id = %id, "refusing the reclaim of a purged open");
                 return Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id))));
             }
             image => image?,
@@ -308,7 +308,7 @@ impl Capture {
     ///
     /// `smbd` deletes a file before it reports that the last open is closed. Until then, another node may
     /// create a file that gets the same inode, in another share of the same file system. So a grant that
-    /// conflicts with an open of a file to be deleted is requested again.
+    /// conflicts with an open of a file to be deleted is retried.
     async fn grant(&self, description: &OpenDescription) -> Result<Outcome, Refused> {
         let deadline = Instant::now() + DELETED_FILE_CLOSE_TIMEOUT;
         loop {
@@ -318,7 +318,7 @@ impl Capture {
                     if Instant::now() < deadline && self.is_of_deleted_file(with) =>
                 {
                     debug!(durable_file_id = %description.durable_file_id, %with, "a new file has the inode of a deleted file; waiting for the opens of the deleted file to close");
-                    sleep(GRANT_RETRY_AFTER).await;
+                    sleep(GRANT_RETRY_INTERVAL).await;
                 }
                 outcome => return Ok(outcome),
             }
@@ -418,7 +418,7 @@ impl Capture {
             // The open is closed or on another node. smbd would crash on a refusal (4.17: smbXsrv_open_close
             // uses the record after it is freed).
             Err(Refused::Rejected(outcome)) => {
-                debug!(durable_file_id = %id, %outcome, "a client has disconnected from an open that this node no longer has");
+                debug!(durable_file_id = %id, %outcome, "skipping the disconnect of an open that this node no longer holds");
                 self.opens.index().remove(id);
                 return Err(Refused::NotOwned(id));
             }
@@ -427,7 +427,7 @@ impl Capture {
         self.opens.index().insert(local);
         if let Some(disconnected) = disconnected {
             let (_, outcome) = disconnected?;
-            debug!(durable_file_id = %id, %outcome, "an open is disconnected");
+            debug!(durable_file_id = %id, %outcome, "disconnected an open");
             self.last_disconnected().insert(process, id);
             self.mark_disconnected(id, &outcome);
         }
@@ -451,7 +451,7 @@ impl Capture {
     /// The process that serves the open does not wait for the commit. If the node dies before it, the open
     /// becomes an orphan, which ends at its timeout, or when another client wants the file. If only this
     /// sidecar ends, the missing record shows that the open is closed ([`Self::record_is_missing`]).
-    pub async fn open_deleted(&self, id: DurableFileId, process: u32) -> Result<(), Refused> {
+    pub(crate) async fn open_deleted(&self, id: DurableFileId, process: u32) -> Result<(), Refused> {
         let served_by = self.opens.index().get(id).and_then(|local| local.process);
         let is_dead = |served_by: &u32| {
             ![process, UNKNOWN_PROCESS].contains(served_by) && is_ending_or_killed(*served_by)
@@ -478,7 +478,7 @@ impl Capture {
             let closed = opens.close(id).await;
             drop(in_order);
             if let Err(error @ (RequestError::Refused { .. } | RequestError::AnswerLost)) = closed {
-                warn!(durable_file_id = %id, %error, "the cluster may not know that an open is closed; it then ends with the connection of its client");
+                warn!(durable_file_id = %id, %error, "the close of an open may not be committed; if not, the open ends when its client disconnects");
             }
         });
         Ok(())
@@ -486,7 +486,7 @@ impl Capture {
 
     /// Closes an open that the cluster knows from an earlier run of this sidecar, and whose record `smbd` has
     /// deleted. Does nothing if a process has stored it again meanwhile.
-    pub async fn record_is_missing(&self, id: DurableFileId) -> Result<(), RequestError> {
+    pub(crate) async fn record_is_missing(&self, id: DurableFileId) -> Result<(), RequestError> {
         let file = self.opens.index().get(id).map(|local| local.description.file);
         let Some(file) = file else { return Ok(()) };
         let _in_order = self.opens.lock_file(file).await;

@@ -1,8 +1,7 @@
 //! One connection of one `smbd` process: frames in, frames out.
 //!
 //! A process sends one request at a time, so a connection is a plain loop. While a request is being decided,
-//! the sidecar may ask for records ([`SmbdConnection::fetch`]). The process answers that before it sends
-//! anything else.
+//! the sidecar may ask for records ([`SmbdConnection::fetch`]). The process sends them before anything else.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -23,8 +22,8 @@ use tokio::net::unix::UCred;
 use super::file_state::stamp_of;
 
 /// How long a process may take to read one of its own records. That takes microseconds, unless the process is
-/// stopped, or another process that waits for the cluster has locked the record. After this time the process
-/// must connect again, which it does by itself, and repeat its request.
+/// stopped, or another process that waits for the cluster has locked the record. After the timeout the
+/// process reconnects and retries its request.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a process may take to send its hello, which follows the connect at once. Short, because silent
@@ -39,7 +38,7 @@ const SCAVENGER: &str = "smbd-scavenger";
 
 /// Why a connection is closed.
 #[derive(Debug, thiserror::Error)]
-pub enum ConnectionError {
+pub(crate) enum ConnectionError {
     /// The socket failed.
     #[error("the connection failed")]
     Io(#[from] io::Error),
@@ -64,19 +63,19 @@ pub enum ConnectionError {
     /// The process cannot read its records. It has refused the change to `smbd`, and expects no reply.
     #[error("the process has abandoned the change")]
     Abandoned,
-    /// The process took too long.
-    #[error("process {pid} did not answer within {timeout:?}")]
+    /// The process has timed out.
+    #[error("process {pid} did not respond within {timeout:?}")]
     Silent {
         /// The process at the other end.
         pid: u32,
-        /// The time limit.
+        /// The timeout.
         timeout: Duration,
     },
 }
 
 /// The first message of a process.
 #[derive(Clone, Debug)]
-pub struct Hello {
+pub(crate) struct Hello {
     /// The version of its protocol.
     pub protocol: u16,
     /// The instance of the SMB service to which it belongs.
@@ -91,7 +90,7 @@ pub struct Hello {
 
 /// A step for which a process asks permission.
 #[derive(Debug)]
-pub enum ShimRequest {
+pub(crate) enum ShimRequest {
     /// May the record of an open be stored?
     StoreOpen {
         /// The new value.
@@ -252,15 +251,13 @@ impl ShimRequest {
     }
 
     /// Whether an open may end with this step.
-    #[must_use]
-    pub fn may_end_open(&self) -> bool {
+    pub(crate) fn may_end_open(&self) -> bool {
         matches!(self, Self::DeleteOpen(_) | Self::ChangeShared { .. } | Self::ChangeLocks { .. })
     }
 
     /// What happens if the cluster does not learn of this step. `None` if the step can be refused. `smbd`
     /// takes the others whatever the reply is.
-    #[must_use]
-    pub fn consequence_if_unknown(&self) -> Option<&'static str> {
+    pub(crate) fn consequence_if_unknown(&self) -> Option<&'static str> {
         match self {
             Self::Break { .. } => Some(
                 "cannot replicate a lease break; if the node dies now, the client may keep a stale cache",
@@ -278,18 +275,18 @@ impl ShimRequest {
 
 /// The decision about a request.
 #[derive(Debug)]
-pub enum Decision {
+pub(crate) enum Decision {
     /// The process gets this reply.
     Reply(Reply),
     /// The process gets no reply: it has abandoned the change, or this sidecar is shutting down.
     NoReply,
-    /// The incarnation is over: the process must not answer its client.
+    /// The incarnation is over: the process must not respond to its client.
     IncarnationOver,
 }
 
 /// Where the files of a share are, as `smbd` reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Root {
+pub(crate) struct Root {
     /// Their directory.
     pub directory: Directory,
     /// Its device, as in Samba's file ids. `None` if it is unknown.
@@ -298,7 +295,7 @@ pub struct Root {
 
 /// Properties of a new open that its record does not contain.
 #[derive(Clone, Copy, Debug)]
-pub struct NewOpen {
+pub(crate) struct NewOpen {
     /// The TreeId of its tree connect.
     pub tree_id: u32,
     /// Whether it was created with FILE_DELETE_ON_CLOSE.
@@ -338,25 +335,25 @@ fn text_of_address(bytes: &[u8]) -> String {
 
 /// A connection, from the sidecar's side.
 #[derive(Debug)]
-pub struct SmbdConnection {
+pub(crate) struct SmbdConnection {
     socket: Socket,
     received: FrameBuffer,
     /// The process and user at the other end, as the kernel reports them.
     peer: UCred,
     /// The request that is being decided.
     request_id: u32,
-    /// How many requests the process has asked.
+    /// How many requests the process has sent.
     requests: u64,
     /// Records that came with the request, because the process expects that they will be needed.
     expected: Vec<Record>,
     client_address: Arc<str>,
-    /// Whether the process is Samba's scavenger. `None` until that matters.
+    /// Whether the process is Samba's scavenger. `None` until first needed.
     is_scavenger: Option<bool>,
 }
 
 impl SmbdConnection {
     /// Wraps an accepted socket.
-    pub fn new(stream: UnixStream) -> io::Result<Self> {
+    pub(crate) fn new(stream: UnixStream) -> io::Result<Self> {
         let peer = stream.peer_cred()?;
         let (received, expected) = (FrameBuffer::new(), Vec::new());
         Ok(Self {
@@ -372,32 +369,28 @@ impl SmbdConnection {
     }
 
     /// The process at the other end.
-    #[must_use]
-    pub fn pid(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.peer.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0)
     }
 
     /// The user that it ran as when it connected.
-    #[must_use]
-    pub fn uid(&self) -> u32 {
+    pub(crate) fn uid(&self) -> u32 {
         self.peer.uid()
     }
 
     /// Whether the last request is the first one on this connection. A previous sidecar may have decided it
-    /// before, and ended before it could answer.
-    #[must_use]
-    pub fn is_first_request(&self) -> bool {
+    /// before, and ended before it could respond.
+    pub(crate) fn is_first_request(&self) -> bool {
         self.requests == 1
     }
 
     /// The address of the client that the process serves. Empty if it serves none.
-    #[must_use]
-    pub fn client_address(&self) -> &Arc<str> {
+    pub(crate) fn client_address(&self) -> &Arc<str> {
         &self.client_address
     }
 
     /// Whether the process is Samba's scavenger. It has set its name before it sends the first request.
-    pub fn is_scavenger(&mut self) -> bool {
+    pub(crate) fn is_scavenger(&mut self) -> bool {
         let pid = self.pid();
         *self.is_scavenger.get_or_insert_with(|| {
             let name = std::fs::read_to_string(format!("/proc/{pid}/comm"));
@@ -406,7 +399,7 @@ impl SmbdConnection {
     }
 
     /// Waits for the hello.
-    pub async fn hello(&mut self) -> Result<Hello, ConnectionError> {
+    pub(crate) async fn hello(&mut self) -> Result<Hello, ConnectionError> {
         match self.receive_within(HELLO_TIMEOUT).await? {
             (request_id, Request::Hello { protocol, instance, main_pid, pid, samba_version, client }) => {
                 self.request_id = request_id;
@@ -419,7 +412,7 @@ impl SmbdConnection {
     }
 
     /// Waits for the next request of the process; `None` when it has closed the connection.
-    pub async fn next_request(&mut self) -> Result<Option<ShimRequest>, ConnectionError> {
+    pub(crate) async fn next_request(&mut self) -> Result<Option<ShimRequest>, ConnectionError> {
         let mut ahead = None;
         while let Some((request_id, request)) = self.receive().await? {
             let request = match request {
@@ -451,7 +444,7 @@ impl SmbdConnection {
     ///
     /// If the process sends anything else, or nothing in time. [`ConnectionError::Abandoned`] if it cannot
     /// read the records.
-    pub async fn fetch(&mut self, keys: Vec<RecordKey>) -> Result<Vec<Record>, ConnectionError> {
+    pub(crate) async fn fetch(&mut self, keys: Vec<RecordKey>) -> Result<Vec<Record>, ConnectionError> {
         let has = |record: &Record, key: &RecordKey| record.database == key.database && record.key == key.key;
         let expected = keys.iter().map(|key| self.expected.iter().find(|record| has(record, key)).cloned());
         if let Some(records) = expected.collect() {
@@ -466,7 +459,7 @@ impl SmbdConnection {
     }
 
     /// Sends the decision about the last request.
-    pub async fn respond(&mut self, decision: Decision) -> Result<(), ConnectionError> {
+    pub(crate) async fn respond(&mut self, decision: Decision) -> Result<(), ConnectionError> {
         match decision {
             Decision::Reply(reply) => self.reply(&reply).await,
             Decision::IncarnationOver => self.reply(&Reply::Fence).await,
@@ -474,8 +467,8 @@ impl SmbdConnection {
         }
     }
 
-    /// Answers the request that is being decided.
-    pub async fn reply(&mut self, reply: &Reply) -> Result<(), ConnectionError> {
+    /// Replies to the request that is being decided.
+    pub(crate) async fn reply(&mut self, reply: &Reply) -> Result<(), ConnectionError> {
         let mut bytes = Vec::new();
         reply.encode(self.request_id, &mut bytes).map_err(|source| self.frame_error(source))?;
         Ok(self.socket.write_all(&bytes).await?)

@@ -14,7 +14,7 @@ use crate::support::metrics::gauge;
 
 /// The other parts of the sidecar. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Context {
+pub(crate) struct Context {
     /// The replicated state.
     pub replica: Replica,
     /// How long `smbd` may serve.

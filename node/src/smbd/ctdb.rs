@@ -50,7 +50,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// This node's part in a CTDB cluster, if it has one. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Ctdb(Option<Member>);
+pub(crate) struct Ctdb(Option<Member>);
 
 #[derive(Clone, Debug)]
 struct Member {
@@ -60,7 +60,7 @@ struct Member {
 
 impl Ctdb {
     /// Starts no task yet.
-    pub fn new(
+    pub(crate) fn new(
         topology: &Topology,
         replica: Replica,
         key_filter: Arc<KeyFilter>,
@@ -74,7 +74,7 @@ impl Ctdb {
 
     /// Starts the tasks that watch ctdbd until `stop` is cancelled. They call `end_incarnation` when the
     /// databases of this node are lost: see [`recoveries`].
-    pub fn start(
+    pub(crate) fn start(
         &self,
         context: &Context,
         crashed_processes: &Arc<CrashedProcesses>,
@@ -99,20 +99,20 @@ impl Ctdb {
     }
 
     /// Notes a new incarnation of the SMB service.
-    pub fn begin(&self, main_process: u32, opens: Arc<LocalOpens>) {
+    pub(crate) fn begin(&self, main_process: u32, opens: Arc<LocalOpens>) {
         if let Some(member) = &self.0 {
             member.open_lookup.begin(main_process, opens);
         }
     }
 
     /// Whether this node confirms to a peer that the records of an open are final.
-    pub async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
+    pub(crate) async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
         let Some(member) = &self.0 else { return false };
         member.open_lookup.is_settled(open, applied).await
     }
 
     /// Holds `smbd` until the record of an open is final. Without CTDB, that is after `locally_settled`.
-    pub async fn before_open_lookup(
+    pub(crate) async fn before_open_lookup(
         &self,
         open: DurableFileId,
         locally_settled: impl Future<Output = ()>,
@@ -126,7 +126,11 @@ impl Ctdb {
 
     /// Holds a client before `smbd` locks the record of its tree connect. Without CTDB it waits at the gate
     /// instead. The result of `crashed_opens_placed` is ignored: the tree connect waits for that again.
-    pub async fn before_tree_connect(&self, gate: &Gate, crashed_opens_placed: impl Future) -> GateDecision {
+    pub(crate) async fn before_tree_connect(
+        &self,
+        gate: &Gate,
+        crashed_opens_placed: impl Future,
+    ) -> GateDecision {
         if let Some(member) = &self.0 {
             if gate.keeps_clients_out() {
                 return GateDecision::Drained;
@@ -138,12 +142,12 @@ impl Ctdb {
     }
 
     /// Has ctdbd move its public addresses to other nodes. False if that has failed.
-    pub async fn disable(&self, hooks: &Hooks) -> bool {
+    pub(crate) async fn disable(&self, hooks: &Hooks) -> bool {
         self.0.is_none() || hooks.run_like_hook("ctdb", "disable").await
     }
 
     /// Has ctdbd take public addresses again. False if that has failed.
-    pub async fn enable(&self, hooks: &Hooks) -> bool {
+    pub(crate) async fn enable(&self, hooks: &Hooks) -> bool {
         self.0.is_none() || hooks.run_like_hook("ctdb", "enable").await
     }
 }

@@ -155,7 +155,7 @@ mod tests {
     async fn concurrent_requests_on_an_overloaded_machine_are_proposed_together() {
         let group = GroupCommit::new(|| true);
         assert_eq!(proposed(&group, [0, 0, 1, 1, 2, 3, 5, 6]).await, [0, 0, 1, 1, 4, 4, 7, 7]);
-        assert_eq!(proposed(&group, [0]).await, [2], "the other clients are about to ask again");
+        assert_eq!(proposed(&group, [0]).await, [2], "the other clients are about to send more");
         sleep(CONCURRENT_FOR).await;
         assert_eq!(proposed(&group, [0]).await, [0]);
     }

@@ -24,12 +24,12 @@ use crate::cluster::replica::Replica;
 
 /// How long all hooks for one event may take together before clients are disconnected, or when nobody waits
 /// for them.
-const WITHIN: Duration = Duration::from_secs(60);
+const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long all hooks for one event may take together while disconnected clients wait. Most of these can
 /// reclaim their opens for 60 s. In this time their old processes exit (about 1 s), the hooks for
 /// [`HookEvent::Released`] run, and those for [`HookEvent::TakeOver`] may fail once and run again.
-const WITHIN_WHILE_CLIENTS_WAIT: Duration = Duration::from_secs(12);
+const FAILOVER_HOOK_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Pause before a failed hook is retried while no client waits. Each attempt is an event of the cluster.
 pub(super) const HOOK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An event with hooks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum HookEvent {
+pub(crate) enum HookEvent {
     /// This node is drained. Its clients are disconnected after this.
     Draining,
     /// The storage must leave this node: it is drained and has no clients any more, or its SMB service has
@@ -78,17 +78,17 @@ impl HookEvent {
         }
     }
 
-    fn within(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         match self {
-            Self::Released | Self::TakeOver(..) => WITHIN_WHILE_CLIENTS_WAIT,
-            Self::Draining | Self::Undrained | Self::NodeUp(_) | Self::NodeDown(_) => WITHIN,
+            Self::Released | Self::TakeOver(..) => FAILOVER_HOOK_TIMEOUT,
+            Self::Draining | Self::Undrained | Self::NodeUp(_) | Self::NodeDown(_) => HOOK_TIMEOUT,
         }
     }
 }
 
 /// The hooks of this node.
 #[derive(Debug)]
-pub struct Hooks {
+pub(crate) struct Hooks {
     dir: PathBuf,
     replica: Replica,
     /// The incarnation of this node's SMB service for which hooks have brought storage. Locked while they
@@ -103,8 +103,7 @@ pub struct Hooks {
 
 impl Hooks {
     /// The hooks in a directory, which need not exist. What must be known after a restart is in `data_dir`.
-    #[must_use]
-    pub fn new(dir: PathBuf, data_dir: &Path, replica: Replica) -> Self {
+    pub(crate) fn new(dir: PathBuf, data_dir: &Path, replica: Replica) -> Self {
         let has_storage = data_dir.join("has-storage");
         let storage = Mutex::new(noted(&has_storage).map(Incarnation));
         Self {
@@ -118,36 +117,34 @@ impl Hooks {
     }
 
     /// Whether there are any.
-    #[must_use]
-    pub fn exist(&self) -> bool {
+    pub(crate) fn exist(&self) -> bool {
         !programs(&self.dir).is_empty()
     }
 
-    /// The drain of which the hooks have heard, and not yet of its end: its
+    /// The drain for which [`HookEvent::Draining`] has run, but not [`HookEvent::Undrained`]: its
     /// [`drained_at`](statedb::Node::drained_at).
-    #[must_use]
-    pub fn known_drain(&self) -> Option<u64> {
+    pub(crate) fn known_drain(&self) -> Option<u64> {
         noted(&self.drained)
     }
 
     /// Notes of which drain the hooks know, so that [`HookEvent::Undrained`] follows also after a restart.
-    pub fn note_drain(&self, known: Option<u64>) {
+    pub(crate) fn note_drain(&self, known: Option<u64>) {
         note(&self.drained, known);
     }
 
     /// The incarnation for which hooks have taken over storage, once no hook runs for the storage.
-    pub async fn storage_user(&self) -> Option<Incarnation> {
+    pub(crate) async fn storage_user(&self) -> Option<Incarnation> {
         *self.storage.lock().await
     }
 
     /// Resolves when [`Self::storage_user`] has become another incarnation. For one waiting task.
-    pub async fn storage_taken_over(&self) {
+    pub(crate) async fn storage_taken_over(&self) {
         self.taken_over.notified().await;
     }
 
-    /// Runs the hooks for [`HookEvent::Released`] after the end of the incarnation for which the storage has
-    /// come. Does nothing if the next one has it already. False if a hook has failed.
-    pub async fn release_after(&self, ended: Incarnation) -> bool {
+    /// Runs the hooks for [`HookEvent::Released`] after the end of the incarnation that took over the
+    /// storage. Does nothing if the next one has the storage already. False if a hook has failed.
+    pub(crate) async fn release_after(&self, ended: Incarnation) -> bool {
         let mut storage = self.storage.lock().await;
         *storage != Some(ended) || self.release(&mut storage).await
     }
@@ -161,7 +158,7 @@ impl Hooks {
     }
 
     /// Runs all hooks for an event. False if one has failed.
-    pub async fn run(&self, event: &HookEvent) -> bool {
+    pub(crate) async fn run(&self, event: &HookEvent) -> bool {
         match event {
             HookEvent::Released => self.release(&mut *self.storage.lock().await).await,
             HookEvent::TakeOver(_, incarnation) => {
@@ -184,7 +181,7 @@ impl Hooks {
     }
 
     async fn run_all(&self, event: &HookEvent) -> bool {
-        let deadline = Instant::now() + event.within();
+        let deadline = Instant::now() + event.timeout();
         let (arguments, mut results) = (event.arguments(), Vec::new());
         for program in programs(&self.dir) {
             let result = match check_mode(&program) {
@@ -198,7 +195,7 @@ impl Hooks {
             }
         }
         let have_succeeded = results.iter().all(|(_, result)| result.is_ok());
-        // A report waits for a quorum, and the storage must leave a node that is cut off. Then only the log
+        // A report waits for a quorum, and the storage must leave a partitioned node. Then only the log
         // of this node has the results.
         let reports = async {
             for (program, result) in results {
@@ -211,9 +208,9 @@ impl Hooks {
 
     /// Runs another program with the timeout of a hook, and reports its result like that of one. False if it
     /// has failed.
-    pub async fn run_like_hook(&self, program: &str, argument: &str) -> bool {
+    pub(crate) async fn run_like_hook(&self, program: &str, argument: &str) -> bool {
         let (program, arguments) = (Path::new(program), [argument.to_owned()]);
-        let result = run(program, &arguments, Instant::now() + WITHIN, self.replica.id()).await;
+        let result = run(program, &arguments, Instant::now() + HOOK_TIMEOUT, self.replica.id()).await;
         self.report(program, &arguments, result).await
     }
 
@@ -248,7 +245,7 @@ impl Hooks {
 
     /// Runs the hooks for SMB services that go up or down, until `stop` is cancelled. What happened while
     /// this node was away is left out: a hook could end a server that works again.
-    pub async fn follow_nodes(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn follow_nodes(self: Arc<Self>, stop: CancellationToken) {
         if stop.run_until_cancelled(self.replica.caught_up()).await.is_none() {
             return;
         }
@@ -288,7 +285,7 @@ fn note(path: &Path, number: Option<u64>) {
         None => fs::remove_file(path),
     };
     if let Err(error) = noted {
-        warn!(path = %path.display(), %error, "cannot note what the hooks have done: after a restart of this sidecar, those for `undrained` or `released` may run once too often, or not at all");
+        warn!(path = %path.display(), %error, "cannot persist the hook state; after a restart, the `undrained` or `released` hooks may run twice or not at all");
     }
 }
 
@@ -376,7 +373,7 @@ mod tests {
     async fn a_hook_gets_the_event_and_its_output_is_returned() {
         let (_dir, path) = hook("echo \"$* at $HOLDFAST_NODE\"; echo no >&2; test $1 = takeover", 0o755);
         let take_over = HookEvent::TakeOver(ShareName::new("My Data"), Incarnation(1));
-        let deadline = Instant::now() + WITHIN;
+        let deadline = Instant::now() + HOOK_TIMEOUT;
         let output = run(&path, &take_over.arguments(), deadline, NodeId(2)).await;
         assert_eq!(output, Ok("takeover my data at 2\nno".to_owned()));
         let node_down = HookEvent::NodeDown(NodeId(3)).arguments();

@@ -1,4 +1,4 @@
-//! One registered start of the SMB service: it answers the requests of its processes, and notices when one
+//! One registered start of the SMB service: it serves the requests of its processes, and notices when one
 //! of them has died.
 
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
-use super::CHECK_AGAIN_AFTER;
+use super::CLIENT_POLL_INTERVAL;
+use super::HELD_MAX;
 use super::capture::Capture;
 use super::connection::{ConnectionError, Decision, Root, ShimRequest, SmbdConnection};
 use super::ctdb::Ctdb;
@@ -22,7 +23,7 @@ use super::orphans::progress::Reconciled;
 use super::processes::{Processes, is_ending, is_ending_or_killed};
 use super::refused::Refused;
 use super::tree_connects::TreeConnect;
-use super::tree_connects::gate::{Gate, GateDecision, HELD_MAX};
+use super::tree_connects::gate::{Gate, GateDecision};
 use super::unconnected_processes::UnconnectedProcesses;
 use crate::history::History;
 use crate::history::opens::Found;
@@ -181,8 +182,8 @@ impl Incarnation {
         }
         match self.gate.take_over(&share).await? {
             GateDecision::Enter => {}
-            // The hooks for the drain still run. A client with open files keeps them, and does without one
-            // more share.
+            // The hooks for the drain still run. A client with open files keeps them, and is refused only
+            // this share.
             GateDecision::Drained if !self.gate.entered(connect.process).is_empty() => {
                 return Ok(Reply::Refuse { tdb_error: TdbError::Lock });
             }
@@ -196,18 +197,18 @@ impl Incarnation {
     }
 
     async fn enter(&self, connect: TreeConnect, share: &ShareName, root: &Root) -> Result<Reply, Refused> {
-        let asked_at = Instant::now();
+        let started_at = Instant::now();
         // First, because only the serving node may close an orphan that it cannot place.
-        let answer = self.gate.enter(connect, share, root).await?;
-        let left = HELD_MAX.saturating_sub(asked_at.elapsed());
-        if answer == GateDecision::Enter && !self.crashed_opens_ready(Some(share), left).await {
+        let decision = self.gate.enter(connect, share, root).await?;
+        let left = HELD_MAX.saturating_sub(started_at.elapsed());
+        if decision == GateDecision::Enter && !self.crashed_opens_ready(Some(share), left).await {
             warn!(%share, pid = connect.process, "refusing a tree connect: the opens of a crashed process are not placed yet; see the errors above");
             return Ok(Reply::Refuse { tdb_error: TdbError::Io });
         }
-        Ok(reply_to(&answer))
+        Ok(reply_to(&decision))
     }
 
-    /// Disconnects the opens and tree connects of a process that has exited. May be called several times.
+    /// Disconnects the opens and tree connects of a process that has exited. Idempotent.
     pub(super) async fn process_has_ended(&self, pid: u32) {
         if is_ending_or_killed(self.processes.main_process) {
             // If the whole service is dying, all its opens become orphans and there is nothing to do here. If
@@ -244,7 +245,7 @@ impl Incarnation {
                 .unconnected
                 .any(|process| self.opens.index().serves(process, share) && is_ending(process))
             {
-                tokio::time::sleep(CHECK_AGAIN_AFTER).await;
+                tokio::time::sleep(CLIENT_POLL_INTERVAL).await;
             }
             self.reconciled.through(share, self.capture.dead_process_index()).await;
         };
@@ -252,12 +253,12 @@ impl Incarnation {
     }
 
     /// Kills all processes of an incarnation whose lease is no longer extended. Waits until they have exited,
-    /// or until the lease is over (`fenced_within`). By then the kernel has also killed processes that this
+    /// or until the lease is over (`fence_timeout`). By then the kernel has also killed processes that this
     /// sidecar does not know. A process that is stuck in a system call still exists, but does nothing when
     /// the call returns.
-    pub(super) async fn end_processes(&self, fenced_within: Duration) {
+    pub(super) async fn end_processes(&self, fence_timeout: Duration) {
         self.processes.kill_all();
-        if tokio::time::timeout(fenced_within, self.processes.all_ended()).await.is_err() {
+        if tokio::time::timeout(fence_timeout, self.processes.all_ended()).await.is_err() {
             let stuck = self.processes.ids();
             error!(incarnation = %self.owner().incarnation, ?stuck, "these processes of smbd were killed but are stuck in the kernel (state D in ps); other nodes take over their handles, and data that they were writing may still reach the disk");
         }
@@ -265,13 +266,13 @@ impl Incarnation {
 }
 
 /// The reply to `smbd` about a tree connect.
-fn reply_to(answer: &GateDecision) -> Reply {
-    match answer {
+fn reply_to(decision: &GateDecision) -> Reply {
+    match decision {
         GateDecision::Enter => Reply::Proceed,
         GateDecision::NotMounted => Reply::Retry,
-        // The client sees STATUS_FILE_LOCK_CONFLICT and may try again.
+        // The client sees STATUS_FILE_LOCK_CONFLICT and may retry.
         GateDecision::ServedBy(_) => Reply::Refuse { tdb_error: TdbError::Lock },
-        // After a refusal the client could give up its handles. After a lost connection it tries again, where
+        // After a refusal the client could give up its handles. After a lost connection it retries, where
         // its address is now, or at another server.
         GateDecision::Drained => {
             info!("disconnecting a client: this node is drained; `holdfast nodes undrain` ends that");

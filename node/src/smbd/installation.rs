@@ -17,7 +17,7 @@ use crate::smbd::config::SambaConfig;
 
 /// Why the sidecar cannot serve the `smbd` beside it.
 #[derive(Debug, thiserror::Error)]
-pub enum SmbServiceError {
+pub(crate) enum SmbServiceError {
     /// The run directory cannot be used.
     #[error(
         "cannot {operation} {path}; the sidecar needs exclusive use of its run directory ([samba] run_dir)"
@@ -46,7 +46,7 @@ pub enum SmbServiceError {
 
 /// Version and configuration of the `smbd` on this node.
 #[derive(Debug)]
-pub struct SmbdSetup {
+pub(crate) struct SmbdSetup {
     /// The installed version when this sidecar started.
     pub version: SambaVersion,
     /// The layout of its records.
@@ -67,7 +67,7 @@ impl SmbdSetup {
     /// # Errors
     ///
     /// If this Samba cannot be served. The error says what to change.
-    pub fn read(config: &SambaConfig, problems: Arc<Problems>) -> Result<Self, SmbServiceError> {
+    pub(crate) fn read(config: &SambaConfig, problems: Arc<Problems>) -> Result<Self, SmbServiceError> {
         let version = SambaVersion::of_smbd(&config.smbd)?;
         let layout = Layout::for_version(&version)?;
         let shares = Arc::new(Shares::read(config, problems)?);
@@ -78,7 +78,7 @@ impl SmbdSetup {
 
     /// Checks that the records of an `smbd` have the layout that this sidecar uses. `running` is the version
     /// that the process reports, or empty.
-    pub fn check_layout_of(&self, running: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_layout_of(&self, running: &str) -> Result<(), Refusal> {
         let version = SambaVersion::parse(&format!("Version {running}"));
         match version.and_then(|version| Layout::for_version(&version)) {
             _ if running.is_empty() => Ok(()),

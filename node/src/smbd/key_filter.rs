@@ -1,7 +1,7 @@
 //! Keeps the bits in the shared page in step with the replicated state. They tell the shim for which keys it
 //! must ask the sidecar.
 //!
-//! The keys of an open are tracked from before its client gets the answer to its CREATE until the open is
+//! The keys of an open are tracked from before its client gets the response to its CREATE until the open is
 //! closed everywhere. A change of a key that is not tracked would not be replicated.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -13,7 +13,7 @@ use statedb::{DurableFileId, FileKey, OpenDescription};
 
 /// The shared page, and the opens to which its bits belong.
 #[derive(Debug)]
-pub struct KeyFilter {
+pub(crate) struct KeyFilter {
     inner: Mutex<Inner>,
 }
 
@@ -46,8 +46,7 @@ impl Keys {
 impl KeyFilter {
     /// Starts with a page that may have bits of an earlier run of the sidecar. They stay until
     /// [`Self::replace_all`].
-    #[must_use]
-    pub fn new(page: PageWriter) -> Self {
+    pub(crate) fn new(page: PageWriter) -> Self {
         let inner = Inner {
             page,
             opens: BTreeMap::new(),
@@ -60,7 +59,7 @@ impl KeyFilter {
     }
 
     /// Tracks exactly these opens.
-    pub fn replace_all<'a>(&self, opens: impl Iterator<Item = &'a OpenDescription>) {
+    pub(crate) fn replace_all<'a>(&self, opens: impl Iterator<Item = &'a OpenDescription>) {
         let mut inner = self.inner();
         inner.elsewhere.clear();
         inner.deleted.clear();
@@ -89,19 +88,17 @@ impl KeyFilter {
     }
 
     /// Whether an open is tracked.
-    #[must_use]
-    pub fn has(&self, id: DurableFileId) -> bool {
+    pub(crate) fn has(&self, id: DurableFileId) -> bool {
         self.inner().opens.contains_key(&id)
     }
 
     /// Whether a file has tracked opens, or is to be deleted.
-    #[must_use]
-    pub fn has_file(&self, file: FileKey) -> bool {
+    pub(crate) fn has_file(&self, file: FileKey) -> bool {
         self.inner().files.contains_key(&file)
     }
 
     /// Sets the files that are to be deleted. `smbd` asks before it opens or changes one.
-    pub fn set_deleted_files(&self, files: BTreeSet<FileKey>) {
+    pub(crate) fn set_deleted_files(&self, files: BTreeSet<FileKey>) {
         let mut inner = self.inner();
         let before = std::mem::take(&mut inner.deleted);
         for file in files.difference(&before) {
@@ -116,18 +113,17 @@ impl KeyFilter {
     }
 
     /// Makes `smbd` fork a deleter; see [`PageWriter::want_deleter`].
-    pub fn want_deleter(&self) {
+    pub(crate) fn want_deleter(&self) {
         self.inner().page.want_deleter();
     }
 
     /// The opens that are tracked.
-    #[must_use]
-    pub fn opens(&self) -> Vec<DurableFileId> {
+    pub(crate) fn opens(&self) -> Vec<DurableFileId> {
         self.inner().opens.keys().copied().collect()
     }
 
     /// Tracks an open, or updates its keys.
-    pub fn track(&self, description: &OpenDescription) {
+    pub(crate) fn track(&self, description: &OpenDescription) {
         let mut inner = self.inner();
         let (id, keys) = (description.durable_file_id, Keys::of(description));
         if inner.opens.get(&id) == Some(&keys) {
@@ -146,7 +142,7 @@ impl KeyFilter {
 
     /// Sets whether a tracked open is outside this node's SMB service. Under CTDB, `smbd` asks before it
     /// reads the record of such an open.
-    pub fn mark_remote_open(&self, id: DurableFileId, is_elsewhere: bool) {
+    pub(crate) fn mark_remote_open(&self, id: DurableFileId, is_elsewhere: bool) {
         let mut inner = self.inner();
         let changed = if is_elsewhere { inner.elsewhere.insert(id) } else { inner.elsewhere.remove(&id) };
         match samba_id(id) {
@@ -158,12 +154,12 @@ impl KeyFilter {
 
     /// Sets whether there may be opens that this node does not know yet; see
     /// [`PageWriter::set_ask_before_all_reads`].
-    pub fn set_ask_before_all_reads(&self, look_at_all: bool) {
+    pub(crate) fn set_ask_before_all_reads(&self, look_at_all: bool) {
         self.inner().page.set_ask_before_all_reads(look_at_all);
     }
 
     /// Forgets an open.
-    pub fn forget(&self, id: DurableFileId) {
+    pub(crate) fn forget(&self, id: DurableFileId) {
         self.mark_remote_open(id, false);
         let mut inner = self.inner();
         let Some(keys) = inner.opens.remove(&id) else { return };
@@ -174,7 +170,7 @@ impl KeyFilter {
     }
 
     /// Sets the range of persistent ids that this node assigns; see [`PageWriter::set_allocator`].
-    pub fn set_allocator(&self, slot: NodeSlot, in_use_record: &[u8]) -> Result<(), PageError> {
+    pub(crate) fn set_allocator(&self, slot: NodeSlot, in_use_record: &[u8]) -> Result<(), PageError> {
         self.inner().page.set_allocator(slot, in_use_record)
     }
 

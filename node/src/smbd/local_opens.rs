@@ -30,7 +30,7 @@ use crate::cluster::raft::StateChange;
 use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
 
-pub use self::index::{LocalOpen, OpenIndex};
+pub(crate) use self::index::{LocalOpen, OpenIndex};
 
 /// Files are divided among this many locks, so that changes of one file reach the log in their order. Changes
 /// of two files rarely share a lock.
@@ -41,7 +41,7 @@ pub(super) const UNKNOWN_PROCESS: u32 = 0;
 
 /// The opens of one incarnation.
 #[derive(Debug)]
-pub struct LocalOpens {
+pub(crate) struct LocalOpens {
     pub(super) proposer: Arc<Proposer>,
     pub(super) replica: Replica,
     pub(super) smbd: Arc<SmbdSetup>,
@@ -54,8 +54,7 @@ pub struct LocalOpens {
 impl LocalOpens {
     /// Starts from the opens that the incarnation already has. There are some only after a restart of its
     /// sidecar.
-    #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         proposer: Arc<Proposer>,
         replica: Replica,
         smbd: Arc<SmbdSetup>,
@@ -83,19 +82,17 @@ impl LocalOpens {
     }
 
     /// Whether the cluster records the states of files. It does not while a node has an older release.
-    #[must_use]
-    pub fn knows_file_states(&self) -> bool {
+    pub(crate) fn knows_file_states(&self) -> bool {
         self.proposer.cluster_has(ClusterVersion::KNOWS_FILE_STATES)
     }
 
     /// The opens as they are now.
-    pub fn index(&self) -> MutexGuard<'_, OpenIndex> {
+    pub(crate) fn index(&self) -> MutexGuard<'_, OpenIndex> {
         self.index.lock().expect("no holder of this lock can panic")
     }
 
     /// Whether this node has an open, connected or disconnected, and its process is not exiting.
-    #[must_use]
-    pub fn has(&self, id: DurableFileId) -> bool {
+    pub(crate) fn has(&self, id: DurableFileId) -> bool {
         let process = self.index().get(id).map(|local| local.process);
         process.is_some_and(|process| process.is_none_or(|process| !is_ending_or_killed(process)))
     }
@@ -119,7 +116,7 @@ impl LocalOpens {
 
     /// Takes the processes of opens from their records, where the process is unknown. Updates the images too:
     /// the cluster's may be older than the last reclaim. Returns the processes.
-    pub fn learn_processes(&self, records: Vec<OpenGlobal>) -> BTreeSet<u32> {
+    pub(crate) fn learn_processes(&self, records: Vec<OpenGlobal>) -> BTreeSet<u32> {
         let layout = self.smbd.layout;
         let mut processes = BTreeSet::new();
         for record in records {
@@ -147,7 +144,7 @@ impl LocalOpens {
     }
 
     /// Forgets those of these opens that another node has now, or that are closed or orphans.
-    pub fn forget_moved(&self, opens: impl Iterator<Item = DurableFileId>) {
+    pub(crate) fn forget_moved(&self, opens: impl Iterator<Item = DurableFileId>) {
         let me = Some(self.proposer.owner());
         for id in opens {
             let holder = self.replica.read(|state| state.open(id).and_then(Open::holder));
@@ -160,7 +157,7 @@ impl LocalOpens {
 
     /// Forgets disconnected opens that the cluster has closed, until the incarnation is over. `smbd` does not
     /// report the end of an open that has expired.
-    pub async fn forget_closed(self: Arc<Self>) {
+    pub(crate) async fn forget_closed(self: Arc<Self>) {
         let mut changes = self.replica.state_changes();
         let ended = self.proposer.ended().clone();
         while let Some(change) = ended.run_until_cancelled(changes.recv()).await {
@@ -184,20 +181,24 @@ impl LocalOpens {
     }
 
     /// The opens that share a record, that this node does not have, and that its stores can affect. Only
-    /// those for which `is_meant` is true are copied.
-    pub(super) fn others_sharing(&self, record: SharedRecord, is_meant: impl Fn(&Open) -> bool) -> Vec<Open> {
+    /// those for which `is_wanted` is true are copied.
+    pub(super) fn others_sharing(
+        &self,
+        record: SharedRecord,
+        is_wanted: impl Fn(&Open) -> bool,
+    ) -> Vec<Open> {
         let mut others: Vec<Open> = self.replica.read(|state| {
             let concerns = |open: &&Open| self.smbd.topology.can_affect(state, open, self.proposer.owner());
-            opens_sharing(state, record).filter(concerns).filter(|open| is_meant(open)).cloned().collect()
+            opens_sharing(state, record).filter(concerns).filter(|open| is_wanted(open)).cloned().collect()
         });
-        // A reclaimed orphan is an open of this node as soon as its claim is answered. On a follower the
+        // A reclaimed orphan is an open of this node as soon as its claim is committed. On a follower the
         // replicated state shows that later.
         let index = self.index();
         others.retain(|open| index.get(open.description.durable_file_id).is_none());
         others
     }
 
-    /// Applies `change` to the image of an open and reports the result. Starts again if another node has
+    /// Applies `change` to the image of an open and reports the result. Retries if another node has
     /// changed the open meanwhile. Returns the open as it is then.
     pub(super) async fn report(
         &self,

@@ -1,9 +1,9 @@
 //! Opens whose clients may reclaim them here: their records in this node's databases, and the files that
 //! should have been deleted with them.
 
-pub mod crashed_processes;
+pub(crate) mod crashed_processes;
 pub(super) mod databases;
-pub mod deletions;
+pub(crate) mod deletions;
 mod plan;
-pub mod progress;
-pub mod reconciler;
+pub(crate) mod progress;
+pub(crate) mod reconciler;

@@ -15,11 +15,11 @@ const SHOWN_FOR: Duration = Duration::from_secs(60);
 const SHOWN_MAX: usize = 8;
 
 /// The problems of each share that has any: a sentence for each.
-pub type ShareProblems = BTreeMap<ShareName, Vec<String>>;
+pub(crate) type ShareProblems = BTreeMap<ShareName, Vec<String>>;
 
 /// The current problems.
 #[derive(Debug, Default)]
-pub struct Problems {
+pub(crate) struct Problems {
     /// Each problem with the time of its last report, the newest last.
     seen: Mutex<Vec<(String, Instant)>>,
     /// The current problems of single shares.
@@ -28,7 +28,7 @@ pub struct Problems {
 
 impl Problems {
     /// Adds a problem, and logs it if it is new. `problem` is a sentence for operators that names the remedy.
-    pub fn report(&self, problem: String) {
+    pub(crate) fn report(&self, problem: String) {
         let mut seen = self.seen();
         match seen.iter().position(|(known, _)| *known == problem) {
             Some(known) => drop(seen.remove(known)),
@@ -41,12 +41,12 @@ impl Problems {
     }
 
     /// Removes all problems of `smbd`: it is protected now.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.seen().clear();
     }
 
     /// Replaces the problems of single shares, and logs the new ones.
-    pub fn set_share_problems(&self, problems: ShareProblems) {
+    pub(crate) fn set_share_problems(&self, problems: ShareProblems) {
         let mut before = self.in_shares();
         let is_known = |problem: &&String| before.values().flatten().any(|known| known == *problem);
         problems
@@ -58,20 +58,17 @@ impl Problems {
     }
 
     /// The number of shares that are not protected because of their options.
-    #[must_use]
-    pub fn unprotected_shares(&self) -> usize {
+    pub(crate) fn unprotected_shares(&self) -> usize {
         self.in_shares().len()
     }
 
     /// Whether the `smbd` of this node is not protected as a whole.
-    #[must_use]
-    pub fn are_of_smbd(&self) -> bool {
+    pub(crate) fn are_of_smbd(&self) -> bool {
         !self.seen().is_empty()
     }
 
     /// All problems, a sentence for each.
-    #[must_use]
-    pub fn list(&self) -> Vec<String> {
+    pub(crate) fn list(&self) -> Vec<String> {
         let of_smbd: Vec<_> = self.seen().iter().map(|(problem, _)| problem.clone()).collect();
         [of_smbd, self.in_shares().values().flatten().cloned().collect()].concat()
     }

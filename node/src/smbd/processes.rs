@@ -25,7 +25,7 @@ use crate::support::tcp_table::{TcpTable, sockets_of};
 
 /// The living processes of one incarnation of the SMB service.
 #[derive(Debug)]
-pub struct Processes {
+pub(crate) struct Processes {
     /// The process that accepts clients. All others descend from it.
     pub main_process: u32,
     living: Mutex<BTreeMap<u32, Arc<OwnedFd>>>,
@@ -35,8 +35,7 @@ pub struct Processes {
 
 impl Processes {
     /// Starts without processes, for an `smbd` with this main process.
-    #[must_use]
-    pub fn new(main_process: u32) -> Self {
+    pub(crate) fn new(main_process: u32) -> Self {
         Self { main_process, living: Mutex::default(), count: watch::Sender::default() }
     }
 
@@ -47,7 +46,7 @@ impl Processes {
     ///
     /// If there is no such process, or it does not belong to this `smbd`: its id may have belonged to an
     /// earlier process of it. [`Self::kill_all`] must not reach it.
-    pub fn watch(self: &Arc<Self>, pid: u32) -> io::Result<Option<impl Future<Output = ()> + use<>>> {
+    pub(crate) fn watch(self: &Arc<Self>, pid: u32) -> io::Result<Option<impl Future<Output = ()> + use<>>> {
         let mut living = self.living();
         if living.contains_key(&pid) {
             return Ok(None);
@@ -84,21 +83,21 @@ impl Processes {
     }
 
     /// Resolves when there has been a process and none is left.
-    pub async fn all_ended_after_first(&self) {
+    pub(crate) async fn all_ended_after_first(&self) {
         let mut count = self.count.subscribe();
         let _ = count.wait_for(|count| *count > 0).await;
         self.all_ended().await;
     }
 
     /// Resolves when there is no process left.
-    pub async fn all_ended(&self) {
+    pub(crate) async fn all_ended(&self) {
         let mut count = self.count.subscribe();
         // The sender lives in `self`, so the wait cannot fail.
         let _ = count.wait_for(|count| *count == 0).await;
     }
 
     /// Resolves when a process is not in the list, or no longer.
-    pub async fn without(&self, pid: u32) {
+    pub(crate) async fn without(&self, pid: u32) {
         let mut count = self.count.subscribe();
         while self.has(pid) {
             // The sender lives in `self`, so the wait cannot fail.
@@ -107,19 +106,17 @@ impl Processes {
     }
 
     /// Whether a process is watched and has not exited.
-    #[must_use]
-    pub fn has(&self, pid: u32) -> bool {
+    pub(crate) fn has(&self, pid: u32) -> bool {
         self.living().contains_key(&pid)
     }
 
     /// The ids of the living processes.
-    #[must_use]
-    pub fn ids(&self) -> Vec<u32> {
+    pub(crate) fn ids(&self) -> Vec<u32> {
         self.living().keys().copied().collect()
     }
 
     /// Resolves when the main process has exited, and then no child has exited for `timeout`.
-    pub async fn children_hang(&self, timeout: Duration) {
+    pub(crate) async fn children_hang(&self, timeout: Duration) {
         self.without(self.main_process).await;
         let mut count = self.count.subscribe();
         // The sender lives in `self`, so only the timeout ends this loop.
@@ -127,13 +124,13 @@ impl Processes {
     }
 
     /// Sends SIGKILL to all: they must not serve clients any more.
-    pub fn kill_all(&self) {
+    pub(crate) fn kill_all(&self) {
         self.send(Signal::KILL, |_| true);
     }
 
-    /// Sends a signal to the processes for which `is_meant` is true.
-    pub fn send(&self, signal: Signal, is_meant: impl Fn(u32) -> bool) {
-        for (pid, pidfd) in self.living().iter().filter(|(pid, _)| is_meant(**pid)) {
+    /// Sends a signal to the processes for which `is_wanted` is true.
+    pub(crate) fn send(&self, signal: Signal, is_wanted: impl Fn(u32) -> bool) {
+        for (pid, pidfd) in self.living().iter().filter(|(pid, _)| is_wanted(**pid)) {
             if let Err(error) = pidfd_send_signal(pidfd, signal) {
                 debug!(pid, %error, "the process has already exited");
             }
@@ -157,7 +154,7 @@ impl Processes {
 /// # Errors
 ///
 /// If it has exited, or belongs to another user.
-pub fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()> {
+pub(crate) fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()> {
     let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
     let pidfd = pidfd_open(raw, PidfdFlags::empty())?;
     // The descriptor refers to the process that has the id now, which may be another one.
@@ -169,8 +166,7 @@ pub fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()> {
 
 /// Whether a process is exiting or has exited. The kernel sets this state before it closes the descriptors of
 /// the process. So if a connection has closed because its process is dying, this is already true.
-#[must_use]
-pub fn is_ending(pid: u32) -> bool {
+pub(crate) fn is_ending(pid: u32) -> bool {
     match ProcStat::of(pid.into()) {
         Ok(stat) => stat.is_none_or(|stat| stat.has_ended || stat.is_exiting),
         // An error, such as too many open files in this process, says nothing about the other one.
@@ -179,14 +175,13 @@ pub fn is_ending(pid: u32) -> bool {
 }
 
 /// Whether a process is exiting, has exited, or has a SIGKILL pending.
-#[must_use]
-pub fn is_ending_or_killed(pid: u32) -> bool {
+pub(crate) fn is_ending_or_killed(pid: u32) -> bool {
     is_ending(pid) || has_kill_pending(pid)
 }
 
 /// Whether a process still serves a client: it has a living connection that its parent has accepted. If that
-/// cannot be determined, the answer is yes.
-pub async fn has_client(pid: u32) -> bool {
+/// cannot be determined, this returns true.
+pub(crate) async fn has_client(pid: u32) -> bool {
     // On a thread that may block, because a process can have thousands of open files.
     let found = os::run_blocking(move || {
         by_sockets(pid).or_else(|error| {
@@ -211,8 +206,8 @@ fn by_sockets(pid: u32) -> io::Result<bool> {
     })
 }
 
-/// The same by the kernel's list of all connections. With 10,000 of them, this takes some tens of
-/// milliseconds.
+/// Like [`by_sockets`], but reads the kernel's list of all connections. With 10,000 of them, this takes some
+/// tens of milliseconds.
 fn by_table(pid: u32) -> io::Result<bool> {
     let (table, own) = (TcpTable::of(pid)?, sockets_of(pid)?);
     Ok(table.accepted_by(|_| true).any(|connection| own.contains(&connection.inode)))
@@ -254,7 +249,7 @@ fn is_shut_down(socket: &Socket) -> bool {
 }
 
 /// Whether a process has no client any more, or is exiting.
-pub async fn has_lost_client(pid: u32) -> bool {
+pub(crate) async fn has_lost_client(pid: u32) -> bool {
     is_ending_or_killed(pid) || !has_client(pid).await
 }
 
@@ -328,17 +323,17 @@ mod tests {
     #[tokio::test]
     async fn only_processes_of_the_service_are_watched_and_killed() {
         let (mut main, child) = process_with_child();
-        let mut stranger = Command::new("sleep").arg("60").spawn().unwrap();
+        let mut unrelated = Command::new("sleep").arg("60").spawn().unwrap();
         let processes = Arc::new(Processes::new(main.id()));
-        let error = processes.watch(stranger.id()).map(drop).unwrap_err();
+        let error = processes.watch(unrelated.id()).map(drop).unwrap_err();
         let started_at = ProcStat::of(child.into()).unwrap().unwrap().started_at;
         let to_another = signal(child, started_at + 1, Signal::KILL);
         signal(child, started_at, Signal::KILL).unwrap();
         // The shell waits for its child alone.
         assert!(main.wait().unwrap().success());
-        let is_alive = stranger.try_wait().unwrap().is_none();
-        stranger.kill().unwrap();
-        stranger.wait().unwrap();
+        let is_alive = unrelated.try_wait().unwrap().is_none();
+        unrelated.kill().unwrap();
+        unrelated.wait().unwrap();
         assert_eq!((error.kind(), is_alive), (io::ErrorKind::NotFound, true));
         assert_eq!(to_another.unwrap_err().kind(), io::ErrorKind::NotFound, "it was another process");
     }

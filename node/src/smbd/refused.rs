@@ -11,11 +11,11 @@ use crate::support::error_chain::chain;
 
 /// Why a step is not allowed.
 #[derive(Debug, thiserror::Error)]
-pub enum Refused {
-    /// The cluster has not decided.
+pub(crate) enum Refused {
+    /// The request is not known to be committed.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The process did not answer a request.
+    /// The process did not return the requested records.
     #[error("cannot fetch records from the process")]
     Connection(#[from] ConnectionError),
     /// A record is invalid.
@@ -24,7 +24,7 @@ pub enum Refused {
     /// The records of an open contradict each other.
     #[error("cannot make an image of the open")]
     Image(#[from] ImageError),
-    /// The cluster has decided against it.
+    /// The cluster has rejected the step.
     #[error("the cluster refused: {0}")]
     Rejected(Outcome),
     /// A message between two processes is invalid.
@@ -55,7 +55,7 @@ impl Refused {
                 | Rejection::CreateGuidMismatch(_) => TdbError::NoExist,
                 // STATUS_NO_MEMORY: a limit.
                 Rejection::TooManyOpens { .. } | Rejection::OpenTooLarge { .. } => TdbError::Oom,
-                // STATUS_FILE_LOCK_CONFLICT: another client has the file. A client tries that again.
+                // STATUS_FILE_LOCK_CONFLICT: another client has the file. Clients retry after this status.
                 _ => TdbError::Lock,
             },
             Self::NotServed(_) => TdbError::Lock,
@@ -66,9 +66,13 @@ impl Refused {
 
     /// The decision for process `pid`. `consequence` says what happens if the cluster does not know of the
     /// step. It is set if `smbd` takes the step whatever the reply is.
-    pub fn into_decision(self, pid: u32, consequence: Option<&str>) -> Result<Decision, ConnectionError> {
+    pub(crate) fn into_decision(
+        self,
+        pid: u32,
+        consequence: Option<&str>,
+    ) -> Result<Decision, ConnectionError> {
         match self {
-            // After a shutdown, the process sends the request again to the next sidecar.
+            // After a shutdown, the process retries the request with the next sidecar.
             Self::Connection(ConnectionError::Abandoned) | Self::Request(RequestError::ShuttingDown) => {
                 return Ok(Decision::NoReply);
             }

@@ -45,8 +45,8 @@ const ENDED_INSTANCES_MAX: usize = 1024;
 /// client is served until then, neither here nor by another node.
 const NEXT_CHILD_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long the processes of a running service may take to connect after a restart of this sidecar. They try
-/// it several times a second, each time they read the shared page.
+/// How long the processes of a running service may take to connect after a restart of this sidecar. They
+/// retry several times a second, each time they read the shared page.
 const REREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The directory, inside the private directory, that records the tree connects of each process.
@@ -240,18 +240,18 @@ impl Registrar {
             .replica
             .read(|state| state.node(self.context.replica.id()).map(|node| (node.instance, node.state)));
         let reattaches = known == Some((instance, NodeState::Up));
-        // No lease that a process may still hold is longer.
-        let fenced_within = self.context.replica.timeouts().now().node_down_after();
+        // Upper bound on any lease that an old process still holds.
+        let fence_timeout = self.context.replica.timeouts().now().node_down_after();
         match self.phase.send_replace(Phase::Registering) {
             Phase::Registered(before) => {
                 self.mark_ended(&before);
-                before.end_processes(fenced_within).await;
+                before.end_processes(fence_timeout).await;
             }
             // Processes that an earlier run of this sidecar accepted may still be running. They exit when
             // their lease is over.
             _ if known.is_some_and(|(_, state)| state == NodeState::Up) && !reattaches => {
                 self.context.lease.unbind();
-                tokio::time::sleep(fenced_within).await;
+                tokio::time::sleep(fence_timeout).await;
             }
             _ => {}
         }
@@ -400,10 +400,10 @@ impl Registrar {
     fn why_ended(&self) -> String {
         let until = *self.context.lease.until().borrow();
         match until.filter(|until| until.left().is_zero()) {
-            // The lease counts from the moment at which a majority was last heard.
+            // The lease counts from the moment at which a quorum was last reachable.
             Some(until) => {
                 let silence = self.context.replica.timeouts().now().self_fence_after() + until.elapsed();
-                format!("smbd was ended by its fence: no majority was reached for {} ms", silence.as_millis())
+                format!("smbd was ended by its fence: no quorum for {} ms", silence.as_millis())
             }
             None => "the last smbd process has exited".to_owned(),
         }

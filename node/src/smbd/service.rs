@@ -20,7 +20,7 @@ use tracing::{error, warn};
 
 use super::config::SambaConfig;
 use super::connection::{ConnectionError, SmbdConnection};
-pub use super::context::Context;
+pub(crate) use super::context::Context;
 use super::drain::Drainer;
 use super::incarnation::Incarnation;
 use super::installation::{SmbServiceError, SmbdSetup};
@@ -33,7 +33,7 @@ use crate::support::error_chain::chain;
 use crate::support::{os, tasks};
 
 /// Pause after a connection could not be accepted.
-const ACCEPT_RETRY_AFTER: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a shutdown waits for commits. Without a quorum there are none.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,13 +44,13 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backlog of the listening socket.
 const BACKLOG: u32 = 1024;
 
-/// Accepted connections that have not been answered with a welcome. Each costs a file descriptor, and
+/// Limit on connections that have not been welcomed yet. Each costs a file descriptor, and
 /// processes that send nothing must not use up those of the log and the peers.
 const PENDING_HELLO_MAX: usize = 256;
 
 /// The SMB service of this node.
 #[derive(Debug)]
-pub struct SmbService {
+pub(crate) struct SmbService {
     registrar: Arc<Registrar>,
     /// See [`Self::emptied_for`].
     emptied_for: Arc<AtomicU64>,
@@ -66,12 +66,12 @@ impl SmbService {
     /// # Errors
     ///
     /// If this Samba cannot be served. The error says what to change.
-    pub async fn prepare(
+    pub(crate) async fn prepare(
         samba: &SambaConfig,
         context: Context,
         stop: &CancellationToken,
     ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
-        // smbd may answer slowly. Other tasks of this thread, such as Raft's, must not wait for it.
+        // smbd may respond slowly. Other tasks of this thread, such as Raft's, must not wait for it.
         let (of_samba, reported) = (samba.clone(), Arc::clone(&context.problems));
         let smbd = Arc::new(os::run_blocking(move || SmbdSetup::read(&of_samba, reported)).await?);
         let was_open = frame::make_private_dir(&samba.run_dir).map_err(|source| SmbServiceError::RunDir {
@@ -101,7 +101,7 @@ impl SmbService {
     }
 
     /// Accepts connections of smbd processes until `stop` is cancelled.
-    pub async fn run(
+    pub(crate) async fn run(
         self: Arc<Self>,
         listener: UnixListener,
         addresses: Arc<OwnAddresses>,
@@ -130,7 +130,7 @@ impl SmbService {
                 Err(error) => {
                     // Most likely the file descriptors are used up. Some may be closed during the pause.
                     error!(%error, "cannot accept a connection of smbd");
-                    tokio::time::sleep(ACCEPT_RETRY_AFTER).await;
+                    tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
                 }
             }
         }
@@ -163,7 +163,7 @@ impl SmbService {
     /// The opens of `smbd` that are not durable. `None` if its databases cannot be read. A durable open is
     /// not durable either while its CREATE is in progress. So if one is new, the databases are read again
     /// later.
-    pub async fn non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
+    pub(crate) async fn non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
         let before = self.read_non_durable_opens().await?;
         let age =
             |open: &NonDurableOpen| SystemTime::now().duration_since(open.made_at()).unwrap_or_default();
@@ -191,34 +191,32 @@ impl SmbService {
     }
 
     /// The protected shares that acknowledge changes before they are on stable storage.
-    #[must_use]
-    pub fn relaxed_shares(&self) -> Vec<String> {
+    pub(crate) fn relaxed_shares(&self) -> Vec<String> {
         self.registrar.smbd.shares.relaxed()
     }
 
     /// The drain for which this node has no clients any more and the hooks have run: its
     /// [`drained_at`](statedb::Node::drained_at). 0 if there is none.
-    #[must_use]
-    pub fn emptied_for(&self) -> u64 {
+    pub(crate) fn emptied_for(&self) -> u64 {
         self.emptied_for.load(Ordering::Relaxed)
     }
 
     /// Whether this node confirms to a peer that the records of an open are final, according to the log up to
     /// `applied` at least.
-    pub async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
+    pub(crate) async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
         self.registrar.ctdb.is_settled(open, applied).await
     }
 
-    /// Waits until the cluster knows of each CLOSE that `smbd` has answered, but not for long. Otherwise the
-    /// next sidecar might grant a new open of such a file before it closes the old one.
-    pub async fn settle(&self) {
+    /// Waits until the cluster knows of each CLOSE that `smbd` has acknowledged, with a timeout. Otherwise
+    /// the next sidecar might grant a new open of such a file before it closes the old one.
+    pub(crate) async fn settle(&self) {
         if let Some(incarnation) = self.registrar.running() {
             let _ = tokio::time::timeout(SETTLE_TIMEOUT, incarnation.opens.settled()).await;
         }
     }
 
     /// Ends an incarnation that the cluster has declared down.
-    pub fn fence(&self, owner: Owner) {
+    pub(crate) fn fence(&self, owner: Owner) {
         error!(incarnation = %owner.incarnation, "this node was declared down; ending its smbd processes");
         self.registrar.end_incarnation(owner);
     }
@@ -231,7 +229,7 @@ impl SmbService {
     ) -> Result<(), ConnectionError> {
         let mut connection = SmbdConnection::new(stream)?;
         let (pid, uid) = (connection.pid(), connection.uid());
-        // Closed at once and without an answer, to free its place for other connections.
+        // Closed at once and without a response, so that it does not count against the limit.
         if !admission::is_trusted(uid) {
             warn!(pid, uid, run_dir = %self.registrar.run_dir.display(), "rejecting a connection from a process of another user; the directory {} must not be accessible to other users", frame::PRIVATE_DIR);
             return Ok(());
@@ -260,16 +258,16 @@ impl SmbService {
     }
 }
 
-/// Answers the requests of a process until it closes its connection.
+/// Serves the requests of a process until it closes its connection.
 async fn serve_requests(
     incarnation: &Incarnation,
     connection: &mut SmbdConnection,
     waits: &Histogram,
 ) -> Result<(), ConnectionError> {
     while let Some(request) = connection.next_request().await? {
-        let asked_at = Instant::now();
+        let started_at = Instant::now();
         let decision = incarnation.decide(request, connection).await?;
-        waits.observe(asked_at.elapsed().as_secs_f64());
+        waits.observe(started_at.elapsed().as_secs_f64());
         connection.respond(decision).await?;
     }
     Ok(())

@@ -21,11 +21,11 @@ use crate::support::{os, tasks};
 
 /// The options of a share may be this old when a client enters it. If they are older, `testparm` runs first,
 /// which takes about 30 ms.
-const READ_AGAIN_AFTER: Duration = Duration::from_secs(2);
+const OPTIONS_AGE_MAX: Duration = Duration::from_secs(2);
 
-/// The same for an unknown share, which may have just been added. Not less, because many users may connect at
-/// once to home shares, which have no section of their own.
-const READ_UNKNOWN_AGAIN_AFTER: Duration = Duration::from_millis(200);
+/// The maximum age for an unknown share, which may have just been added. Not less, because many users may
+/// connect at once to home shares, which have no section of their own.
+const UNKNOWN_OPTIONS_AGE_MAX: Duration = Duration::from_millis(200);
 
 /// How often to check whether problems of shares are fixed.
 const PROBLEMS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ const IPC: &str = "ipc$";
 
 /// The shares of the `smbd` on this node.
 #[derive(Debug)]
-pub struct Shares {
+pub(crate) struct Shares {
     testparm: PathBuf,
     smb_conf: PathBuf,
     /// Shares that are not protected, including `IPC$`.
@@ -63,7 +63,7 @@ impl Shares {
     /// # Errors
     ///
     /// If `testparm` fails, or no share of this Samba can have durable handles.
-    pub fn read(
+    pub(crate) fn read(
         config: &crate::smbd::config::SambaConfig,
         problems: Arc<Problems>,
     ) -> Result<Self, ConfigError> {
@@ -80,35 +80,30 @@ impl Shares {
     }
 
     /// The configuration that was read last.
-    #[must_use]
-    pub fn config(&self) -> Arc<SambaConfig> {
+    pub(crate) fn config(&self) -> Arc<SambaConfig> {
         Arc::clone(&self.known().config)
     }
 
     /// Whether the administrator has excluded a share from protection by its own name.
-    #[must_use]
-    pub fn is_named_unprotected(&self, share: &ShareName) -> bool {
+    pub(crate) fn is_named_unprotected(&self, share: &ShareName) -> bool {
         self.unprotected.contains(share)
     }
 
     /// Whether the administrator has excluded a share from protection, by its name or that of its section. A
     /// new share may have a section that is not read yet ([`Self::look_up`]).
-    #[must_use]
-    pub fn is_unprotected(&self, share: &ShareName) -> bool {
+    pub(crate) fn is_unprotected(&self, share: &ShareName) -> bool {
         let is_named = |section: &ShareSection| self.is_named_unprotected(&section.name);
         self.is_named_unprotected(share) || self.config().section_of(share).is_some_and(is_named)
     }
 
     /// Whether any share is protected.
-    #[must_use]
-    pub fn protect_any(&self) -> bool {
+    pub(crate) fn protect_any(&self) -> bool {
         self.config().shares.iter().any(|share| !self.unprotected.contains(&share.name))
     }
 
     /// Whether the cluster knows all durable opens of the share with this path. False if an unprotected share
     /// may have the same path.
-    #[must_use]
-    pub fn protect_path(&self, service_path: &str) -> bool {
+    pub(crate) fn protect_path(&self, service_path: &str) -> bool {
         let config = self.config();
         let mut unprotected = self.unprotected.iter().filter(|name| name.as_str() != IPC);
         !unprotected
@@ -117,14 +112,14 @@ impl Shares {
 
     /// Reads the current options of a share that a client enters. Problems of the share are in the node's
     /// status until they are fixed.
-    pub async fn look_up(self: &Arc<Self>, share: &ShareName) {
+    pub(crate) async fn look_up(self: &Arc<Self>, share: &ShareName) {
         let has_section = self.config().shares.iter().any(|section| section.name == *share);
-        let after = if has_section { READ_AGAIN_AFTER } else { READ_UNKNOWN_AGAIN_AFTER };
+        let after = if has_section { OPTIONS_AGE_MAX } else { UNKNOWN_OPTIONS_AGE_MAX };
         if self.known().read_at.elapsed() >= after {
             let this = Arc::clone(self);
             let read = tasks::spawn("read-smb-conf", async move { this.read_again(after).await });
             if timeout(READ_TIMEOUT, read).await.is_err() {
-                warn!(%share, "testparm takes too long; using the previous options of the share");
+                warn!(%share, "testparm timed out; using the previous options of the share");
             }
         }
         let mut known = self.known();
@@ -137,29 +132,25 @@ impl Shares {
     }
 
     /// Whether `smbd` grants durable handles in a share.
-    #[must_use]
-    pub fn grant_durable_handles(&self, share: &ShareName) -> bool {
+    pub(crate) fn grant_durable_handles(&self, share: &ShareName) -> bool {
         self.config().section_of(share).is_none_or(ShareSection::grants_durable_handles)
     }
 
     /// Whether clients of a share can follow links out of its directory.
-    #[must_use]
-    pub fn follows_wide_links(&self, share: &ShareName) -> bool {
+    pub(crate) fn follows_wide_links(&self, share: &ShareName) -> bool {
         self.config().section_of(share).is_some_and(|section| section.follows_wide_links)
     }
 
     /// The protected shares that acknowledge changes before they are on stable storage.
-    #[must_use]
-    pub fn relaxed(&self) -> Vec<String> {
-        let is_meant =
+    pub(crate) fn relaxed(&self) -> Vec<String> {
+        let is_wanted =
             |section: &&ShareSection| section.is_relaxed && !self.is_named_unprotected(&section.name);
-        self.config().shares.iter().filter(is_meant).map(|section| section.name.to_string()).collect()
+        self.config().shares.iter().filter(is_wanted).map(|section| section.name.to_string()).collect()
     }
 
     /// Whether another share may lead to files in these directories, judged by its path. A variable at the
     /// beginning of the path is known only when a client enters that share.
-    #[must_use]
-    pub fn others_may_lead_to(&self, directories: &BTreeSet<Directory>, share: &ShareName) -> bool {
+    pub(crate) fn others_may_lead_to(&self, directories: &BTreeSet<Directory>, share: &ShareName) -> bool {
         let config = self.config();
         let own = config.section_of(share).map(|section| &section.name);
         let is_other = |name: &ShareName| Some(name) != own && !self.unprotected.contains(name);
@@ -172,7 +163,7 @@ impl Shares {
     }
 
     /// Notices when problems of shares are fixed. Ends when `stop` is cancelled.
-    pub async fn watch(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn watch(self: Arc<Self>, stop: CancellationToken) {
         while stop.run_until_cancelled(sleep(PROBLEMS_CHECK_INTERVAL)).await.is_some() {
             if self.problems.unprotected_shares() > 0 {
                 self.read_again(PROBLEMS_CHECK_INTERVAL).await;
@@ -202,10 +193,10 @@ impl Shares {
     /// Reports the problems of the shares that are in use.
     fn report(&self, known: &Known) {
         let used = known.used.values().filter_map(|share| known.config.section_of(share));
-        let is_meant = |section: &&ShareSection| {
+        let is_wanted = |section: &&ShareSection| {
             !section.problems.is_empty() && !self.is_named_unprotected(&section.name)
         };
-        let unprotected = used.filter(is_meant).map(|section| {
+        let unprotected = used.filter(is_wanted).map(|section| {
             let problems = section.problems.iter().map(|problem| match problem {
                 Problem::WrongOption { .. } => {
                     format!(

@@ -11,11 +11,11 @@ use statedb::{Arbiter, DurableFileId, NodeId, NodeState, Open, Owner, ShareName,
 
 /// How the `smbd` of this node is related to those of the other nodes. Contains where its databases are.
 #[derive(Clone, Debug)]
-pub struct Topology(pub Location);
+pub(crate) struct Topology(pub Location);
 
 /// Which node places an orphan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Placer {
+pub(crate) enum Placer {
     /// This node, and no other.
     OnlyThisNode,
     /// This node. Others may place copies in their own databases.
@@ -26,7 +26,7 @@ pub enum Placer {
 
 /// How a drain ends the processes of clients.
 #[derive(Clone, Copy, Debug)]
-pub struct DrainRules {
+pub(crate) struct DrainRules {
     /// How many clients are disconnected at a time.
     pub batch_max: usize,
     /// How long a process may take to finish its requests and exit before it is killed.
@@ -38,7 +38,7 @@ pub struct DrainRules {
 
 impl Topology {
     /// The topology that `smb.conf` describes.
-    pub fn of(config: &samba::config::SambaConfig) -> Self {
+    pub(crate) fn of(config: &samba::config::SambaConfig) -> Self {
         Self(match &config.clustering {
             Some(clustering) => Location::Clustered { socket: clustering.ctdbd_socket.clone() },
             None => Location::Plain { lock_directory: config.lock_directory.clone() },
@@ -46,7 +46,7 @@ impl Topology {
     }
 
     /// The socket of the ctdbd on this node, for [`super::ctdb`]. `None` without CTDB.
-    pub fn ctdbd_socket(&self) -> Option<&Path> {
+    pub(crate) fn ctdbd_socket(&self) -> Option<&Path> {
         match &self.0 {
             Location::Clustered { socket } => Some(socket),
             Location::Plain { .. } => None,
@@ -58,44 +58,44 @@ impl Topology {
     }
 
     /// What decides whether two opens exclude each other.
-    pub fn arbiter(&self) -> Arbiter {
+    pub(crate) fn arbiter(&self) -> Arbiter {
         if self.is_ctdb() { Arbiter::SmbCluster } else { Arbiter::SmbServer }
     }
 
     /// Whether each share has one serving node, because the `smbd`s do not know of each other's opens.
-    pub fn has_serving_nodes(&self) -> bool {
+    pub(crate) fn has_serving_nodes(&self) -> bool {
         !self.is_ctdb()
     }
 
     /// Whether each node needs its own range of persistent ids. Under CTDB, all search one database.
-    pub fn needs_id_ranges(&self) -> bool {
+    pub(crate) fn needs_id_ranges(&self) -> bool {
         !self.is_ctdb()
     }
 
     /// Whether no other node changes the records of this node's opens.
-    pub fn is_only_writer(&self) -> bool {
+    pub(crate) fn is_only_writer(&self) -> bool {
         !self.is_ctdb()
     }
 
     /// Whether the records of an orphan are this node's own copy, which no other node removes.
-    pub fn copies_orphans(&self) -> bool {
+    pub(crate) fn copies_orphans(&self) -> bool {
         !self.is_ctdb()
     }
 
     /// Whether an entry or a lock counts as stale if its open is unknown. Then this node must have applied
     /// all committed entries before it edits records.
-    pub fn drops_unknown_entries(&self) -> bool {
+    pub(crate) fn drops_unknown_entries(&self) -> bool {
         self.is_ctdb()
     }
 
     /// Whether a store of an open's record by `here` would overwrite the record of another holder.
-    pub fn overwrites_other_holder(&self, state: &State, id: DurableFileId, here: Owner) -> bool {
+    pub(crate) fn overwrites_other_holder(&self, state: &State, id: DurableFileId, here: Owner) -> bool {
         self.is_ctdb() && state.open(id).and_then(Open::holder).is_some_and(|holder| holder != here)
     }
 
     /// Whether a store by `here` can affect an open that it does not hold. Under CTDB it can affect the opens
     /// of all nodes. Otherwise only the orphans whose files it serves.
-    pub fn can_affect(&self, state: &State, open: &Open, here: Owner) -> bool {
+    pub(crate) fn can_affect(&self, state: &State, open: &Open, here: Owner) -> bool {
         match self.is_ctdb() {
             true => open.arbiter == Arbiter::SmbCluster,
             false => open.holder().is_none() && state.serves_files_of(here, &open.description.share),
@@ -103,7 +103,7 @@ impl Topology {
     }
 
     /// Which node places the orphans of a share, as `here` sees it.
-    pub fn placer(&self, state: &State, share: &ShareName, here: Owner) -> Placer {
+    pub(crate) fn placer(&self, state: &State, share: &ShareName, here: Owner) -> Placer {
         if self.is_ctdb() {
             let is_keeper = keeper_of_orphans(state) == Some(here.node);
             return if is_keeper { Placer::OnlyThisNode } else { Placer::OtherNode };
@@ -116,13 +116,13 @@ impl Topology {
 
     /// The incarnations whose death can lose records of this node. CTDB loses the records that a dead node
     /// used last, whichever node has their opens.
-    pub fn record_holders(&self, state: &State) -> BTreeSet<Owner> {
+    pub(crate) fn record_holders(&self, state: &State) -> BTreeSet<Owner> {
         let up = state.nodes().filter(|(_, node)| self.is_ctdb() && node.state == NodeState::Up);
         up.map(|(node, known)| Owner { node, incarnation: known.incarnation }).collect()
     }
 
     /// How a drain ends the processes of clients.
-    pub fn drain_rules(&self) -> DrainRules {
+    pub(crate) fn drain_rules(&self) -> DrainRules {
         if self.is_ctdb() {
             // In batches, because the other nodes serve clients of their own. Only a process that hangs is
             // killed: the client's new `smbd` waits for the end of the old session, and is not notified of a
@@ -140,7 +140,7 @@ impl Topology {
 
 /// The node that places the orphans of a CTDB cluster and removes them when they expire. It is the node that
 /// has been up for longest, so a node that joins does not interrupt it. If it dies, the next one takes over.
-pub fn keeper_of_orphans(state: &State) -> Option<NodeId> {
+pub(crate) fn keeper_of_orphans(state: &State) -> Option<NodeId> {
     let up =
         state.nodes().filter(|(_, node)| node.arbiter == Arbiter::SmbCluster && node.state == NodeState::Up);
     up.min_by_key(|(_, node)| node.registered_at).map(|(id, _)| id)

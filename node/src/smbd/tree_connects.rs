@@ -2,12 +2,13 @@
 //! sidecar.
 //!
 //! Without them, a restarted sidecar would not know the share of a new open, and would release shares that
-//! are in use. `smbXsrv_tcon_global.tdb` has the same data, but a process that waits for an answer about a
-//! tree connect has locked a record there. The sidecar would have to read that record before it could answer.
+//! are in use. `smbXsrv_tcon_global.tdb` has the same data, but a process that waits for a response about a
+//! tree connect has locked a record there. The sidecar would have to read that record before it could
+//! respond.
 //!
 //! [`gate`] decides when a client may enter a share.
 
-pub mod gate;
+pub(crate) mod gate;
 mod mounts;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +30,7 @@ const OF_PROCESS_MAX: usize = 4096;
 
 /// The tree connects of one instance of the SMB service.
 #[derive(Debug)]
-pub struct TreeConnects {
+pub(crate) struct TreeConnects {
     /// Has a file for each tree connect, beside [`INSTANCE_FILE`], with the start time of the process, the
     /// share, and the share's directory if no node serves it.
     dir: PathBuf,
@@ -49,7 +50,7 @@ struct Entered {
 
 /// A tree connect, identified by its process and its TreeId. Only that process changes its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TreeConnect {
+pub(crate) struct TreeConnect {
     /// The process of `smbd`.
     pub process: u32,
     /// The key of its record.
@@ -73,7 +74,7 @@ impl TreeConnect {
 impl TreeConnects {
     /// Reads the tree connects that an earlier run of this sidecar has accepted and whose processes still
     /// live. Removes those of another instance. `dir` must be in a directory that no other user can enter.
-    pub fn open(dir: &Path, instance: Instance) -> io::Result<Self> {
+    pub(crate) fn open(dir: &Path, instance: Instance) -> io::Result<Self> {
         let instance_file = dir.join(INSTANCE_FILE);
         if fs::read(&instance_file).ok().as_deref() != Some(&instance.0) {
             if dir.exists() {
@@ -101,7 +102,7 @@ impl TreeConnects {
     /// # Errors
     ///
     /// If its file cannot be written, the kernel does not report its process, or that process has too many.
-    pub fn insert(
+    pub(crate) fn insert(
         &mut self,
         connect: TreeConnect,
         share: &ShareName,
@@ -135,7 +136,7 @@ impl TreeConnects {
     }
 
     /// Removes a tree connect, and returns its share.
-    pub fn remove(&mut self, connect: &TreeConnect) -> Option<ShareName> {
+    pub(crate) fn remove(&mut self, connect: &TreeConnect) -> Option<ShareName> {
         let Entered { share, .. } = self.shares.remove(connect)?;
         self.one_less(&share);
         let path = self.dir.join(connect.to_string());
@@ -146,33 +147,29 @@ impl TreeConnects {
     }
 
     /// Removes the tree connects of a process, and returns their shares.
-    pub fn remove_all(&mut self, process: u32) -> BTreeSet<ShareName> {
+    pub(crate) fn remove_all(&mut self, process: u32) -> BTreeSet<ShareName> {
         let connects: Vec<_> = self.of_process(process).map(|(connect, _)| *connect).collect();
         connects.iter().filter_map(|connect| self.remove(connect)).collect()
     }
 
     /// The share of a tree connect; `None` if it was not accepted here.
-    #[must_use]
-    pub fn share_of(&self, connect: &TreeConnect) -> Option<&ShareName> {
+    pub(crate) fn share_of(&self, connect: &TreeConnect) -> Option<&ShareName> {
         self.shares.get(connect).map(|entered| &entered.share)
     }
 
     /// The share of a tree connect and its directory, if no node serves the share.
-    #[must_use]
-    pub fn unserved_at(&self, connect: &TreeConnect) -> Option<(ShareName, Directory)> {
+    pub(crate) fn unserved_at(&self, connect: &TreeConnect) -> Option<(ShareName, Directory)> {
         let entered = self.shares.get(connect)?;
         Some((entered.share.clone(), entered.unserved_at.clone()?))
     }
 
     /// Whether a share has tree connects.
-    #[must_use]
-    pub fn has(&self, share: &ShareName) -> bool {
+    pub(crate) fn has(&self, share: &ShareName) -> bool {
         self.numbers.contains_key(share)
     }
 
     /// The shares that a process has entered.
-    #[must_use]
-    pub fn of(&self, process: u32) -> BTreeSet<ShareName> {
+    pub(crate) fn of(&self, process: u32) -> BTreeSet<ShareName> {
         self.of_process(process).map(|(_, entered)| entered.share.clone()).collect()
     }
 
@@ -182,8 +179,7 @@ impl TreeConnects {
     }
 
     /// The processes that have tree connects.
-    #[must_use]
-    pub fn processes(&self) -> BTreeSet<u32> {
+    pub(crate) fn processes(&self) -> BTreeSet<u32> {
         self.shares.keys().map(|connect| connect.process).collect()
     }
 }

@@ -58,11 +58,11 @@ impl UnconnectedProcesses {
         self.connections().without.remove(&process);
     }
 
-    /// Whether `is_meant` is true for a process without a connection.
-    pub(super) fn any(&self, is_meant: impl Fn(u32) -> bool) -> bool {
-        // `is_meant` asks the kernel, so the lock is released first.
+    /// Whether `is_wanted` is true for a process without a connection.
+    pub(super) fn any(&self, is_wanted: impl Fn(u32) -> bool) -> bool {
+        // `is_wanted` asks the kernel, so the lock is released first.
         let processes: Vec<_> = self.connections().without.iter().copied().collect();
-        processes.into_iter().any(is_meant)
+        processes.into_iter().any(is_wanted)
     }
 
     fn connections(&self) -> MutexGuard<'_, Connections> {

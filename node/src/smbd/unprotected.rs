@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why an `smbd` is not protected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub(crate) enum Flaw {
     /// It was started without the library.
     NotPreloaded,
     /// It was started with the library, but the loader has ignored it.
@@ -44,8 +44,7 @@ pub enum Flaw {
 
 impl Flaw {
     /// The error in how an `smbd` was started, if any. `run_dir` is the run directory of the sidecar.
-    #[must_use]
-    pub fn of(smbd: &RunningSmbd, run_dir: &Path) -> Option<Self> {
+    pub(crate) fn of(smbd: &RunningSmbd, run_dir: &Path) -> Option<Self> {
         match &smbd.run_dir {
             _ if !smbd.has_shim && smbd.preloads_shim => Some(Self::NotLoaded),
             _ if !smbd.has_shim => Some(Self::NotPreloaded),
@@ -58,8 +57,7 @@ impl Flaw {
     }
 
     /// The remedy.
-    #[must_use]
-    pub fn advice(&self) -> &'static str {
+    pub(crate) fn advice(&self) -> &'static str {
         match self {
             Self::NotPreloaded | Self::NoRunDir => {
                 "`systemctl enable holdfast`, then restart smbd; without systemd, start it with LD_PRELOAD and HOLDFAST_RUN_DIR"
@@ -134,15 +132,16 @@ impl<F: Fn(u32) -> bool> Watch<F> {
                 ));
                 continue;
             };
-            let is_meant = smbd.has_shim || smbd.preloads_shim || smbd.run_dir.is_some() || was_protected();
+            let should_be_protected =
+                smbd.has_shim || smbd.preloads_shim || smbd.run_dir.is_some() || was_protected();
             let consequence = match flaw.lets_clients_in() {
                 false => "it refuses its clients",
-                true if !is_meant => "its clients are not protected until it is restarted",
+                true if !should_be_protected => "its clients are not protected until it is restarted",
                 true if !self.may_end => "another node may serve the same files at the same time",
                 true => "it is ended, because another node may serve the same files at the same time",
             };
             problems.report(format!("{flaw}; {consequence}: {}", flaw.advice()));
-            if flaw.lets_clients_in() && is_meant && self.may_end {
+            if flaw.lets_clients_in() && should_be_protected && self.may_end {
                 // It gets SIGTERM first, and SIGKILL at the next check.
                 let signal = if asked_to_end { Signal::KILL } else { Signal::TERM };
                 warn!(pid = smbd.pid, ?signal, "ending an smbd that is not protected");

@@ -16,7 +16,7 @@ use harness::{
     smb_client::{Client, CreateRequest, LockElement, NtStatus, Opened, SmbError},
     workload::{ClientWithOpens, reclaim},
 };
-use node::smbd::tree_connects::gate::HELD_MAX;
+use node::smbd::HELD_MAX;
 use proto::pb::ops::v1::DrainNodeRequest;
 use serde_json::Value;
 use statedb::ClusterVersion;

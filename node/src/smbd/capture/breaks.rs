@@ -22,20 +22,20 @@ use super::super::refused::Refused;
 
 impl LocalOpens {
     /// Reports that a process of `smbd` is about to ask `receiver` to break an oplock or a lease.
-    pub async fn before_break(
+    pub(crate) async fn before_break(
         &self,
         receiver: ServerId,
         message: &[u8],
         connection: &mut SmbdConnection,
     ) -> Result<(), Refused> {
-        let asked = OplockBreak::decode(message).ok_or(Refused::Message)?;
+        let request = OplockBreak::decode(message).ok_or(Refused::Message)?;
         // `smbd` waits for this break. Its result is reported when the receiver stores it, or when `smbd`
-        // goes on without an answer.
-        if asked.break_to.has_read_caching() {
+        // continues without an acknowledgement.
+        if request.break_to.has_read_caching() {
             return Ok(());
         }
-        let record = self.share_modes_of(asked.file, connection).await?;
-        let lease = asked.entry_in(&record, receiver).and_then(|entry| entry.lease());
+        let record = self.share_modes_of(request.file, connection).await?;
+        let lease = request.entry_in(&record, receiver).and_then(|entry| entry.lease());
         let Some((client_guid, key)) = lease else { return Ok(()) };
         let record = SharedRecord::Lease(LeaseId { client_guid, key });
         let _in_order = self.lock_sharing(record, connection.pid()).await;
@@ -43,10 +43,10 @@ impl LocalOpens {
         for local in sharing {
             let id = local.description.durable_file_id;
             if local.process.is_none() {
-                self.close_outdated(&local.description, asked).await?;
+                self.close_outdated(&local.description, request).await?;
                 continue;
             }
-            match self.report(local, |image| break_lease(image, asked)).await {
+            match self.report(local, |image| break_lease(image, request)).await {
                 Ok(local) => self.index().insert(local),
                 // Closed meanwhile, or on another node.
                 Err(Refused::Rejected(outcome)) => {
@@ -55,22 +55,26 @@ impl LocalOpens {
                 Err(refused) => return Err(refused),
             }
         }
-        self.report_break_of_others(record, asked).await
+        self.report_break_of_others(record, request).await
     }
 
-    /// The same for opens under the lease that other nodes have, and for orphans.
-    async fn report_break_of_others(&self, record: SharedRecord, asked: OplockBreak) -> Result<(), Refused> {
+    /// Reports the break for opens under the lease that other nodes have, and for orphans.
+    async fn report_break_of_others(
+        &self,
+        record: SharedRecord,
+        request: OplockBreak,
+    ) -> Result<(), Refused> {
         loop {
             let mut changed = Update::default();
             for open in self.others_sharing(record, |_| true) {
                 let is_away = open.deadline().is_some();
                 let description = open.description;
                 if is_away {
-                    self.close_outdated(&description, asked).await?;
+                    self.close_outdated(&description, request).await?;
                     continue;
                 }
                 let mut image = OpenImage::of(&description, self.smbd.layout)?;
-                if break_lease(&mut image, asked)? == ImageChange::Changed {
+                if break_lease(&mut image, request)? == ImageChange::Changed {
                     changed.replaces.push(ImageDigest::of(&description.image));
                     changed.opens.push(described(&image, &description));
                 }
@@ -81,10 +85,14 @@ impl LocalOpens {
         }
     }
 
-    async fn close_outdated(&self, description: &OpenDescription, asked: OplockBreak) -> Result<(), Refused> {
+    async fn close_outdated(
+        &self,
+        description: &OpenDescription,
+        request: OplockBreak,
+    ) -> Result<(), Refused> {
         let id = description.durable_file_id;
         let mut image = OpenImage::of(description, self.smbd.layout)?;
-        if break_lease(&mut image, asked)? == ImageChange::Changed {
+        if break_lease(&mut image, request)? == ImageChange::Changed {
             info!(durable_file_id = %id, "closing a disconnected open: another client is changing the file");
             self.purge(id).await?;
         }
@@ -93,7 +101,7 @@ impl LocalOpens {
 }
 
 /// Applies a break to an image, unless `smbd` waits for it: then the receiver reports the result.
-fn break_lease(image: &mut OpenImage, asked: OplockBreak) -> Result<ImageChange, ImageError> {
+fn break_lease(image: &mut OpenImage, request: OplockBreak) -> Result<ImageChange, ImageError> {
     let is_waited_for = image.lease().is_none_or(|lease| lease.current_state.has_write_caching());
-    if is_waited_for { Ok(ImageChange::Same) } else { image.break_lease(asked.break_to) }
+    if is_waited_for { Ok(ImageChange::Same) } else { image.break_lease(request.break_to) }
 }

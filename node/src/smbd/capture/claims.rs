@@ -48,7 +48,7 @@ impl Capture {
         let (log_id, outcome) = opens.proposer.propose(request).await?;
         match outcome {
             Outcome::Reclaimed => self.crashed_processes.remove(id),
-            // The request is repeated after a restart of this sidecar. The first answer was lost, but the
+            // This is a retry after a restart of this sidecar. The first response was lost, but the
             // open was claimed.
             Outcome::Rejected(Rejection::OpenConnected { owner, .. }) if owner == opens.proposer.owner() => {}
             outcome => {
@@ -68,8 +68,7 @@ impl Capture {
     }
 
     /// What `smbd` has to compare the file of a claimed open with.
-    #[must_use]
-    pub fn reclaiming(&self, id: DurableFileId) -> Reply {
+    pub(crate) fn reclaiming(&self, id: DurableFileId) -> Reply {
         let Some(known) =
             self.opens.replica.read(|state| state.open(id).map(|open| open.description.file_state))
         else {
@@ -93,9 +92,9 @@ impl Capture {
         Ok(())
     }
 
-    /// Closes an open whose reclaim `smbd` has refused, and removes its records, unless its client may try
-    /// again. `smbd` has stored it as disconnected.
-    pub async fn reclaim_is_refused(
+    /// Closes an open whose reclaim `smbd` has refused, and removes its records, unless its client may retry.
+    /// `smbd` has stored it as disconnected.
+    pub(crate) async fn reclaim_is_refused(
         &self,
         open: DurableFileId,
         tree_id: u32,

@@ -9,17 +9,17 @@ use super::super::refused::Refused;
 impl LocalOpens {
     /// Reports changes that a process is about to make. False if the cluster cannot record them: the process
     /// then syncs them before it acknowledges them.
-    pub async fn file_changing(&self, report: FileChanging) -> Result<bool, Refused> {
+    pub(crate) async fn file_changing(&self, report: FileChanging) -> Result<bool, Refused> {
         if !self.knows_file_states() {
             return Ok(false);
         }
-        // The shared page may be wrong about a file.
+        // The shared page has false positives.
         if !self.key_filter.has_file(report.file) {
             return Ok(true);
         }
         let (is_dirty, request) = (report.is_dirty, Request::FileChanging(report));
         let (_, outcome) = match is_dirty {
-            // A power cut of all nodes takes the changes. It must not take this entry, too.
+            // A power cut of all nodes loses the changes. It must not lose this entry, too.
             true => self.proposer.propose_synced(request).await?,
             false => self.proposer.propose(request).await?,
         };
@@ -27,7 +27,7 @@ impl LocalOpens {
     }
 
     /// Reports that the changes of a process are on stable storage.
-    pub async fn file_synced(&self, report: FileSynced) -> Result<(), Refused> {
+    pub(crate) async fn file_synced(&self, report: FileSynced) -> Result<(), Refused> {
         if self.knows_file_states() {
             self.proposer.propose(Request::FileSynced(report)).await?;
         }

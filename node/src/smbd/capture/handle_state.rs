@@ -14,8 +14,8 @@ use super::super::local_opens::{LocalOpen, LocalOpens};
 use super::super::refused::Refused;
 
 impl LocalOpens {
-    /// Reports the new state of a handle, before its process answers the client.
-    pub async fn handle_changed(&self, id: DurableFileId, state: &HandleState) -> Result<(), Refused> {
+    /// Reports the new state of a handle, before its process responds to the client.
+    pub(crate) async fn handle_changed(&self, id: DurableFileId, state: &HandleState) -> Result<(), Refused> {
         let Some(file) = self.index().get(id).map(|local| local.description.file) else { return Ok(()) };
         let _in_order = self.lock_file(file).await;
         let Some(local) = self.index().get(id).cloned() else { return Ok(()) };
@@ -37,7 +37,7 @@ impl LocalOpens {
         Ok(local.description.deletes_its_file())
     }
 
-    /// Reports that an open has marked its file, again if another node was faster.
+    /// Reports that an open has marked its file. Retries after a concurrent update by another node.
     async fn report_mark(&self, id: DurableFileId) -> Result<(), Refused> {
         loop {
             let Some(local) = self.index().get(id).cloned() else { return Ok(()) };

@@ -12,9 +12,9 @@ use super::super::refused::Refused;
 
 impl LocalOpens {
     /// Reports the locks of a file that smbd is about to release and to take. With `is_first_request`, the
-    /// process may be repeating a request that an earlier run of this sidecar has decided. Then locks that
+    /// process may be retrying a request that an earlier run of this sidecar has decided. Then locks that
     /// the cluster already knows are left out.
-    pub async fn locks_changed(
+    pub(crate) async fn locks_changed(
         &self,
         file: FileKey,
         released: &[u8],
@@ -63,7 +63,7 @@ impl LocalOpens {
             return Ok(());
         }
         let (_, outcome) = self.propose(Request::Update(change.clone().into())).await?;
-        debug!(durable_file_id = %open, ?change, %outcome, "the byte-range locks of an open change");
+        debug!(durable_file_id = %open, ?change, %outcome, "reported changed byte-range locks");
         match outcome {
             Outcome::Updated => self.index().change_locks(&change),
             Outcome::Rejected(Rejection::OpenNotFound(_) | Rejection::NotOwner { .. }) => {

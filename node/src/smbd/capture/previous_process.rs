@@ -1,17 +1,18 @@
 //! Makes a returning client wait until its previous process has disconnected its opens.
 //!
 //! When a connection breaks, its client reconnects at once to the same node. The new process of `smbd` may
-//! look for the open before the old one has disconnected it. `smbd` would answer that there is no such open,
+//! look for the open before the old one has disconnected it. `smbd` would respond that there is no such open,
 //! and the client would give up its handle. So the new process asks before it reads the record
 //! ([`frame::Request::Look`]), and waits here for the old one.
 //!
-//! Under CTDB the shim also asks about opens of other nodes (`smb::ctdb::open_lookup`).
+//! Under CTDB the shim also asks about opens of other nodes (`ctdb::open_lookup`).
 //!
 //! # What must stay true
 //!
 //! - There is no wait for a process that still has a client: it keeps the open, and `smbd` refuses the claim,
 //!   as it should.
-//! - No wait is longer than [`PREVIOUS_PROCESS_MAX`]. After that `smbd` answers according to its records.
+//! - No wait is longer than [`PREVIOUS_PROCESS_TIMEOUT`]. After that `smbd` responds according to its
+//!   records.
 //! - The waiting process holds no lock that the old one needs: the shim does not ask while it holds one.
 
 use std::time::Duration;
@@ -20,45 +21,50 @@ use statedb::DurableFileId;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 
-use super::super::CHECK_AGAIN_AFTER;
+use super::super::CLIENT_POLL_INTERVAL;
 use super::super::orphans::progress::Reconciled;
 use super::super::processes::{has_lost_client, is_ending_or_killed};
 use super::Capture;
 
 /// How long a process may take to disconnect the opens of a client that has left. Each open takes one or two
-/// commits, which wait for an election if the leader dies. Half of the time that a client waits for an
-/// answer.
-const PREVIOUS_PROCESS_MAX: Duration = Duration::from_secs(10);
+/// commits, which wait for an election if the leader dies. Half of the time that a client waits for a
+/// response.
+const PREVIOUS_PROCESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Capture {
-    /// Waits until the process that served an open has disconnected it. Returns at once if that is `asker`,
-    /// or if the process still has a client.
-    pub async fn wait_for_previous_process(&self, id: DurableFileId, asker: u32, reconciled: &Reconciled) {
-        let asked_at = Instant::now();
+    /// Waits until the process that served an open has disconnected it. Returns at once if that is
+    /// `requester`, or if the process still has a client.
+    pub(crate) async fn wait_for_previous_process(
+        &self,
+        id: DurableFileId,
+        requester: u32,
+        reconciled: &Reconciled,
+    ) {
+        let started_at = Instant::now();
         let released = async {
             let mut leaving = None;
-            while let Some(process) = self.served_by(id).filter(|process| *process != asker) {
+            while let Some(process) = self.served_by(id).filter(|process| *process != requester) {
                 // A process never gets another client.
                 if leaving != Some(process) && !has_lost_client(process).await {
                     return;
                 }
                 leaving = Some(process);
-                sleep(CHECK_AGAIN_AFTER).await;
+                sleep(CLIENT_POLL_INTERVAL).await;
             }
             // A process that was killed may not have stored that the open is disconnected. Its record is
             // rewritten after `process_ended`.
             while self.was_killed_after_disconnecting(id) {
-                sleep(CHECK_AGAIN_AFTER).await;
+                sleep(CLIENT_POLL_INTERVAL).await;
             }
             // The record is final unless this sidecar has to rewrite or to remove it.
             reconciled.placed(id, self.record_changed_at(id)).await;
         };
-        match timeout(PREVIOUS_PROCESS_MAX, released).await {
+        match timeout(PREVIOUS_PROCESS_TIMEOUT, released).await {
             Ok(()) => {
-                debug!(durable_file_id = %id, held = ?asked_at.elapsed(), "smbd may read the record of an open")
+                debug!(durable_file_id = %id, held = ?started_at.elapsed(), "smbd may read the record of an open")
             }
             Err(_) => {
-                warn!(durable_file_id = %id, "a client wants to reclaim an open that its previous process has not disconnected in time")
+                warn!(durable_file_id = %id, "timed out waiting for the previous process to disconnect an open; its reclaim may fail")
             }
         }
     }

@@ -15,7 +15,7 @@ use super::super::refused::Refused;
 
 impl LocalOpens {
     /// Whether this step of the scavenger would end an open whose client has it, or may still reclaim it.
-    pub fn ends_open_too_early(&self, request: &ShimRequest) -> Result<bool, Refused> {
+    pub(crate) fn ends_open_too_early(&self, request: &ShimRequest) -> Result<bool, Refused> {
         let has_time_left = |state: &State, open: &Open| open.deadline().is_none_or(|end| end > state.now());
         let record = match request {
             ShimRequest::DeleteOpen(id) => {

@@ -16,7 +16,7 @@ use super::super::refused::Refused;
 /// How many changed opens one proposal has. All opens of a file change with its name or its write time, and
 /// a proposal has at most [`COMMAND_LEN_MAX`](crate::cluster::raft::COMMAND_LEN_MAX) bytes. A description has
 /// its path several times, with up to 4 KiB each.
-const REPORTED_AT_ONCE: usize = 32;
+const UPDATE_BATCH_MAX: usize = 32;
 
 /// The effects of a change on the opens of this node.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ struct Effects {
 
 impl LocalOpens {
     /// Decides whether a record may be changed. `value` is `None` if it is deleted.
-    pub async fn shared_record_changed(
+    pub(crate) async fn shared_record_changed(
         &self,
         record: SharedRecord,
         value: Option<&[u8]>,
@@ -86,7 +86,7 @@ impl LocalOpens {
     }
 
     async fn report_changed(&self, changed: &[(ImageDigest, OpenDescription)]) -> Result<(), Refused> {
-        for changed in changed.chunks(REPORTED_AT_ONCE) {
+        for changed in changed.chunks(UPDATE_BATCH_MAX) {
             self.update(changed.to_vec()).await?;
             let mut index = self.index();
             for (_, description) in changed {
@@ -132,14 +132,14 @@ impl LocalOpens {
                 ImageChange::Same => {}
                 // smbd starts a CLOSE this way, and the delete of the open's own record is what we report. An
                 // oplock, but not a lease, may also be lost to another client. That client's smbd stores an
-                // entry of its own before it answers, and the break is reported with that. Under CTDB, it may
-                // be on a node that does not know the open yet.
+                // entry of its own before it responds, and the break is reported with that. Under CTDB, it
+                // may be on a node that does not know the open yet.
                 ImageChange::Changed
                     if (is_only_ours || before.lease_record_key().is_some())
                         && local.process == Some(process)
                         && image.has_only_lost_caching_since(&before, share_modes) => {}
-                // Under CTDB, another node may change the open meanwhile. Then this one goes on from the
-                // cluster's image, so that has to contain the new process.
+                // Under CTDB, another node may change the open meanwhile. Then this node retries from the
+                // cluster's image, which must contain the new process.
                 ImageChange::Changed
                     if image.has_only_moved_since(&before)
                         && (is_only_ours || image.entry().server_id == ServerId::DISCONNECTED) =>

@@ -4,9 +4,9 @@
 //! CTDB notices at once when a connection closes. A machine that hangs, or has lost power or network, closes
 //! none. Then CTDB waits for 25 s by default, and until it has recovered no client can reclaim its opens.
 //! Holdfast has declared the node down long before, and its `smbd` has ended. So if the node's ctdbd does not
-//! answer either, this module closes the connections to it.
+//! respond either, this module closes the connections to it.
 //!
-//! What must stay true: a ctdbd that answers keeps its connections, whatever has happened to the `smbd` on
+//! What must stay true: a ctdbd that responds keeps its connections, whatever has happened to the `smbd` on
 //! its node. A ctdbd that is disconnected by mistake notices that itself ([`super::stale_records`]).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,18 +29,18 @@ use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
 use crate::support::{os, tasks};
 
-/// How long another node's ctdbd may take to answer through the ctdbd of this node. It takes milliseconds. A
+/// How long another node's ctdbd may take to respond through the ctdbd of this node. It takes milliseconds. A
 /// mistake costs a recovery, but affects no client: no `smbd` serves there.
 const PEER_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How many requests it must leave unanswered to count as dead.
-const ASKED_TIMES: usize = 2;
+/// How many requests to a ctdbd must time out before it counts as dead.
+const ATTEMPTS: usize = 2;
 
 /// When to give up. By then CTDB has noticed the death itself.
-const TRIED_FOR: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How many opens of a dead node are examined for its number in CTDB, which is in their records.
-const OPENS_ASKED_MAX: usize = 64;
+const OPENS_EXAMINED_MAX: usize = 64;
 
 /// Handles nodes that are declared down, until `stop` is cancelled.
 pub(super) async fn watch(replica: Replica, socket: PathBuf, stop: CancellationToken) {
@@ -66,8 +66,8 @@ pub(super) async fn watch(replica: Replica, socket: PathBuf, stop: CancellationT
                 }
                 let images: Vec<_> = replica.read(|state| {
                     // If a node had many opens, the verdict lists none.
-                    let left = state.opens_to_orphan(OPENS_ASKED_MAX);
-                    let opens = lost.into_iter().flatten().chain(&left).take(OPENS_ASKED_MAX);
+                    let left = state.opens_to_orphan(OPENS_EXAMINED_MAX);
+                    let opens = lost.into_iter().flatten().chain(&left).take(OPENS_EXAMINED_MAX);
                     let opens = opens.filter_map(|id| state.open(*id));
                     opens.map(|open| Arc::clone(&open.description.image)).collect()
                 });
@@ -91,39 +91,39 @@ fn nodes_of(images: &[Arc<[u8]>]) -> BTreeSet<Pnn> {
     images.map(|image| Pnn(image.open_global().server_id.vnn)).collect()
 }
 
-/// Closes the connections to those suspects that do not answer, until each has answered or is removed by
+/// Closes the connections to those suspects that do not respond, until each has responded or is removed by
 /// CTDB.
 fn disconnect_unresponsive(socket: &Path, mut suspects: BTreeSet<Pnn>) {
-    let deadline = Instant::now() + TRIED_FOR;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     let mut told = BTreeSet::new();
     while !suspects.is_empty() && Instant::now() < deadline {
         match unresponsive(socket, &suspects) {
             Ok(unresponsive) => {
                 for (pnn, connection) in &unresponsive {
-                    let is_news = told.insert(*pnn);
-                    if is_news {
-                        info!(%pnn, "a node is down and its ctdbd does not answer; closing its connections so that CTDB recovers without it");
+                    let is_first = told.insert(*pnn);
+                    if is_first {
+                        info!(%pnn, "a node is down and its ctdbd does not respond; closing its connections so that CTDB recovers without it");
                     }
                     let closed =
                         connection.map_or(Ok(()), |(own, other)| ctdb::close_connections(own, other));
                     if let Err(error) = closed
-                        && is_news
+                        && is_first
                     {
                         warn!(error = %chain(&error), "cannot close the connections to a dead node; CTDB will notice its death later");
                     }
                 }
                 suspects = unresponsive.into_keys().collect();
             }
-            Err(error) => debug!(error = %chain(&error), "ctdbd does not list its nodes"),
+            Err(error) => debug!(error = %chain(&error), "cannot get the node map from ctdbd"),
         }
         thread::sleep(POLL_INTERVAL);
     }
     if !suspects.is_empty() {
-        warn!(nodes = ?suspects, "CTDB still waits for nodes that are down and do not answer; is this sidecar allowed to close connections (CAP_NET_ADMIN)?");
+        warn!(nodes = ?suspects, "CTDB still waits for nodes that are down and do not respond; is this sidecar allowed to close connections (CAP_NET_ADMIN)?");
     }
 }
 
-/// The suspects that are connected in CTDB but do not answer, with the two ends of the connection to each.
+/// The suspects that are connected in CTDB but do not respond, with the two ends of the connection to each.
 fn unresponsive(
     socket: &Path,
     suspects: &BTreeSet<Pnn>,
@@ -134,7 +134,7 @@ fn unresponsive(
     let mut unresponsive = BTreeMap::new();
     for node in nodes {
         let is_suspect = suspects.contains(&node.pnn) && node.pnn != ctdbd.pnn() && node.is_connected();
-        if is_suspect && !(0..ASKED_TIMES).any(|_| ctdbd.generation(node.pnn).is_ok()) {
+        if is_suspect && !(0..ATTEMPTS).any(|_| ctdbd.generation(node.pnn).is_ok()) {
             unresponsive.insert(node.pnn, own.zip(node.address));
         }
     }

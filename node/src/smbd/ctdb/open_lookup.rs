@@ -5,17 +5,17 @@
 //! missing, until they are placed again. After one refusal a client gives up its handle for good.
 //!
 //! So a lookup waits until the responsible node confirms that the records of the open are final
-//! ([`OpenLookup::is_settled`]). For a connected open that is the node that has it, and its answer proves
-//! that it lives. For an orphan it is the node that places the orphans (`keeper_of_orphans`).
+//! ([`OpenLookup::is_settled`]). For a connected open that is the node that has it, and its response proves
+//! that it is alive. For an orphan it is the node that places the orphans (`keeper_of_orphans`).
 //!
 //! A file that the dead node should have deleted is treated alike: a client that connects to a share waits
 //! until the file is gone ([`OpenLookup::wait_for_deletions`]).
 //!
 //! # What must stay true
 //!
-//! - An answer is valid from the moment of the request. If the node dies afterwards while it has the record,
+//! - A response is valid from the moment of the request. If the node dies afterwards while it has the record,
 //!   CTDB makes `smbd` wait until it has recovered, and the shim asks again.
-//! - Every wait ends. If there is no reliable answer in time, the client is disconnected and connects again.
+//! - Every wait ends. If there is no confirmation in time, the client is disconnected and retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -28,13 +28,13 @@ use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::super::CHECK_AGAIN_AFTER;
+use super::super::CLIENT_POLL_INTERVAL;
+use super::super::HELD_MAX;
 use super::super::key_filter::KeyFilter;
 use super::super::local_opens::LocalOpens;
 use super::super::orphans::progress::Reconciled;
 use super::super::processes::is_ending_or_killed;
 use super::super::topology::keeper_of_orphans;
-use super::super::tree_connects::gate::HELD_MAX;
 use crate::cluster::raft::StateChange;
 use crate::cluster::replica::Replica;
 
@@ -46,9 +46,9 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 /// opens.
 const HEARTBEATS_MISSED_MAX: u32 = 2;
 
-/// Answers requests about the records of opens, from this node's `smbd` and from other nodes.
+/// Serves requests about the records of opens, from this node's `smbd` and from other nodes.
 #[derive(Debug)]
-pub struct OpenLookup {
+pub(crate) struct OpenLookup {
     replica: Replica,
     key_filter: Arc<KeyFilter>,
     reconciled: Reconciled,
@@ -68,14 +68,13 @@ struct Smbd {
 
 impl OpenLookup {
     /// Starts without an `smbd`.
-    #[must_use]
-    pub fn new(replica: Replica, key_filter: Arc<KeyFilter>, reconciled: Reconciled) -> Self {
+    pub(crate) fn new(replica: Replica, key_filter: Arc<KeyFilter>, reconciled: Reconciled) -> Self {
         let (smbd, in_use) = (Mutex::default(), Mutex::default());
         Self { replica, key_filter, reconciled, smbd, in_use }
     }
 
     /// Sets the opens of a new incarnation of the SMB service, and its main process.
-    pub fn begin(&self, main_process: u32, opens: Arc<LocalOpens>) {
+    pub(crate) fn begin(&self, main_process: u32, opens: Arc<LocalOpens>) {
         *self.smbd() = Some(Smbd { main_process, opens });
     }
 
@@ -105,27 +104,27 @@ impl OpenLookup {
     }
 
     /// The reply to `smbd` when it is about to read the record of an open. Waits until the record is final.
-    pub async fn reply_when_settled(&self, open: DurableFileId) -> Reply {
-        let asked_at = Instant::now();
+    pub(crate) async fn reply_when_settled(&self, open: DurableFileId) -> Reply {
+        let started_at = Instant::now();
         match timeout(HELD_MAX, self.wait_until_settled(open)).await {
             Ok(()) => {
-                debug!(durable_file_id = %open, held = ?asked_at.elapsed(), "smbd may read the record of an open");
+                debug!(durable_file_id = %open, held = ?started_at.elapsed(), "smbd may read the record of an open");
                 Reply::Proceed
             }
             Err(_) => {
-                warn!(durable_file_id = %open, "disconnecting a client so that it tries again: the state of its open could not be confirmed in time");
+                warn!(durable_file_id = %open, "disconnecting a client so that it retries: timed out confirming the state of its open");
                 Reply::Fence
             }
         }
     }
 
     /// Waits until the files are deleted that a dead node should have deleted: a returning client must not
-    /// find them. After a timeout the client is let in all the same.
-    pub async fn wait_for_deletions(&self) {
+    /// find them. After a timeout the client is admitted anyway.
+    pub(crate) async fn wait_for_deletions(&self) {
         let waits_for_verdict = self.replica.timeouts().now().verdict_within().min(HELD_MAX);
         if timeout(waits_for_verdict, self.wait_for_living_deleters()).await.is_err() {
             warn!(
-                "letting a client in before all pending deletions are confirmed; it may still see deleted files"
+                "admitting a client before all pending deletions are confirmed; it may still see deleted files"
             );
         }
         let due = self.replica.read(|state| self.due(state));
@@ -140,7 +139,7 @@ impl OpenLookup {
         });
         if timeout(DELETE_TIMEOUT, deleted).await.is_err() {
             let left = self.replica.read(|state| self.due(state));
-            debug!(files = left.len(), "letting a client in although files to be deleted are still open");
+            debug!(files = left.len(), "admitting a client although files to be deleted are still open");
             self.in_use().extend(left.intersection(&due));
         }
     }
@@ -153,30 +152,30 @@ impl OpenLookup {
         }
         let mut living = BTreeSet::new();
         loop {
-            let (asked, applied) = self.replica.read(|state| {
-                let mut asked = BTreeMap::new();
+            let (to_probe, applied) = self.replica.read(|state| {
+                let mut to_probe = BTreeMap::new();
                 for open in state.deleting_opens() {
                     let through = open.connected_through().map(|owner| owner.node);
                     if let Some(node) =
                         through.filter(|node| *node != self.replica.id() && !living.contains(node))
                     {
-                        asked.insert(node, open.description.durable_file_id);
+                        to_probe.insert(node, open.description.durable_file_id);
                     }
                 }
-                (asked, state.applied().map_or(0, |log_id| log_id.index))
+                (to_probe, state.applied().map_or(0, |log_id| log_id.index))
             });
-            if asked.is_empty() {
+            if to_probe.is_empty() {
                 return;
             }
             let known_to_live = living.len();
-            for (node, open) in asked {
+            for (node, open) in to_probe {
                 let timeout = self.replica.timeouts().now().heartbeat_interval();
                 if self.replica.peers().is_settled_at(node, open, applied, timeout).await {
                     living.insert(node);
                 }
             }
             if living.len() == known_to_live {
-                sleep(CHECK_AGAIN_AFTER).await;
+                sleep(CLIENT_POLL_INTERVAL).await;
             }
         }
     }
@@ -209,7 +208,7 @@ impl OpenLookup {
                 Some(owner) => {
                     // This node is up, so there is always a keeper.
                     let node = owner.map(|owner| owner.node).or(keeper).unwrap_or(self.replica.id());
-                    // A living node answers within a heartbeat interval, unless it must wait itself.
+                    // A live node responds within a heartbeat interval, unless it must wait itself.
                     let timeout = self.replica.timeouts().now().heartbeat_interval();
                     let is_settled = if node == self.replica.id() {
                         self.is_settled(open, applied).await
@@ -221,14 +220,14 @@ impl OpenLookup {
                     }
                 }
             }
-            sleep(CHECK_AGAIN_AFTER).await;
+            sleep(CLIENT_POLL_INTERVAL).await;
         }
     }
 
     /// Whether this node confirms that the records of an open are final.
     ///
-    /// The answer is based on the log up to `applied` at least: the asking node has applied that much.
-    pub async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
+    /// The response is based on the log up to `applied` at least: the requesting node has applied that much.
+    pub(crate) async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
         let settled = async {
             self.replica.applied_through(applied).await;
             let smbd = self.smbd().clone().filter(|smbd| !smbd.opens.proposer.ended().is_cancelled())?;
@@ -244,7 +243,7 @@ impl OpenLookup {
                 Some((None, _)) => (keeper == Some(self.replica.id()), true),
             };
             // A client that has moved to the other node would be refused there: its old process still has the
-            // open. The other node asks again.
+            // open. The other node retries.
             let within = self.replica.timeouts().now().heartbeat_interval() / 2;
             if is_ours && timeout(within, smbd.opens.is_client_leaving(open)).await == Ok(true) {
                 return None;

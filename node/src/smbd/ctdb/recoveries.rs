@@ -12,7 +12,7 @@
 //! must end before the recovery, although this sidecar and its lease are healthy. When the ctdbd continues,
 //! its records are kept out, as after every end of the lease ([`super::stale_records`]).
 //!
-//! A ctdbd that is stopped or banned answers, but its databases are frozen, and so are the `smbd`s that use
+//! A ctdbd that is stopped or banned responds, but its databases are frozen, and so are the `smbd`s that use
 //! them. They must end, too, so that their clients can reclaim their handles on another node.
 
 use std::path::{Path, PathBuf};
@@ -32,7 +32,7 @@ use crate::support::error_chain::chain;
 /// (1/n) of it; the rest is for their processes to exit.
 const TIMEOUT_DIVISOR: u32 = 2;
 
-/// Why the databases of this node do not count any more.
+/// Why the databases of this node are no longer valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Loss {
     /// ctdbd has hung for so long that the other nodes may soon recover without it.
@@ -68,8 +68,8 @@ pub(super) async fn watch(
     let mut silence = Silence::default();
     let mut was_active = false;
     loop {
-        let asked_at = Instant::now();
-        match look(&socket).await {
+        let started_at = Instant::now();
+        match read_status(&socket).await {
             Ok(Ctdbd { is_active, recovery, keepalive_timeout }) => {
                 if std::mem::replace(&mut was_active, is_active) && !is_active {
                     on_loss(Loss::Inactive);
@@ -84,8 +84,8 @@ pub(super) async fn watch(
             }
             // ctdbd hangs, does not run, or is starting.
             Err(error) => {
-                debug!(error = %chain(&error), "ctdbd does not say whether it has recovered");
-                if silence.is_too_long_after(asked_at.elapsed()) {
+                debug!(error = %chain(&error), "cannot get the recovery state from ctdbd");
+                if silence.is_too_long_after(started_at.elapsed()) {
                     on_loss(Loss::Hang);
                 }
             }
@@ -97,17 +97,18 @@ pub(super) async fn watch(
     }
 }
 
-/// The time for which ctdbd has not answered.
+/// The time for which ctdbd has not responded.
 #[derive(Clone, Copy, Debug, Default)]
 struct Silence {
     lasts: Duration,
-    /// The longest silence allowed. `None` until ctdbd has answered for the first time, and after the silence
-    /// was too long.
+    /// The longest silence allowed. `None` until ctdbd has responded for the first time, and after the
+    /// silence was too long.
     timeout: Option<Duration>,
 }
 
 impl Silence {
-    /// Adds a request that got no answer for `waited`. Returns whether the silence has just become too long.
+    /// Adds a request that got no response for `waited`. Returns whether the silence has just become too
+    /// long.
     fn is_too_long_after(&mut self, waited: Duration) -> bool {
         // A longer wait means that this sidecar was stopped, which says nothing about ctdbd.
         self.lasts += waited.min(RESPONSE_TIMEOUT) + POLL_INTERVAL;
@@ -117,7 +118,7 @@ impl Silence {
 
 /// The state of a ctdbd.
 struct Ctdbd {
-    /// Whether it takes part in the cluster's databases.
+    /// Whether it participates in the cluster's databases.
     is_active: bool,
     /// The number of the last recovery; `None` during a recovery and before the first one.
     recovery: Option<u32>,
@@ -125,8 +126,8 @@ struct Ctdbd {
     keepalive_timeout: Duration,
 }
 
-async fn look(socket: &Path) -> Result<Ctdbd, CtdbError> {
-    let look = |ctdbd: &mut Connection| {
+async fn read_status(socket: &Path) -> Result<Ctdbd, CtdbError> {
+    let read_status = |ctdbd: &mut Connection| {
         // The number is read first: a recovery has its number before it is finished.
         let recovery = ctdbd.generation(ctdbd.pnn())?;
         let is_under_way = ctdbd.is_recovering()?;
@@ -134,7 +135,7 @@ async fn look(socket: &Path) -> Result<Ctdbd, CtdbError> {
         let is_active = recovery.is_some();
         Ok(Ctdbd { is_active, recovery: recovery.filter(|_| !is_under_way), keepalive_timeout })
     };
-    call(socket, RESPONSE_TIMEOUT, look).await
+    call(socket, RESPONSE_TIMEOUT, read_status).await
 }
 
 #[cfg(test)]
@@ -142,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hanging_ctdbd_is_reported_once_after_enough_unanswered_questions() {
+    fn a_hanging_ctdbd_is_reported_once_after_enough_timeouts() {
         let timeout = 3 * (RESPONSE_TIMEOUT + POLL_INTERVAL);
         let mut silence = Silence { timeout: Some(timeout), ..Silence::default() };
         // The second time the sidecar itself was stopped for an hour.

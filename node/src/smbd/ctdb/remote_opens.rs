@@ -52,7 +52,7 @@ struct Effects {
 
 /// Reports the effects of a changed record on opens that the process does not serve itself. Opens of other
 /// processes of this node count only if their entries are missing.
-pub async fn record_changed(
+pub(crate) async fn record_changed(
     local: &LocalOpens,
     record: SharedRecord,
     value: Option<&[u8]>,
@@ -195,7 +195,7 @@ async fn is_contradicted(
     Ok(has_contradicting_open(&record, image, traces, |_| true, state_of))
 }
 
-/// Which of these processes have exited, on any node. If ctdbd does not answer, all count as living.
+/// Which of these processes have exited, on any node. If ctdbd does not respond, all count as alive.
 async fn ended(local: &LocalOpens, processes: impl Iterator<Item = ServerId>) -> HashSet<ServerId> {
     let named: HashSet<_> = processes.filter(|process| *process != ServerId::DISCONNECTED).collect();
     let Some(socket) = local.smbd.topology.ctdbd_socket().filter(|_| !named.is_empty()) else {
@@ -211,7 +211,7 @@ async fn ended(local: &LocalOpens, processes: impl Iterator<Item = ServerId>) ->
         Ok(ended)
     };
     call(socket, CTDBD_TIMEOUT, find_ended).await.unwrap_or_else(|error| {
-        warn!(error = %chain(&error), "ctdbd does not say which processes live; assuming that all do");
+        warn!(error = %chain(&error), "cannot ask ctdbd which processes exist; assuming that all do");
         HashSet::new()
     })
 }

@@ -1,15 +1,15 @@
-//! Keeps a node that has hung or was cut off from bringing old records back into the cluster.
+//! Keeps a node that has hung or was partitioned from bringing stale records back into the cluster.
 //!
 //! While the lease is valid, a quorum has recently heard from this node. When it has run out, the other
 //! ctdbds may have recovered without the ctdbd of this node. That ctdbd does not notice, and its old copies
 //! can win when the nodes meet again ([`samba::ctdb::Membership`]).
 //!
-//! So after the end of the lease, this module asks the ctdbd until it is known to belong to the same recovery
-//! as the others. If it does not, it is banned for a moment, which makes CTDB discard its records. No client
-//! is affected: the `smbd` of an expired lease has ended. A ctdbd that hangs alone also ends the lease
-//! ([`super::recoveries`]).
+//! So after the end of the lease, this module polls the ctdbd until it is known to belong to the same
+//! recovery as the others. If it does not, it is banned for a moment, which makes CTDB discard its records.
+//! No client is affected: the `smbd` of an expired lease has ended. A ctdbd that hangs alone also ends the
+//! lease ([`super::recoveries`]).
 //!
-//! Not covered: a ctdbd that is cut off from the others while the sidecar on its node is not. The cluster
+//! Not covered: a ctdbd that is partitioned from the others while the sidecar on its node is not. The cluster
 //! lock of ctdb.conf(5) covers that.
 
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use tracing::{error, warn};
 use super::{RESPONSE_TIMEOUT, call};
 use crate::cluster::service_lease::ServiceLease;
 
-/// Pause between two requests while the records may be old. After the ctdbds see each other again, it takes
+/// Pause between two requests while the records may be stale. After the ctdbds see each other again, it takes
 /// about a second until a recovery reads all records.
 const DOUBTFUL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 

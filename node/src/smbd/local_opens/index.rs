@@ -13,7 +13,7 @@ use statedb::{DurableFileId, FileKey, ImageDigest, LeaseId, LocksChange, OpenDes
 
 /// An open of this node's SMB service.
 #[derive(Clone, Debug)]
-pub struct LocalOpen {
+pub(crate) struct LocalOpen {
     /// Its newest description, which may not be committed yet.
     pub description: OpenDescription,
     /// The image that the cluster has, as far as this node knows. Under CTDB, another node may have changed
@@ -27,8 +27,7 @@ pub struct LocalOpen {
 
 impl LocalOpen {
     /// An open with a committed description.
-    #[must_use]
-    pub fn committed(description: OpenDescription, process: Option<u32>) -> Self {
+    pub(crate) fn committed(description: OpenDescription, process: Option<u32>) -> Self {
         Self { committed: ImageDigest::of(&description.image), description, process, is_closing: false }
     }
 
@@ -39,7 +38,7 @@ impl LocalOpen {
 
 /// The opens, indexed by id, file, lease and process.
 #[derive(Debug, Default)]
-pub struct OpenIndex {
+pub(crate) struct OpenIndex {
     by_id: BTreeMap<DurableFileId, LocalOpen>,
     by_file: HashMap<FileKey, BTreeSet<DurableFileId>>,
     by_lease: HashMap<LeaseId, BTreeSet<DurableFileId>>,
@@ -55,13 +54,12 @@ pub struct OpenIndex {
 
 impl OpenIndex {
     /// An open.
-    #[must_use]
-    pub fn get(&self, id: DurableFileId) -> Option<&LocalOpen> {
+    pub(crate) fn get(&self, id: DurableFileId) -> Option<&LocalOpen> {
         self.by_id.get(&id)
     }
 
     /// The opens that share a record, by id.
-    pub fn sharing(&self, record: SharedRecord) -> impl Iterator<Item = &LocalOpen> {
+    pub(crate) fn sharing(&self, record: SharedRecord) -> impl Iterator<Item = &LocalOpen> {
         let ids = match record {
             SharedRecord::ShareModes(file) | SharedRecord::Locks(file) => self.by_file.get(&file),
             SharedRecord::Lease(lease) => self.by_lease.get(&lease),
@@ -71,12 +69,12 @@ impl OpenIndex {
 
     /// The opens that a change of a shared record by `process` may concern, by id. Its client knows which
     /// opens it has closed, although the commit of that may be in progress.
-    pub fn concerned(&self, record: SharedRecord, process: u32) -> impl Iterator<Item = &LocalOpen> {
+    pub(crate) fn concerned(&self, record: SharedRecord, process: u32) -> impl Iterator<Item = &LocalOpen> {
         self.sharing(record).filter(move |local| !local.has_been_closed_by(process))
     }
 
     /// The opens of a file for which new share modes, stored by `process`, may change something.
-    pub fn affected(
+    pub(crate) fn affected(
         &mut self,
         file: FileKey,
         share_modes: Option<&ShareModes>,
@@ -102,14 +100,12 @@ impl OpenIndex {
     }
 
     /// The opens that a process serves, by id.
-    #[must_use]
-    pub fn of_process(&self, process: u32) -> Vec<DurableFileId> {
+    pub(crate) fn of_process(&self, process: u32) -> Vec<DurableFileId> {
         self.by_process.get(&process).into_iter().flatten().copied().collect()
     }
 
     /// Whether a process serves opens of a share, or of any share.
-    #[must_use]
-    pub fn serves(&self, process: u32, share: Option<&ShareName>) -> bool {
+    pub(crate) fn serves(&self, process: u32, share: Option<&ShareName>) -> bool {
         match share {
             Some(share) => self.served.contains_key(&(process, share.clone())),
             None => self.by_process.contains_key(&process),
@@ -117,7 +113,7 @@ impl OpenIndex {
     }
 
     /// Adds an open, or replaces what was known of it.
-    pub fn insert(&mut self, open: LocalOpen) {
+    pub(crate) fn insert(&mut self, open: LocalOpen) {
         let id = open.description.durable_file_id;
         self.remove(id);
         self.by_file.entry(open.description.file).or_default().insert(id);
@@ -135,21 +131,21 @@ impl OpenIndex {
     }
 
     /// Changes the byte-range locks of an open.
-    pub fn change_locks(&mut self, change: &LocksChange) {
+    pub(crate) fn change_locks(&mut self, change: &LocksChange) {
         if let Some(open) = self.by_id.get_mut(&change.open) {
             change.apply_to(&mut open.description.byte_range_locks);
         }
     }
 
     /// Notes that the process of an open has closed it.
-    pub fn set_closing(&mut self, id: DurableFileId) {
+    pub(crate) fn set_closing(&mut self, id: DurableFileId) {
         if let Some(open) = self.by_id.get_mut(&id) {
             open.is_closing = true;
         }
     }
 
     /// Forgets an open.
-    pub fn remove(&mut self, id: DurableFileId) -> Option<LocalOpen> {
+    pub(crate) fn remove(&mut self, id: DurableFileId) -> Option<LocalOpen> {
         self.share_modes.remove(&id);
         let open = self.by_id.remove(&id)?;
         forget(&mut self.by_file, &open.description.file, id);
@@ -164,18 +160,17 @@ impl OpenIndex {
     }
 
     /// The opens that no process serves.
-    #[must_use]
-    pub fn all_disconnected(&self) -> Vec<DurableFileId> {
+    pub(crate) fn all_disconnected(&self) -> Vec<DurableFileId> {
         self.disconnected.values().flatten().copied().collect()
     }
 
     /// The disconnected opens of some shares.
-    pub fn disconnected_in(&self, shares: &BTreeSet<ShareName>) -> Vec<DurableFileId> {
+    pub(crate) fn disconnected_in(&self, shares: &BTreeSet<ShareName>) -> Vec<DurableFileId> {
         shares.iter().filter_map(|share| self.disconnected.get(share)).flatten().copied().collect()
     }
 
     /// Notes that no process serves the open any more.
-    pub fn set_disconnected(&mut self, id: DurableFileId) {
+    pub(crate) fn set_disconnected(&mut self, id: DurableFileId) {
         let Some(open) = self.by_id.get_mut(&id) else { return };
         if let Some(process) = open.process.take() {
             let share = open.description.share.clone();

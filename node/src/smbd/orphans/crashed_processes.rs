@@ -16,7 +16,7 @@ use tokio::sync::{Notify, watch};
 
 /// The opens of crashed processes, whose records this sidecar must rewrite.
 #[derive(Debug, Default)]
-pub struct CrashedProcesses {
+pub(crate) struct CrashedProcesses {
     opens: Mutex<BTreeSet<DurableFileId>>,
     /// How many processes there are whose opens are being disconnected.
     disconnecting: watch::Sender<usize>,
@@ -25,7 +25,7 @@ pub struct CrashedProcesses {
 
 /// Counts a process until it is dropped.
 #[derive(Debug)]
-pub struct Disconnecting<'a>(&'a CrashedProcesses);
+pub(crate) struct Disconnecting<'a>(&'a CrashedProcesses);
 
 impl Drop for Disconnecting<'_> {
     fn drop(&mut self) {
@@ -35,47 +35,46 @@ impl Drop for Disconnecting<'_> {
 
 impl CrashedProcesses {
     /// Adds an open.
-    pub fn add(&self, id: DurableFileId) {
+    pub(crate) fn add(&self, id: DurableFileId) {
         self.list().insert(id);
     }
 
     /// Notes that the opens of a process are being disconnected, until the result is dropped.
-    pub fn begin(&self) -> Disconnecting<'_> {
+    pub(crate) fn begin(&self) -> Disconnecting<'_> {
         self.disconnecting.send_modify(|processes| *processes += 1);
         Disconnecting(self)
     }
 
     /// Resolves when the opens of all crashed processes are disconnected. `None` if they are.
-    pub fn disconnecting(&self) -> Option<impl Future<Output = ()> + use<>> {
+    pub(crate) fn disconnecting(&self) -> Option<impl Future<Output = ()> + use<>> {
         let mut processes = self.disconnecting.subscribe();
         let are_any = *processes.borrow() > 0;
         are_any.then_some(async move { drop(processes.wait_for(|processes| *processes == 0).await) })
     }
 
     /// Removes an open that is reclaimed or closed.
-    pub fn remove(&self, id: DurableFileId) {
+    pub(crate) fn remove(&self, id: DurableFileId) {
         self.list().remove(&id);
     }
 
     /// Whether an open is listed.
-    #[must_use]
-    pub fn contains(&self, id: DurableFileId) -> bool {
+    pub(crate) fn contains(&self, id: DurableFileId) -> bool {
         self.list().contains(&id)
     }
 
     /// Removes all opens. A new incarnation starts with empty databases.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.list().clear();
     }
 
     /// Reports that there may be byte-range locks without an owner: a process has crashed, which may have had
     /// more than durable opens, or a recovery of CTDB has brought old locks back.
-    pub fn report_stale_locks(&self) {
+    pub(crate) fn report_stale_locks(&self) {
         self.locks.notify_one();
     }
 
     /// Resolves after `report_stale_locks` was called, once for all calls since the last time.
-    pub async fn stale_locks_reported(&self) {
+    pub(crate) async fn stale_locks_reported(&self) {
         self.locks.notified().await;
     }
 

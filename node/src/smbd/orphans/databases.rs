@@ -16,12 +16,11 @@ use crate::support::os;
 
 /// An orphan that cannot be placed for this long is closed before a client may enter its share here.
 /// Temporary causes end earlier: a record that `smbd` has locked, or a database that it is creating. A client
-/// waits longer than this (`HELD_MAX` of the gate).
+/// waits longer than this ([`HELD_MAX`](super::super::HELD_MAX)).
 pub(super) const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for a record that `smbd` has locked. `smbd` holds such a lock while it waits for the
-/// cluster, so this is longer than an election. The wait is on a separate thread, and the work is tried
-/// again.
+/// cluster, so this is longer than an election. The wait is on a separate thread, and the work is retried.
 pub(super) const RECORD_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Does `work` on the databases, on a thread that may block. `None` if they cannot be opened yet.
@@ -40,7 +39,7 @@ pub(in crate::smbd) async fn with_databases<R: Send + 'static>(
         let databases = LocalDatabases::open(&smbd.libtdb, location, layout, RECORD_LOCK_TIMEOUT)?;
         let is_known = move |id| replica.read(|state| state.open(id).is_some());
         let shares = Arc::clone(&smbd.shares);
-        // The key_filter knows an open from before it is granted, and the state of a follower only after
+        // The key filter knows an open from before it is granted, and the state of a follower only after
         // that.
         let may_exist = move |id, path: &str| key_filter.has(id) || !shares.protect_path(path);
         let mut databases = databases.with_known_opens(is_known, may_exist);
@@ -58,14 +57,14 @@ pub(super) enum Placed {
     Ended,
     Failed {
         why: String,
-        /// How long to try again before the orphan is closed.
+        /// How long to retry before the orphan is closed.
         closed_after: Duration,
     },
     /// The databases failed for an earlier orphan, which has the reason.
     NotTried,
 }
 
-/// ConnectionLimits the orphans with these descriptions.
+/// Places the orphans with these descriptions.
 pub(super) fn place_all(
     databases: &mut LocalDatabases,
     opens: &[OpenDescription],

@@ -10,7 +10,7 @@
 //! - The sidecar never touches the file. The deleter checks that it is the same file, in a state that the
 //!   client knew of.
 //! - No client saves the file and loses it afterwards: its CREATE fails, or cancels the deletion.
-//! - A file that hangs holds up neither other files nor clients.
+//! - A deletion that hangs blocks neither other files nor clients.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,7 +24,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
-use super::super::CHECK_AGAIN_AFTER;
+use super::super::CLIENT_POLL_INTERVAL;
 use super::super::file_state;
 use super::super::local_opens::LocalOpens;
 use super::super::processes::is_ending_or_killed;
@@ -36,24 +36,24 @@ use crate::support::tasks;
 
 /// A deleter that needs longer for one file hangs. Clients no longer wait for that file, and the others get
 /// another deleter.
-const HANGS_AFTER: Duration = Duration::from_millis(500);
+const DELETER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How many deleters may hang. Each is a process of `smbd`.
 const HANGING_MAX: usize = 32;
 
 /// How long a tree connect waits for the deletions of its share. After that, the files cannot be opened until
 /// they are gone.
-const CLIENT_WAITS_MAX: Duration = Duration::from_secs(3);
+const TREE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The pause before a deleter is requested again, and before a file that is in use is tried again.
+/// The pause before a deleter is requested again, and before a file that is in use is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often deletions in progress are looked at.
+/// How often deletions in progress are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The deletions of one incarnation.
 #[derive(Debug)]
-pub struct Deletions {
+pub(crate) struct Deletions {
     opens: Arc<LocalOpens>,
     work: Mutex<Work>,
 }
@@ -93,14 +93,13 @@ enum Step {
 
 impl Job {
     fn hangs(&self) -> bool {
-        matches!(self.step, Step::Running { since, .. } if since.elapsed() >= HANGS_AFTER)
+        matches!(self.step, Step::Running { since, .. } if since.elapsed() >= DELETER_TIMEOUT)
     }
 }
 
 impl Deletions {
     /// Starts the task that follows the replicated state until the incarnation is over.
-    #[must_use]
-    pub fn start(opens: Arc<LocalOpens>) -> Arc<Self> {
+    pub(crate) fn start(opens: Arc<LocalOpens>) -> Arc<Self> {
         let deletions = Arc::new(Self { opens, work: Mutex::default() });
         let (this, ended) = (Arc::clone(&deletions), deletions.opens.proposer.ended().clone());
         tasks::spawn("deletions", async move { ended.run_until_cancelled(this.run()).await });
@@ -144,7 +143,7 @@ impl Deletions {
         let is_within = |at: Option<Instant>, time| at.is_some_and(|at| at.elapsed() < time);
         if work.jobs.values().any(|job| job.step == Step::Queued)
             && work.jobs.values().filter(|job| job.hangs()).count() < HANGING_MAX
-            && !is_within(work.progress_at, HANGS_AFTER)
+            && !is_within(work.progress_at, DELETER_TIMEOUT)
             && !is_within(work.requested_at, RETRY_INTERVAL)
         {
             work.requested_at = Some(Instant::now());
@@ -171,7 +170,7 @@ impl Deletions {
 
     /// Waits until the files of a share are deleted, except for those that hang or are in use. The storage of
     /// the share is mounted by now.
-    pub async fn finish_in(&self, share: &ShareName) {
+    pub(crate) async fn finish_in(&self, share: &ShareName) {
         self.follow_state();
         let is_busy = || {
             let mut is_busy = false;
@@ -186,16 +185,16 @@ impl Deletions {
         };
         let finished = async {
             while is_busy() {
-                sleep(CHECK_AGAIN_AFTER).await;
+                sleep(CLIENT_POLL_INTERVAL).await;
             }
         };
-        if timeout(CLIENT_WAITS_MAX, finished).await.is_err() {
+        if timeout(TREE_CONNECT_TIMEOUT, finished).await.is_err() {
             warn!(%share, "admitting a tree connect with delete-on-close still pending in the share; those files give STATUS_DELETE_PENDING");
         }
     }
 
     /// The next file for a deleter, or [`Reply::Proceed`] if there is none.
-    pub async fn next(&self, deleter: u32) -> Reply {
+    pub(crate) async fn next(&self, deleter: u32) -> Reply {
         loop {
             let next = {
                 let mut work = self.work();
@@ -237,7 +236,12 @@ impl Deletions {
     }
 
     /// Handles the result of a deletion. `status` is the NTSTATUS with which Samba has refused it.
-    pub async fn ended(&self, file: FileKey, result: Deleted, status: u32) -> Result<(), RequestError> {
+    pub(crate) async fn ended(
+        &self,
+        file: FileKey,
+        result: Deleted,
+        status: u32,
+    ) -> Result<(), RequestError> {
         let pending = self.opens.replica.read(|state| state.delete_pending(file).cloned());
         let step = self.work().jobs.get_mut(&file).map(|job| {
             job.step = match result {
@@ -272,7 +276,12 @@ impl Deletions {
 
     /// Whether a client may open a file that may have to be deleted, by this path. If it may write, the file
     /// stays from then on.
-    pub async fn may_open(&self, file: FileKey, path: &[u8], may_write: bool) -> Result<bool, RequestError> {
+    pub(crate) async fn may_open(
+        &self,
+        file: FileKey,
+        path: &[u8],
+        may_write: bool,
+    ) -> Result<bool, RequestError> {
         let name_of = |path: &[u8]| path.rsplit(|byte| *byte == b'/').next().map(<[u8]>::to_vec);
         let is_refused = self.opens.replica.read(|state| {
             // The mark is for one name of the file. The share may be another one.

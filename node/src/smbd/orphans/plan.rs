@@ -1,7 +1,7 @@
 //! Decides which records the reconciler stores and removes. Synchronous, without a clock and without I/O.
 //!
-//! [`Records::compare`] finds the work for an open, and a [`Queue`] orders it. The state may change while work
-//! is queued, so [`Records::plan`] decides again for each batch.
+//! [`Records::compare`] finds the work for an open, and a [`Queue`] orders it. The state may change while
+//! work is queued, so [`Records::plan`] decides again for each batch.
 //!
 //! # What must stay true
 //!
@@ -53,8 +53,8 @@ enum HeldKind {
     Orphan,
     /// An open of a process of `smbd`, which will delete the records.
     Connected,
-    /// An open that `smbd` keeps for its client, or an outdated orphan. The reconciler removes the records when
-    /// the open is closed, and replaces them when it becomes an orphan.
+    /// An open that `smbd` keeps for its client, or an outdated orphan. The reconciler removes the records
+    /// when the open is closed, and replaces them when it becomes an orphan.
     Disconnected,
 }
 

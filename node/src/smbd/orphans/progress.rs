@@ -135,7 +135,7 @@ fn one_less<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
 
 /// Waits for the reconciler. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Reconciled {
+pub(crate) struct Reconciled {
     progress: watch::Receiver<Progress>,
     awaited: Arc<Awaited>,
 }
@@ -147,14 +147,14 @@ impl Reconciled {
 
     /// Resolves when the orphans of a share, or of all shares, are placed according to the log up to `index`.
     /// If that is impossible it never resolves: the caller needs a timeout.
-    pub async fn through(&self, share: Option<&ShareName>, index: u64) {
+    pub(crate) async fn through(&self, share: Option<&ShareName>, index: u64) {
         let _guard = WaitGuard::new(&self.awaited, share, None);
         self.reached(|progress| progress.is_through(share, index)).await;
     }
 
     /// Resolves when an orphan is placed according to the log up to `index`. If that is impossible it never
     /// resolves: the caller needs a timeout.
-    pub async fn placed(&self, orphan: DurableFileId, index: u64) {
+    pub(crate) async fn placed(&self, orphan: DurableFileId, index: u64) {
         let _guard = WaitGuard::new(&self.awaited, None, Some(orphan));
         self.reached(|progress| {
             progress.index.is_some_and(|done| done >= index) && !progress.missing.contains_key(&orphan)
@@ -164,7 +164,7 @@ impl Reconciled {
 
     async fn reached(&self, is_reached: impl Fn(&Progress) -> bool) {
         if self.progress.clone().wait_for(|progress| is_reached(progress)).await.is_err() {
-            // The reconciler ends only with this process. Callers run into their timeout.
+            // The end of the reconciler ends this process. Until then, callers run into their timeout.
             std::future::pending().await
         }
     }

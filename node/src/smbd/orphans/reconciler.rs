@@ -51,7 +51,7 @@ const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The opens that the databases of a new incarnation already contain. There are some only if this sidecar was
 /// restarted and `smbd` was not.
 #[derive(Clone, Debug)]
-pub struct FoundOpens {
+pub(crate) struct FoundOpens {
     /// The incarnation.
     pub incarnation: Owner,
     /// The records of its connected opens.
@@ -61,7 +61,7 @@ pub struct FoundOpens {
 }
 
 /// The task that reconciles this node's databases with the replicated state.
-pub struct Reconciler {
+pub(crate) struct Reconciler {
     context: Context,
     smbd: Arc<SmbdSetup>,
     key_filter: Arc<KeyFilter>,
@@ -182,7 +182,7 @@ struct Unfinished {
 /// Following the state.
 impl Reconciler {
     /// A reconciler for the databases of the `smbd` on this node. It is subscribed to all later changes.
-    pub fn new(
+    pub(crate) fn new(
         context: Context,
         smbd: Arc<SmbdSetup>,
         key_filter: Arc<KeyFilter>,
@@ -206,17 +206,17 @@ impl Reconciler {
     }
 
     /// The handle with which other tasks wait for the reconciler.
-    pub fn reconciled(&self) -> Reconciled {
+    pub(crate) fn reconciled(&self) -> Reconciled {
         Reconciled::new(self.progress.subscribe(), Arc::clone(&self.awaited))
     }
 
     /// The opens found in the databases of each incarnation, before the reconciler changes anything there.
-    pub fn found(&self) -> watch::Receiver<Option<FoundOpens>> {
+    pub(crate) fn found(&self) -> watch::Receiver<Option<FoundOpens>> {
         self.found.subscribe()
     }
 
     /// Reconciles every change until `stop` is cancelled, or Raft has stopped.
-    pub async fn run(mut self, stop: CancellationToken) {
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut incarnation = self.context.lease.owner();
         let mut retry_at = None;
         while !stop.is_cancelled() {

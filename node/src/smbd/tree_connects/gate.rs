@@ -7,7 +7,7 @@
 //! change would go unnoticed.
 //!
 //! Under CTDB the `smbd`s are coherent among themselves. Then no node is the serving node, and no tree
-//! connect waits here. Tree connects are recorded all the same.
+//! connect waits here. Tree connects are still recorded.
 //!
 //! Several shares may contain the same files: one share is inside the other, a link leads there, or a file
 //! system is mounted twice. `smbd` reports where the files of a share are ([`Root`]). The cluster records
@@ -28,6 +28,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
+use super::super::HELD_MAX;
 use super::super::connection::Root;
 use super::super::context::Context;
 use super::super::installation::SmbdSetup;
@@ -41,10 +42,6 @@ use crate::history::History;
 use crate::smbd::hooks::{HookEvent, Hooks};
 use crate::support::os;
 
-/// How long a client waits for its share. Clients give up on a request after 20 s (Samba's own tools) or
-/// more. With any usable settings, the verdict on a dead node comes earlier.
-pub const HELD_MAX: Duration = Duration::from_secs(15);
-
 /// How long a client waits for a node that has got the share meanwhile. A client that only looks at the share
 /// there, such as a monitoring probe, has left by then.
 const PASSING_CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -52,7 +49,7 @@ const PASSING_CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a drained node holds each tree connect at least.
 const DRAINED_PAUSE: Duration = Duration::from_millis(200);
 
-/// How often a waiting tree connect looks whether it still has to wait for the serving node.
+/// How often a waiting tree connect checks whether it still has to wait for the serving node.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a client waits for the storage of a dead node, from when the first one could enter.
@@ -61,19 +58,19 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many orphans are compared with the device of their share, while commands wait.
 const ORPHANS_CHECKED_MAX: usize = 1000;
 
-/// Pause between two runs of the hooks that bring the storage of a share.
-const HOOKS_AGAIN_AFTER: Duration = Duration::from_secs(2);
+/// Pause before the hooks that take over the storage of a share are retried.
+const TAKE_OVER_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The answer to a tree connect.
+/// The decision about a tree connect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum GateDecision {
+pub(crate) enum GateDecision {
     /// The client may enter.
     Enter,
     /// Another living node serves the share.
     ServedBy(Owner),
     /// An operator has drained this node.
     Drained,
-    /// The storage of the share may not be mounted yet. `smbd` has to look again.
+    /// The storage of the share may not be mounted yet. `smbd` has to retry.
     NotMounted,
     /// The cluster did not decide in time.
     Undecided,
@@ -81,7 +78,7 @@ pub enum GateDecision {
 
 /// The tree connects of this node's SMB service.
 #[derive(Debug)]
-pub struct Gate {
+pub(crate) struct Gate {
     opens: Arc<LocalOpens>,
     replica: Replica,
     proposer: Arc<Proposer>,
@@ -137,8 +134,7 @@ impl Held {
 
 impl Gate {
     /// A gate with the tree connects that have passed it already.
-    #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         opens: Arc<LocalOpens>,
         reconciled: Reconciled,
         context: &Context,
@@ -164,20 +160,18 @@ impl Gate {
     }
 
     /// Whether an operator has drained this node.
-    #[must_use]
-    pub fn is_drained(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         self.replica.read(|state| drain_of(state, self.replica.id()).is_some())
     }
 
     /// Lets no more clients in as long as this drain lasts.
-    pub fn empties_for(&self, drain: u64) {
+    pub(crate) fn empties_for(&self, drain: u64) {
         self.empties_for.store(drain, Ordering::Relaxed);
     }
 
     /// Whether this node lets no client in because it is drained. It serves all clients until the hooks for
     /// the drain have run: no other node could serve them before.
-    #[must_use]
-    pub fn keeps_clients_out(&self) -> bool {
+    pub(crate) fn keeps_clients_out(&self) -> bool {
         let drain = self.replica.read(|state| drain_of(state, self.replica.id()));
         drain == Some(self.empties_for.load(Ordering::Relaxed))
     }
@@ -187,8 +181,8 @@ impl Gate {
     /// share, its clients already find the way there.
     ///
     /// Not under CTDB: the address has moved already. And no other node lets a client in while a process of
-    /// `smbd` here still serves the same client, and does not answer.
-    pub async fn wait_while_drained(&self, share: &ShareName) {
+    /// `smbd` here still serves the same client, and does not respond.
+    pub(crate) async fn wait_while_drained(&self, share: &ShareName) {
         if self.keeps_clients_out() && self.smbd.topology.has_serving_nodes() {
             let within = self.replica.timeouts().now().verdict_within().min(HELD_MAX);
             let here = self.proposer.owner();
@@ -205,7 +199,7 @@ impl Gate {
 
     /// Has hooks bring the storage of a share to this node, before `smbd` looks for its directory. This node
     /// serves the share then, so no other one uses the storage. Does nothing without hooks.
-    pub async fn take_over(&self, share: &ShareName) -> Result<GateDecision, RequestError> {
+    pub(crate) async fn take_over(&self, share: &ShareName) -> Result<GateDecision, RequestError> {
         if !self.smbd.topology.has_serving_nodes() || !self.hooks.exist() {
             return Ok(GateDecision::Enter);
         }
@@ -223,15 +217,15 @@ impl Gate {
             match outcome {
                 Outcome::ShareServed => {
                     let event = HookEvent::TakeOver(share.clone(), self.proposer.owner().incarnation);
-                    // A failed hook is tried again: the storage may still be leaving another machine.
+                    // A failed hook is retried: the storage may still be leaving another machine.
                     while !self.hooks.run(&event).await {
-                        if held.since.elapsed() + HOOKS_AGAIN_AFTER >= HELD_MAX {
+                        if held.since.elapsed() + TAKE_OVER_RETRY_INTERVAL >= HELD_MAX {
                             warn!(%share, "refusing a tree connect: a hook has failed");
                             drop(share_gate);
                             self.release([share.clone()].into()).await?;
                             return Ok(GateDecision::Undecided);
                         }
-                        sleep(HOOKS_AGAIN_AFTER).await;
+                        sleep(TAKE_OVER_RETRY_INTERVAL).await;
                         // The next incarnation may have the storage by now.
                         if self.proposer.ended().is_cancelled() {
                             return Err(RequestError::Ended);
@@ -251,7 +245,7 @@ impl Gate {
     }
 
     /// Notes that the storage of all shares is about to leave this node.
-    pub async fn lose_storage(&self) {
+    pub(crate) async fn lose_storage(&self) {
         let share_gates: Vec<_> = {
             let share_gates = self.share_gates.lock().expect("no holder of this lock can panic");
             share_gates.values().cloned().collect()
@@ -262,14 +256,14 @@ impl Gate {
     }
 
     /// Records a tree connect before the directory of its share is known.
-    pub fn admit_early(&self, connect: TreeConnect, share: &ShareName) -> GateDecision {
+    pub(crate) fn admit_early(&self, connect: TreeConnect, share: &ShareName) -> GateDecision {
         self.admit(connect, share, Some(&Directory::new("/")))
     }
 
     /// Holds a tree connect until the cluster has decided.
     ///
     /// A share without durable handles needs no serving node, unless another share may lead to its files.
-    pub async fn enter(
+    pub(crate) async fn enter(
         &self,
         connect: TreeConnect,
         share: &ShareName,
@@ -292,7 +286,7 @@ impl Gate {
 
     /// Makes sure that this node serves the share of a tree connect through which `smbd` is about to grant a
     /// durable handle. It does already, unless the share allowed no durable handles when the client entered.
-    pub async fn ensure_served(&self, connect: &TreeConnect) -> Result<GateDecision, RequestError> {
+    pub(crate) async fn ensure_served(&self, connect: &TreeConnect) -> Result<GateDecision, RequestError> {
         let unserved_at = self.tree_connects().unserved_at(connect);
         let has_serving_nodes = self.smbd.topology.has_serving_nodes();
         let Some((share, directory)) = unserved_at.filter(|_| has_serving_nodes) else {
@@ -354,7 +348,7 @@ impl Gate {
     }
 
     /// What follows if the cluster did not let this node serve a share, in the entry at `index`. Returns the
-    /// answer to the client, or `None` if this node can try again.
+    /// decision for the client, or `None` if this node can retry.
     async fn not_served(
         &self,
         share: &ShareName,
@@ -375,8 +369,8 @@ impl Gate {
         }
     }
 
-    /// Waits until `owner` has released the share `used`, which it had at this log index. Returns the answer
-    /// to the client if it must go elsewhere, or if that takes too long.
+    /// Waits until `owner` has released the share `used`, which it had at this log index. Returns a refusal
+    /// if the client must go elsewhere, or after a timeout.
     ///
     /// A living node releases a share after its last tree connect. After a death, it takes some time until
     /// all opens of the node are orphans, if there are many.
@@ -397,7 +391,7 @@ impl Gate {
         held.is_for(owner);
         tokio::select! {
             () = self.replica.until(is_released) => None,
-            refusal = self.goes_on_serving(owner, held) => {
+            refusal = self.wait_for_refusal(owner, held) => {
                 warn!(%share, %used, served_by = %owner, "refusing a tree connect: another node serves the share, or another share with the same files");
                 Some(refusal)
             }
@@ -405,7 +399,7 @@ impl Gate {
     }
 
     /// Ends when a client must not wait for `owner` any longer.
-    async fn goes_on_serving(&self, owner: Owner, held: &Held) -> GateDecision {
+    async fn wait_for_refusal(&self, owner: Owner, held: &Held) -> GateDecision {
         let mut waits_since = held.owner.map_or(held.since, |(_, since)| since);
         loop {
             let (is_up, is_drained) =
@@ -504,8 +498,8 @@ impl Gate {
     }
 
     /// Handles a tree disconnect. While this node is drained, its shares are released when the processes of
-    /// their clients have exited (`smb::drain`).
-    pub async fn leave(&self, connect: &TreeConnect) -> Result<(), RequestError> {
+    /// their clients have exited (`smbd::drain`).
+    pub(crate) async fn leave(&self, connect: &TreeConnect) -> Result<(), RequestError> {
         let left = self.tree_connects().remove(connect);
         if self.is_drained() {
             self.has_left_shares.send_replace(true);
@@ -515,7 +509,7 @@ impl Gate {
     }
 
     /// Ends all tree connects of a process that has exited.
-    pub async fn leave_all(&self, process: u32) -> Result<(), RequestError> {
+    pub(crate) async fn leave_all(&self, process: u32) -> Result<(), RequestError> {
         let left = self.tree_connects().remove_all(process);
         if self.is_drained() {
             self.has_left_shares.send_replace(true);
@@ -526,7 +520,7 @@ impl Gate {
 
     /// Releases the shares that this node serves without any tree connect. The last one may have ended while
     /// no sidecar was running.
-    pub async fn release_unused(&self) -> Result<(), RequestError> {
+    pub(crate) async fn release_unused(&self) -> Result<(), RequestError> {
         let owner = self.proposer.owner();
         let served = self.replica.read(|state| {
             let served = state.shares().filter(|(_, serving)| serving.owner == owner);
@@ -535,32 +529,29 @@ impl Gate {
         self.release(served).await
     }
 
-    /// Releases what clients have left while this node was drained. To be called after that.
-    pub async fn release_left(&self) -> Result<(), RequestError> {
+    /// Releases the shares that clients have left during a drain. To be called after the drain.
+    pub(crate) async fn release_left(&self) -> Result<(), RequestError> {
         if self.has_left_shares.send_replace(false) { self.release_unused().await } else { Ok(()) }
     }
 
     /// Resolves when [`Self::release_left`] has something to release.
-    pub async fn until_shares_left(&self) {
+    pub(crate) async fn until_shares_left(&self) {
         // The sender lives in `self`, so the wait cannot fail.
         let _ = self.has_left_shares.subscribe().wait_for(|has_left| *has_left).await;
     }
 
     /// The share of a tree connect; `None` if the share is not protected.
-    #[must_use]
-    pub fn share_of(&self, connect: &TreeConnect) -> Option<ShareName> {
+    pub(crate) fn share_of(&self, connect: &TreeConnect) -> Option<ShareName> {
         self.tree_connects().share_of(connect).cloned()
     }
 
     /// The shares that a process has entered.
-    #[must_use]
-    pub fn entered(&self, process: u32) -> BTreeSet<ShareName> {
+    pub(crate) fn entered(&self, process: u32) -> BTreeSet<ShareName> {
         self.tree_connects().of(process)
     }
 
     /// The processes that have tree connects.
-    #[must_use]
-    pub fn processes(&self) -> BTreeSet<u32> {
+    pub(crate) fn processes(&self) -> BTreeSet<u32> {
         self.tree_connects().processes()
     }
 
@@ -608,6 +599,6 @@ impl Gate {
 }
 
 /// The current drain of a node: its [`drained_at`](statedb::Node::drained_at).
-pub fn drain_of(state: &State, node: NodeId) -> Option<u64> {
+pub(crate) fn drain_of(state: &State, node: NodeId) -> Option<u64> {
     state.node(node).and_then(|node| node.drained_at)
 }
