@@ -210,7 +210,7 @@ fn share_modes_that_stay_the_same_are_stored_without_a_question() {
     assert_eq!(rig.sidecar.proceed(&mut program, &store(Database::Brlock, FILE_ID, empty)), "ok");
 }
 
-#[test(Libtdb)]
+#[test(Libtdb, Long)]
 fn needed_records_that_fit_no_frame_make_the_store_fail() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
@@ -229,7 +229,7 @@ fn needed_records_that_fit_no_frame_make_the_store_fail() {
     assert_eq!(program.answer(), format!("error {}", TdbError::Oom as u8));
 }
 
-#[test(Libtdb)]
+#[test(Libtdb, Long)]
 fn a_value_that_fits_no_frame_is_refused() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);

@@ -44,7 +44,7 @@ async fn the_owner_may_die_while_it_leads() {
     reclaim(&share, &open).await.unwrap();
 }
 
-#[test(Samba)]
+#[test(Samba, Long)]
 async fn the_owner_may_die_while_it_follows() {
     let mut cluster = cluster().await;
     let leader = cluster.leader().await.unwrap();

@@ -635,7 +635,7 @@ async fn a_lock_whose_answer_died_with_its_node_is_recognised_on_another() {
     .await;
 }
 
-#[test]
+#[test(Long)]
 async fn a_resilient_open_survives_its_node_without_oplock_or_lease() {
     fail_over(
         SimulatedClient::new(),
@@ -712,7 +712,7 @@ async fn a_file_to_be_deleted_is_deleted_by_another_node_when_the_one_that_shoul
 
 /// The leader dies while requests from all nodes are in flight. All requests of the survivors are answered.
 /// Every open that was granted exists exactly once.
-#[test]
+#[test(Long)]
 async fn creates_that_lose_their_leader_on_the_way_are_made_exactly_once() {
     const EACH: usize = 300;
     let Site { servers, mut cluster } = Site::with_long_leases().await;
@@ -824,7 +824,7 @@ async fn two_thousand_creates_are_on_their_way_at_once() {
     assert_eq!(ids.len(), COUNT);
 }
 
-#[test]
+#[test(Long)]
 async fn a_server_whose_sidecar_was_restarted_is_told_of_its_opens_and_breaks() {
     let Site { servers: [alpha, beta, _gamma], mut cluster } = Site::with_long_leases().await;
     let mut notices = listen(&alpha).await;

@@ -56,7 +56,7 @@ async fn restart_smbd_ends_all_of_it_and_starts_another_incarnation() {
     assert!(node.up && node.incarnation == 2, "{node:?}");
 }
 
-#[test(Samba)]
+#[test(Samba, Long)]
 async fn a_node_that_is_cut_off_lives_is_declared_down_and_fenced_and_may_come_back() {
     let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools).patient().with_wires();
@@ -82,7 +82,7 @@ async fn a_node_that_is_cut_off_lives_is_declared_down_and_fenced_and_may_come_b
 }
 
 /// It gets no heartbeats, and might declare all other nodes down.
-#[test(Samba)]
+#[test(Samba, Long)]
 async fn a_leader_that_is_cut_off_declares_no_node_down() {
     let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools).patient().with_wires();
