@@ -129,6 +129,11 @@ impl GrantedOpen {
         }
         Ok(Self { open, locked: self.locked, written: self.written.clone() })
     }
+
+    /// Releases the range, if it is locked.
+    pub(crate) async fn unlock(&mut self) -> Result<(), SmbError> {
+        if std::mem::take(&mut self.locked) { self.open.lock(&[UNLOCK]).await } else { Ok(()) }
+    }
 }
 
 /// Reclaims an open on another connection. The error says what differs if it is not the same open with the

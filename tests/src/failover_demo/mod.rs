@@ -132,7 +132,7 @@ impl FailoverDemo {
     /// Without Samba.
     pub async fn start_again(&mut self) -> Result<(), DemoError> {
         let DemoClient::Samba(client) = &mut self.client else { panic!("the benchmark needs Samba") };
-        client.disconnect().await;
+        client.disconnect().await?;
         self.cluster.start_node(self.standby).await?;
         self.serving = self.cluster.leader().await?;
         self.standby = (self.serving + 1) % self.cluster.len();

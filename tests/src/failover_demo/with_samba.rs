@@ -43,8 +43,13 @@ impl SambaClient {
         Ok(Self { client, session, breaks, files })
     }
 
-    pub(super) async fn disconnect(&self) {
+    /// Leaves the opens behind without their locks: Samba grants no oplock for a file that has a lock.
+    pub(super) async fn disconnect(&mut self) -> Result<(), DemoError> {
+        for (file, _) in &mut self.files {
+            file.unlock().await.map_err(cannot("unlock a file"))?;
+        }
         self.session.drop_connection().await;
+        Ok(())
     }
 
     pub(super) fn files(&self) -> Vec<(String, String)> {
