@@ -1,16 +1,36 @@
 //! The demo, which is the first thing that new users run.
 
-use std::process::Command;
+use std::{
+    fs::{self, File, Permissions},
+    os::unix::fs::PermissionsExt,
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
 
-/// Runs the demo with these arguments. Returns its output and its JSON document.
+use harness::{net, process::ProcessGroup};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
+/// Time limit for each expected output of a running program.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs the demo with these arguments. Returns its output and its JSON document, and checks that its
+/// recording has each printed line.
 fn demo(arguments: &[&str]) -> (String, serde_json::Value) {
     let dir = tempfile::tempdir().unwrap();
-    let json = dir.path().join("demo.json");
-    let output =
-        Command::new(env!("CARGO_BIN_EXE_demo")).args(arguments).arg("--json").arg(&json).output().unwrap();
+    let (json, svg) = (dir.path().join("demo.json"), dir.path().join("demo.svg"));
+    let mut demo = Command::new(crate::PROGRAM);
+    let output = demo.args(arguments).arg("--json").arg(&json).arg("--svg").arg(&svg).output().unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{printed}\n{}", String::from_utf8_lossy(&output.stderr));
-    (printed, serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap())
+    let svg = fs::read_to_string(svg).unwrap();
+    for line in printed.lines().filter(|line| !line.is_empty()) {
+        assert!(svg.contains(&format!(">{line}</text>")), "{line} is not in {svg}");
+    }
+    (printed, serde_json::from_slice(&fs::read(json).unwrap()).unwrap())
 }
 
 fn assert_all_kept(document: &serde_json::Value) {
@@ -32,6 +52,89 @@ fn with_samba_the_demo_kills_a_real_smbd() {
     let (printed, document) = demo(&[]);
     assert!(printed.contains("a real smbd"), "{printed}");
     assert_all_kept(&document);
+}
+
+/// Starts a program with its output in a file.
+fn spawn(mut command: Command, output: &Path) -> ProcessGroup {
+    let file = File::create(output).unwrap();
+    command.stdout(file.try_clone().unwrap()).stderr(file);
+    ProcessGroup::spawn(command).unwrap()
+}
+
+/// Waits until a program has printed `text` this many times. Returns all its output.
+async fn wait_for(program: &mut ProcessGroup, output: &Path, text: &str, times: usize) -> String {
+    let deadline = Instant::now() + OUTPUT_TIMEOUT;
+    loop {
+        let printed = fs::read_to_string(output).unwrap();
+        if printed.matches(text).count() >= times {
+            return printed;
+        }
+        assert!(program.is_running() && Instant::now() < deadline, "no {text:?} in:\n{printed}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Runs each command that `demo --keep` prints in a shell, as printed, and then presses Ctrl-C. Returns the
+/// names of the commands.
+async fn try_the_printed_commands(arguments: &[&str]) -> Vec<String> {
+    let (outputs, temporary) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    // The SMB user has to reach the share.
+    fs::set_permissions(&temporary, Permissions::from_mode(0o755)).unwrap();
+    let (output, ui_output) = (outputs.path().join("demo"), outputs.path().join("ui"));
+    let mut command = Command::new(crate::PROGRAM);
+    command.arg("--keep").args(arguments).env("TMPDIR", temporary.path());
+    let mut demo = spawn(command, &output);
+    let printed = wait_for(&mut demo, &output, "The node restarts", 1).await;
+
+    let (_, commands) = printed.split_once("another terminal").unwrap();
+    let mut commands = commands.lines().filter_map(|line| line.strip_prefix("    "));
+    let (export, mut names) = (commands.next().unwrap(), Vec::new());
+    for line in commands {
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-ec", &format!("{export}\n{line}")]);
+        names.push(line.split(" //").next().unwrap().to_owned());
+        if line == "holdfast ui" {
+            let mut ui = spawn(shell, &ui_output);
+            let printed = wait_for(&mut ui, &ui_output, "/\n", 1).await;
+            let (_, url) = printed.trim_end().split_once("http://").unwrap();
+            let (host, key) = url.split_once('/').unwrap();
+            let path = format!("/{key}handles.json");
+            let (_, handles) = net::http(host.parse().unwrap(), "GET", &path, host).await.unwrap();
+            assert!(handles.contains("ledger.db"), "{handles}");
+            continue;
+        }
+        let result = shell.output().unwrap();
+        let expected = match line {
+            "holdfast status" => "3 handles",
+            "holdfast failovers" => "3 reclaimed",
+            "kill-node" => "",
+            _ => "ledger.db",
+        };
+        let has_expected = String::from_utf8_lossy(&result.stdout).contains(expected);
+        // 3: the command has worked, and prints a warning, such as of a slow disk.
+        assert!(matches!(result.status.code(), Some(0 | 3)) && has_expected, "{line}: {result:?}");
+    }
+    wait_for(&mut demo, &output, "3 of 3 handles survived", 2).await;
+
+    kill(Pid::from_raw(demo.pid()), Signal::SIGINT).unwrap();
+    assert!(demo.wait(OUTPUT_TIMEOUT).await.is_some(), "Ctrl-C does not end the demo");
+    assert_eq!(fs::read_dir(&temporary).unwrap().count(), 0, "the demo has left files behind");
+    names
+}
+
+#[test(Alone)]
+async fn without_samba_the_commands_for_a_kept_cluster_work_as_printed() {
+    let tried = try_the_printed_commands(&["--without-samba"]).await;
+    assert_eq!(
+        tried,
+        ["holdfast status", "holdfast handles", "holdfast failovers", "kill-node", "holdfast ui"]
+    );
+}
+
+#[test(Samba, Smbclient, Alone)]
+async fn with_samba_the_commands_for_a_kept_cluster_work_as_printed() {
+    let tried = try_the_printed_commands(&[]).await;
+    assert!(tried.iter().any(|name| name == "smbclient"), "{tried:?}");
 }
 
 /// The client opens the same files again after each death, and so purges the opens that it has left at a
