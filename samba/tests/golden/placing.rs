@@ -354,10 +354,12 @@ fn remains_of_a_dead_process_are_replaced() {
 /// A recovery of CTDB may find the share modes from an earlier disconnect of the open.
 #[test]
 fn an_older_copy_of_the_share_modes_gets_the_write_time_that_the_client_has_set() {
-    let (layout, set) = (Layout::V4_17, NtTime(5));
+    let layout = Layout::V4_17;
     let situation = Situation::load(layout, "batch_v2");
     let (mut image, mut older) = (situation.image(), LockingRecord::decode(layout, &[]).unwrap());
     assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(true));
+    // The copy has no write time at first, and then an earlier one.
+    for set in [NtTime(5), NtTime(3)] {
     let mut newer = locking(&situation);
     newer.lock.as_mut().unwrap().share_modes.as_mut().unwrap().data.as_mut().unwrap().changed_write_time =
         set;
@@ -367,4 +369,5 @@ fn an_older_copy_of_the_share_modes_gets_the_write_time_that_the_client_has_set(
 
     assert_eq!(older.share_modes().unwrap().data.as_ref().unwrap().changed_write_time, set);
     assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(false));
+    }
 }
