@@ -243,7 +243,12 @@ impl Oracle {
         held: (usize, Instant),
         lost_at: Instant,
     ) -> Option<Excuse> {
-        changes.excuse(lost_at, self.count(|account| account.fault_at(held.0, held.1).cloned()))
+        let fault = self.count(|account| {
+            // A node that has lost the quorum cannot report a sync, although it serves until it is fenced.
+            let costs_quorum = |injected: &&InjectedFault| injected.victims.len() > 1 && injected.at <= lost_at;
+            account.fault_at(held.0, held.1).or(account.injected.as_ref().filter(costs_quorum)).cloned()
+        });
+        changes.excuse(lost_at, fault)
     }
 
     /// Counts a refused open of a contested file. The refusal is right if another client may have been
