@@ -213,7 +213,8 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
         ShareModeEntry { server_id: ServerId::DISCONNECTED, share_file_id: id.0, ..image.entry().clone() };
     // After a recovery of CTDB, the record may be an older copy, with an earlier sticky write time or none.
     // Only a connected open can have set a later one than the image has.
-    let is_connected = |entry: &ShareModeEntry| entry.server_id != ServerId::DISCONNECTED && !traces.has_entry(entry);
+    let is_connected =
+        |entry: &ShareModeEntry| entry.server_id != ServerId::DISCONNECTED && !traces.has_entry(entry);
     let may_be_newer = record.share_modes().is_some_and(|modes| modes.entries.iter().any(is_connected));
     let write_time = |data: &ShareModeData| match (data.changed_write_time, image.data().changed_write_time) {
         (of_record, NtTime(0)) => of_record,

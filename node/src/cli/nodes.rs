@@ -126,7 +126,9 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
         },
     };
     match moved {
-        Some(moved) if moved.expired + moved.purged + moved.refused > 0 => Err(NeedsAttention::as_printed().into()),
+        Some(moved) if moved.expired + moved.purged + moved.refused > 0 => {
+            Err(NeedsAttention::as_printed().into())
+        }
         Some(_) => Ok(()),
         None if dry_run && checked.warnings.is_empty() => Ok(()),
         None if dry_run => Err(NeedsAttention::as_printed().into()),

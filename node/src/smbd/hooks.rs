@@ -34,6 +34,9 @@ const FAILOVER_HOOK_TIMEOUT: Duration = Duration::from_secs(12);
 /// Pause before a failed hook is retried while no client waits. Each attempt is an event of the cluster.
 pub(super) const HOOK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How often an idempotent command is tried. `ctdb disable` hangs if another node dies meanwhile.
+const ATTEMPTS: u32 = 3;
+
 /// How many bytes of the output are reported.
 const OUTPUT_MAX: usize = 1000;
 
@@ -210,7 +213,13 @@ impl Hooks {
     /// has failed.
     pub(crate) async fn run_like_hook(&self, program: &str, argument: &str) -> bool {
         let (program, arguments) = (Path::new(program), [argument.to_owned()]);
-        let result = run(program, &arguments, Instant::now() + HOOK_TIMEOUT, self.replica.id()).await;
+        let attempt = || run(program, &arguments, Instant::now() + HOOK_TIMEOUT / ATTEMPTS, self.replica.id());
+        let mut result = attempt().await;
+        for _ in 1..ATTEMPTS {
+            if result.is_err() {
+                result = attempt().await;
+            }
+        }
         self.report(program, &arguments, result).await
     }
 

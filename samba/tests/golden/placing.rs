@@ -360,14 +360,23 @@ fn an_older_copy_of_the_share_modes_gets_the_write_time_that_the_client_has_set(
     assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(true));
     // The copy has no write time at first, and then an earlier one.
     for set in [NtTime(5), NtTime(3)] {
-    let mut newer = locking(&situation);
-    newer.lock.as_mut().unwrap().share_modes.as_mut().unwrap().data.as_mut().unwrap().changed_write_time =
-        set;
-    image.update_locking(Some(&newer.encode(layout))).unwrap();
+        let mut newer = locking(&situation);
+        newer
+            .lock
+            .as_mut()
+            .unwrap()
+            .share_modes
+            .as_mut()
+            .unwrap()
+            .data
+            .as_mut()
+            .unwrap()
+            .changed_write_time = set;
+        image.update_locking(Some(&newer.encode(layout))).unwrap();
 
-    assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(true));
+        assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(true));
 
-    assert_eq!(older.share_modes().unwrap().data.as_ref().unwrap().changed_write_time, set);
-    assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(false));
+        assert_eq!(older.share_modes().unwrap().data.as_ref().unwrap().changed_write_time, set);
+        assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(false));
     }
 }

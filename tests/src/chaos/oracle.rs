@@ -245,7 +245,8 @@ impl Oracle {
     ) -> Option<Excuse> {
         let fault = self.count(|account| {
             // A node that has lost the quorum cannot report a sync, although it serves until it is fenced.
-            let costs_quorum = |injected: &&InjectedFault| injected.victims.len() > 1 && injected.at <= lost_at;
+            let costs_quorum =
+                |injected: &&InjectedFault| injected.victims.len() > 1 && injected.at <= lost_at;
             account.fault_at(held.0, held.1).or(account.injected.as_ref().filter(costs_quorum)).cloned()
         });
         changes.excuse(lost_at, fault)
