@@ -31,6 +31,8 @@ pub mod workload;
 use std::process::ExitCode;
 
 use cluster::Release;
+use node::support::tasks::spawn_lasting;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Runs this process as `holdfast` if the harness started it for that, and returns its exit code.
 ///
@@ -42,5 +44,16 @@ pub fn sidecar_main_if_asked() -> Option<ExitCode> {
         cluster::RUN_AS_NEXT_RELEASE => Release::Next,
         _ => return None,
     };
+    std::thread::spawn(plant_tasks);
     release.newest_version().map(node::cli::main)
+}
+
+/// Gives a sidecar a lasting task that panics at SIGUSR1, and one that returns at SIGUSR2.
+#[tokio::main(flavor = "current_thread")]
+async fn plant_tasks() {
+    let on = |kind| signal(kind).expect("a process can handle signals");
+    let (mut panics, mut returns) = (on(SignalKind::user_defined1()), on(SignalKind::user_defined2()));
+    spawn_lasting("planted", async move { assert!(panics.recv().await.is_none(), "a planted panic") });
+    spawn_lasting("planted", async move { returns.recv().await });
+    std::future::pending().await
 }

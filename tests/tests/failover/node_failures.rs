@@ -7,6 +7,10 @@ use harness::{
     smb_client::{Client, CreateRequest, NtStatus, Opened, Tree},
     workload::reclaim,
 };
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use proto::pb::ops::v1::{Failover, FailoverStep, FailoverStepKind, StatusResponse};
 
 use crate::{PROGRAM, failover::cluster, samba};
@@ -42,6 +46,28 @@ async fn the_owner_may_die_while_it_leads() {
 
     let (_session, share) = cluster.connect(&client, another(&cluster, &[owner])).await.unwrap();
     reclaim(&share, &open).await.unwrap();
+}
+
+/// Without the supervisor, the node would keep its lease and its share.
+#[test(Samba)]
+async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_over() {
+    for (signal, message) in [
+        (Signal::SIGUSR1, "task planted panicked: a planted panic"),
+        (Signal::SIGUSR2, "task planted ended unexpectedly"),
+    ] {
+        let mut cluster = cluster().await;
+        let client = Client::new(cluster.credentials());
+        let (session, share) = cluster.connect(&client, 0).await.unwrap();
+        let open = open(&share, "file").await;
+
+        kill(Pid::from_raw(cluster.sidecar_processes(0)[0]), signal).unwrap();
+
+        tokio::time::timeout(2 * FENCE_TIMEOUT, session.ended()).await.expect("smbd is fenced");
+        assert!(!cluster.sidecar_is_running(0));
+        assert!(cluster.sidecar_log(0).contains(message), "{}", cluster.sidecar_log(0));
+        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        reclaim(&share, &open).await.unwrap();
+    }
 }
 
 #[test(Samba, Long)]
