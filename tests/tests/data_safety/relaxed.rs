@@ -52,6 +52,26 @@ async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
     client.reclaim(&clean).await.unwrap();
     let failover = scene.finished_failover().await;
     assert_eq!(close_reason(&failover, &dirty), "dirty", "{failover:#}");
+    let log = scene.cluster.sidecar_log(scene.node);
+    assert_eq!(log.matches("path=dirty reason=dirty").count(), 1, "{log}");
+}
+
+#[test(Samba, Long)]
+async fn status_and_samba_check_name_a_share_without_write_through() {
+    for mode in [Mode::Strict, Mode::Relaxed] {
+        let scene = Scene::start(mode, &samba()).await;
+        let _client = scene.client().await;
+        let is_shown = async || {
+            let status = scene.cluster.holdfast(0, &["status"]).output().unwrap().stdout;
+            String::from_utf8_lossy(&status).contains(match mode {
+                Mode::Relaxed => "except while they are dirty, in shares without write-through (share",
+                _ => "Every durable handle is protected",
+            })
+        };
+        eventually("the headline", is_shown).await;
+        let checked = scene.cluster.samba_check(0).unwrap().to_string();
+        assert_eq!(checked.contains("holdfast:durability = relaxed"), mode == Mode::Relaxed, "{checked}");
+    }
 }
 
 #[test(Samba, Ext4)]

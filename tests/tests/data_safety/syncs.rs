@@ -243,3 +243,23 @@ async fn a_clean_open_with_a_sticky_write_time_stays_clean_while_it_is_disconnec
 
     scene.again(&client).await.reclaim(&open).await.unwrap();
 }
+
+/// A drain kills a process that has not ended after a second, but not one that still syncs.
+#[test(Samba, Long)]
+async fn a_drain_waits_for_the_slow_sync_of_a_dirty_open() {
+    let slow = slow_syncs(Duration::from_secs(4));
+    let mut scene = Scene::start_with(Mode::Relaxed, &samba(), |mut options| {
+        options.smbd.env.push(slow.variable());
+        options
+    })
+    .await;
+    let client = scene.client().await;
+    let open = client.open("file").await;
+    open.write(0, NEW).await.unwrap();
+
+    scene.cluster.drain(0).await.unwrap();
+
+    eventually("a disconnected open", async || scene.ask(&["handles"])[0]["state"] != "connected").await;
+    scene.node = 1;
+    scene.again(&client).await.reclaim(&open).await.unwrap();
+}

@@ -1,4 +1,4 @@
-//! A write time that a client has set on its handle is sticky: no write through that handle changes it.
+//! What a client has set on its handle. A write time is sticky: no write through that handle changes it.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -37,5 +37,22 @@ async fn a_write_time_that_the_client_has_set_survives_with_its_handle() {
             open.close().await.unwrap();
             assert_eq!(scene.path(open.path()).metadata().unwrap().mtime(), i64::from(LONG_AGO), "{case}");
         }
+    }
+}
+
+#[test(EverySamba, Long)]
+async fn a_file_that_the_client_has_made_sparse_is_reclaimed_as_such() {
+    const SPARSE_FILE: u32 = 0x200;
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &samba()).await;
+        let client = scene.client().await;
+        let sparse = client.open("sparse").await;
+        sparse.set_sparse().await.unwrap();
+
+        scene.fail([&client]).await;
+
+        let client = scene.again(&client).await;
+        let sparse = client.reclaim(&sparse).await.unwrap();
+        assert_eq!(sparse.response().attributes.0 & SPARSE_FILE, SPARSE_FILE, "{mode:?}");
     }
 }
