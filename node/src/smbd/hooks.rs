@@ -209,11 +209,12 @@ impl Hooks {
         have_succeeded
     }
 
-    /// Runs another program with the timeout of a hook, and reports its result like that of one. False if it
-    /// has failed.
+    /// Runs an idempotent program within the timeout of a hook, and reports its result like that of one.
+    /// False if it has failed.
     pub(crate) async fn run_like_hook(&self, program: &str, argument: &str) -> bool {
         let (program, arguments) = (Path::new(program), [argument.to_owned()]);
-        let attempt = || run(program, &arguments, Instant::now() + HOOK_TIMEOUT / ATTEMPTS, self.replica.id());
+        let attempt =
+            || run(program, &arguments, Instant::now() + HOOK_TIMEOUT / ATTEMPTS, self.replica.id());
         let mut result = attempt().await;
         for _ in 1..ATTEMPTS {
             if result.is_err() {
