@@ -2,6 +2,7 @@
 
 pub mod config;
 pub mod events;
+pub mod identity;
 pub mod leader_tasks;
 pub mod liveness;
 pub mod net;
@@ -11,3 +12,4 @@ pub mod registration;
 pub mod replica;
 pub mod service_lease;
 pub mod settings;
+pub mod state_digest;

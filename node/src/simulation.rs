@@ -13,7 +13,7 @@
 //! written. Most clusters have short logs, so that nodes need snapshots. Meanwhile, in every millisecond:
 //!
 //! - no open is lost that a client was told to have. If most machines have lost power, that holds for the
-//!   opens that a majority had synced;
+//!   opens that a quorum had synced;
 //! - no client reclaims a lease for what it has cached before another one has written, whatever was lost;
 //! - an open belongs to the SMB server that has granted it as long as the lease of that server lasts;
 //! - nodes that have applied the same entries have the same state, and its invariants hold.
@@ -39,7 +39,7 @@
 //!
 //! # What is left out
 //!
-//! - A second lost disk in one run: it could lose a majority.
+//! - A second lost disk in one run: it could lose a quorum.
 //! - An old copy of a data directory whose later start no running peer knows (`docs/operating/limits.md`).
 //! - Failed writes of the votes and of the stored state. The data directories are real files, and only the
 //!   log notices a full or failing disk.
@@ -51,7 +51,6 @@
 //!   run.
 
 mod clients;
-mod faults;
 mod network;
 pub(crate) mod os;
 mod process;

@@ -39,7 +39,7 @@ async fn a_node_with_an_empty_directory_is_rebuilt_and_counts_for_the_majority()
         cluster.cut_off(1);
         cluster.start_sidecar(1).unwrap();
         let says_why = |status: &StatusResponse| {
-            warns_of(status, "this node does not take part yet") == is_emptied && status.leader.is_none()
+            warns_of(status, "this node is non-voting") == is_emptied && status.leader.is_none()
         };
         cluster.wait_until("a warning that it is not rebuilt", 1, says_why).await.unwrap();
         let missing = format!("the sidecar of node {} has not answered", node_id(1));

@@ -17,7 +17,7 @@ const WAITING_MAX_MAX: u64 = 1_000_000;
 /// The largest `locks_max`. So many locks take up to 0.9 MB of a log entry, which holds at most 1 MiB.
 const LOCKS_MAX_MAX: u64 = 32_768;
 
-/// The longest wait for the acknowledgement of a break. SMB clients wait for an answer for a few minutes at
+/// The longest wait for the acknowledgement of a break. SMB clients wait for a response for a few minutes at
 /// most.
 const BREAK_TIMEOUT_MAX_MS: u64 = 10 * 60 * 1000;
 
@@ -68,7 +68,7 @@ pub struct LimitsConfig {
     pub locks_max: u64,
     /// How long a client may take to acknowledge a break. After this time, the break counts as acknowledged.
     pub break_timeout_ms: u64,
-    /// The same for the oplock of a persistent open.
+    /// The same timeout for the oplock of a persistent open.
     pub persistent_oplock_break_timeout_ms: u64,
     /// The same for the lease of a persistent open.
     pub persistent_lease_break_timeout_ms: u64,

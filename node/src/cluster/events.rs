@@ -208,7 +208,7 @@ impl AnomalyCounts {
                 self.contradictions += 1;
                 error!(
                     %event,
-                    "an SMB server has granted an open that conflicts with another open of the file; with CTDB, check that its cluster is not split. Between separate servers, an open whose client is disconnected is closed"
+                    "an SMB server has granted an open that conflicts with another open of the file; with CTDB, check for split brain. Between separate servers, an open whose client is disconnected is closed"
                 );
             }
             _ => {}

@@ -1,5 +1,5 @@
-//! Periodic work of the leader on the replicated state: it makes the opens of dead nodes orphans, ends opens
-//! and breaks whose time is up, and has the replicas compare their states. A drained leader hands over.
+//! The leader's own work: it declares nodes down, makes their opens orphans, expires opens and breaks, and
+//! has the replicas compare their states. A drained leader transfers its leadership.
 //!
 //! One log entry handles a bounded number of opens, because all requests wait while it is applied. Other
 //! requests are applied between these entries. If the leader dies, the next one continues: the state shows
@@ -8,77 +8,165 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use statedb::{Command, Outcome};
+use statedb::{Command, NodeId, NodeState, Outcome, Owner, Silence};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
+use crate::cluster::liveness::Leading;
 use crate::cluster::raft::RaftNode;
 
-/// How often the leader checks for work. After the death of a node with more opens than one entry can handle,
-/// they wait this long at first.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The leader reads the state for work at most this often, however many entries it applies.
+const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
-/// How often a drained node looks whether it leads, and whether another node can lead instead.
+/// The same for whether it is drained, and the pause before a transfer of the leadership is retried.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Does this work while this node leads, until `stop` is cancelled.
+/// How often the leader checks for overdue nodes in each heartbeat interval. So a verdict is late by at most
+/// half a heartbeat.
+const CHECKS_PER_HEARTBEAT: u32 = 2;
+
+/// Runs `step` again and again while this node is the leader, until `stop` is cancelled.
+async fn while_leader<F: Future>(raft: &RaftNode, stop: CancellationToken, step: impl Fn() -> F) {
+    let steps = async {
+        loop {
+            raft.until_elected().await;
+            step().await;
+        }
+    };
+    stop.run_until_cancelled(steps).await;
+}
+
+/// Orphans and expires opens, and requests digests, until `stop` is cancelled.
 pub async fn run(raft: Arc<RaftNode>, stop: CancellationToken) {
-    while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
-        let (mut disconnected, mut closed) = (0, 0);
-        while let Some(outcome) = do_some(&raft).await {
-            if let Outcome::NodeDown { disconnected: more, closed: gone } = outcome {
+    while_leader(&raft, stop, || async {
+        sleep(READ_INTERVAL_MIN).await;
+        let mut applied = raft.applied();
+        if let Some(idle_for) = commit_due_work(&raft).await {
+            let _ = timeout(idle_for, applied.changed()).await;
+        }
+    })
+    .await;
+}
+
+/// Commits entries until none is due. Returns the time until the next deadline, or `None` for a retry.
+async fn commit_due_work(raft: &RaftNode) -> Option<Duration> {
+    let (mut disconnected, mut closed) = (0, 0);
+    let idle_for = loop {
+        let command = match next_command(raft) {
+            Ok(command) => command,
+            Err(idle_for) => break idle_for,
+        };
+        match raft.propose_local(command).await {
+            Ok((_, Outcome::NodeDown { disconnected: more, closed: gone })) => {
                 disconnected += more.len();
                 closed += gone.len();
             }
+            Ok((_, Outcome::Expired { closed, breaks_ended })) => {
+                info!(closed = closed.len(), breaks_ended, "expired opens and breaks");
+            }
+            Ok(_) => {}
+            Err(error) => {
+                debug!(%error, "failed to commit a leader task; retrying");
+                break None;
+            }
         }
-        if disconnected + closed > 0 {
-            info!(disconnected, closed, "the remaining opens of a dead node can be reclaimed, too");
-        }
+    };
+    if disconnected + closed > 0 {
+        info!(disconnected, closed, "the remaining opens of a dead node can be reclaimed, too");
     }
+    idle_for
 }
 
-/// Hands over the leadership whenever this node leads while it is drained, until `stop` is cancelled.
-pub async fn hand_over_while_drained(raft: Arc<RaftNode>, stop: CancellationToken) {
-    while stop.run_until_cancelled(tokio::time::sleep(HAND_OVER_INTERVAL)).await.is_some() {
-        if raft.leading().is_none() || !raft.read(|state| state.is_drained(raft.id())) {
-            continue;
-        }
-        // Without a named successor, another drained node could be elected, which would hand over again. Or
-        // two nodes stand at the same time, and neither is elected. Without a leader, all SMB services of the
-        // cluster end soon.
-        let Some(successor) = raft.successor() else { continue };
-        if let Err(error) = raft.transfer_leadership(Some(successor)).await {
-            debug!(%error, "this node is drained, and still leads");
-        }
-    }
-}
-
-/// Commits the next entry. `None` if there is nothing to do, or if this node cannot do it.
-async fn do_some(raft: &RaftNode) -> Option<Outcome> {
-    raft.leading().filter(|leading| leading.caught_up)?;
+/// The command that is due. Otherwise the time until one is, or `None` if this leader has not caught up.
+fn next_command(raft: &RaftNode) -> Result<Command, Option<Duration>> {
+    raft.leading().filter(|leading| leading.caught_up).ok_or(None)?;
     let (opens, deadline) = raft.read(|state| {
         let max = usize::try_from(state.limits().opens_per_entry_max).unwrap_or(usize::MAX);
         (state.opens_to_orphan(max), state.next_deadline())
     });
-    let command = if deadline.is_some_and(|deadline| deadline <= raft.cluster_now()) {
-        Command::ExpireOpens
+    let expiry_in = deadline.map_or(Duration::MAX, |deadline| {
+        Duration::from_millis(deadline.0.saturating_sub(raft.cluster_now().0))
+    });
+    let digest_in = raft.digest_due_in().unwrap_or(Duration::MAX);
+    if expiry_in.is_zero() {
+        Ok(Command::ExpireOpens)
     } else if !opens.is_empty() {
-        Command::OrphanOpens { opens }
-    } else if raft.states_should_be_compared() {
-        Command::ComputeDigest
+        Ok(Command::OrphanOpens { opens })
+    } else if digest_in.is_zero() {
+        Ok(Command::ComputeDigest)
     } else {
-        return None;
-    };
-    match raft.propose_local(command).await {
-        Ok((_, outcome)) => {
-            if let Outcome::Expired { closed, breaks_ended } = &outcome {
-                info!(closed = closed.len(), breaks_ended, "ended opens and breaks whose time was up");
-            }
-            Some(outcome)
+        Err(Some(expiry_in.min(digest_in)))
+    }
+}
+
+/// Transfers the leadership whenever this node leads while it is drained, until `stop` is cancelled.
+pub async fn hand_over_while_drained(raft: Arc<RaftNode>, stop: CancellationToken) {
+    while_leader(&raft, stop, || async {
+        sleep(HAND_OVER_INTERVAL).await;
+        let mut applied = raft.applied();
+        if !raft.read(|state| state.is_drained(raft.id())) {
+            let _ = applied.changed().await;
+            return;
         }
-        Err(error) => {
-            debug!(%error, "the periodic work could not be committed");
-            None
+        // Without a named successor, another drained node could be elected, which would hand over again. Or
+        // two nodes split the vote. Without a leader, all SMB services of the cluster are soon fenced.
+        let Some(successor) = raft.leading().and_then(|_| raft.successor()) else { return };
+        if let Err(error) = raft.transfer_leadership(Some(successor)).await {
+            debug!(%error, "failed to transfer the leadership of this drained node");
         }
+    })
+    .await;
+}
+
+/// Declares unreachable nodes down, until `stop` is cancelled.
+pub async fn declare_nodes_down(raft: Arc<RaftNode>, stop: CancellationToken) {
+    while_leader(&raft, stop, || async {
+        sleep(raft.timeouts().now().heartbeat_interval() / CHECKS_PER_HEARTBEAT).await;
+        let Some((leading, overdue)) = overdue(&raft) else { return };
+        for owner in overdue {
+            declare_down(&raft, &leading, owner).await;
+        }
+    })
+    .await;
+}
+
+/// The incarnations to declare down now, if this node leads.
+fn overdue(raft: &RaftNode) -> Option<(Leading, Vec<Owner>)> {
+    let leading = raft.leading().filter(|leading| leading.caught_up && raft.timeouts().are_agreed())?;
+    let timeouts = raft.timeouts().now();
+    // Without a quorum, this leader is partitioned itself, and may already have a successor.
+    raft.last_quorum_acked().filter(|acked| acked.elapsed() < timeouts.self_fence_after())?;
+    let up = raft.read(|state| {
+        let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up);
+        up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect()
+    });
+    Some((leading, raft.liveness().overdue(&leading, up, &timeouts)))
+}
+
+async fn declare_down(raft: &RaftNode, leading: &Leading, Owner { node, incarnation }: Owner) {
+    let silence = silence(raft, leading, node);
+    warn!(node_id = %node, %incarnation, silent_for = %silence.lasted, "a node is unreachable; declaring it down");
+    let verdict = Command::NodeDown { node, incarnation, silence: Some(silence) };
+    // After a pause, this leader finds all nodes silent. Its successor must not act on such a verdict.
+    match raft.propose_in_term(leading.term, verdict).await {
+        Ok((_, Outcome::NodeDown { disconnected, closed })) => info!(
+            node_id = %node, %incarnation, disconnected = disconnected.len(), closed = closed.len(),
+            "a node is down; its clients can reclaim their opens"
+        ),
+        Ok((_, outcome)) => debug!(%outcome, "unexpected outcome of a verdict"),
+        Err(error) => info!(%error, "the verdict is not committed yet"),
+    }
+}
+
+/// How long an overdue node has been unreachable: at least `node_down_after` if this process never reached
+/// it.
+fn silence(raft: &RaftNode, leading: &Leading, node: NodeId) -> Silence {
+    let peer = raft.liveness().peers().into_iter().find(|peer| peer.node == node);
+    let lasted = peer.and_then(|peer| peer.silent_for);
+    Silence {
+        lasted: lasted.unwrap_or_else(|| raft.timeouts().now().node_down_after()).into(),
+        leader: raft.id(),
+        led_for: leading.since.elapsed().into(),
     }
 }

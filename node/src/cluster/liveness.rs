@@ -7,17 +7,17 @@
 //! ```text
 //!  liveness thread                                    other threads
 //!  ───────────────                                    ─────────────
-//!  heartbeats ◄──► peers                              verdicts::lead   declares silent nodes down
+//!  heartbeats ◄──► peers                              leader_tasks     declares silent nodes down
 //!    │  the leader lease       (table)                raft             votes only while no leader lease runs
 //!    │  service leases         (ServiceLease ► page ► smbd)
-//!    └─ elections: who stands, and when               openraft         holds the election
+//!    └─ elections: who campaigns, and when               openraft         holds the election
 //! ```
 //!
 //! # The two leases
 //!
 //! - The **leader lease**: a follower that accepts a heartbeat of its leader votes for no other node for
-//!   `leader_lease_ms`. So no other node can lead while a majority has accepted a heartbeat within that time.
-//! - The **service lease**: the leader tells each SMB service how long ago a majority last accepted a
+//!   `leader_lease_ms`. So no other node can lead while a quorum has accepted a heartbeat within that time.
+//! - The **service lease**: the leader tells each SMB service how long ago a quorum last accepted a
 //!   heartbeat of the leader. The service may serve until `self_fence_after_ms` after that moment
 //!   ([`crate::cluster::service_lease`]).
 //!
@@ -39,11 +39,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use proto::pb::raft::v1 as pb;
+use statedb::store::log::Position;
 use statedb::{ClusterVersion, NodeId, Owner};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
@@ -52,31 +53,74 @@ use tracing::{debug, error, info, warn};
 
 use self::table::{PeerState, StepAside, Table};
 use self::verdicts::{LeaseResponse, Verdicts};
+use crate::cluster::identity::Identity;
 use crate::cluster::net::transport::{Arrival, Transport};
-use crate::cluster::raft::identity::Identity;
-use crate::cluster::raft::{RaftNode, StateDigest};
 use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
-use crate::cluster::settings::CurrentTimeouts;
+use crate::cluster::settings::Timeouts;
+use crate::cluster::state_digest::StateDigest;
 use crate::support::metrics::{Series, gauge, gauges, latencies};
 use crate::support::os;
 use crate::support::tasks;
 
-pub use self::verdicts::lead;
-
 /// If the other threads of this process make no progress for this time, the process counts as hung, and its
 /// heartbeats stop. Longer than any single step of their work, and shorter than the timeout of any client.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
+
+/// The leadership of this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leading {
+    /// The term.
+    pub term: u64,
+    /// When this node noticed its leadership, which is never before the leadership began.
+    pub since: Instant,
+    /// Whether it has applied everything that its predecessors committed.
+    pub caught_up: bool,
+}
+
+/// What the liveness thread needs of Raft. No method waits for the log or for the replicated state.
+pub(crate) trait Consensus: Send + Sync {
+    /// The leadership of this node, if it leads.
+    fn leading(&self) -> Option<Leading>;
+
+    /// The term of this node's vote.
+    fn term(&self) -> u64;
+
+    /// Whether the cluster can have reached this term.
+    fn accepts_term(&self, term: u64) -> bool;
+
+    /// Whether this node still has all its votes and acknowledged entries.
+    fn state_is_intact(&self) -> bool;
+
+    /// Whether this node may vote: its state is intact, and every leader lease from before its restart has
+    /// expired.
+    fn votes(&self) -> bool;
+
+    /// The newest entry in the log.
+    fn last_position(&self) -> Option<Position>;
+
+    /// The longest recent sync of the log.
+    fn sync_time(&self) -> Duration;
+
+    /// The newest digest of the replicated state.
+    fn state_digest(&self) -> Option<StateDigest>;
+
+    /// Whether an incarnation is up, as far as this node has applied the log.
+    fn is_up(&self, owner: Owner) -> bool;
+
+    /// Starts an election with this node as the candidate.
+    fn campaign(self: Arc<Self>);
+}
 
 /// The state of a peer as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
     /// The peer.
     pub node: NodeId,
-    /// Whether it was heard within the last few heartbeats.
+    /// Whether it has sent a message within the last few heartbeats.
     pub is_reachable: bool,
-    /// Whether it has last said that it may have forgotten votes or entries, and does not take part yet.
+    /// Whether it is non-voting, by its last heartbeat.
     pub is_recovering: bool,
-    /// How long ago it was last heard. `None` if it was never heard since this process started.
+    /// The time since its last message. `None` if there was none since this process started.
     pub silent_for: Option<Duration>,
     /// The longest recent sync of the log on its disk.
     pub sync: Duration,
@@ -102,43 +146,44 @@ impl Drop for Liveness {
     }
 }
 
-/// A question of another node's SMB service that is forwarded to the leader.
+/// A request of another node's SMB service that is forwarded to the leader.
 #[derive(Debug)]
 struct Forwarded {
     service: Owner,
-    answer: tokio::sync::oneshot::Sender<LeaseResponse>,
+    response: tokio::sync::oneshot::Sender<LeaseResponse>,
 }
 
+/// Shared by the tasks of the thread and by its callers. Each field has its own lock or atomic, so that no
+/// caller delays a heartbeat.
 #[derive(Debug)]
 struct Shared {
     identity: Identity,
-    timeouts: CurrentTimeouts,
     lease: Arc<ServiceLease>,
     table: Mutex<Table>,
     verdicts: Verdicts,
     /// Set when Raft has loaded its stores. Until then this node neither votes nor follows a leader.
-    raft: OnceLock<Weak<RaftNode>>,
+    raft: OnceLock<Weak<dyn Consensus>>,
     /// When the other threads of this process last made progress, in nanoseconds of [`LeaseInstant`].
-    moved_at: AtomicU64,
+    progress_at: AtomicU64,
     is_stuck: AtomicBool,
-    /// Until when this node has stepped aside as the leader, in nanoseconds of [`LeaseInstant`].
+    /// Until when this node has stepped down as the leader, in nanoseconds of [`LeaseInstant`].
     aside_until: AtomicU64,
     /// Starts the next round at once.
     wake: Notify,
     /// Makes the peer streams send a heartbeat to every peer.
     beat: watch::Sender<()>,
-    /// Forwards questions to each peer.
+    /// Forwards requests to each peer.
     forwards: BTreeMap<u64, mpsc::Sender<Forwarded>>,
-    /// When the leader last answered the SMB service beside this node.
-    answered_at: Mutex<Option<LeaseInstant>>,
-    /// How long each peer takes to answer a heartbeat.
+    /// When the leader last responded to the SMB service beside this node.
+    responded_at: Mutex<Option<LeaseInstant>>,
+    /// How long each peer takes to respond to a heartbeat.
     round_trips: Series<Histogram>,
     stop: CancellationToken,
 }
 
 impl Liveness {
     /// Starts the thread, which extends the service lease from now on. `addresses` has all nodes by id. The
-    /// thread takes part in elections after [`Self::participate`].
+    /// thread participates in elections after [`Self::participate`].
     ///
     /// # Errors
     ///
@@ -147,7 +192,6 @@ impl Liveness {
         identity: Identity,
         transport: &Transport,
         addresses: &BTreeMap<u64, String>,
-        timeouts: CurrentTimeouts,
         lease: Arc<ServiceLease>,
     ) -> io::Result<Self> {
         let mut forwards = BTreeMap::new();
@@ -158,22 +202,21 @@ impl Liveness {
             links.push((transport.clone(), *peer, address.clone(), forwarded));
         }
         let peers = identity.peers.iter().copied();
-        let table = Table::new(identity.id, peers, timeouts.now());
+        let table = Table::new(identity.id, peers, identity.timeouts.now());
         let round_trips = Series::<Histogram>::new_with_constructor(latencies);
         let shared = Arc::new(Shared {
             identity,
-            timeouts,
             lease,
             table: Mutex::new(table),
             verdicts: Verdicts::default(),
             raft: OnceLock::new(),
-            moved_at: AtomicU64::new(0),
+            progress_at: AtomicU64::new(0),
             is_stuck: AtomicBool::new(false),
             aside_until: AtomicU64::new(0),
             wake: Notify::new(),
             beat: watch::Sender::new(()),
             forwards,
-            answered_at: Mutex::new(None),
+            responded_at: Mutex::new(None),
             round_trips,
             stop: CancellationToken::new(),
         });
@@ -182,7 +225,7 @@ impl Liveness {
             for (transport, peer, address, forwarded) in links {
                 tasks::spawn_lasting(
                     "send-heartbeats",
-                    heartbeats::speak(Arc::clone(&thread), transport, peer, address, forwarded),
+                    heartbeats::send(Arc::clone(&thread), transport, peer, address, forwarded),
                 );
             }
             thread.run().await;
@@ -190,15 +233,15 @@ impl Liveness {
         Ok(Self { shared, runtime })
     }
 
-    /// Lets this node vote, follow leaders and stand for election. To be called once.
-    pub(crate) fn participate(&self, raft: &Arc<RaftNode>) {
-        self.moved();
+    /// Lets this node vote, follow leaders and campaign. To be called once.
+    pub(crate) fn participate(&self, raft: Weak<dyn Consensus>) {
+        self.note_progress();
         // It is set only here.
-        let _ = self.shared.raft.set(Arc::downgrade(raft));
+        let _ = self.shared.raft.set(raft);
         self.shared.wake.notify_one();
     }
 
-    /// Answers the heartbeats of peers on the peer streams that they have opened.
+    /// Responds to the heartbeats of peers on the peer streams that they have opened.
     pub fn serve(&self, mut peer_streams: mpsc::Receiver<Arrival>) {
         let shared = Arc::clone(&self.shared);
         let _runtime = self.runtime.enter();
@@ -208,7 +251,7 @@ impl Liveness {
                 if let Ok(stream) = stream.resume() {
                     tasks::spawn(
                         "receive-heartbeats",
-                        heartbeats::listen(Arc::clone(&shared), stream, caller),
+                        heartbeats::receive(Arc::clone(&shared), stream, caller),
                     );
                 }
             }
@@ -217,12 +260,12 @@ impl Liveness {
 
     /// Notes that the other threads of this process make progress. To be called several times within
     /// [`STUCK_AFTER`].
-    pub(crate) fn moved(&self) {
+    pub(crate) fn note_progress(&self) {
         let now = LeaseInstant::now();
-        self.shared.moved_at.store(now.as_ns(), Ordering::Relaxed);
+        self.shared.progress_at.store(now.as_ns(), Ordering::Relaxed);
     }
 
-    /// Whether this leader has stepped aside, so that another node is elected. It must not add to its log
+    /// Whether this leader has stepped down, so that another node is elected. It must not add to its log
     /// then: nodes with a shorter log are not elected.
     pub(crate) fn is_aside(&self) -> bool {
         let until = LeaseInstant::from_ns(self.shared.aside_until.load(Ordering::Relaxed));
@@ -240,14 +283,14 @@ impl Liveness {
         self.shared.table().may_vote(term, LeaseInstant::now())
     }
 
-    /// When this node sent the newest heartbeat of this term that a majority has accepted. `None` if there is
+    /// When this node sent the newest heartbeat of this term that a quorum has accepted. `None` if there is
     /// none.
     pub(crate) fn quorum_followed_at(&self, term: u64) -> Option<LeaseInstant> {
         self.shared.table().quorum_followed_at(term, LeaseInstant::now())
     }
 
-    /// When this node last heard its leader or, if it leads, a majority. Opens that were granted elsewhere
-    /// since then may not be known here yet.
+    /// When this node last had a heartbeat of its leader or, if it leads, of a quorum. Opens that were
+    /// granted elsewhere since then may not be known here yet.
     #[must_use]
     pub fn heard_leader_at(&self) -> Option<LeaseInstant> {
         match self.shared.leads_in() {
@@ -256,20 +299,21 @@ impl Liveness {
         }
     }
 
-    /// Whether a majority follows this node, or the leader whose lease runs here.
+    /// Whether a quorum follows this node, or the leader whose lease runs here.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         let now = LeaseInstant::now();
         match self.shared.leads_in() {
             Some(term) => {
                 let followed_at = self.quorum_followed_at(term);
-                followed_at.is_some_and(|at| now.since(at) < self.shared.timeouts.now().leader_lease())
+                followed_at
+                    .is_some_and(|at| now.since(at) < self.shared.identity.timeouts.now().leader_lease())
             }
             None => self.shared.table().leader(now).is_some(),
         }
     }
 
-    /// Lets this leader step aside after the next heartbeat, so that another node is elected: `to`, if it is
+    /// Lets this leader step down after the next heartbeat, so that another node is elected: `to`, if it is
     /// named and can be elected.
     pub(crate) fn hand_over(&self, to: Option<NodeId>) {
         self.shared.table().hand_over(to.map(|to| to.0), LeaseInstant::now());
@@ -294,7 +338,7 @@ impl Liveness {
         table.peers.iter().map(status).collect()
     }
 
-    /// Whether a peer is heard by this node, or by one that this node hears.
+    /// Whether a peer is reachable from this node, or from one that this node reaches.
     pub(crate) fn is_reachable_from_some_node(&self, peer: NodeId) -> bool {
         let table = self.shared.table();
         let now = LeaseInstant::now();
@@ -302,9 +346,14 @@ impl Liveness {
         heard.contains(&peer.0) || heard.iter().any(|other| table.peers[other].state.hears.contains(&peer.0))
     }
 
-    /// Whether all peers are heard and take part in the cluster.
+    /// Whether all peers are reachable and participate in the cluster.
     pub(crate) fn all_peers_participate(&self) -> bool {
         self.shared.table().all_peers_participate(LeaseInstant::now())
+    }
+
+    /// Which of the incarnations that are `up` this leader must declare down. They get no more leases.
+    pub(crate) fn overdue(&self, leading: &Leading, up: Vec<Owner>, timeouts: &Timeouts) -> Vec<Owner> {
+        self.shared.verdicts.overdue(leading, up, timeouts)
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
@@ -315,10 +364,6 @@ impl Liveness {
         let help = "How long a peer takes to respond to a heartbeat of this node";
         registry.register("peer_round_trip_seconds", help, self.shared.round_trips.clone());
     }
-
-    fn verdicts(&self) -> &Verdicts {
-        &self.shared.verdicts
-    }
 }
 
 impl Shared {
@@ -328,11 +373,11 @@ impl Shared {
         let mut owner = self.lease.owner();
         loop {
             self.round();
-            let heartbeat = self.timeouts.now().heartbeat_interval();
+            let heartbeat = self.identity.timeouts.now().heartbeat_interval();
             // The end of a leader lease is reported to the peers at once.
             let followed_at = self.table().followed_at();
-            let promised_for =
-                followed_at.map(|followed_at| (followed_at + self.timeouts.now().leader_lease()).left());
+            let promised_for = followed_at
+                .map(|followed_at| (followed_at + self.identity.timeouts.now().leader_lease()).left());
             let pause =
                 promised_for.filter(|left| !left.is_zero()).map_or(heartbeat, |left| left.min(heartbeat));
             tokio::select! {
@@ -354,7 +399,7 @@ impl Shared {
         let Some(raft) = raft else { return };
         let now = LeaseInstant::now();
         if raft.state_is_intact() {
-            self.table().state_is_intact(raft.term());
+            self.table().note_term(raft.term());
         }
         if let Some(leading) = raft.leading() {
             let mut table = self.table();
@@ -366,7 +411,7 @@ impl Shared {
                 }
                 match steps_aside {
                     Some(StepAside::HandOver) => {
-                        info!("handing over the leadership, as an operator has asked")
+                        info!("transferring the leadership on request")
                     }
                     Some(StepAside::Surpassed) => warn!(
                         "another node reaches more nodes than this leader; stepping down so that it can be elected"
@@ -375,32 +420,32 @@ impl Shared {
                 }
             }
             drop(table);
-            // Copied, because `answered` may change it.
+            // Copied, because `responded` may change it.
             let owner = *self.lease.owner().borrow();
             if let Some(owner) = owner {
-                self.answered(owner, now, self.answer_service(owner));
+                self.responded(owner, now, self.respond_to_service(owner));
             }
         } else if raft.votes() && self.table().leader(now).is_none() {
             let last = raft.last_position();
-            if self.table().should_stand(last, now) {
-                info!("no leader is heard, and a majority is ready to vote; standing for election");
-                tasks::spawn("campaign", async move { raft.campaign().await });
+            if self.table().should_campaign(last, now) {
+                info!("leader lease expired and a quorum would vote; starting a campaign");
+                raft.campaign();
             }
         }
     }
 
     /// Whether the rest of this process hangs.
     fn is_stuck(&self) -> bool {
-        let moved_at = LeaseInstant::from_ns(self.moved_at.load(Ordering::Relaxed));
-        let is_stuck = moved_at.elapsed() >= STUCK_AFTER;
+        let progress_at = LeaseInstant::from_ns(self.progress_at.load(Ordering::Relaxed));
+        let is_stuck = progress_at.elapsed() >= STUCK_AFTER;
         let was_stuck = self.is_stuck.swap(is_stuck, Ordering::Relaxed);
         if is_stuck && !was_stuck {
             error!(
                 for_s = STUCK_AFTER.as_secs(),
-                "the other threads of this process hang; no heartbeats are sent until they continue, and the SMB service ends"
+                "the main runtime is stalled; suspending heartbeats, so the SMB service will be fenced"
             );
         } else if was_stuck && !is_stuck {
-            warn!("the other threads of this process continue");
+            warn!("the main runtime runs again; resuming heartbeats");
         }
         is_stuck
     }
@@ -411,8 +456,8 @@ impl Shared {
         self.table().may_lead(term, LeaseInstant::now()).then_some(term)
     }
 
-    /// Answers an SMB service of any node that asks whether it may continue.
-    fn answer_service(&self, owner: Owner) -> LeaseResponse {
+    /// Responds to an SMB service of any node that asks whether it may continue.
+    fn respond_to_service(&self, owner: Owner) -> LeaseResponse {
         let Some(raft) = self.raft() else { return LeaseResponse::NotLeader };
         let Some(leading) = raft.leading() else { return LeaseResponse::NotLeader };
         let now = LeaseInstant::now();
@@ -426,35 +471,35 @@ impl Shared {
         match followed_at {
             // A leader that has not applied all entries of its predecessors may not know a verdict, or
             // changed timeouts.
-            Some(followed_at) if leading.caught_up && self.timeouts.are_agreed() => {
-                self.verdicts.answer(&raft, &leading, owner, now.since(followed_at), &self.timeouts.now())
-            }
+            Some(followed_at) if leading.caught_up && self.identity.timeouts.are_agreed() => self
+                .verdicts
+                .respond(&*raft, &leading, owner, now.since(followed_at), &self.identity.timeouts.now()),
             _ => LeaseResponse::AskAgain,
         }
     }
 
-    /// Applies an answer to the SMB service beside this node.
-    fn answered(&self, owner: Owner, asked_at: LeaseInstant, answer: LeaseResponse) {
-        match answer {
+    /// Applies a response to the SMB service beside this node.
+    fn responded(&self, owner: Owner, asked_at: LeaseInstant, response: LeaseResponse) {
+        match response {
             LeaseResponse::GoOn { quorum_age, lease } => {
-                *self.answered_at() = Some(LeaseInstant::now());
+                *self.responded_at() = Some(LeaseInstant::now());
                 self.lease.extend(owner, asked_at, quorum_age, lease);
             }
             LeaseResponse::Fenced => {
-                *self.answered_at() = Some(LeaseInstant::now());
+                *self.responded_at() = Some(LeaseInstant::now());
                 self.lease.fence(owner);
             }
             LeaseResponse::AskAgain | LeaseResponse::NotLeader => {}
         }
     }
 
-    /// The SMB service whose question goes into the next heartbeat to `peer`. Only the leader is asked, as
-    /// long as it answers. Otherwise all peers are asked, and forward the question.
+    /// The SMB service whose request goes into the next heartbeat to `peer`. Only the leader is asked, as
+    /// long as it responds. Otherwise all peers are asked, and forward the request.
     fn service_for(&self, peer: u64, now: LeaseInstant) -> Option<Owner> {
         let owner = (*self.lease.owner().borrow())?;
-        let is_answered = self.answered_at().is_some_and(|answered_at| {
-            now.since(answered_at)
-                < heartbeats::ANSWER_MISSING_AFTER_HEARTBEATS * self.timeouts.now().heartbeat_interval()
+        let is_answered = self.responded_at().is_some_and(|responded_at| {
+            now.since(responded_at)
+                < heartbeats::FORWARD_AFTER_HEARTBEATS * self.identity.timeouts.now().heartbeat_interval()
         });
         let leader = self.table().leader(now);
         (!is_answered || leader.is_none() || leader == Some(peer)).then_some(owner)
@@ -510,19 +555,19 @@ impl Shared {
         }
     }
 
-    fn raft(&self) -> Option<Arc<RaftNode>> {
+    fn raft(&self) -> Option<Arc<dyn Consensus>> {
         self.raft.get()?.upgrade()
     }
 
     /// The table, with the newest timeouts.
     fn table(&self) -> MutexGuard<'_, Table> {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-        table.timeouts = self.timeouts.now();
+        table.timeouts = self.identity.timeouts.now();
         table
     }
 
-    fn answered_at(&self) -> MutexGuard<'_, Option<LeaseInstant>> {
-        self.answered_at.lock().unwrap_or_else(PoisonError::into_inner)
+    fn responded_at(&self) -> MutexGuard<'_, Option<LeaseInstant>> {
+        self.responded_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,6 +4,7 @@ pub mod access;
 pub(crate) mod audit;
 pub mod connection_limits;
 pub(crate) mod host_names;
+pub(crate) mod peer_stream;
 pub mod pki;
 pub mod tls;
 pub mod transport;

@@ -1,22 +1,22 @@
 //! Makes the requests of this node's SMB service. Each one is applied exactly once.
 //!
-//! If the leader changes or there is no quorum, a request is repeated with the same sequence number until
-//! there is a definite answer. The replicated state remembers the first answer. So the caller learns either
-//! the decision, or that this incarnation is over.
+//! If the leader changes or there is no quorum, a request is retried with the same sequence number until
+//! there is a definite response. The replicated state remembers the first response. So the caller learns
+//! either the decision, or that this incarnation is over.
 //!
 //! # Requests that wait
 //!
-//! A request that has to wait for a break is answered `BreakPending`, and decided later. Its final answer is
-//! an event, which each node publishes when it has applied the deciding entry:
+//! A request that has to wait for a break is answered `BreakPending`, and decided later. Its final response
+//! is an event, which each node publishes when it has applied the deciding entry:
 //!
 //! ```text
-//!  ask ──► BreakPending ──► Waiting ──► event RequestFinished ──► final answer
+//!  ask ──► BreakPending ──► Waiting ──► event RequestFinished ──► final response
 //!             ▲                │
 //!             └── asked again ─┘ events were missed, and it no longer waits
 //! ```
 //!
-//! A waiting request does not delay later ones. The cluster keeps its answer until a few hundred later
-//! requests have been made. After that, the event is the only answer. It can be lost
+//! A waiting request does not delay later ones. The cluster keeps its response until a few hundred later
+//! requests have been made. After that, the event is the only response. It can be lost
 //! ([`RequestError::AnswerLost`]) if this node is so far behind that it gets a snapshot instead of entries.
 //!
 //! A request that may wait is cancelled if its future is dropped before it is decided.
@@ -36,21 +36,21 @@ use crate::cluster::events::Subscription;
 use crate::cluster::raft::{ProposeError, RaftNode};
 use crate::support::tasks;
 
-/// How many later requests can be made before the cluster forgets the answer of a waiting request. Until then
-/// the cluster keeps all answers since that request, and each new request stores them again. For a few
-/// hundred answers this costs little.
+/// How many later requests can be made before the cluster forgets the response of a waiting request. Until
+/// then the cluster keeps all responses since that request, and each new request stores them again. For a few
+/// hundred responses this costs little.
 const RUN_AHEAD_MAX: u64 = 256;
 
 /// How many requests of one task are in progress at the same time.
 const AT_ONCE_MAX: usize = 64;
 
-/// Why a request has no answer.
+/// Why a request has no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The incarnation is over: it was declared down or superseded.
     #[error("this incarnation of the SMB service has ended")]
     Ended,
-    /// This process is shutting down. The incarnation continues, and repeats the request when the sidecar is
+    /// This process is shutting down. The incarnation continues, and retries the request when the sidecar is
     /// back.
     #[error("this sidecar is shutting down")]
     ShuttingDown,
@@ -84,7 +84,7 @@ pub struct Proposer {
     abandoned: mpsc::UnboundedSender<u64>,
 }
 
-/// The first answer to a request.
+/// The first response to a request.
 #[derive(Debug)]
 pub enum ProposalResponse<'a> {
     /// The decision.
@@ -136,7 +136,7 @@ impl Proposer {
     /// # Errors
     ///
     /// If the incarnation is over, or this process is shutting down: the request may still have been
-    /// committed. If the request is too large for the log. If the answer is lost
+    /// committed. If the request is too large for the log. If the response is lost
     /// ([`RequestError::AnswerLost`]).
     pub async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
         match self.ask(request).await? {
@@ -145,7 +145,7 @@ impl Proposer {
         }
     }
 
-    /// Like [`Self::propose`], but also waits until a majority has synced the decision. For a request that
+    /// Like [`Self::propose`], but also waits until a quorum has synced the decision. For a request that
     /// revokes caching, although the replicated state cannot see that.
     ///
     /// # Errors
@@ -168,7 +168,7 @@ impl Proposer {
     }
 
     /// Cancels the requests of this incarnation that an earlier run of this process has left waiting. Nobody
-    /// gets their answers: a CREATE would become an open that its SMB server does not know.
+    /// gets their responses: a CREATE would become an open that its SMB server does not know.
     ///
     /// # Errors
     ///
@@ -185,7 +185,7 @@ impl Proposer {
         self.propose_all(cancels).await.map(drop)
     }
 
-    /// Makes a request and waits for its first answer, which may be that it has to wait for a break.
+    /// Makes a request and waits for its first response, which may be that it has to wait for a break.
     ///
     /// # Errors
     ///
@@ -207,7 +207,7 @@ impl Proposer {
         })
     }
 
-    /// Waits for the disks of a majority. `synced` returns false if this process is shutting down.
+    /// Waits for the disks of a quorum. `synced` returns false if this process is shutting down.
     async fn wait_for_disks(&self, synced: impl Future<Output = bool>) -> Result<(), RequestError> {
         tokio::select! {
             biased;
@@ -219,7 +219,7 @@ impl Proposer {
     async fn first_response(&self, sequence: u64, request: &Request) -> Result<FirstResponse, RequestError> {
         loop {
             let (log_id, outcome) = tokio::select! {
-                answer = self.ask_until_answered(sequence, request) => answer?,
+                response = self.ask_until_answered(sequence, request) => response?,
                 () = self.ended.cancelled() => return Err(RequestError::Ended),
             };
             match outcome {
@@ -232,35 +232,35 @@ impl Proposer {
                 Err(KnownDecision::Made(outcome)) => {
                     return Ok(FirstResponse::Decided((self.newest_applied(log_id), outcome)));
                 }
-                // The event with its decision may have been missed, so the request is repeated.
+                // The event with its decision may have been missed, so the request is retried.
                 Err(KnownDecision::None | KnownDecision::Missed) => {}
             }
         }
     }
 
-    /// Repeats a request with the same sequence until it has an answer.
+    /// Retries a request with the same sequence until it has a response.
     async fn ask_until_answered(&self, sequence: u64, request: &Request) -> Result<Decided, RequestError> {
         let command = || {
             let first_outstanding = self.sequences().first_outstanding();
             let origin = Origin { owner: self.owner, sequence, first_outstanding };
             Command::FromSmbServer { origin, request: request.clone() }
         };
-        let definite = |answer| match answer {
+        let definite = |response| match response {
             Ok((_, Outcome::Rejected(rejection @ Rejection::Fenced { .. }))) => {
                 debug!(%rejection, "the incarnation is fenced");
                 self.ended.cancel();
                 Some(Err(RequestError::Ended))
             }
             Ok((_, Outcome::Rejected(Rejection::TooManyOutstanding { .. }))) => None,
-            Ok(answer) => Some(Ok(answer)),
+            Ok(response) => Some(Ok(response)),
             Err(ProposeError::ShuttingDown) => Some(Err(RequestError::ShuttingDown)),
             Err(ProposeError::Refused { reason }) => Some(Err(RequestError::Refused { reason })),
             Err(_) => None,
         };
         let asked_at = Instant::now();
-        let answer = self.raft.propose_until(command, definite).await;
+        let response = self.raft.propose_until(command, definite).await;
         self.raft.commit_times().observe(asked_at.elapsed().as_secs_f64());
-        answer
+        response
     }
 
     /// Reads the events that decide waiting requests.
@@ -280,7 +280,7 @@ impl Proposer {
                     }
                 }
                 Err(missed) => {
-                    debug!(%missed, "events were missed; repeating the requests that no longer wait");
+                    debug!(%missed, "missed events; retrying the requests that no longer wait");
                     let (next_event, waiting) = self.raft.read(|state| {
                         let mine = state.waiting_requests().filter(|waiting| waiting.owner == self.owner);
                         (state.next_event(), mine.map(|waiting| waiting.sequence).collect())
@@ -400,9 +400,9 @@ impl Drop for Outstanding<'_> {
 #[derive(Debug)]
 struct Sequences {
     next: u64,
-    /// [`RUN_AHEAD_MAX`], or less if the cluster keeps fewer answers.
+    /// [`RUN_AHEAD_MAX`], or less if the cluster keeps fewer responses.
     run_ahead_max: u64,
-    /// Requests without a first answer, and what is known of their decisions.
+    /// Requests without a first response, and what is known of their decisions.
     asked: BTreeMap<u64, KnownDecision>,
     /// Requests that wait for a break, and the receivers of their decisions.
     waiting: BTreeMap<u64, oneshot::Sender<Outcome>>,
@@ -425,7 +425,7 @@ impl Sequences {
         Self { next: first, run_ahead_max, asked: BTreeMap::new(), waiting: BTreeMap::new() }
     }
 
-    /// The first sequence whose answer the cluster has to keep.
+    /// The first sequence whose response the cluster has to keep.
     fn first_outstanding(&self) -> u64 {
         let first_asked = self.asked.first_key_value().map_or(self.next, |(sequence, _)| *sequence);
         let first_waiting = self.waiting.first_key_value().map_or(self.next, |(sequence, _)| *sequence);
@@ -469,7 +469,7 @@ impl Sequences {
 
     /// Handles missed events: every request outside `still_waiting` may have been decided.
     fn missed(&mut self, still_waiting: &BTreeSet<u64>) {
-        // Dropping a sender makes its receiver repeat the request.
+        // Dropping a sender makes its receiver retry the request.
         self.waiting.retain(|sequence, _| still_waiting.contains(sequence));
         self.asked
             .values_mut()
@@ -511,7 +511,7 @@ mod tests {
         let other = sequences.begin();
         sequences.forget(other);
         assert_eq!(sequences.first_outstanding(), waiting + 1);
-        // The answer of a request that does not wait is kept until it has arrived, because no event repeats
+        // The response of a request that does not wait is kept until it has arrived, because no event repeats
         // it.
         let slow = sequences.begin();
         for _ in 0..2 * RUN_AHEAD_MAX {

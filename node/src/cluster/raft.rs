@@ -3,71 +3,78 @@
 //! ```text
 //!  propose ──► leader ──► openraft ──► log_storage ──► statedb::store::log      (see `acknowledge`)
 //!                │            └──────► state_machine ─► State ─► statedb::store::applied   (may lag)
-//!  peers ◄─ network ─ peer streams and gRPC ─ peer_stream::serve, server ◄─ peers
+//!  peers ◄─ network ─ peer streams and gRPC ─ stream_server, server ◄─ peers
 //! ```
 //!
 //! # What must stay true
 //!
-//! - A command is answered only after its entry was applied, here or on the leader. *Commit, then speak.*
+//! - A command is answered only after its entry was applied, here or on the leader. *Commit before response.*
 //! - `purged ≤ applied on disk ≤ applied ≤ committed`.
 //! - A restarted node votes only when every leader lease that it may have promised is over (`voting.rs`).
-//! - A node that may have forgotten votes or entries neither votes nor acknowledges entries until it is
+//! - A node that may have lost votes or entries neither votes nor acknowledges entries until it is
 //!   rebuilt from the others (`recovery.rs`).
-//! - No SMB server gets an answer while a power failure could undo an earlier break (`revocations.rs`).
+//! - No SMB server gets a response while a power failure could undo an earlier break (`revocations.rs`).
 //! - Cluster time never runs faster than a leader's monotonic clock (`clock.rs`).
 //!
 //! # What is left out
 //!
 //! Changing the membership: a cluster has the nodes of its configuration file.
 
+// The parts of a node. None of them knows `RaftNode`.
 mod acknowledge;
 mod applied_writer;
 mod bounds;
 mod clock;
 mod convert;
-mod hand_over;
-pub(crate) mod identity;
+mod forwarder;
 mod log_storage;
 mod network;
-mod node;
 mod own_requests;
 mod peer_client;
-pub(crate) mod peer_stream;
-mod propose;
-mod purge;
 mod recent;
-mod recovery;
-mod revocations;
-mod server;
-mod state_digest;
+mod replication_stream;
+mod retention;
 mod state_machine;
 mod sync_time;
 mod types;
 mod voting;
 
+// `RaftNode`, which holds them.
+mod node;
+
+// What a node does: each module adds methods to `RaftNode`.
+mod hand_over;
+mod health;
+mod lifecycle;
+mod propose;
+mod purge;
+mod recovery;
+mod revocations;
+mod server;
+mod settings_changes;
+mod snapshot;
+mod stream_server;
+
 #[cfg(test)]
 mod tests;
 
 pub use self::hand_over::HandOverError;
-pub use self::identity::TooOld;
-pub use self::node::{Leading, RaftFailed, RaftNode, RaftNodeConfig, RaftStatus, StartError};
+pub use self::health::RaftFailed;
+pub use self::lifecycle::{RaftNodeConfig, StartError};
+pub use self::network::InvalidAddress;
+pub use self::node::{RaftNode, RaftStatus};
 pub use self::peer_client::{PeerClient, report_within};
 pub use self::propose::ProposeError;
 pub use self::purge::LogLimits;
-pub use self::recovery::RecoveryStatus;
 #[cfg(test)]
 pub(crate) use self::server::NoPeerRequests;
 pub use self::server::{PeerRequestHandler, RaftService};
-pub use self::state_digest::StateDigest;
 pub use self::state_machine::{AppliedEntry, LoadError, Observer, StateChange};
+pub use self::voting::RecoveryStatus;
 
 /// The longest command in bytes, encoded as a log entry. An open takes at most 64 KiB, and an update has the
 /// opens of one SMB request.
 pub const COMMAND_LEN_MAX: usize = 1024 * 1024;
-
-/// The longest message between nodes in bytes. The longest is a batch of entries: 1 MiB, one more entry of at
-/// most [`COMMAND_LEN_MAX`], and the framing. Messages of a snapshot have the same limit.
-const MESSAGE_LEN_MAX: usize = 8 * 1024 * 1024;
 
 /// A log filter against messages that do not help an operator. openraft describes each step of an election at
 /// `info`. It also warns of each failed attempt to reach a peer, hundreds of times a second. `network` logs

@@ -57,6 +57,6 @@ pub async fn register(
 pub async fn declare_down(raft: &RaftNode, owner: Owner) {
     let verdict = Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };
     if let Some((_, outcome)) = raft.propose_until_answered(verdict).await {
-        info!(%outcome, "the SMB service of this node has ended, and the cluster knows it");
+        info!(%outcome, "declared the ended SMB service of this node down");
     }
 }

@@ -1,10 +1,10 @@
 //! The service lease: the time until which this node's SMB service may serve.
 //!
-//! The lease prevents two nodes from serving the same open. A node extends its lease by answers of the
-//! leader, which a quorum follows. Its SMB service ends when the lease ends. The leader declares a node down
-//! only after every lease that the node can have is over. A lease counts from the moment at which the node
-//! *asked*, which is no later than the moment at which the leader received the question. So a slow answer
-//! shortens a lease, and never lengthens it.
+//! The lease prevents split brain: two nodes that serve the same open. A node extends its lease by responses
+//! of the leader, which a quorum follows. Its SMB service ends when the lease ends. The leader declares a
+//! node down only after every lease that the node can have is over. A lease counts from the moment at which
+//! the node *asked*, which is no later than the moment at which the leader received the request. So a slow
+//! response shortens a lease, and never lengthens it.
 //!
 //! The liveness thread ([`crate::cluster::liveness`]) extends the lease. Nothing here waits: the locks are
 //! held for a few instructions, and the page that `smbd` reads is written by atomic stores.
@@ -139,7 +139,7 @@ impl Resumed {
             return now.since(since) < RESUMED_FOR_MAX;
         }
         if let Err(error) = fs::write(&self.0, now.0.to_string()) {
-            warn!(path = %self.0.display(), %error, "cannot write a file: if the sidecar cannot start, no other node may take over");
+            warn!(path = %self.0.display(), %error, "cannot write the lease-resume marker; a crash-looping sidecar could block failover");
         }
         true
     }
@@ -147,7 +147,7 @@ impl Resumed {
     fn end(&self) {
         match fs::remove_file(&self.0) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                warn!(path = %self.0.display(), %error, "cannot remove a file: after a later restart, this node's SMB service may end");
+                warn!(path = %self.0.display(), %error, "cannot remove the lease-resume marker; the next restart could fence the SMB service");
             }
             _ => {}
         }
@@ -217,7 +217,7 @@ impl ServiceLease {
         *self.page() = Some(Page { writer, bound: Some(owner) });
         self.until.send_replace(Some(until));
         self.owner.send_replace(Some(owner));
-        info!(incarnation = %owner.incarnation, "the SMB service is still running after the restart of this process, and keeps its lease");
+        info!(incarnation = %owner.incarnation, "resumed the lease of an SMB service that outlived the previous sidecar");
         Ok(Some((owner, lease.main_process)))
     }
 
@@ -270,7 +270,7 @@ impl ServiceLease {
         Some(lease.main_process).filter(|pid| *pid != 0)
     }
 
-    /// Starts an incarnation. It may serve from the first answer of the leader on. If it already has the
+    /// Starts an incarnation. It may serve from the first response of the leader on. If it already has the
     /// lease, nothing changes.
     pub fn begin(&self, owner: Owner) {
         // Locked, so that no extension for the previous incarnation comes between the two changes.
@@ -322,11 +322,11 @@ impl ServiceLease {
         }
     }
 
-    /// Extends the lease of `owner` by an answer of the leader.
+    /// Extends the lease of `owner` by a response of the leader.
     ///
-    /// `asked_at` is when this node asked. `quorum_age` is how long before the answer a quorum had last
+    /// `asked_at` is when this node asked. `quorum_age` is how long before the response a quorum had last
     /// confirmed the leader. `length` is the length of the lease, counted from that confirmation. An older
-    /// answer that arrives late has no effect, nor has an answer for an incarnation that is over.
+    /// response that arrives late has no effect, nor has a response for an incarnation that is over.
     pub fn extend(&self, owner: Owner, asked_at: LeaseInstant, quorum_age: Duration, length: Duration) {
         // Locked until the new end is set, so that [`Self::end`] cannot come in between.
         let page = self.page();
@@ -395,7 +395,7 @@ mod tests {
     fn a_slow_answer_does_not_lengthen_the_lease() {
         let lease = leased();
         let asked_at = LeaseInstant::now();
-        // The lease counts from the question, no matter when this is called.
+        // The lease counts from the request, no matter when this is called.
         lease.extend(OWNER, asked_at, Duration::ZERO, FENCE);
         assert_eq!(until(&lease), Some(asked_at + FENCE));
     }

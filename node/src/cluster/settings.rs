@@ -2,22 +2,18 @@
 //!
 //! The settings are part of the replicated state. Module `settings` of [`statedb::state`] explains why
 //! changing them is safe. `[cluster.timing]` and `[cluster.limits]` of the configuration only apply to a new
-//! cluster. `propose_changes` proposes them, and completes changes.
+//! cluster. The leader proposes them, and completes changes.
 //!
 //! The liveness thread needs the timeouts, but must never wait for the state. So [`CurrentTimeouts`] has a
 //! copy of the newest timeouts, and of the cluster version.
 
-use std::sync::Weak;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use statedb::{
-    ChangeSettings, ClusterVersion, Command, Limits, Millis, Outcome, Settings, SettingsChange, Timing,
-};
+use statedb::{ClusterVersion, Millis, Settings, SettingsChange, Timing};
 use tokio::sync::watch;
-use tracing::{debug, info};
+use tracing::info;
 
 use crate::cluster::config::{self, LimitsConfig};
-use crate::cluster::raft::RaftNode;
 use crate::support::config::Problems;
 
 /// Timeouts and limits by their names in the configuration.
@@ -98,9 +94,6 @@ impl From<Values> for SettingsChange {
     }
 }
 
-/// How often [`propose_changes`] checks whether there is something to do.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
 /// The timeouts in effect. [`config::TimingConfig`] explains each of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
@@ -146,7 +139,7 @@ impl Timeouts {
         Duration::from_millis(self.timing.node_down_after.0)
     }
 
-    /// How long a new leader waits before it may declare a node down that it has not heard.
+    /// How long a new leader waits before it may declare a node down that it has not reached.
     ///
     /// The last lease that a node got from the old leader counts from a moment at which a quorum confirmed
     /// that leader. One member of that quorum voted for the new leader, no earlier than `leader_lease` after
@@ -218,57 +211,22 @@ impl CurrentTimeouts {
         self.0.borrow().is_agreed
     }
 
+    /// Resolves when this node applies settings after this call.
+    pub(crate) fn changed(&self) -> impl Future<Output = ()> + use<> {
+        let mut newest = self.0.subscribe();
+        async move { _ = newest.changed().await }
+    }
+
     /// Takes over settings that this node has applied.
     pub(crate) fn adopt(&self, settings: &Settings) {
         let timeouts = Timeouts::from(settings);
         let version = settings.version;
         let before = self.0.send_replace(Newest { timeouts, version, is_agreed: true });
         if before.timeouts != timeouts || !before.is_agreed {
-            info!(timeouts = %settings.in_force(), is_settled = settings.earlier.is_none(), "the timeouts of the cluster have changed");
+            info!(timeouts = %settings.in_force(), is_settled = settings.earlier.is_none(), "applied new cluster timeouts");
         }
         if before.version != version {
-            info!(%version, "the version of the cluster has changed: every node supports this one");
-        }
-    }
-}
-
-/// While this node leads, proposes the first settings of a new cluster, completes a change of timeouts when
-/// the earlier ones no longer apply, and raises the cluster version when every node supports a newer one.
-/// Ends with the node.
-pub(crate) async fn propose_changes(raft: Weak<RaftNode>, first: (Timing, Limits)) {
-    // The term in which this node leads and the log index of the newest settings, and since when both are
-    // unchanged.
-    let mut led: Option<((u64, Option<u64>), Instant)> = None;
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(raft) = raft.upgrade() else { return };
-        let Some(leading) = raft.leading().filter(|leading| leading.caught_up) else {
-            led = None;
-            continue;
-        };
-        let settings = raft.read(|state| state.settings().copied());
-        let after = settings.map(|settings| settings.changed_at);
-        let with = (leading.term, after);
-        let since = match led {
-            Some((led_with, since)) if led_with == with => since,
-            _ => led.insert((with, Instant::now())).1,
-        };
-        let change = match settings {
-            None => SettingsChange::Set { timing: first.0, limits: first.1 },
-            Some(settings) => match settings.settles_after() {
-                Some(wait) if since.elapsed() >= Duration::from_millis(wait.0) => SettingsChange::Settle,
-                _ => match raft.version_of_all() {
-                    Some(version) if version > settings.version => SettingsChange::Upgrade(version),
-                    _ => continue,
-                },
-            },
-        };
-        let command = Command::ChangeSettings(Box::new(ChangeSettings { after, change }));
-        // The wait was measured by this leader, so no other leader may propose the command.
-        match raft.propose_in_term(leading.term, command).await {
-            Ok((_, Outcome::SettingsChanged)) => {}
-            Ok((_, outcome)) => debug!(%outcome, "the change of settings was refused"),
-            Err(error) => debug!(%error, "the change of settings is not committed yet"),
+            info!(%version, "upgraded the cluster version");
         }
     }
 }

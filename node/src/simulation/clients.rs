@@ -41,7 +41,7 @@ pub(super) enum Opens {
     /// The common file, with a persistent handle.
     CommonPersistent,
     /// The common file, with a durable handle. Any write of another client may end it. So the only promise is
-    /// that a stale cache is not returned, which also holds when the cluster has forgotten entries.
+    /// that a stale cache is not returned, which also holds when the cluster has lost entries.
     CommonDurable,
 }
 
@@ -88,7 +88,7 @@ struct Promised {
     cached_since: u64,
     /// The log entry that has connected it last.
     connected: u64,
-    /// The newest entry that has answered a request for it, until a majority has synced that entry.
+    /// The newest entry that has answered a request for it, until a quorum has synced that entry.
     unsynced: Option<LogId>,
     /// [`Clients::next`] when it was granted.
     granted_after: u64,
@@ -96,7 +96,7 @@ struct Promised {
     is_stale: bool,
 }
 
-/// A request without an answer.
+/// A request without a response.
 #[derive(Clone, Copy, Debug)]
 struct Asked {
     number: u64,
@@ -170,7 +170,7 @@ impl Client {
         })
     }
 
-    /// The connection is lost, and with it the answer to any request.
+    /// The connection is lost, and with it the response to any request.
     fn disconnect(&mut self) {
         self.connection = None;
         if self.asked.take().is_some_and(|asked| asked.what == What::Close) {
@@ -179,7 +179,7 @@ impl Client {
         }
     }
 
-    /// Reads the answer to its request. `next` is [`Clients::next`].
+    /// Reads the response to its request. `next` is [`Clients::next`].
     fn answered(&mut self, asked: Asked, answer: &ClientResponse, next: u64) -> Result<(), Violation> {
         let index = answer.log_id.index;
         let may_lose_open = self.opens == Opens::CommonDurable;
@@ -210,7 +210,7 @@ impl Client {
                 let cached_since = if epoch == open.epoch { open.cached_since } else { index };
                 self.open = Some(Promised { epoch, cached_since, connected: index, ..open });
             }
-            // If the cluster has forgotten the end of its session, the open stays connected.
+            // If the cluster has lost the end of its session, the open stays connected.
             (What::Reclaim, Outcome::Rejected(Rejection::OpenConnected { .. }), _)
                 if may_lose_open && asked.number.is_multiple_of(GIVE_UP_INTERVAL) =>
             {
@@ -280,7 +280,7 @@ impl Clients {
         }
     }
 
-    /// Lets the clients read their answers and make new requests. If `is_over`, they only reclaim what they
+    /// Lets the clients read their responses and make new requests. If `is_over`, they only reclaim what they
     /// have lost.
     pub(super) fn run(
         &mut self,
@@ -353,14 +353,14 @@ impl Clients {
         }
     }
 
-    /// Notes the opens whose entries a majority has synced by now.
+    /// Notes the opens whose entries a quorum has synced by now.
     pub(super) fn note_synced(&mut self, is_synced: impl Fn(LogId) -> bool) {
         for open in self.clients.iter_mut().filter_map(|client| client.open.as_mut()) {
             open.unsynced.take_if(|entry| is_synced(*entry));
         }
     }
 
-    /// Gives up the durable opens that the cluster may have forgotten. Synced and persistent ones stay
+    /// Gives up the durable opens that the cluster may have lost. Synced and persistent ones stay
     /// promised.
     pub(super) fn lose_unsynced_opens(&mut self) {
         self.newest = 0;

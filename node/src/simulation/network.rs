@@ -5,6 +5,7 @@
 //! node has set (TCP_USER_TIMEOUT), and each end notices that for itself. If the other end is gone, its
 //! machine says so as soon as it can be reached.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::io;
@@ -21,10 +22,14 @@ use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
-use super::os::Machine;
 use crate::api::rpc::listen::Listener;
 use crate::cluster::net::transport::Stream;
 use crate::support::os::real;
+
+thread_local! {
+    /// The network and the id of the machine whose code runs now.
+    pub(super) static HOST: RefCell<Option<(Network, u64)>> = const { RefCell::new(None) };
+}
 
 /// The port of every node.
 const PORT: u16 = 4400;
@@ -36,7 +41,7 @@ const WINDOW: usize = 256 * 1024;
 const SEND_AGAIN_AFTER_MS: u64 = 200;
 const CONNECT_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// How long an end that has set no time limit waits for a sign of the other one: ten probes, one each second.
+/// How long an end that has set no timeout waits for a sign of the other one: ten probes, one each second.
 const SILENCE_MAX: Duration = Duration::from_secs(11);
 
 /// How often that limit is checked. To read it takes a system call.
@@ -390,8 +395,8 @@ impl From<real::TcpStream> for Stream {
 /// The functions of tokio's type that nodes use.
 impl TcpStream {
     pub(crate) async fn connect(addresses: &[SocketAddr]) -> io::Result<Self> {
-        match Machine::current() {
-            Some(machine) => machine.network.connect(machine.id, addresses[0]).await,
+        match HOST.with_borrow(Clone::clone) {
+            Some((network, id)) => network.connect(id, addresses[0]).await,
             None => real::TcpStream::connect(addresses).await.map(Self::Real),
         }
     }

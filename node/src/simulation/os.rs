@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::network::Network;
+use super::network::{HOST, Network};
 pub(crate) use super::network::{StdTcpStream, TcpStream};
 use crate::support::os::real;
 
@@ -75,7 +75,9 @@ impl Machine {
         let wrong_s = self.wrong_s.load(Ordering::Relaxed);
         CLOCK.set(Some(Clock { now_ms: self.counted_ms(now_ms), wrong_s }));
         MACHINE.set(Some(self.clone()));
+        HOST.set(Some((self.network.clone(), self.id)));
         let result = code();
+        HOST.set(None);
         MACHINE.set(None);
         result
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use statedb::{ClusterVersion, Limits, NodeId};
@@ -18,7 +18,6 @@ use super::smb_server::{self, ClientRequest, ClientResponse, Serving};
 use crate::api::rpc::listen::{self, Sorted};
 use crate::cluster::config::TimingConfig;
 use crate::cluster::leader_tasks;
-use crate::cluster::liveness;
 use crate::cluster::net::transport::Transport;
 use crate::cluster::raft::{LogLimits, NoPeerRequests, RaftNode, RaftNodeConfig};
 use crate::cluster::service_lease::ServiceLease;
@@ -52,12 +51,11 @@ pub(super) struct Process {
 
 /// What the simulator sees of a process.
 #[derive(Debug, Default)]
-pub(super) struct Shared {
+struct Shared {
     raft: OnceLock<Arc<RaftNode>>,
     /// Why the process has ended by itself.
     failure: OnceLock<String>,
-    pub(super) serving: Mutex<Option<Serving>>,
-    pub(super) answers: Mutex<Vec<ClientResponse>>,
+    smb_server: Arc<smb_server::Shared>,
 }
 
 impl Process {
@@ -128,7 +126,7 @@ impl Process {
 
     /// The SMB server, if its lease lasts at `now_ms`.
     pub(super) fn serving(&self, now_ms: u64) -> Option<Serving> {
-        let serving = *self.shared.serving.lock().expect("no holder of this lock can panic");
+        let serving = *self.shared.smb_server.serving.lock().expect("no holder of this lock can panic");
         self.machine.run(now_ms, || serving.filter(Serving::may_serve))
     }
 
@@ -138,9 +136,9 @@ impl Process {
         let _ = self.asks.send(ask);
     }
 
-    /// The answers of the SMB server since the last call.
+    /// The responses of the SMB server since the last call.
     pub(super) fn answers(&self) -> Vec<ClientResponse> {
-        std::mem::take(&mut *self.shared.answers.lock().expect("no holder of this lock can panic"))
+        std::mem::take(&mut *self.shared.smb_server.answers.lock().expect("no holder of this lock can panic"))
     }
 }
 
@@ -181,8 +179,8 @@ async fn run(
     tokio::spawn(server.serve_with_incoming(listen::calls(calls)));
     let stop = CancellationToken::new();
     tokio::spawn(leader_tasks::run(Arc::clone(&raft), stop.clone()));
-    tokio::spawn(liveness::lead(Arc::clone(&raft), stop));
-    tokio::spawn(smb_server::run(Arc::clone(&raft), lease, Arc::clone(&shared), asked));
+    tokio::spawn(leader_tasks::declare_nodes_down(Arc::clone(&raft), stop));
+    tokio::spawn(smb_server::run(Arc::clone(&raft), lease, Arc::clone(&shared.smb_server), asked));
     let _ = shared.raft.set(Arc::clone(&raft));
     let failure = raft.failed().await;
     let _ = shared.failure.set(failure.to_string());

@@ -1,6 +1,6 @@
 //! A simulated SMB server: it attaches to its sidecar, and lets the cluster decide.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use futures::StreamExt;
 use proto::pb::handles::v1::AttachEvent;
@@ -10,7 +10,6 @@ use tokio::sync::mpsc;
 use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-use super::process::Shared;
 use crate::api::rpc::attach::{AttachPoint, AttachStream, Attached};
 use crate::cluster::proposer::RequestError;
 use crate::cluster::raft::RaftNode;
@@ -22,7 +21,7 @@ const ATTACH_AGAIN_AFTER: Duration = Duration::from_millis(20);
 /// A request of a client.
 #[derive(Clone, Debug)]
 pub(super) struct ClientRequest {
-    /// The number of the request, which its answer has, too.
+    /// The number of the request, which its response has, too.
     pub(super) number: u64,
     pub(super) request: Request,
 }
@@ -34,6 +33,13 @@ pub(super) struct ClientResponse {
     /// The log entry with the decision.
     pub(super) log_id: LogId,
     pub(super) outcome: Outcome,
+}
+
+/// What the simulator sees of an SMB server.
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    pub(super) serving: Mutex<Option<Serving>>,
+    pub(super) answers: Mutex<Vec<ClientResponse>>,
 }
 
 /// An SMB server that is attached.
@@ -121,7 +127,7 @@ async fn serve(
                 tokio::spawn(async move {
                     let (log_id, outcome) = match attached.proposer.propose(request).await {
                         Ok(decided) => decided,
-                        // The client never gets an answer, and connects again.
+                        // The client never gets a response, and connects again.
                         Err(RequestError::Ended | RequestError::ShuttingDown | RequestError::AnswerLost) => return,
                         Err(error @ RequestError::Refused { .. }) => panic!("{error}"),
                     };

@@ -1,5 +1,7 @@
 //! One simulation: a cluster, its clients, and its faults.
 
+mod faults;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -13,12 +15,13 @@ use statedb::store::election;
 use tempfile::TempDir;
 use tracing::info;
 
+use self::faults::{Fault, Later};
 use super::clients::{Clients, Opens, Violation};
-use super::faults::{Fault, Later};
 use super::network::Network;
 use super::os::{Disk, Machine};
 use super::process::{Process, Setup};
-use crate::cluster::raft::{LogLimits, StateDigest};
+use crate::cluster::raft::LogLimits;
+use crate::cluster::state_digest::StateDigest;
 
 /// How long a cluster without faults may take until all nodes serve, and all clients have what they want.
 const SETTLE_TIMEOUT_MS: u64 = 30_000;
@@ -37,14 +40,14 @@ const START_EMPTY: &str = "move the node's data directory away";
 const CLIENTS_ALONE: usize = 6;
 
 /// How many clients there are with a common file. They are missing in a third of the simulations: with their
-/// persistent handles and breaks, most answers wait for the disks.
+/// persistent handles and breaks, most responses wait for the disks.
 const CLIENTS_SHARING: usize = 3;
 
 /// In one of so many seeds, a machine and then a network are lost for more than a minute each. That takes
 /// longer than everything else.
 const LONG_FAULTS_EVERY: u64 = 50;
 
-/// When all nodes have taken part for so long, entries are acknowledged before they are synced.
+/// When all nodes have participated for so long, entries are acknowledged before they are synced.
 const ACKNOWLEDGED_EARLY_AFTER_MS: u64 = 3000;
 
 /// Where that is possible, the next fault waits for it after one of so many faults. Otherwise some node would
@@ -93,16 +96,16 @@ pub(super) struct World {
     pub(super) network: Network,
     pub(super) nodes: BTreeMap<u64, Node>,
     setup: Setup,
-    /// Whether entries are acknowledged before they are synced, while all nodes take part.
+    /// Whether entries are acknowledged before they are synced, while all nodes participate.
     acknowledges_early: bool,
     /// What the clients with a common file open, if there are any.
     sharing: Option<Opens>,
     clients: Clients,
     /// The faults that end at a later time.
-    pub(super) repairs: BTreeMap<u64, Vec<Later>>,
+    repairs: BTreeMap<u64, Vec<Later>>,
     /// The digests of the state by log index.
     digests: BTreeMap<u64, u64>,
-    /// Whether a majority may have lost entries that another node still has.
+    /// Whether a quorum may have lost entries that another node still has.
     majority_has_forgotten: bool,
     /// How long the cluster may take to recover from the faults so far.
     settled_within_ms: u64,
@@ -125,7 +128,7 @@ pub(super) struct Node {
     pub(super) data_dir: PathBuf,
     /// A directory in the machine's memory.
     memory_dir: PathBuf,
-    /// Whether the machine has lost power, and the node does not take part again yet.
+    /// Whether the machine has lost power, and the node does not participate again yet.
     has_lost_power: bool,
     /// An old copy of the data directory.
     pub(super) copy: Option<PathBuf>,
@@ -408,7 +411,7 @@ impl World {
         Ok(())
     }
 
-    /// Notes a violation if no majority of the nodes serves.
+    /// Notes a violation if no quorum of the nodes serves.
     pub(super) fn expect_majority_serves(&mut self) {
         let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
         let serving = processes.filter(|process| process.serving(self.now_ms).is_some()).count();
@@ -451,7 +454,7 @@ impl World {
         self.majority_may_have_forgotten();
     }
 
-    /// Durable opens need not survive if a majority had them only in memory, and forgets them.
+    /// Durable opens need not survive if a quorum had them only in memory, and forgets them.
     fn majority_may_have_forgotten(&mut self) {
         let nodes = || self.nodes.values();
         if nodes().any(|node| node.forgot_at_ms.is_some()) && nodes().any(|node| node.machine.boot > 1) {

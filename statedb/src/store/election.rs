@@ -337,19 +337,10 @@ impl ElectionStore {
         self.change(|record| record.acknowledges_early = may_do_so)
     }
 
-    /// Whether this node may vote for a candidate whose newest entry is `last`.
+    /// This node votes for no candidate with an older log ([`Self::elect_from`]).
     #[must_use]
-    pub fn may_elect(&self, last: Option<Position>) -> bool {
-        last >= self.record().oldest_log
-    }
-
-    /// Whether this node knows that it may have lost the entry at `index` in a crash of its machine, and has
-    /// not caught up since. `last` is the newest entry of its log.
-    #[must_use]
-    pub fn knows_of_loss(&self, index: u64, last: Option<Position>) -> bool {
-        let Record { forgotten, oldest_log, .. } = *self.record();
-        forgotten == Forgotten::NewestEntries
-            || (last < oldest_log && oldest_log.is_some_and(|oldest| index <= oldest.index))
+    pub fn oldest_log(&self) -> Option<Position> {
+        self.record().oldest_log
     }
 
     /// Records that this node votes for no candidate with an older log than this one. If it had only

@@ -1,15 +1,20 @@
 //! What the nodes do, and what can happen to them.
 
+use std::time::Duration;
+
 use stateright::{Model, Property};
 
-use crate::state::{Faults, Log, NODES_MAX, Node, Nodes, Reports, Role, State, TERMS, Term};
+use crate::rule::{self, Decision, Response};
+use crate::state::{
+    Faults, Forgotten, Log, NODES_MAX, Node, Nodes, Position, Reports, Role, State, TERMS, Term,
+};
 
 /// A cluster for the model checker, with the bounds of what it tries.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cluster {
     pub(crate) nodes: usize,
     pub(crate) faults: Faults,
-    /// No node stands for election in a later term.
+    /// No node campaigns in a later term.
     pub(crate) term_max: Term,
     /// No leader appends an entry to a longer log, except its first one.
     pub(crate) entries_max: usize,
@@ -19,12 +24,12 @@ pub(crate) struct Cluster {
     pub(crate) flaw: Option<Flaw>,
 }
 
-/// How a node recovers while a majority remembers.
+/// How a node recovers while a quorum remembers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recovery {
     /// A leader commits an entry without it.
     ByCommit,
-    /// A majority of the others reports, among them the leader of the greatest term. Before that, the node
+    /// A quorum of the others reports, among them the leader of the greatest term. Before that, the node
     /// waits until every election is over in which its vote could count.
     ByReports,
 }
@@ -34,7 +39,7 @@ pub(crate) enum Recovery {
 pub(crate) enum Flaw {
     /// A node acknowledges an entry before it is written.
     AcknowledgesBeforeWriting,
-    /// A node takes part after a crash of its machine as if nothing had happened.
+    /// A node participates after a crash of its machine as if nothing had happened.
     TrustsItsDisk,
     /// The same with an old copy of its disk.
     TrustsAnOldCopy,
@@ -54,8 +59,8 @@ pub(crate) enum Flaw {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// A node stands for election.
-    Stand(usize),
+    /// A node campaigns.
+    Campaign(usize),
     Vote {
         voter: usize,
         candidate: usize,
@@ -98,10 +103,10 @@ impl Cluster {
         self.flaw == Some(flaw)
     }
 
-    fn stand(&self, state: &mut State, at: usize) -> Option<()> {
+    fn campaign(&self, state: &mut State, at: usize) -> Option<()> {
         let node = &mut state.nodes[at];
-        let is_old = node.log.newness() < node.oldest_log;
-        if !node.remembers() || node.leads() || node.voted_in >= self.term_max || is_old {
+        let is_old = !rule::may_elect(&node.own(), node.log.last());
+        if !node.is_voting() || node.leads() || node.voted_in >= self.term_max || is_old {
             return None;
         }
         node.voted_in += 1;
@@ -115,8 +120,8 @@ impl Cluster {
             return None;
         };
         let node = &mut state.nodes[at];
-        let oldest = node.log.newness().max(node.oldest_log);
-        if !node.remembers() || term <= node.voted_in || log.newness() < oldest {
+        let is_old = log.last() < node.log.last() || !rule::may_elect(&node.own(), log.last());
+        if !node.is_voting() || term <= node.voted_in || is_old {
             return None;
         }
         node.follow(term, node.log);
@@ -150,7 +155,7 @@ impl Cluster {
         if !accepts || term < node.term || sent.len() == 0 || is_known {
             return None;
         }
-        let role = if node.remembers() { Role::Follower } else { node.role };
+        let role = if node.is_voting() { Role::Follower } else { node.role };
         node.follow(term, sent);
         node.role = role;
         let leader = state.nodes.iter().position(|node| node.leads() && node.term == term);
@@ -163,7 +168,7 @@ impl Cluster {
         Some(())
     }
 
-    /// Commits what a majority has acknowledged, if the newest of these entries is of the leader's term.
+    /// Commits what a quorum has acknowledged, if the newest of these entries is of the leader's term.
     fn commit(&self, state: &mut State, leader: usize) {
         let Node { term, log, role: Role::Leader { mut acknowledged }, .. } = state.nodes[leader] else {
             return;
@@ -179,6 +184,8 @@ impl Cluster {
             if let Role::Recovering { asked: Some(asked), .. } = node.role
                 && asked.0 == term
                 && asked.1 <= len
+                && let Some(barrier) = log.first(asked.1).last()
+                && is_rebuilt(node, barrier)
             {
                 // Its old votes elect no leader any more: see the documentation of the crate.
                 node.voted_in = 0;
@@ -190,7 +197,7 @@ impl Cluster {
     fn kill(&self, state: &mut State, at: usize) -> Option<()> {
         let node = &mut state.nodes[at];
         let before = *node;
-        if node.remembers() {
+        if node.is_voting() {
             node.role = Role::Follower;
         }
         if self.has(Flaw::AcknowledgesBeforeWriting) {
@@ -201,7 +208,7 @@ impl Cluster {
 
     fn crash(&self, state: &mut State, at: usize, synced: usize) -> Option<()> {
         let node = &mut state.nodes[at];
-        if !node.remembers() {
+        if !node.is_voting() {
             return None;
         }
         state.faults.crashes = state.faults.crashes.checked_sub(1)?;
@@ -224,10 +231,11 @@ impl Cluster {
         Some(())
     }
 
-    /// A node may have forgotten something.
+    /// A node may have lost something.
     fn forget(&self, state: &mut State, at: usize, has_log: bool, is_unnoticed: bool) {
         state.nodes[at].term = state.nodes[at].voted_in;
-        if is_unnoticed {
+        let forgotten = if has_log { Forgotten::NewestEntries } else { Forgotten::Everything };
+        if is_unnoticed || rule::has_all_entries(forgotten) {
             state.nodes[at].role = Role::Follower;
             return;
         }
@@ -240,8 +248,8 @@ impl Cluster {
                 }
             }
         }
-        // If a majority has forgotten, an entry can only survive if a node still has it.
-        if state.nodes.iter().filter(|node| node.remembers()).count() < self.majority() {
+        // If a quorum has lost, an entry can only survive if a node still has it.
+        if state.nodes.iter().filter(|node| node.is_voting()).count() < self.majority() {
             for (sent, committed) in state.sent.iter().zip(&mut state.committed) {
                 let known = state.nodes.iter().map(|node| node.log.common(sent)).max();
                 *committed = known.unwrap_or_default().min(*committed);
@@ -266,38 +274,68 @@ impl Cluster {
         // Without a power cut, a leader can always help, and reports would only add states.
         let Faults { crashes, lost_disks } = self.faults;
         let majority_can_forget = usize::from(crashes + lost_disks) > self.nodes - self.majority();
-        let is_needed = reports.has_log && majority_can_forget;
+        let all = Reports {
+            before: Nodes::default(),
+            from: self.others(to).fold(Nodes::default(), Nodes::with),
+            ..reports
+        };
+        let is_needed = majority_can_forget && self.decide(&state.nodes[to], to, &all) != Decision::Wait;
         if !(is_needed || self.recovery == Recovery::ByReports) || reports.from.contains(from) {
             return None;
         }
         let node = &mut state.nodes[from];
         node.synced = node.log.len();
         reports.from = reports.from.with(from);
-        reports.newest_log = reports.newest_log.max(node.log.newness());
-        if self.recovery == Recovery::ByReports && node.remembers() {
+        reports.newest_log = reports.newest_log.max(node.log.last());
+        if self.recovery == Recovery::ByReports && node.is_voting() {
             reports.remembering += 1;
             reports.newest = reports.newest.max((node.term, node.leads(), node.log));
         }
         let node = &mut state.nodes[to];
         if let Some((term, log)) = self.newest_leader(&reports) {
             node.follow(term, log);
-        } else if reports.from.len() < self.reports_needed() {
-            node.role = Role::Recovering { asked, reports };
-        } else if !reports.is_second_round {
-            let reports =
-                Reports { is_second_round: true, from: Nodes::default(), remembering: 0, ..reports };
-            node.role = Role::Recovering { asked, reports };
-        } else {
-            node.oldest_log = node.oldest_log.max(reports.newest_log);
-            node.role = Role::Follower;
+            return Some(());
         }
+        node.role = match self.decide(node, to, &reports) {
+            // The round goes on.
+            Decision::Wait | Decision::Rebuild { .. } => Role::Recovering { asked, reports },
+            Decision::Confirm => {
+                let reports =
+                    Reports { before: reports.from, from: Nodes::default(), remembering: 0, ..reports };
+                Role::Recovering { asked, reports }
+            }
+            Decision::Resume { oldest_log, .. } => {
+                node.oldest_log = node.oldest_log.max(oldest_log);
+                Role::Follower
+            }
+        };
         Some(())
     }
 
-    /// How many nodes have to report after a power cut.
-    fn reports_needed(&self) -> usize {
-        let others = self.nodes - 1;
-        if self.has(Flaw::ContinuesWithoutOneNode) { others - 1 } else { others }
+    fn others(&self, at: usize) -> impl Iterator<Item = usize> + Clone + use<> {
+        (0..self.nodes).filter(move |other| *other != at)
+    }
+
+    /// What the rule decides if the round of reports ends now, and all other nodes are unreachable. The state
+    /// of the rule is not part of the model's state, so the previous round is replayed.
+    fn decide(&self, node: &Node, at: usize, reports: &Reports) -> Decision {
+        let mut recovery = rule::Recovery::default();
+        let mut decide = |from: Nodes| {
+            // The sidecar also waits while a peer leads. The model tries more.
+            let report =
+                Response::Report { start: 0, last: reports.newest_log, leads: false, needs_leader: false };
+            let ignored = self.others(at).find(|peer| !from.contains(*peer));
+            let ignored = ignored.filter(|_| self.has(Flaw::ContinuesWithoutOneNode));
+            let peers = self.others(at).filter(|peer| Some(*peer) != ignored);
+            let response =
+                |peer| if from.contains(peer) { report } else { Response::Unreachable { by_all: true } };
+            let round = peers.map(|peer| (peer as u64, response(peer))).collect();
+            recovery.decide(&node.own(), None, &round, Duration::ZERO)
+        };
+        if reports.before.len() > 0 {
+            decide(reports.before);
+        }
+        decide(reports.from)
     }
 
     /// With `Recovery::ByReports`, the term and the log of the leader that a node can follow.
@@ -307,7 +345,7 @@ impl Cluster {
         (self.recovery == Recovery::ByReports && is_enough && is_leader).then_some((term, log))
     }
 
-    /// Whether all nodes take part again, and have committed everything, if nothing more goes wrong.
+    /// Whether all nodes participate again, and have committed everything, if nothing more goes wrong.
     fn heals(&self, state: &State) -> bool {
         let calm = Self { term_max: TERMS as Term - 1, entries_max: 12, ..*self };
         let mut state = State { faults: Faults::default(), ..state.clone() };
@@ -323,18 +361,18 @@ impl Cluster {
             }
             let term = state.nodes.iter().map(|node| node.term).max().unwrap_or_default();
             let sent = state.sent[usize::from(term)];
-            let is_up_to_date = |node: &Node| node.remembers() && node.term == term && node.log == sent;
+            let is_up_to_date = |node: &Node| node.is_voting() && node.term == term && node.log == sent;
             if state.nodes.iter().all(is_up_to_date) && state.committed[usize::from(term)] == sent.len() {
                 return true;
             }
-            let candidates = (0..self.nodes).filter(|node| state.nodes[*node].remembers());
-            let Some(candidate) = candidates.max_by_key(|node| state.nodes[*node].log.newness()) else {
+            let candidates = (0..self.nodes).filter(|node| state.nodes[*node].is_voting());
+            let Some(candidate) = candidates.max_by_key(|node| state.nodes[*node].log.last()) else {
                 return false;
             };
             let voted_in = state.nodes.iter().map(|node| node.voted_in).max();
             state.nodes[candidate].voted_in = voted_in.unwrap_or_default();
             state.nodes[candidate].role = Role::Follower;
-            calm.stand(&mut state, candidate);
+            calm.campaign(&mut state, candidate);
             for voter in 0..self.nodes {
                 calm.vote(&mut state, voter, candidate);
             }
@@ -351,6 +389,13 @@ impl Cluster {
         });
         messages.find_map(|message| self.next_state(state, message))
     }
+}
+
+/// Whether the rule lets a node follow the leader that has committed this barrier.
+fn is_rebuilt(node: &Node, barrier: Position) -> bool {
+    let round = [(0, Response::Barrier(barrier))].into();
+    let decision = rule::Recovery::default().decide(&node.own(), None, &round, Duration::ZERO);
+    matches!(decision, Decision::Rebuild { .. })
 }
 
 /// A node that reports again after a restart has another start, so the recovering nodes begin anew.
@@ -380,7 +425,7 @@ impl Model for Cluster {
         let mut log = Log::default();
         log.push(1);
         let follower =
-            Node { term: 1, voted_in: 1, log, synced: 1, oldest_log: log.newness(), role: Role::Follower };
+            Node { term: 1, voted_in: 1, log, synced: 1, oldest_log: log.last(), role: Role::Follower };
         let mut nodes = vec![follower; self.nodes];
         nodes[0].role = Role::Leader { acknowledged: [0; NODES_MAX] };
         let (mut sent, mut committed) = ([Log::default(); TERMS], [0; TERMS]);
@@ -393,7 +438,7 @@ impl Model for Cluster {
         let terms = (1..=self.term_max).filter(|term| state.sent[usize::from(*term)].len() > 0);
         let Faults { crashes, lost_disks } = state.faults;
         for (at, node) in state.nodes.iter().enumerate() {
-            let others = (0..self.nodes).filter(|other| *other != at);
+            let others = self.others(at);
             actions.extend(terms.clone().map(|term| Action::Accept { node: at, term }));
             match node.role {
                 Role::Follower => {}
@@ -406,7 +451,7 @@ impl Model for Cluster {
                     actions.extend(others.map(|from| Action::Report { from, to: at }));
                 }
             }
-            actions.extend([Action::Stand(at), Action::Kill(at)]);
+            actions.extend([Action::Campaign(at), Action::Kill(at)]);
             if crashes > 0 {
                 actions
                     .extend((node.synced..=node.log.len()).map(|synced| Action::Crash { node: at, synced }));
@@ -420,7 +465,7 @@ impl Model for Cluster {
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         let mut state = last.clone();
         match action {
-            Action::Stand(node) => self.stand(&mut state, node),
+            Action::Campaign(node) => self.campaign(&mut state, node),
             Action::Vote { voter, candidate } => self.vote(&mut state, voter, candidate),
             Action::Append(leader) => self.append(&mut state, leader),
             Action::Accept { node, term } => self.accept(&mut state, node, term),
@@ -449,7 +494,7 @@ impl Model for Cluster {
             }),
             Property::sometimes("all faults are survived", |cluster: &Self, state: &State| {
                 state.faults == Faults::default()
-                    && state.nodes.iter().all(Node::remembers)
+                    && state.nodes.iter().all(Node::is_voting)
                     && state.committed[usize::from(cluster.term_max)] > 0
             }),
         ]

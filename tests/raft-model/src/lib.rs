@@ -6,47 +6,42 @@
 //! synced, disks are lost or replaced by old copies, leaders do not know that they are replaced, and messages
 //! arrive late, in another order, or never. No acknowledged entry may be lost.
 //!
-//! `holdfast` does so while all nodes take part, and syncs entries first otherwise
+//! `holdfast` does so while all nodes participate, and syncs entries first otherwise
 //! (`node/src/cluster/raft/acknowledge.rs`).
 //!
 //! # The rule
 //!
-//! A killed process has forgotten nothing, because the page cache survives it. After a crash of its machine,
-//! or with another disk, a node *may have forgotten* votes and entries. Then it neither votes nor
-//! acknowledges entries until it has *recovered*:
+//! `docs/internals/consensus.md` explains the rule. The model compiles the sidecar's own code for it, and
+//! calls `has_all_entries` at a start, `Recovery::decide` after a barrier or a report, and `may_elect` for a
+//! vote. If a quorum has lost state at the same time, an acknowledged entry is lost if no node has it any
+//! more.
 //!
-//! 1. It asks a leader to commit an entry. A majority without this node has to acknowledge the entry.
-//! 2. It copies the leader's log with this entry, and follows that leader.
-//!
-//! After a power cut, too few nodes remember for that. Then every other node syncs its log, and reports its
-//! newest entry, twice. The node continues with what it has. But it votes for no candidate with an older log
-//! than the newest one, and in no term in which it may have voted. Terms are reserved on disk before they are
-//! used, so it knows these terms after a crash.
-//!
-//! If a majority has forgotten at the same time, an acknowledged entry is lost if no node has it any more.
-//! Entries that a majority has synced are still there, unless their disks are lost, too.
+//! The model has its own text for what is not in that file: Raft itself, that a recovering node is
+//! non-voting, reserved terms, and the rejected alternative below. Only table tests and the simulator check
+//! eviction, restarts between two rounds, the newest entry over several rounds, `check_snapshot`,
+//! `stalled_election` and `is_stale`: they need a clock, start numbers, an applied index or many more states.
 //!
 //! # Why a leader has to commit an entry
 //!
-//! Viewstamped Replication Revisited (4.3) does without: a majority of the others reports, among them the
+//! Viewstamped Replication Revisited (4.3) does without: a quorum of the others reports, among them the
 //! leader of the greatest term (`Recovery::ByReports`). But the node may have voted for a candidate of a
 //! later term that none of them knows. It follows the old leader, and acknowledges an entry. Then the
 //! candidate gets one more vote, and leads without that entry. The checker finds this with five nodes
 //! (`Flaw::AsksDuringElections`). To wait until the election is over does not help, because a candidate can
 //! be paused for any time.
 //!
-//! The leader's entry prevents it. A majority without the node has the entry, and the candidate does not,
-//! because it stood before. So it gets no majority, not even with the forgotten vote.
+//! The leader's entry prevents it. A quorum without the node has the entry, and the candidate does not,
+//! because it campaigned before. So it gets no quorum, not even with the forgotten vote.
 //!
 //! # An old copy of a disk
 //!
-//! It looks complete. The model assumes that the node notices the loss before it takes part. For that, each
-//! start has a number, and a node takes part after a majority, counting itself, knows the number. When the
-//! disk may have been replaced, the node first asks a majority of the cluster, not counting itself, for the
+//! It looks complete. The model assumes that the node notices the loss before it participates. For that, each
+//! start has a number, and a node participates after a quorum, counting itself, knows the number. When the
+//! disk may have been replaced, the node first asks a quorum of the cluster, not counting itself, for the
 //! newest number. At least one of them knows it.
 //!
-//! `holdfast` does less. A restarted node does not wait for such a majority, because one of three could then
-//! not take part while another one is down. It notices an old copy at its first contact with a peer that
+//! `holdfast` does less. A restarted node does not wait for such a quorum, because one of three could then
+//! not participate while another one is down. It notices an old copy at its first contact with a peer that
 //! knows a later start (`docs/operating/limits.md`).
 //!
 //! # What the model simplifies
@@ -68,6 +63,14 @@
 #[cfg(test)]
 mod cluster;
 #[cfg(test)]
+#[expect(dead_code, reason = "the model has no clock, no snapshots and no start numbers")]
+#[path = "../../../node/src/cluster/raft/recovery/rule.rs"]
+mod rule;
+#[cfg(test)]
 mod state;
 #[cfg(test)]
 mod tests;
+
+// For `rule`.
+#[cfg(test)]
+use self::state::{Forgotten, Position};

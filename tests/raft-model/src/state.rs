@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::rule::Own;
+
 /// The most nodes of a cluster.
 pub(crate) const NODES_MAX: usize = 5;
 
@@ -12,6 +14,23 @@ pub(crate) const TERMS: usize = 8;
 const ENTRIES_MAX: usize = 16;
 
 pub(crate) type Term = u8;
+
+/// As the type of the sidecar's log, with a smaller term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) struct Position {
+    pub(crate) term: Term,
+    pub(crate) index: u64,
+}
+
+/// As the type of the sidecar's election store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Forgotten {
+    Nothing,
+    #[expect(dead_code, reason = "a crash in the model may always lose entries, too")]
+    Votes,
+    NewestEntries,
+    Everything,
+}
 
 /// A log, as the terms of its entries. A term and an index identify an entry, because a leader appends only
 /// one entry at an index.
@@ -56,8 +75,8 @@ impl Log {
     }
 
     /// What Raft compares to find the newer one of two logs.
-    pub(crate) fn newness(&self) -> (Term, usize) {
-        (self.last_term(), self.len())
+    pub(crate) fn last(&self) -> Option<Position> {
+        self.terms().last().map(|term| Position { term: *term, index: u64::from(self.len) - 1 })
     }
 }
 
@@ -126,8 +145,8 @@ pub(crate) struct Node {
     pub(crate) log: Log,
     /// How many entries of the log were synced for a report. Others may be lost in a crash.
     pub(crate) synced: usize,
-    /// The node votes for no candidate with an older log ([`Log::newness`]).
-    pub(crate) oldest_log: (Term, usize),
+    /// The node votes for no candidate with an older log ([`Log::last`]).
+    pub(crate) oldest_log: Option<Position>,
     pub(crate) role: Role,
 }
 
@@ -141,7 +160,7 @@ pub(crate) enum Role {
         /// How many entries each other node has acknowledged.
         acknowledged: [usize; NODES_MAX],
     },
-    /// The node may have forgotten votes and entries.
+    /// The node may have lost votes and entries.
     Recovering {
         /// The term of a leader, and the length of its log with the entry that it appended for this node.
         asked: Option<(Term, usize)>,
@@ -154,21 +173,31 @@ pub(crate) enum Role {
 pub(crate) struct Reports {
     /// Whether the recovering node still has what was synced of its log.
     pub(crate) has_log: bool,
-    /// Whether all others have reported once before.
-    pub(crate) is_second_round: bool,
+    /// The nodes that have reported in the previous round, and in this one.
+    pub(crate) before: Nodes,
     pub(crate) from: Nodes,
     /// How many of these nodes have forgotten nothing.
     pub(crate) remembering: usize,
     /// What Raft compares of the newest log of all, and of the recovering node itself.
-    pub(crate) newest_log: (Term, usize),
-    /// The greatest term of a node that has forgotten nothing, whether that node leads, and its log.
+    pub(crate) newest_log: Option<Position>,
+    /// The greatest term of a node that has lost nothing, whether that node leads, and its log.
     pub(crate) newest: (Term, bool, Log),
 }
 
 impl Node {
-    /// Whether the node has forgotten nothing, or has recovered.
-    pub(crate) fn remembers(&self) -> bool {
+    /// Whether the node has lost nothing, or has recovered.
+    pub(crate) fn is_voting(&self) -> bool {
         !matches!(self.role, Role::Recovering { .. })
+    }
+
+    /// What the rule needs to know of this node. Its id matters only for an eviction.
+    pub(crate) fn own(&self) -> Own {
+        let forgotten = match self.role {
+            Role::Recovering { reports, .. } if reports.has_log => Forgotten::NewestEntries,
+            Role::Recovering { .. } => Forgotten::Everything,
+            _ => Forgotten::Nothing,
+        };
+        Own { id: 0, forgotten, last: self.log.last(), oldest_log: self.oldest_log }
     }
 
     pub(crate) fn leads(&self) -> bool {
@@ -183,7 +212,7 @@ impl Node {
 
     /// Begins to recover. The node has what is still on its disk.
     pub(crate) fn recover(&mut self, has_log: bool) {
-        let reports = Reports { has_log, newest_log: self.log.newness(), ..Reports::default() };
+        let reports = Reports { has_log, newest_log: self.log.last(), ..Reports::default() };
         self.role = Role::Recovering { asked: None, reports };
     }
 
@@ -218,7 +247,9 @@ impl State {
                     let before = *acknowledged;
                     order.iter().enumerate().for_each(|(to, from)| acknowledged[to] = before[*from]);
                 }
-                Role::Recovering { reports, .. } => reports.from = moved(reports.from),
+                Role::Recovering { reports, .. } => {
+                    (reports.before, reports.from) = (moved(reports.before), moved(reports.from))
+                }
             }
             node
         });

@@ -35,7 +35,6 @@ use super::listen;
 use super::listing::Listings;
 use crate::cluster::config::TimingConfig;
 use crate::cluster::leader_tasks;
-use crate::cluster::liveness;
 use crate::cluster::net::access::Role;
 use crate::cluster::net::transport::Transport;
 use crate::cluster::raft::{LogLimits, RaftNode, RaftNodeConfig};
@@ -86,7 +85,7 @@ impl Sidecar {
         .expect("it starts");
         let stop = CancellationToken::new();
         let point = AttachPoint::new(Arc::clone(&raft), Arc::clone(&lease), NODE, true, stop.clone());
-        tokio::spawn(liveness::lead(Arc::clone(&raft), stop.clone()));
+        tokio::spawn(leader_tasks::declare_nodes_down(Arc::clone(&raft), stop.clone()));
         tokio::spawn(leader_tasks::run(Arc::clone(&raft), stop.clone()));
         let fenced = point.clone();
         tokio::spawn(async move { lease.run_fencing(|owner| fenced.fence(owner)).await });

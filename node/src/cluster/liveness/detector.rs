@@ -5,7 +5,7 @@
 //! Therefore
 //!
 //! - an incarnation that is being declared down gets no more leases ([`Detector::heard`]), and a lease counts
-//!   from a moment before the answer;
+//!   from a moment before the response;
 //! - a new leader assumes that its predecessor answered each node at the last possible moment
 //!   (`Timing::node_down_after_election`).
 
@@ -19,14 +19,14 @@ use crate::cluster::service_lease::LeaseInstant;
 /// What the leader knows about the liveness of the nodes. Only a leader has a detector.
 #[derive(Debug)]
 pub(super) struct Detector {
-    /// When each node is overdue, unless it is heard again.
+    /// When each node is overdue, unless it sends a heartbeat.
     overdue_at: BTreeMap<NodeId, LeaseInstant>,
     /// Incarnations that are being declared down. They get no more leases, even if the proposal fails.
     being_declared_down: BTreeMap<NodeId, Owner>,
-    /// When a node is overdue that was not heard since this leader was elected.
+    /// When a node is overdue that has sent no heartbeat since this leader was elected.
     first_overdue_at: LeaseInstant,
     /// The incarnations that were up at the last check. `None` before the first check.
-    up_at_last_look: Option<BTreeMap<NodeId, Incarnation>>,
+    up_at_last_check: Option<BTreeMap<NodeId, Incarnation>>,
 }
 
 impl Detector {
@@ -37,7 +37,7 @@ impl Detector {
             overdue_at: BTreeMap::new(),
             being_declared_down: BTreeMap::new(),
             first_overdue_at,
-            up_at_last_look: None,
+            up_at_last_check: None,
         }
     }
 
@@ -69,14 +69,14 @@ impl Detector {
     ) -> Vec<Owner> {
         let up: BTreeMap<NodeId, Incarnation> =
             up.into_iter().map(|owner| (owner.node, owner.incarnation)).collect();
-        if let Some(before) = &self.up_at_last_look {
-            // A new incarnation has registered with this leader, which counts as a sign of life of its node.
+        if let Some(before) = &self.up_at_last_check {
+            // A new incarnation has registered with this leader, which counts as a heartbeat of its node.
             // The incarnations of the first check registered with an earlier leader.
             let registered = up.iter().filter(|&(node, incarnation)| before.get(node) != Some(incarnation));
             let registered: Vec<NodeId> = registered.map(|(&node, _)| node).collect();
             registered.into_iter().for_each(|node| self.give_time(node, now + node_down_after));
         }
-        self.up_at_last_look = Some(up.clone());
+        self.up_at_last_check = Some(up.clone());
 
         let mut overdue = Vec::new();
         for (node, incarnation) in up {

@@ -16,20 +16,20 @@ use super::verdicts::LeaseResponse;
 use super::{Forwarded, Shared};
 use crate::cluster::config::NODE_DOWN_AFTER_MAX;
 use crate::cluster::net::access::Caller;
+use crate::cluster::net::peer_stream::{self, Frames, PeerStream, PeerStreamError};
 use crate::cluster::net::transport::{Stream, Transport};
-use crate::cluster::raft::peer_stream::{self, Frames, PeerStream, PeerStreamError};
 use crate::cluster::service_lease::LeaseInstant;
 use crate::support::error_chain::chain;
 
-/// How many questions of other nodes may wait to be forwarded to one peer. Each node has one SMB service.
+/// How many requests of other nodes may wait to be forwarded to one peer. Each node has one SMB service.
 pub(super) const FORWARDS_MAX: usize = 16;
 
-/// After this many heartbeats without an answer of the leader, the other nodes are asked to forward the
-/// question.
-pub(super) const ANSWER_MISSING_AFTER_HEARTBEATS: u32 = 3;
+/// After this many heartbeats without a response of the leader, the other nodes are asked to forward the
+/// request.
+pub(super) const FORWARD_AFTER_HEARTBEATS: u32 = 3;
 
-/// How many heartbeats of one peer stream may be unanswered. An answer to an older one would come too late to
-/// extend a lease.
+/// How many heartbeats of one peer stream may be unanswered. A response to an older one would come too late
+/// to extend a lease.
 const UNANSWERED_MAX: usize = 64;
 
 /// How long a peer may take to open a peer stream, or to acknowledge data on it. With a shorter limit, a busy
@@ -38,19 +38,19 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause after a failed attempt to open a peer stream. An attempt fails at once if no process listens
 /// there.
-const OPEN_AGAIN_AFTER: Duration = Duration::from_millis(50);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A heartbeat that was sent.
 struct Sent {
     at: LeaseInstant,
     leads_in: Option<u64>,
     service: Option<Owner>,
-    /// Receives the answer about the service, if the service belongs to another node.
+    /// Receives the response about the service, if the service belongs to another node.
     forwarded: Option<oneshot::Sender<LeaseResponse>>,
 }
 
 /// Sends heartbeats to one peer. Never returns.
-pub(super) async fn speak(
+pub(super) async fn send(
     shared: Arc<Shared>,
     transport: Transport,
     peer: u64,
@@ -74,7 +74,7 @@ pub(super) async fn speak(
                 if !std::mem::replace(&mut is_reached, true) {
                     info!(node_id = peer, "connected to a node");
                 }
-                converse(&shared, peer, peer_stream, &mut forwarded).await
+                exchange(&shared, peer, peer_stream, &mut forwarded).await
             }
             Err(error) => error,
         };
@@ -82,11 +82,11 @@ pub(super) async fn speak(
         if std::mem::replace(&mut is_reached, false) {
             warn!(node_id = peer, address, error = %chain(&error), "cannot connect to a node");
         }
-        tokio::time::sleep(OPEN_AGAIN_AFTER).await;
+        tokio::time::sleep(RECONNECT_INTERVAL).await;
     }
 }
 
-async fn converse(
+async fn exchange(
     shared: &Arc<Shared>,
     peer: u64,
     peer_stream: PeerStream<pb::HeartbeatResponse>,
@@ -108,14 +108,14 @@ async fn converse(
                 forwarded: None,
             },
             // The sender lives as long as `shared`.
-            Some(Forwarded { service, answer }) = forwarded.recv() => {
-                Sent { at: now(), leads_in: None, service: Some(service), forwarded: Some(answer) }
+            Some(Forwarded { service, response }) = forwarded.recv() => {
+                Sent { at: now(), leads_in: None, service: Some(service), forwarded: Some(response) }
             }
-            answer = incoming.next() => {
-                match answer.ok_or(PeerStreamError::Closed).flatten() {
-                    Ok(answer) => {
-                        if let Some(sent) = unanswered.remove(&answer.id) {
-                            answered(shared, peer, sent, answer);
+            response = incoming.next() => {
+                match response.ok_or(PeerStreamError::Closed).flatten() {
+                    Ok(response) => {
+                        if let Some(sent) = unanswered.remove(&response.id) {
+                            responded(shared, peer, sent, response);
                         }
                         continue;
                     }
@@ -141,35 +141,35 @@ async fn converse(
     }
 }
 
-fn answered(shared: &Shared, peer: u64, sent: Sent, answer: pb::HeartbeatResponse) {
+fn responded(shared: &Shared, peer: u64, sent: Sent, response: pb::HeartbeatResponse) {
     shared.round_trips.get_or_create(&[("node", peer.to_string())]).observe(sent.at.elapsed().as_secs_f64());
     {
         let mut table = shared.table();
         table.heard(peer, LeaseInstant::now());
-        if let Some(term) = sent.leads_in.filter(|_| answer.follows) {
+        if let Some(term) = sent.leads_in.filter(|_| response.follows) {
             table.followed(peer, term, sent.at);
         }
     }
-    let (Some(service), Some(answer)) = (sent.service, answer.service.map(LeaseResponse::from)) else {
+    let (Some(service), Some(response)) = (sent.service, response.service.map(LeaseResponse::from)) else {
         return;
     };
     match sent.forwarded {
-        // The receiver is gone if the other node's question has timed out.
-        Some(forwarded) => drop(forwarded.send(answer)),
-        None => shared.answered(service, sent.at, answer),
+        // The receiver is gone if the other node's request has timed out.
+        Some(forwarded) => drop(forwarded.send(response)),
+        None => shared.responded(service, sent.at, response),
     }
 }
 
-/// Answers the heartbeats of one peer stream.
-pub(super) async fn listen(shared: Arc<Shared>, stream: Stream, caller: Caller) {
-    match answer_heartbeats(&shared, stream, &caller).await {
+/// Responds to the heartbeats of one peer stream.
+pub(super) async fn receive(shared: Arc<Shared>, stream: Stream, caller: Caller) {
+    match respond_to_heartbeats(&shared, stream, &caller).await {
         Ok(()) => {}
         Err(error) if error.is_disconnect() => debug!("a peer has closed its heartbeat connection"),
         Err(error) => warn!(error = %chain(&error), %caller, "closing the heartbeat connection of a peer"),
     }
 }
 
-async fn answer_heartbeats(
+async fn respond_to_heartbeats(
     shared: &Arc<Shared>,
     stream: Stream,
     caller: &Caller,
@@ -177,8 +177,8 @@ async fn answer_heartbeats(
     let (hello, mut peer_stream) = peer_stream::accept(stream, peer_stream::HEARTBEATS_PREFACE).await?;
     let from = match shared.identity.check(caller, hello.envelope) {
         Ok(from) => from,
-        Err(stranger) => {
-            let refused_because = Some(stranger.to_string());
+        Err(refused) => {
+            let refused_because = Some(refused.to_string());
             return peer_stream.send(pb::HelloResponse { refused_because }).await;
         }
     };
@@ -186,36 +186,36 @@ async fn answer_heartbeats(
     let (mut outgoing, mut incoming) = peer_stream.map_codec(|_| Frames::<pb::Heartbeat>::default()).split();
     let mut passed_on = FuturesUnordered::new();
     loop {
-        let answer = tokio::select! {
+        let response = tokio::select! {
             beat = incoming.next() => {
                 let Some(beat) = beat.transpose()? else { return Ok(()) };
-                let (answer, question) = shared.heartbeat_received(from, beat);
-                match question {
+                let (response, request) = shared.heartbeat_received(from, beat);
+                match request {
                     Some(service) => {
-                        passed_on.push(shared.forward_to_leader(service, answer));
+                        passed_on.push(shared.forward_to_leader(service, response));
                         continue;
                     }
-                    None => answer,
+                    None => response,
                 }
             }
-            Some(answer) = passed_on.next() => answer,
+            Some(response) = passed_on.next() => response,
         };
-        outgoing.send(answer).await?;
+        outgoing.send(response).await?;
     }
 }
 
 impl Shared {
-    /// Returns the answer to a heartbeat, and its question about an SMB service if only the leader can answer
-    /// that.
+    /// Returns the response to a heartbeat, and its request about an SMB service if only the leader can
+    /// answer that.
     fn heartbeat_received(&self, from: u64, beat: pb::Heartbeat) -> (pb::HeartbeatResponse, Option<Owner>) {
-        // A node that may have forgotten a vote must not follow: the leader may already have a successor.
+        // A node that may have lost a vote must not follow: the leader may already have a successor.
         let raft = self.raft().filter(|raft| raft.state_is_intact());
         let leads_in = beat.leads_in.zip(raft).filter(|(term, raft)| raft.accepts_term(*term));
         let follows = leads_in.is_some_and(|(term, raft)| {
             let (had_leader, follows) = {
                 let now = LeaseInstant::now();
                 let mut table = self.table();
-                table.state_is_intact(raft.term());
+                table.note_term(raft.term());
                 (table.leader(now) == Some(from), table.follow(from, term, now))
             };
             if follows && !had_leader {
@@ -223,37 +223,38 @@ impl Shared {
                 self.wake.notify_one();
             }
             // Without agreed settings, this node would not know after a restart how long it must not vote.
-            follows && self.timeouts.are_agreed()
+            follows && self.identity.timeouts.are_agreed()
         });
         self.update_peer_state(from, beat.state.unwrap_or_default());
-        let mut answer = pb::HeartbeatResponse { id: beat.id, follows, service: None };
-        let Some(service) = beat.service.map(Owner::from) else { return (answer, None) };
-        let of_leader = self.answer_service(service);
-        answer.service = Some(of_leader.into());
-        (answer, (of_leader == LeaseResponse::NotLeader && !beat.is_forwarded).then_some(service))
+        let mut response = pb::HeartbeatResponse { id: beat.id, follows, service: None };
+        let Some(service) = beat.service.map(Owner::from) else { return (response, None) };
+        let of_leader = self.respond_to_service(service);
+        response.service = Some(of_leader.into());
+        (response, (of_leader == LeaseResponse::NotLeader && !beat.is_forwarded).then_some(service))
     }
 
-    /// Asks the leader whether an SMB service of another node may continue, and adds the answer to `answer`.
+    /// Asks the leader whether an SMB service of another node may continue, and adds the response to
+    /// `response`.
     fn forward_to_leader(
         &self,
         service: Owner,
-        answer: pb::HeartbeatResponse,
+        response: pb::HeartbeatResponse,
     ) -> impl Future<Output = pb::HeartbeatResponse> + use<> {
         let leader = self.table().leader(LeaseInstant::now());
         let queue = leader.and_then(|leader| self.forwards.get(&leader)).cloned();
-        // A later answer could not extend the lease.
-        let timeout = self.timeouts.now().self_fence_after();
+        // A later response could not extend the lease.
+        let timeout = self.identity.timeouts.now().self_fence_after();
         async move {
             let (sender, receiver) = oneshot::channel();
             let is_asked =
-                queue.is_some_and(|queue| queue.try_send(Forwarded { service, answer: sender }).is_ok());
-            let answered = match is_asked {
+                queue.is_some_and(|queue| queue.try_send(Forwarded { service, response: sender }).is_ok());
+            let responded = match is_asked {
                 true => tokio::time::timeout(timeout, receiver).await.ok().and_then(Result::ok),
                 false => None,
             };
             pb::HeartbeatResponse {
-                service: Some(answered.unwrap_or(LeaseResponse::NotLeader).into()),
-                ..answer
+                service: Some(responded.unwrap_or(LeaseResponse::NotLeader).into()),
+                ..response
             }
         }
     }
@@ -263,7 +264,7 @@ fn micros(length: Duration) -> u64 {
     u64::try_from(length.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The lease length in a leader's answer. `None` if it is longer than any configuration allows.
+/// The lease length in a leader's response. `None` if it is longer than any configuration allows.
 fn lease(us: u64) -> Option<Duration> {
     Some(Duration::from_micros(us)).filter(|lease| *lease <= NODE_DOWN_AFTER_MAX)
 }
@@ -274,7 +275,7 @@ impl From<Service> for LeaseResponse {
             Service::GoOn(pb::GoOn { quorum_age_us, lease_us }) => match lease(lease_us) {
                 Some(lease) => Self::GoOn { quorum_age: Duration::from_micros(quorum_age_us), lease },
                 None => {
-                    warn!(lease_us, "GoOn.lease_us: longer than any service lease; ignoring the answer");
+                    warn!(lease_us, "GoOn.lease_us: longer than any service lease; ignoring the response");
                     Self::AskAgain
                 }
             },
@@ -286,8 +287,8 @@ impl From<Service> for LeaseResponse {
 }
 
 impl From<LeaseResponse> for Service {
-    fn from(answer: LeaseResponse) -> Self {
-        match answer {
+    fn from(response: LeaseResponse) -> Self {
+        match response {
             LeaseResponse::GoOn { quorum_age, lease } => {
                 Self::GoOn(pb::GoOn { quorum_age_us: micros(quorum_age), lease_us: micros(lease) })
             }

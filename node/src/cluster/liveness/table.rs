@@ -8,27 +8,27 @@ use std::time::Duration;
 use statedb::ClusterVersion;
 use statedb::store::log::Position;
 
-use crate::cluster::raft::StateDigest;
 use crate::cluster::service_lease::LeaseInstant;
 use crate::cluster::settings::Timeouts;
+use crate::cluster::state_digest::StateDigest;
 
 /// After this many missing heartbeats a node counts as silent. On a busy machine, two may be late.
 const SILENT_AFTER_HEARTBEATS: u32 = 5;
 
-/// How long an election may take before the next node stands, in leader leases. Votes usually take
+/// How long an election may take before the next node campaigns, in leader leases. Votes usually take
 /// milliseconds, but much longer on a machine that is busy with the clients of a dead node. A second
 /// candidate would interrupt the election.
 const ELECTION_LEASES: u32 = 2;
 
 /// That time doubles with every second election without a leader, at most this many times. If the first two
-/// nodes stand at the same time, the next election is still over before SMB services end.
+/// nodes campaign at the same time, the next election is still over before SMB services end.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// How long another node must reach more nodes than the leader before the leader steps aside, in leader
+/// How long another node must reach more nodes than the leader before the leader steps down, in leader
 /// leases. A broken connection is restored within one.
 const STEP_ASIDE_AFTER_LEASES: u32 = 3;
 
-/// How long a leader that has stepped aside does not stand for election, in leader leases. Meanwhile another
+/// How long a leader that has stepped down does not campaign, in leader leases. Meanwhile another
 /// node can be elected.
 const ASIDE_FOR_LEASES: u32 = 15;
 
@@ -36,7 +36,7 @@ const ASIDE_FOR_LEASES: u32 = 15;
 /// takes one, and the election has to be over before SMB services end.
 const SUCCESSOR_PREFERRED_LEASES: u32 = 2;
 
-/// Why a leader steps aside.
+/// Why a leader steps down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StepAside {
     /// An operator has asked for another leader.
@@ -52,7 +52,7 @@ pub(super) struct PeerState {
     pub(super) votes: bool,
     /// The newest entry in its log.
     pub(super) last: Option<Position>,
-    /// The nodes that it hears.
+    /// The nodes that it reaches.
     pub(super) hears: BTreeSet<u64>,
     /// The longest recent sync of the log on its disk.
     pub(super) sync: Duration,
@@ -60,14 +60,14 @@ pub(super) struct PeerState {
     pub(super) state_digest: Option<StateDigest>,
     /// The newest cluster version that it supports.
     pub(super) newest_version: ClusterVersion,
-    /// Whether it may have forgotten votes or entries, and does not take part yet.
+    /// Whether it is non-voting, because it may have lost votes or entries.
     pub(super) is_recovering: bool,
 }
 
 /// A peer of this node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
-    /// When its last heartbeat or answer arrived.
+    /// When its last heartbeat or response arrived.
     pub(super) heard_at: Option<LeaseInstant>,
     /// The newest heartbeat of this node as a leader that the peer has accepted: its term, and when it was
     /// sent.
@@ -96,20 +96,20 @@ pub(super) struct Table {
     /// The newest term in which this node has followed a leader or may have voted. It follows no leader of an
     /// earlier term. `None` until it has loaded its vote.
     term_min: Option<u64>,
-    /// Since when a majority is ready to vote.
+    /// Since when a quorum is ready to vote.
     electable_since: Option<LeaseInstant>,
     /// How many elections this node has seen since it last had a leader, including its own.
     elections: u32,
     /// When the newest of these elections began.
     newest_election_at: Option<LeaseInstant>,
-    /// Whether this node has decided to stand, but has not asked for votes yet.
+    /// Whether this node has decided to campaign, but has not asked for votes yet.
     campaigns: bool,
     /// Since when another node reaches more nodes than this leader.
     surpassed_since: Option<LeaseInstant>,
-    /// Until when this node neither leads nor stands for election, so that a node with more connections is
+    /// Until when this node neither leads nor campaigns, so that a node with more connections is
     /// elected.
     aside_until: Option<LeaseInstant>,
-    /// The successor that an operator has named, if any, and since when this leader is to step aside.
+    /// The successor that an operator has named, if any, and since when this leader is to step down.
     hands_over: Option<(Option<u64>, LeaseInstant)>,
     /// The successor that the leader of this node has named, and until when it is preferred.
     preferred: Option<(u64, LeaseInstant)>,
@@ -134,13 +134,13 @@ impl Table {
         }
     }
 
-    /// The number of nodes in a majority.
+    /// The number of nodes in a quorum.
     fn majority(&self) -> usize {
         self.peers.len().div_ceil(2) + 1
     }
 
     /// Notes the term of this node's vote. It may follow leaders of this term and later ones.
-    pub(super) fn state_is_intact(&mut self, term: u64) {
+    pub(super) fn note_term(&mut self, term: u64) {
         self.term_min = self.term_min.max(Some(term));
     }
 
@@ -158,20 +158,20 @@ impl Table {
         }
     }
 
-    /// Whether a peer was heard within the last few heartbeats.
+    /// Whether a peer is reachable: it has sent a message within the last few heartbeats.
     pub(super) fn hears(&self, peer: &Peer, now: LeaseInstant) -> bool {
         peer.heard_at.is_some_and(|heard_at| {
             now.since(heard_at) < SILENT_AFTER_HEARTBEATS * self.timeouts.heartbeat_interval()
         })
     }
 
-    /// Whether there are peers, all of them are heard, and none of them recovers.
+    /// Whether there are peers, all of them are reachable, and none of them recovers.
     pub(super) fn all_peers_participate(&self, now: LeaseInstant) -> bool {
         !self.peers.is_empty()
             && self.peers.values().all(|peer| self.hears(peer, now) && !peer.state.is_recovering)
     }
 
-    /// The peers that were heard within the last few heartbeats, and have loaded their log.
+    /// The peers that are reachable, and have loaded their log.
     pub(super) fn reachable_nodes(&self, now: LeaseInstant) -> BTreeSet<u64> {
         let has_log = |peer: &Peer| peer.state.last.is_some();
         let heard = self.peers.iter().filter(|(_, peer)| self.hears(peer, now) && has_log(peer));
@@ -214,7 +214,7 @@ impl Table {
         }
         if Some(term) > self.term_min {
             self.term_min = Some(term);
-            // Its own election was already counted in `should_stand`.
+            // Its own election was already counted in `should_campaign`.
             if !std::mem::take(&mut self.campaigns) {
                 self.election_begins(now);
             }
@@ -235,20 +235,20 @@ impl Table {
     }
 
     /// Whether this node may claim to lead in this term: it has neither voted in a later term nor stepped
-    /// aside.
+    /// down.
     pub(super) fn may_lead(&self, term: u64, now: LeaseInstant) -> bool {
         self.term_min.is_some_and(|term_min| term >= term_min)
             && self.aside_until.is_none_or(|until| now >= until)
     }
 
-    /// Until when this node neither leads nor stands for election.
+    /// Until when this node neither leads nor campaigns.
     pub(super) fn aside_until(&self) -> Option<LeaseInstant> {
         self.aside_until
     }
 
     /// Notes that this node leads in this term.
     pub(super) fn leads(&mut self, term: u64) {
-        self.state_is_intact(term);
+        self.note_term(term);
         self.has_leader();
     }
 
@@ -260,7 +260,7 @@ impl Table {
         self.electable_since = None;
     }
 
-    /// When this node sent the newest heartbeat of this term that a majority has accepted.
+    /// When this node sent the newest heartbeat of this term that a quorum has accepted.
     pub(super) fn quorum_followed_at(&self, term: u64, now: LeaseInstant) -> Option<LeaseInstant> {
         let mut followed: Vec<_> = self
             .peers
@@ -276,13 +276,13 @@ impl Table {
         }
     }
 
-    /// Whether this node should stand for election now, with `last` as its newest entry. A majority must be
-    /// ready to vote. The node with the newest entry stands first, because others might not be elected. An
+    /// Whether this node should campaign now, with `last` as its newest entry. A quorum must be
+    /// ready to vote. The node with the newest entry campaigns first, because others might not be elected. An
     /// entry of a later term is newer, even if the log is shorter. Among equals it is the successor that
-    /// the leader has named, then the node that hears the most nodes, then the one with the lowest id. If
-    /// that node is not elected in time, the next one stands. All nodes see the same elections, so two of
-    /// them rarely stand at the same time.
-    pub(super) fn should_stand(&mut self, last: Option<Position>, now: LeaseInstant) -> bool {
+    /// the leader has named, then the node that reaches the most nodes, then the one with the lowest id. If
+    /// that node is not elected in time, the next one campaigns. All nodes see the same elections, so two of
+    /// them rarely campaign at the same time.
+    pub(super) fn should_campaign(&mut self, last: Option<Position>, now: LeaseInstant) -> bool {
         let preferred = self.preferred.filter(|(_, until)| now < *until).map(|(successor, _)| successor);
         let rank = |last, hears: usize, id| (last, preferred == Some(id), hears, Reverse(id));
         let own_rank = rank(last, self.reachable_nodes(now).len(), self.id);
@@ -312,12 +312,12 @@ impl Table {
         is_due
     }
 
-    /// Lets this leader step aside, after its peers know its successor by a heartbeat.
+    /// Lets this leader step down, after its peers know its successor by a heartbeat.
     pub(super) fn hand_over(&mut self, to: Option<u64>, now: LeaseInstant) {
         self.hands_over = Some((to, now));
     }
 
-    /// The successor that an operator has named, until this leader steps aside.
+    /// The successor that an operator has named, until this leader steps down.
     pub(super) fn successor(&self) -> Option<u64> {
         self.hands_over.and_then(|(to, _)| to)
     }
@@ -330,7 +330,7 @@ impl Table {
         }
     }
 
-    /// Whether this leader should step aside now, and why. If so, this node does not claim to lead for
+    /// Whether this leader should step down now, and why. If so, this node does not claim to lead for
     /// `ASIDE_FOR_LEASES`.
     pub(super) fn should_step_aside(&mut self, now: LeaseInstant) -> Option<StepAside> {
         let is_announced =
@@ -391,7 +391,7 @@ mod tests {
     /// The table of node `id` in a cluster of `nodes`. Its last vote was in term 5.
     fn table(id: u64, nodes: u64) -> (Table, LeaseInstant) {
         let mut table = Table::new(id, (1..=nodes).filter(|peer| *peer != id), timeouts());
-        table.state_is_intact(5);
+        table.note_term(5);
         (table, LeaseInstant::now())
     }
 
@@ -405,7 +405,7 @@ mod tests {
         PeerState { votes: true, last: entry(last), hears: [9].into(), ..PeerState::default() }
     }
 
-    fn campaigns(table: &mut Table, peer: u64, state: PeerState, now: LeaseInstant) {
+    fn receives(table: &mut Table, peer: u64, state: PeerState, now: LeaseInstant) {
         table.heard(peer, now);
         table.peers.get_mut(&peer).expect("a peer").state = state;
     }
@@ -425,7 +425,7 @@ mod tests {
         let mut table = Table::new(2, [1, 3], timeouts());
         let now = LeaseInstant::now();
         assert!(!table.follow(1, 5, now));
-        table.state_is_intact(6);
+        table.note_term(6);
         assert!(!table.follow(1, 5, now));
         assert!(table.follow(1, 6, now));
     }
@@ -449,24 +449,24 @@ mod tests {
     #[test]
     fn the_node_with_the_newest_entry_stands_first_if_a_majority_is_ready_to_vote() {
         let (mut table, now) = table(2, 3);
-        assert!(!table.should_stand(entry(7), now), "it is alone");
-        campaigns(&mut table, 3, PeerState { votes: false, ..voter(7) }, now);
-        assert!(!table.should_stand(entry(7), now), "node 3 has a leader");
-        campaigns(&mut table, 3, voter(8), now);
-        assert!(!table.should_stand(entry(7), now), "node 3 has a longer log");
+        assert!(!table.should_campaign(entry(7), now), "it is alone");
+        receives(&mut table, 3, PeerState { votes: false, ..voter(7) }, now);
+        assert!(!table.should_campaign(entry(7), now), "node 3 has a leader");
+        receives(&mut table, 3, voter(8), now);
+        assert!(!table.should_campaign(entry(7), now), "node 3 has a longer log");
         let later = Some(Position { term: 5, index: 6 });
-        campaigns(&mut table, 3, PeerState { last: later, ..voter(0) }, now);
-        assert!(!table.should_stand(entry(7), now), "node 3 has an entry of a later term");
-        campaigns(&mut table, 3, PeerState { hears: [1, 2].into(), ..voter(7) }, now);
-        assert!(!table.should_stand(entry(7), now), "node 3 hears more nodes");
-        campaigns(&mut table, 3, voter(7), now);
-        assert!(table.should_stand(entry(7), now), "among equals the lower id");
-        assert!(!table.should_stand(entry(7), now + HEARTBEAT), "an election takes a moment");
+        receives(&mut table, 3, PeerState { last: later, ..voter(0) }, now);
+        assert!(!table.should_campaign(entry(7), now), "node 3 has an entry of a later term");
+        receives(&mut table, 3, PeerState { hears: [1, 2].into(), ..voter(7) }, now);
+        assert!(!table.should_campaign(entry(7), now), "node 3 hears more nodes");
+        receives(&mut table, 3, voter(7), now);
+        assert!(table.should_campaign(entry(7), now), "among equals the lower id");
+        assert!(!table.should_campaign(entry(7), now + HEARTBEAT), "an election takes a moment");
     }
 
     #[test]
     fn two_nodes_do_not_keep_standing_at_the_same_time() {
-        // Each vote arrives late, so that both nodes stand at first.
+        // Each vote arrives late, so that both nodes campaign at first.
         const LATE: u64 = 150;
         let (mut first, start) = table(1, 3);
         let (mut second, _) = table(2, 3);
@@ -474,8 +474,8 @@ mod tests {
         for millis in 0..10_000 {
             let now = start + ms(millis);
             for (id, table, other) in [(1, &mut first, 2), (2, &mut second, 1)] {
-                campaigns(table, other, voter(7), now);
-                if table.should_stand(entry(7), now) {
+                receives(table, other, voter(7), now);
+                if table.should_campaign(entry(7), now) {
                     term += 1;
                     assert!(table.may_vote(term, now));
                     stood.push((millis, id, term));
@@ -502,7 +502,7 @@ mod tests {
         assert_eq!(leader.should_step_aside(aside_at), Some(StepAside::HandOver));
         assert!(!leader.may_lead(5, aside_at) && leader.successor().is_none());
 
-        // When the leader lease is over, node 2 would usually stand first, because it has the lower id.
+        // When the leader lease is over, node 2 would usually campaign first, because it has the lower id.
         let (mut second, _) = table(2, 3);
         let (mut third, _) = table(3, 3);
         let over = start + LEASE;
@@ -512,12 +512,12 @@ mod tests {
             table.succeeds(2, 3, start);
             assert_eq!(table.preferred, None, "only a leader has a successor");
             table.succeeds(1, 3, start);
-            campaigns(table, other, voter(7), over);
+            receives(table, other, voter(7), over);
         }
-        assert!(!third.should_stand(entry(6), over), "node 2 has a longer log, and would not vote for it");
-        assert!(!second.should_stand(entry(7), over) && third.should_stand(entry(7), over));
-        campaigns(&mut second, 3, voter(7), late);
-        assert!(second.should_stand(entry(7), late), "node 3 was not elected");
+        assert!(!third.should_campaign(entry(6), over), "node 2 has a longer log, and would not vote for it");
+        assert!(!second.should_campaign(entry(7), over) && third.should_campaign(entry(7), over));
+        receives(&mut second, 3, voter(7), late);
+        assert!(second.should_campaign(entry(7), late), "node 3 was not elected");
     }
 
     #[test]
@@ -529,7 +529,7 @@ mod tests {
         for millis in (0..2_000).step_by(10) {
             let now = start + ms(millis);
             // This node does not hear node 3, but node 2 does.
-            campaigns(&mut table, 2, hears(&[1, 3]), now);
+            receives(&mut table, 2, hears(&[1, 3]), now);
             if table.should_step_aside(now) == Some(StepAside::Surpassed) {
                 aside_at = aside_at.or(Some(now));
                 break;
@@ -537,7 +537,7 @@ mod tests {
         }
         let aside_at = aside_at.expect("it steps aside");
         assert!(aside_at.since(start) >= STEP_ASIDE_AFTER_LEASES * LEASE, "not for one lost message");
-        assert!(!table.may_lead(5, aside_at) && !table.should_stand(entry(7), aside_at));
+        assert!(!table.may_lead(5, aside_at) && !table.should_campaign(entry(7), aside_at));
         assert!(
             table.may_lead(5, aside_at + ASIDE_FOR_LEASES * LEASE),
             "it may lead again if no other node was elected"
@@ -547,7 +547,7 @@ mod tests {
         let (mut table, start) = self::table(1, 3);
         for millis in (0..2_000).step_by(10) {
             let now = start + ms(millis);
-            campaigns(&mut table, 2, hears(&[1]), now);
+            receives(&mut table, 2, hears(&[1]), now);
             assert_eq!(table.should_step_aside(now), None);
         }
     }

@@ -150,7 +150,7 @@ pub struct Caller {
     /// `None` at a unix socket.
     remote: Option<SocketAddr>,
     is_on_this_machine: bool,
-    /// ConnectionLimits for the calls of an operator or viewer.
+    /// Permits for the calls of an operator or viewer.
     calls: Arc<Semaphore>,
 }
 
@@ -231,7 +231,7 @@ impl Caller {
         self.role() == Some(Role::SmbServer)
     }
 
-    /// Takes a place for a call, until the answer is sent. `None` if calls of this role are not counted.
+    /// Takes a permit for a call, until the response is sent. `None` if calls of this role are not counted.
     ///
     /// # Errors
     ///

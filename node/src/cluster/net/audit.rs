@@ -18,8 +18,8 @@ pub(crate) const TARGET: &str = "audit";
 /// back many times a second, and must not hide others.
 const OF_CALLER_MAX: u32 = 3;
 
-/// How many callers are counted, and how many addresses of strangers. So at most 360 lines are logged in each
-/// [`PERIOD`], 120 MB a day.
+/// How many callers are counted, and how many unauthenticated addresses. So at most 360 lines are logged in
+/// each [`PERIOD`], 120 MB a day.
 const CALLERS_MAX: usize = 60;
 
 /// How much of a method's name is logged. The caller chooses it.
@@ -28,10 +28,10 @@ const METHOD_LEN_MAX: usize = 100;
 /// The time after which refusals are counted anew.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// The refusals of this process. As global as the log that it bounds. Strangers, who can have many addresses,
-/// are counted separately, so that they hide no known caller.
+/// The refusals of this process. As global as the log that it bounds. Unauthenticated callers, who can have
+/// many addresses, are counted separately, so that they hide no known caller.
 static OF_CALLERS: Mutex<Refusals> = Mutex::new(Refusals::NONE);
-static OF_STRANGERS: Mutex<Refusals> = Mutex::new(Refusals::NONE);
+static OF_UNAUTHENTICATED: Mutex<Refusals> = Mutex::new(Refusals::NONE);
 
 /// The refusals of the current period.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ pub(crate) fn refused(who: &dyn Display, what: &str, why: &dyn Display) {
 
 /// Notes that a connection was refused, whose caller may be unknown.
 pub(crate) fn refused_connection(address: IpAddr, why: &dyn Display) {
-    log(&OF_STRANGERS, &address, "a connection", why);
+    log(&OF_UNAUTHENTICATED, &address, "a connection", why);
 }
 
 fn log(refusals: &Mutex<Refusals>, who: &dyn Display, what: &str, why: &dyn Display) {
@@ -81,7 +81,7 @@ fn log(refusals: &Mutex<Refusals>, who: &dyn Display, what: &str, why: &dyn Disp
     let (is_logged, missed) = refusals.count(who.to_string(), Instant::now());
     drop(refusals);
     if missed > 0 {
-        warn!(target: TARGET, missed, "more was refused than was logged");
+        warn!(target: TARGET, "audit log rate limit reached; {missed} denials suppressed");
     }
     if is_logged {
         let what = format!("{what:.METHOD_LEN_MAX$}");

@@ -1,10 +1,10 @@
 //! How many connections a port accepts.
 //!
-//! A caller is a *stranger* until its certificate is checked. Strangers share `UNAUTHENTICATED_MAX` places,
-//! at most `UNAUTHENTICATED_OF_HOST_MAX` of them for one host. A new connection always gets a place: if none
-//! is free, the oldest stranger is disconnected. So a flood of connections from one host cannot keep a peer
-//! out, because a peer is known after one round trip. A flood from many hosts can: then a peer has to try
-//! several times.
+//! A connection is *unauthenticated* until its certificate is checked. There are at most
+//! `UNAUTHENTICATED_MAX` of these, and `UNAUTHENTICATED_OF_HOST_MAX` of them for one host. A new connection
+//! is always admitted: at the limit, the oldest unauthenticated one is closed. So a flood of connections from
+//! one host cannot keep a peer out, because a peer is authenticated after one round trip. A flood from many
+//! hosts can: then a peer has to retry.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// The most connections of strangers. Each takes a file descriptor and some kilobytes.
+/// The most unauthenticated connections. Each takes a file descriptor and some kilobytes.
 const UNAUTHENTICATED_MAX: usize = 256;
 
-/// The most connections of strangers from one host. At the start, each of up to six peers behind one address
-/// opens seven connections.
+/// The most unauthenticated connections from one host. At the start, each of up to six peers behind one
+/// address opens seven connections.
 const UNAUTHENTICATED_OF_HOST_MAX: usize = 64;
 
 /// The most connections of known callers, without those of nodes. An SMB server needs a few, and an operator
@@ -54,7 +54,7 @@ struct Unauthenticated {
 }
 
 impl ConnectionLimits {
-    /// Admits a new connection as a stranger's.
+    /// Admits a new connection as unauthenticated.
     #[must_use]
     pub fn admit(&self, remote: IpAddr) -> Permit {
         let (host, leaves) = (host(remote), CancellationToken::new());
@@ -82,7 +82,7 @@ impl ConnectionLimits {
     }
 }
 
-/// The place of one connection. Dropping it frees the place.
+/// Counts one connection against the limits, until it is dropped.
 #[derive(Debug)]
 pub struct Permit {
     limits: ConnectionLimits,
@@ -142,7 +142,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let mut taken = self.limits.lock();
         match self.kind {
-            // The entry may be gone: the stranger was displaced.
+            // The entry may be gone: the connection was displaced.
             Kind::Unauthenticated { number, .. } => drop(taken.strangers.remove(&number)),
             Kind::Known => taken.known -= 1,
             Kind::Node => {}

@@ -1,6 +1,6 @@
 //! The addresses of the nodes, if the configuration has host names.
 //!
-//! If the first DNS server does not answer, the resolver of the system asks the second one after 5 s. A node
+//! If the first DNS server does not respond, the resolver of the system asks the second one after 5 s. A node
 //! that cannot connect to the others for that long is declared down. So its connections use the last known
 //! addresses while a name is being resolved.
 
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 /// How long a connection waits for the present addresses of a name before it uses the last known ones.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// For how long a question to the resolver counts. The next connection may come months later.
+/// For how long a request to the resolver counts. The next connection may come months later.
 const ANSWER_COUNTS_FOR: Duration = Duration::from_secs(30);
 
 /// The names that this process has resolved. All its connections share them, like the resolver of the system.
@@ -25,7 +25,7 @@ static NAMES: HostNames = HostNames(Mutex::new(BTreeMap::new()));
 
 type Addresses = Vec<SocketAddr>;
 
-/// Several connections can wait for the same answer.
+/// Several connections can wait for the same response.
 type Resolving = Shared<BoxFuture<'static, Result<Addresses, Arc<io::Error>>>>;
 
 #[derive(Debug)]
@@ -35,8 +35,8 @@ struct HostNames(Mutex<BTreeMap<String, HostName>>);
 struct HostName {
     /// The last known addresses. Empty if there are none.
     addresses: Addresses,
-    /// Since when, and the answer. It goes on when no connection waits for it any more, so that the next one
-    /// gets the result.
+    /// Since when, and the response. It goes on when no connection waits for it any more, so that the next
+    /// one gets the result.
     resolving: Option<(Instant, Resolving)>,
 }
 
@@ -93,7 +93,7 @@ mod tests {
 
     use super::*;
 
-    /// How long a question takes if the first DNS server is dead.
+    /// How long a request takes if the first DNS server is dead.
     const SLOW: Duration = Duration::from_secs(5);
 
     #[tokio::test(start_paused = true)]
@@ -107,7 +107,7 @@ mod tests {
                 Ok(addresses)
             }
         };
-        // An attempt to connect gives up before there is an answer, and a later one gets it.
+        // An attempt to connect gives up before there is a response, and a later one gets it.
         let first = tokio::time::timeout(SLOW / 5, names.addresses_of("files1:7400", slowly(&old))).await;
         assert!(first.is_err(), "{first:?}");
         assert_eq!(names.addresses_of("files1:7400", pending()).await.unwrap(), old);

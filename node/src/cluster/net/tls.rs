@@ -1,4 +1,4 @@
-//! The certificates by which the nodes of a cluster, and its operators, recognise each other.
+//! Mutual TLS: the certificates by which nodes and operators authenticate each other.
 //!
 //! A directory has these files, all in PEM:
 //!

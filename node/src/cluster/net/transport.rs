@@ -1,4 +1,4 @@
-//! Connections between machines: TLS, or plain text within one machine.
+//! Connections between machines: mutual TLS, or plain text within one machine.
 //!
 //! Everything that uses the port of a node passes through here: gRPC, the peer streams for entries and
 //! proposals, and the heartbeats of the liveness thread. Each message costs one write, and is not delayed by
@@ -37,7 +37,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(1);
 pub enum Transport {
     /// Not at all. Only for connections within one machine.
     PlainText,
-    /// By TLS, with certificates at both ends.
+    /// By mutual TLS.
     Tls(Arc<Tls>),
 }
 
@@ -103,7 +103,7 @@ pub struct Stream {
 
 type Revoked = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
-/// The places in `Stream::revoked`.
+/// The indexes in `Stream::revoked`.
 const READS: usize = 0;
 const WRITES: usize = 1;
 
@@ -135,7 +135,7 @@ impl Stream {
         (Self { io: Io::Tls(Box::new(stream)), revoked: Box::new(revoked), permit: None }, peer)
     }
 
-    /// Keeps a place until this connection is closed.
+    /// Keeps a permit until this connection is closed.
     #[must_use]
     pub(crate) fn at(self, permit: Permit) -> Self {
         Self { permit: Some(permit), ..self }

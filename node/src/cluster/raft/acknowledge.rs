@@ -1,21 +1,21 @@
 //! When this node may acknowledge entries of the log: when they are on disk, or earlier.
 //!
-//! A durable open has to survive the loss of one node, not of all nodes at once. So while all nodes take
-//! part, a request of an SMB server is acknowledged when the memory of this machine has it
+//! A durable open has to survive the loss of one node, not of all nodes at once. So while all nodes
+//! participate, a request of an SMB server is acknowledged when the memory of this machine has it
 //! ([`statedb::store::tail`]). The disk syncs it shortly after. Then clients rarely wait for a disk.
 //!
 //! Every entry waits for the disk
 //!
-//! - if a node is missing. So the loss of another machine then loses nothing that a majority has
+//! - if a node is missing. So the crash of another machine loses nothing that a quorum has
 //!   acknowledged.
 //! - if there are persistent opens, which have to survive the loss of all nodes.
-//! - if it does not come from an SMB server. These are rare, and some must never be forgotten: the number of
+//! - if it does not come from an SMB server. These are rare, and some must never be lost: the number of
 //!   an incarnation, for example, must not be used again.
 //!
-//! After an entry that revokes caching, answers wait for the disks ([`super::revocations`]).
+//! After an entry that revokes caching, responses wait for the disks ([`super::revocations`]).
 //!
 //! Before this node begins to acknowledge early, it records that on disk. If its machine crashes meanwhile,
-//! it may have forgotten entries, and recovers from the others before it takes part again
+//! it may have lost entries, and recovers from the others before it participates again
 //! ([`super::recovery`]).
 
 use std::collections::VecDeque;
@@ -25,20 +25,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
-use statedb::store::StoreError;
 use statedb::{Command, Durability, Request};
-use tokio::sync::{oneshot, watch};
-use tracing::{debug, warn};
+use tokio::sync::watch;
 
-use super::RaftNode;
 use super::types::{Payload, TypeConfig};
-
-/// How long all nodes have to take part without a pause until entries are acknowledged early. Each change
-/// costs a sync.
-const ALL_PARTICIPATE_FOR: Duration = Duration::from_secs(2);
-
-/// How often that is checked.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many bytes may be acknowledged and not synced, and for how long. With disks that are slower than that
 /// for a while, clients wait for them.
@@ -127,7 +117,7 @@ impl Acknowledgements {
         Self { next: watch::Sender::new(next), waiting: Mutex::default(), has_tail }
     }
 
-    fn has_tail(&self) -> bool {
+    pub(super) fn has_tail(&self) -> bool {
         self.has_tail.load(Ordering::Relaxed)
     }
 
@@ -226,66 +216,6 @@ impl Acknowledgements {
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl RaftNode {
-    /// Lets this node acknowledge entries early while all nodes take part. Never returns, unless the disk
-    /// fails.
-    pub(super) async fn acknowledge_early(&self) {
-        loop {
-            self.can_be_early_for_a_while().await;
-            if let Err(error) = self.voting.write(|store| store.acknowledge_early(true)).await {
-                return warn!(%error, "entries are acknowledged only when they are synced");
-            }
-            self.acknowledgements.set_early(true);
-            while self.can_be_early() {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            debug!("entries are acknowledged only when they are synced");
-            if let Err(error) = self.stop_early_acknowledgements().await {
-                return warn!(%error, "the log cannot be synced");
-            }
-        }
-    }
-
-    /// Waits until [`Self::can_be_early`] has been true for a while.
-    async fn can_be_early_for_a_while(&self) {
-        let mut since = tokio::time::Instant::now();
-        while since.elapsed() < ALL_PARTICIPATE_FOR {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if !self.can_be_early() {
-                since = tokio::time::Instant::now();
-            }
-        }
-    }
-
-    /// Whether any entry could be acknowledged early.
-    fn can_be_early(&self) -> bool {
-        self.acknowledgements.has_tail()
-            && !self.stores.has_persistent()
-            && self.voting.state_is_intact()
-            && self.liveness.all_peers_participate()
-    }
-
-    /// Acknowledges no more entries early, and records that all of them are synced.
-    pub(super) async fn stop_early_acknowledgements(&self) -> Result<(), StoreError> {
-        self.acknowledgements.set_early(false);
-        self.sync_log().await?;
-        self.voting.write(|store| store.acknowledge_early(false)).await
-    }
-
-    /// Waits until all entries are on disk. A failure ends this node.
-    pub(super) async fn sync_log(&self) -> Result<(), StoreError> {
-        // A log that is closed is synced, unless it has failed before.
-        let Some(log) = self.log.upgrade() else {
-            return self.stores.failure().map_or(Ok(()), |failure| Err(failure.clone()));
-        };
-        let (done, synced) = oneshot::channel();
-        log.sync(Box::new(move |result| drop(done.send(result))))?;
-        drop(log);
-        let synced = synced.await.expect("the log calls each callback");
-        synced.map(drop).inspect_err(|error| _ = self.stores.log_failed(error.clone()))
     }
 }
 

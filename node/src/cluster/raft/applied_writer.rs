@@ -195,9 +195,12 @@ struct Thread<F> {
 impl<F: Fn() -> Option<Batch>> Thread<F> {
     async fn run(mut self, queue: mpsc::UnboundedReceiver<Job>) {
         if let Err(error) = self.work(queue).await {
-            tracing::error!(error = %chain(&error), "the applied state cannot be stored");
+            tracing::error!(error = %chain(&error), "failed to persist the applied state");
             // The queued jobs are dropped. Their callers read this error.
             let _ = self.status.failure.set(error);
+            // The node reports this error. If the thread ended, the supervisor would report a bug first.
+            drop(self);
+            std::future::pending::<()>().await;
         }
     }
 

@@ -73,7 +73,7 @@ impl Known {
     }
 }
 
-/// The answer to a vote is checked against the term of that vote.
+/// The response to a vote is checked against the term of that vote.
 impl From<&Vote> for Known {
     fn from(sent: &Vote) -> Self {
         Self { term: sent.leader_id.term, ..Self::default() }

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use statedb::Timestamp;
 
-use super::Leading;
+use crate::cluster::liveness::Leading;
 
 /// The clock of the newest term in which this node leads.
 #[derive(Debug, Default)]

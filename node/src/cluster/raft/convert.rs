@@ -242,7 +242,7 @@ pub(super) fn append_result_to_pb(result: &StreamAppendResult<TypeConfig>) -> pb
     pb::AppendResponse { result: Some(result) }
 }
 
-/// What is needed to check the answer to an [`AppendEntriesRequest`].
+/// What is needed to check the response to an [`AppendEntriesRequest`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
     vote: Vote,
@@ -257,7 +257,7 @@ impl Asked {
     }
 }
 
-/// Decodes the answer to a request. Refuses the acknowledgement of entries that were not sent, because Raft
+/// Decodes the response to a request. Refuses the acknowledgement of entries that were not sent, because Raft
 /// would commit them.
 pub(super) fn append_result_from_pb(
     response: pb::AppendResponse,

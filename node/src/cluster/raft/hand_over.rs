@@ -1,28 +1,25 @@
 //! Hands over the leadership to another node, for an operator.
 //!
-//! The leader names its successor in its heartbeats, and steps aside one heartbeat later. When the leader
-//! lease is over, the successor stands for election before all others ([`crate::cluster::liveness`]).
+//! The leader names its successor in its heartbeats, and steps down one heartbeat later. When the leader
+//! lease is over, the successor campaigns before all others ([`crate::cluster::liveness`]).
 
 use std::time::Duration;
 
 use proto::pb::raft::v1 as pb;
 use statedb::{NodeId, State};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::{RaftNode, network};
 
-/// How long the leader may take to answer.
+/// How long the leader may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the next leader may take to be elected. It takes some hundred milliseconds with the default
 /// timeouts, and the operator's command waits for 5 s.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The pause between two attempts to find the leader.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
-
 /// How many of the newest entries the log of a successor may lack. It gets them in the one heartbeat before
-/// this leader steps aside, in which some hundred entries are sent. Otherwise others would not vote for it.
+/// this leader steps down, in which some hundred entries are sent. Otherwise others would not vote for it.
 const ENTRIES_LACKED_MAX: u64 = 200;
 
 /// Why the leadership is not handed over.
@@ -43,7 +40,7 @@ pub enum HandOverError {
     /// The other nodes cannot elect a leader.
     #[error("the other nodes have no majority without this leader: start the nodes that do not answer first")]
     NoMajority,
-    /// The leader refuses, or does not answer.
+    /// The leader refuses, or does not respond.
     #[error("{0}")]
     Refused(String),
     /// The old leader still leads.
@@ -60,21 +57,21 @@ impl RaftNode {
         best_successor(heard.into_iter().map(|node| (node, self.acknowledged_by(node.0))), newest)
     }
 
-    /// Lets this leader step aside for `to`, or for another node.
+    /// Lets this leader step down for `to`, or for another node.
     pub(super) fn hand_over(&self, to: Option<NodeId>) -> Result<(), HandOverError> {
         if self.leading().is_none() {
-            return Err(HandOverError::NotLeader(self.id));
+            return Err(HandOverError::NotLeader(self.identity.id));
         }
         let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
         let heard: Vec<_> = heard.map(|peer| peer.node).collect();
         match to {
-            Some(to) if to.0 == self.id => return Err(HandOverError::LeadsAlready(to)),
+            Some(to) if to.0 == self.identity.id => return Err(HandOverError::LeadsAlready(to)),
             Some(to) if !heard.contains(&to) => return Err(HandOverError::CannotLead(to)),
             _ => {}
         }
         let to = to.or_else(|| self.successor());
         // This node does not vote until the next leader is elected.
-        if heard.len() < self.voters.len() / 2 + 1 {
+        if heard.len() < self.nodes() / 2 + 1 {
             return Err(HandOverError::NoMajority);
         }
         self.liveness.hand_over(to);
@@ -88,22 +85,15 @@ impl RaftNode {
     /// If there is no leader, if the named node cannot lead now, or if no other node is elected.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<(NodeId, NodeId), HandOverError> {
         let before = self.leader().ok_or(HandOverError::NoLeader)?;
-        if before.0 == self.id {
+        if before.0 == self.identity.id {
             self.hand_over(to)?;
         } else {
             let mut leader = self.peers.control(before.0).ok_or(HandOverError::NoLeader)?;
             let request = pb::HandOverRequest { envelope: Some(leader.envelope), to: to.map(|to| to.0) };
-            let answer = network::within(RESPONSE_TIMEOUT, leader.client.hand_over(request)).await;
-            answer.map_err(|status| HandOverError::Refused(status.message().to_owned()))?;
+            let response = network::within(RESPONSE_TIMEOUT, leader.client.hand_over(request)).await;
+            response.map_err(|status| HandOverError::Refused(status.message().to_owned()))?;
         }
-        let elected = async {
-            loop {
-                if let Some(leader) = self.leader().filter(|leader| *leader != before) {
-                    return leader;
-                }
-                sleep(LOOK_AGAIN_AFTER).await;
-            }
-        };
+        let elected = self.until_leader(|leader| leader != before);
         let leader = timeout(ELECTION_TIMEOUT, elected).await.map_err(|_| HandOverError::NotElected)?;
         Ok((before, leader))
     }

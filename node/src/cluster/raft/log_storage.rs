@@ -33,9 +33,10 @@ use super::sync_time::SyncTimes;
 use super::types::{CommittedLeaderId, Entry, LogId, Payload, TypeConfig, Vote};
 use crate::support::error_chain::chain;
 use crate::support::os::{self, LogStore};
+use crate::support::tasks;
 
 /// How many bytes of payload one read for replication returns. With one more entry of the largest size, and
-/// the framing, a message stays below [`super::MESSAGE_LEN_MAX`].
+/// the framing, a message stays below `MESSAGE_LEN_MAX`.
 const REPLICATE_LEN_MAX: usize = 1024 * 1024;
 
 /// The position of the newest entry, for threads that must not wait for the log.
@@ -115,8 +116,7 @@ impl LogStorage {
         write: impl FnOnce(&ElectionStore) -> Result<(), StoreError> + Send + 'static,
     ) -> io::Result<()> {
         let election = Arc::clone(&self.election);
-        let written = os::spawn_blocking(move || write(&election)).await;
-        written.map_err(io::Error::other)?.map_err(|error| self.failed(error))
+        os::run_blocking(move || write(&election)).await.map_err(|error| self.failed(error))
     }
 
     fn recent(&self) -> MutexGuard<'_, Recent> {
@@ -169,7 +169,7 @@ impl LogStorage {
             Ok(number) => Some(number),
             Err(StoreError::Stopped { .. }) => None,
             Err(error) => {
-                warn!(error = %chain(&error), "entries are acknowledged only when they are synced");
+                warn!(error = %chain(&error), "failed to write to memory_dir; disabling early acknowledgement");
                 self.acknowledgements.lose_tail();
                 None
             }
@@ -206,7 +206,7 @@ pub(super) fn position(log_id: &LogId) -> Position {
     Position { term: log_id.leader_id.term, index: log_id.index }
 }
 
-/// The same for openraft.
+/// The position of an entry, as openraft has it.
 pub(super) fn log_id(position: Position) -> LogId {
     LogId { leader_id: CommittedLeaderId::from(position.term), index: position.index }
 }
@@ -255,7 +255,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         self.store.save_vote(vote, on_synced).map_err(|error| self.failed(error))?;
         // Prepares later votes. If this fails, the next vote that needs it fails, too.
         let election = Arc::clone(&self.election);
-        os::spawn_blocking(move || election.reserve_terms());
+        tasks::spawn("reserve-terms", os::run_blocking(move || election.reserve_terms()));
         Ok(())
     }
 

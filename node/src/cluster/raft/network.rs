@@ -35,13 +35,14 @@ use tracing::{error, info, warn};
 
 use super::bounds::Known;
 use super::convert;
-use super::identity::Identity;
-use super::peer_stream::{self, Forwarder, PeerStreamError, ReplicationStream};
-use super::purge::Retention;
+use super::forwarder::Forwarder;
+use super::replication_stream::ReplicationStream;
+use super::retention::Retention;
 use super::state_machine::SnapshotState;
 use super::types::{LogId, TypeConfig, Vote};
-use super::{MESSAGE_LEN_MAX, StartError};
+use crate::cluster::identity::Identity;
 use crate::cluster::liveness::Liveness;
+use crate::cluster::net::peer_stream::{self, MESSAGE_LEN_MAX, PeerStreamError};
 use crate::cluster::net::transport::Transport;
 use crate::support::error_chain::chain;
 use crate::support::os;
@@ -55,7 +56,16 @@ const SNAPSHOT_CHUNK_LEN: usize = 1024 * 1024;
 const SNAPSHOT_CHUNKS_AHEAD: usize = 2;
 
 /// The pause between two attempts to reach a peer that needs a snapshot.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The configured address of a peer is invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("the address of node {node}, {address:?}, is not host:port")]
+pub struct InvalidAddress {
+    node: u64,
+    address: String,
+    source: tonic::transport::Error,
+}
 
 /// The peers of this node and the connections to them.
 #[derive(Clone, Debug)]
@@ -68,7 +78,7 @@ struct Shared {
     transport: Transport,
     envelopes: Envelopes,
     connections: BTreeMap<u64, Connections>,
-    /// A connection counts as broken after this time without an answer.
+    /// A connection counts as broken after this time without a response.
     silence_max: Duration,
     liveness: Arc<Liveness>,
     retention: Retention,
@@ -115,7 +125,7 @@ impl Acknowledged {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (0, None);
     }
 
-    /// Notes an answer to the leader of `term`. Fails if a follower lacks an entry that it has acknowledged
+    /// Notes a response to the leader of `term`. Fails if a follower lacks an entry that it has acknowledged
     /// to the same leader, because it has lost data. openraft only has a debug assertion for this. In a
     /// release build, it would still count this follower.
     fn check(
@@ -157,11 +167,11 @@ impl Peers {
         silence_max: Duration,
         election: Arc<ElectionStore>,
         liveness: Arc<Liveness>,
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, InvalidAddress> {
         let envelopes = Envelopes { identity: identity.clone(), election };
         let mut connections = BTreeMap::new();
         for (peer, address) in voters.iter().filter(|(peer, _)| identity.peers.contains(peer)) {
-            let endpoint = endpoint(address, silence_max).map_err(|source| StartError::Address {
+            let endpoint = endpoint(address, silence_max).map_err(|source| InvalidAddress {
                 node: *peer,
                 address: address.clone(),
                 source,
@@ -211,7 +221,7 @@ impl Peers {
         self.shared.connections.get(&peer)?.acknowledged.newest().1.map(|newest| newest.index)
     }
 
-    /// Forgets what all peers have acknowledged, because this node has to be rebuilt. The cluster may have
+    /// Discards what all peers have acknowledged, because this node has to be rebuilt. The cluster may have
     /// replaced these entries.
     pub(super) fn forget_acknowledged(&self) {
         self.shared.connections.values().for_each(|connections| connections.acknowledged.forget());
@@ -306,13 +316,13 @@ impl PeerConnection {
         }
     }
 
-    /// Decodes the answer to a request for the vote `asked`.
+    /// Decodes the response to a request for the vote `asked`.
     fn vote_response(
         asked: &Vote,
         response: pb::VoteResponse,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let vote = convert::vote_from_pb("VoteResponse", response.vote, &Known::from(asked))
-            .map_err(|error| nonsense(&error))?;
+            .map_err(|error| invalid_response(&error))?;
         let last_log_id = response.last_log_id.map(convert::log_id_from_pb);
         Ok(VoteResponse::new(vote, last_log_id, response.granted))
     }
@@ -328,12 +338,17 @@ fn note<T>(node_id: u64, is_reached: &mut bool, attempt: &Result<T, PeerStreamEr
     *is_reached = attempt.is_ok();
 }
 
-/// The error for an invalid answer. `Unreachable`, because an immediate retry would get the same answer.
-fn nonsense(error: &proto::WireError) -> RPCError<TypeConfig> {
+/// The error for an invalid response. `Unreachable`, because an immediate retry would get the same response.
+fn invalid_response(error: &proto::WireError) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(error))
 }
 
-/// The error for a failed call. After `Unreachable`, openraft waits before it tries again.
+/// The response to an invalid request.
+pub(super) fn invalid(error: proto::WireError) -> Status {
+    Status::invalid_argument(error.to_string())
+}
+
+/// The error for a failed call. After `Unreachable`, openraft waits before it retries.
 fn failed(status: &Status) -> RPCError<TypeConfig> {
     match status.code() {
         Code::Unavailable | Code::FailedPrecondition => RPCError::Unreachable(Unreachable::new(status)),
@@ -341,12 +356,12 @@ fn failed(status: &Status) -> RPCError<TypeConfig> {
     }
 }
 
-/// The error for a peer stream that has failed. After `Unreachable`, openraft waits before it tries again.
+/// The error for a peer stream that has failed. After `Unreachable`, openraft waits before it retries.
 fn peer_stream_failed(error: &PeerStreamError) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(error))
 }
 
-/// Applies openraft's time limit to an RPC.
+/// Applies openraft's timeout to an RPC.
 async fn bounded<T>(
     option: &RPCOption,
     rpc: impl Future<Output = Result<T, Status>>,
@@ -354,14 +369,14 @@ async fn bounded<T>(
     within(option.soft_ttl(), rpc).await.map_err(|status| failed(&status))
 }
 
-/// Applies a time limit to an RPC.
+/// Applies a timeout to an RPC.
 pub(super) async fn within<T>(
     length: Duration,
     rpc: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     tokio::time::timeout(length, rpc)
         .await
-        .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no answer within {length:?}"))))
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {length:?}"))))
 }
 
 impl RaftNetworkV2<TypeConfig> for PeerConnection {
@@ -377,7 +392,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let silence_max = self.silence_max;
         let mut output = self.stream_append(input, option).await?;
         let first = tokio::time::timeout(silence_max, output.next()).await.ok().flatten();
-        let silent = || RPCError::Network(NetworkError::from_string("the peer has not answered"));
+        let silent = || RPCError::Network(NetworkError::from_string("the peer has not responded"));
         Ok(match first.ok_or_else(silent)?? {
             Ok(upto) if upto < last_log_id => AppendEntriesResponse::PartialSuccess(upto),
             Ok(_) => AppendEntriesResponse::Success,
@@ -419,7 +434,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
                 let answer = answer.map_err(|error| peer_stream_failed(&error))?;
                 match acknowledged.check(target, term, answer)? {
                     Ok(Some(upto)) if retention.is_too_far_behind(upto.index) => {
-                        Err(NetworkError::from_string("it is too far behind, and gets a snapshot").into())
+                        Err(NetworkError::from_string("the follower is too far behind, and gets a snapshot")
+                            .into())
                     }
                     answer => Ok(answer),
                 }
@@ -436,7 +452,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let mut peer = self.peer()?;
         // Also checked for the candidate's own vote, which does not pass through `server`.
         if !self.peers.shared.liveness.may_vote(rpc.vote.leader_id.term) {
-            let why = "a leader lease still runs on this node, so it must not stand";
+            let why = "this node must not campaign while a leader lease runs";
             return Err(RPCError::Unreachable(Unreachable::from_string(why)));
         }
         let request = Self::vote_request(&peer, &rpc);
@@ -458,7 +474,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             drop((snapshot, keeps_entries));
             let again = async {
                 while !self.takes_entries().await {
-                    tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
             tokio::select! {
@@ -471,7 +487,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         }
         let chunks =
             send_snapshot(peer.envelope, &vote, snapshot).map_err(|error| NetworkError::new(&error))?;
-        // Without a time limit: the peer answers when it has stored all opens. If the peer is gone, the
+        // Without a timeout: the peer responds when it has stored all opens. If the peer is gone, the
         // connection ends. If its disk hangs, another attempt would hang, too, and the log is purged at its
         // limit all the same.
         let response = tokio::select! {
@@ -481,7 +497,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         let vote = convert::vote_from_pb("SnapshotResponse", response.vote, &Known::from(&vote))
-            .map_err(|error| nonsense(&error))?;
+            .map_err(|error| invalid_response(&error))?;
         Ok(SnapshotResponse::new(vote))
     }
 }
@@ -502,11 +518,8 @@ pub(super) fn send_snapshot(
     let snapshot = snapshot.snapshot.into_snapshot()?;
     let (chunks, receiver) = mpsc::channel(SNAPSHOT_CHUNKS_AHEAD);
     tasks::spawn("send-snapshot", async move {
-        // A blocking thread only fails while the runtime is shutting down.
-        let records = os::spawn_blocking(move || snapshot_chunks(head, snapshot.into_records())).await;
-        let Ok(mut rest) = records else { return };
-        while let Ok(Some((chunk, more))) =
-            os::spawn_blocking(move || rest.next().map(|chunk| (chunk, rest))).await
+        let mut rest = os::run_blocking(move || snapshot_chunks(head, snapshot.into_records())).await;
+        while let Some((chunk, more)) = os::run_blocking(move || rest.next().map(|chunk| (chunk, rest))).await
         {
             rest = more;
             if chunks.send(pb::SnapshotChunk { chunk: Some(chunk) }).await.is_err() {
@@ -556,7 +569,6 @@ mod tests {
     use statedb::{ClusterVersion, Command, Limits, LogId, Timestamp};
 
     use super::super::RaftNode;
-    use super::super::identity::Identity;
     use super::super::tests::{Cluster, TIMING};
     use super::super::types::StoredMembership;
     use super::*;
@@ -574,12 +586,11 @@ mod tests {
             fingerprint: 0,
             peers: voters.keys().copied().collect(),
             newest_version: ClusterVersion::NEWEST,
-            timeouts: timeouts.clone(),
+            timeouts,
         };
-        let silence_max = timeouts.now().leader_lease();
-        let liveness = Arc::new(
-            Liveness::start(identity.clone(), &Transport::PlainText, &voters, timeouts, lease).unwrap(),
-        );
+        let silence_max = identity.timeouts.now().leader_lease();
+        let liveness =
+            Arc::new(Liveness::start(identity.clone(), &Transport::PlainText, &voters, lease).unwrap());
         (
             dir,
             Peers::new(&identity, &Transport::PlainText, &voters, silence_max, Arc::new(election), liveness)
@@ -614,7 +625,7 @@ mod tests {
             let (newest, _) = leader.propose_until_answered(Command::Barrier).await.unwrap();
             let (connection, follower) = (leader.peers.connection(follower), cluster.node(follower));
             follower.applied_through(newest.index).await;
-            // A busy machine must not end the wait for an answer.
+            // A busy machine must not end the wait for a response.
             let connection = PeerConnection { silence_max: Duration::from_secs(30), ..connection };
             Self { leader, follower, newest, connection }
         }
@@ -640,7 +651,7 @@ mod tests {
         assert!(to.heartbeat().await.unwrap_err().contains("too far behind"));
     }
 
-    /// Otherwise the leader would wait for its answer, and never send it another entry.
+    /// Otherwise the leader would wait for its response, and never send it another entry.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_follower_that_finds_that_it_has_lost_data_closes_its_peer_stream() {
         let cluster = Cluster::new().await;
@@ -682,7 +693,7 @@ mod tests {
 
         let sending = connection.full_snapshot(Vote::new(1, 1), snapshot(), std::future::pending(), option());
         let mut sending = std::pin::pin!(sending);
-        let waited = tokio::time::timeout(5 * LOOK_AGAIN_AFTER, &mut sending).await;
+        let waited = tokio::time::timeout(5 * POLL_INTERVAL, &mut sending).await;
         assert!(waited.is_err(), "{waited:?}");
         let listener = tokio::net::TcpListener::bind(address).await.unwrap();
         tokio::spawn(async move {

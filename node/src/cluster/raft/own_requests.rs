@@ -1,8 +1,8 @@
 //! Requests of this node's SMB service that another node proposes, because that one leads.
 //!
 //! This node decides them too, like every replica, when it applies their entries. It does so before the
-//! leader's answer arrives, unless it is behind: the leader tells its followers at once that an entry is
-//! committed, and holds the answer back for a moment.
+//! leader's response arrives, unless it is behind: the leader tells its followers at once that an entry is
+//! committed, and holds the response back for a moment.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 type Key = (Owner, u64);
 
 /// Receives the position of the entry, and its outcome.
-type Responder = oneshot::Sender<(LogId, Outcome)>;
+pub(super) type Responder = oneshot::Sender<(LogId, Outcome)>;
 
 /// The requests that wait for their entries.
 #[derive(Debug, Default)]
@@ -25,17 +25,17 @@ impl OwnRequests {
     /// SMB service, or if this node gets a snapshot instead of the entry.
     pub(super) async fn decided(&self, command: &Command) -> (LogId, Outcome) {
         let Some(key) = key(command) else { return std::future::pending().await };
-        let (answer, answered) = oneshot::channel();
-        self.lock().insert(key, answer);
+        let (responder, responded) = oneshot::channel();
+        self.lock().insert(key, responder);
         let _expected = Expected { requests: self, key };
-        match answered.await {
+        match responded.await {
             Ok(decided) => decided,
             // The same request was made again.
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// Ends the wait for the entry of a command. Returns the sender for its answer, if a request waits.
+    /// Ends the wait for the entry of a command. Returns the sender for its response, if a request waits.
     pub(super) fn take(&self, command: &Command) -> Option<Responder> {
         self.lock().remove(&key(command)?)
     }
@@ -89,8 +89,8 @@ mod tests {
         let mut decided = std::pin::pin!(requests.decided(&command));
         assert_eq!(decided.as_mut().now_or_never(), None);
         assert!(requests.take(&close(2)).is_none() && requests.take(&Command::Barrier).is_none());
-        let answer = requests.take(&command).expect("it is expected");
-        answer.send((LogId::default(), Outcome::Closed)).expect("it waits");
+        let responder = requests.take(&command).expect("it is expected");
+        responder.send((LogId::default(), Outcome::Closed)).expect("it waits");
         assert_eq!(decided.await, (LogId::default(), Outcome::Closed));
 
         assert_eq!(requests.decided(&command).now_or_never(), None);

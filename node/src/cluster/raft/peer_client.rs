@@ -14,8 +14,8 @@ use crate::cluster::liveness::Liveness;
 /// How long a node may take to report on itself. It only reads a few values.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The same if it has to look for opens that are not durable, in the databases of a busy `smbd`. An operator
-/// waits for 5 s.
+/// The timeout if it has to look for opens that are not durable, in the databases of a busy `smbd`. An
+/// operator waits for 5 s.
 const REPORT_ON_OPENS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long a node may take to report on itself, with or without its opens that are not durable.
@@ -24,7 +24,7 @@ pub fn report_within(with_non_durable_opens: bool) -> Duration {
     if with_non_durable_opens { REPORT_ON_OPENS_TIMEOUT } else { REPORT_TIMEOUT }
 }
 
-/// Sends such requests.
+/// Sends requests that do not concern Raft.
 #[derive(Clone, Copy)]
 pub struct PeerClient<'a> {
     pub(super) peers: &'a Peers,
@@ -38,7 +38,7 @@ impl PeerClient<'_> {
     }
 
     /// Asks a peer whether the records of an open are settled. Returns false if
-    /// there is no answer within `timeout`.
+    /// there is no response within `timeout`.
     pub async fn is_settled_at(
         self,
         peer: NodeId,
@@ -61,7 +61,7 @@ impl PeerClient<'_> {
         network::within(REPORT_TIMEOUT, peer.client.list_clients(request)).await.is_ok()
     }
 
-    /// Asks all peers that are reachable about themselves. A peer that does not answer in time is left out.
+    /// Asks all peers that are reachable about themselves. A peer that does not respond in time is left out.
     /// Only the report of `with_non_durable_opens` has the opens that are not durable.
     pub async fn reports(self, with_non_durable_opens: Option<NodeId>) -> BTreeMap<NodeId, NodeReport> {
         let asked =

@@ -10,17 +10,18 @@ use proto::pb::raft::v1 as pb;
 use statedb::{Command, LogId, NodeId, Outcome};
 use tracing::warn;
 
-use super::peer_stream::ForwardError;
-use super::{COMMAND_LEN_MAX, Leading, RaftNode, convert};
+use super::forwarder::ForwardError;
+use super::{COMMAND_LEN_MAX, RaftNode, convert};
+use crate::cluster::liveness::Leading;
 use crate::support::os::unix_ms;
 
-/// After this time without an answer, the outcome of a proposal is unknown. Twice as long as it takes to
+/// After this time without a response, the outcome of a proposal is unknown. Twice as long as it takes to
 /// replace a leader and commit an entry, with the slowest reasonable timeouts.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause between two attempts at a proposal. A reachable leader answers within a millisecond, and an
+/// The pause between two attempts at a proposal. A reachable leader responds within a millisecond, and an
 /// election takes hundreds of them.
-const PROPOSE_AGAIN_AFTER: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why a proposal has no outcome.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -34,9 +35,9 @@ pub enum ProposeError {
     /// No leader was found in time. The command was not and will not be proposed.
     #[error("no leader is known: a quorum of nodes does not answer")]
     NoLeader,
-    /// The command may have been committed, or may still be committed later. Repeat it with the same
+    /// The command may have been committed, or may still be committed later. Retry it with the same
     /// sequence.
-    #[error("it is unknown whether the command was or will be committed; repeat it before acting")]
+    #[error("it is unknown whether the command was or will be committed; retry it before acting")]
     Unknown,
     /// The command was refused before it was proposed, and will be refused again.
     #[error("the command cannot be proposed: {reason}")]
@@ -56,7 +57,7 @@ impl RaftNode {
     /// # Errors
     ///
     /// See [`ProposeError`]. After [`ProposeError::Unknown`], the same command may be proposed again: a
-    /// request with a sequence takes effect once.
+    /// request with a sequence is idempotent.
     pub async fn propose(&self, command: Command) -> Result<(LogId, Outcome), ProposeError> {
         let deadline = Instant::now() + PROPOSE_TIMEOUT;
         let definite = |answer| match answer {
@@ -67,21 +68,21 @@ impl RaftNode {
         self.propose_until(|| command.clone(), definite).await
     }
 
-    /// Repeats a proposal, however long it takes, until `definite` returns a result for its answer. `command`
-    /// is called for each attempt.
+    /// Retries a proposal, however long it takes, until `definite` returns a result for its response.
+    /// `command` is called for each attempt.
     pub async fn propose_until<T>(
         &self,
         command: impl Fn() -> Command,
         definite: impl Fn(Result<(LogId, Outcome), ProposeError>) -> Option<T>,
     ) -> T {
-        let mut newest_leader = self.leader.clone();
+        let mut newest_leader = self.watched.leader.clone();
         loop {
             let leader = *newest_leader.borrow_and_update();
             if let Some(result) = definite(self.propose_to(leader, command()).await) {
                 return result;
             }
-            // If the leader stays the same, it was not ready yet, not connected, or did not answer.
-            let _ = tokio::time::timeout(PROPOSE_AGAIN_AFTER, newest_leader.changed()).await;
+            // If the leader stays the same, it was not ready yet, not connected, or did not respond.
+            let _ = tokio::time::timeout(RETRY_INTERVAL, newest_leader.changed()).await;
         }
     }
 
@@ -91,21 +92,23 @@ impl RaftNode {
         command: Command,
     ) -> Result<(LogId, Outcome), ProposeError> {
         match leader {
-            _ if self.metrics.borrow_watched().running_state.is_err() => Err(ProposeError::ShuttingDown),
-            Some(leader) if leader.0 == self.id => self.propose_local(command).await,
+            _ if self.watched.metrics.borrow_watched().running_state.is_err() => {
+                Err(ProposeError::ShuttingDown)
+            }
+            Some(leader) if leader.0 == self.identity.id => self.propose_local(command).await,
             Some(leader) => tokio::select! {
                 biased;
-                // Usually earlier than the answer of the leader.
+                // Usually earlier than the response of the leader.
                 decided = self.applied.own_requests().decided(&command) => Ok(decided),
                 answer = self.propose_remote(leader, &command) => answer,
-                // A leader that hangs may never answer.
-                () = self.superseded(leader) => Err(ProposeError::Unknown),
+                // A leader that hangs may never respond.
+                _ = self.until_leader(|newest| newest != leader) => Err(ProposeError::Unknown),
             },
             None => Err(ProposeError::NotLeader { leader: None }),
         }
     }
 
-    /// Repeats a proposal until it has an outcome. `None` if this node is shutting down.
+    /// Retries a proposal until it has an outcome. `None` if this node is shutting down.
     pub async fn propose_until_answered(&self, command: Command) -> Option<(LogId, Outcome)> {
         let definite = |answer| match answer {
             Ok(answer) => Some(Some(answer)),
@@ -146,7 +149,7 @@ impl RaftNode {
     ) -> Result<(LogId, Outcome), ProposeError> {
         let not_leader = || ProposeError::NotLeader { leader: self.leader() };
         // All replicas must apply commands with the same limits, so the first command of a cluster sets them.
-        if !self.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
+        if !self.identity.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
             return Err(not_leader());
         }
         let leads = self.leading().filter(|_| !self.liveness.is_aside());
@@ -192,7 +195,7 @@ impl RaftNode {
         match result {
             Some(PbResult::Applied(pb::Applied { log_id: Some(log_id), outcome: Some(outcome) })) => {
                 let outcome = outcome.try_into().map_err(|error| {
-                    warn!(%error, node_id = %leader, "the leader has sent an invalid answer");
+                    warn!(%error, node_id = %leader, "invalid response from the leader");
                     ProposeError::Unknown
                 })?;
                 Ok((log_id.into(), outcome))
@@ -205,18 +208,10 @@ impl RaftNode {
         }
     }
 
-    /// Waits until this node knows another leader than `leader`.
-    async fn superseded(&self, leader: NodeId) {
-        let is_another = |newest: &Option<NodeId>| newest.is_some_and(|newest| newest != leader);
-        if self.leader.clone().wait_for(is_another).await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    }
-
     /// Waits until this node has applied every entry that was committed when this was called. These include
     /// all entries that it has acknowledged before a restart.
     ///
-    /// To do so, it commits an entry of its own, which follows all of them. The commit index of a leader
+    /// This is a read barrier: it commits an entry that follows all of them. The commit index of a leader
     /// would not be enough: the message may have been sent before the restart.
     pub async fn caught_up(&self) {
         match self.propose_until_answered(Command::Barrier).await {

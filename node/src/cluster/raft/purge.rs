@@ -11,7 +11,7 @@
 //! openraft does not purge entries that it is sending to a follower. So a follower that falls behind by more
 //! than the limit loses its stream, and gets a snapshot.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -76,43 +76,6 @@ struct Size {
     len: u64,
 }
 
-/// Which entries the peers need. Shared by the connections to them and the purge.
-#[derive(Debug, Default)]
-pub(super) struct Retention {
-    /// How many peers get a snapshot now.
-    snapshots: AtomicUsize,
-    /// The entries up to this index are purged even if a follower needs them.
-    given_up: AtomicU64,
-}
-
-/// Delays purges until it is dropped.
-#[derive(Debug)]
-pub(super) struct SendsSnapshot<'a>(&'a Retention);
-
-impl Retention {
-    /// To be called when a snapshot is about to be sent.
-    pub(super) fn sends_snapshot(&self) -> SendsSnapshot<'_> {
-        self.snapshots.fetch_add(1, Ordering::Relaxed);
-        SendsSnapshot(self)
-    }
-
-    /// Notes that the entries up to `index` have to be purged, whichever follower needs them.
-    pub(super) fn give_up(&self, index: u64) {
-        self.given_up.fetch_max(index, Ordering::Relaxed);
-    }
-
-    /// Whether a follower that has the entries up to `index` keeps the log from being purged at its limit.
-    pub(super) fn is_too_far_behind(&self, index: u64) -> bool {
-        index < self.given_up.load(Ordering::Relaxed)
-    }
-}
-
-impl Drop for SendsSnapshot<'_> {
-    fn drop(&mut self) {
-        self.0.snapshots.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 /// Why the log is no longer purged. Each of these also stops Raft.
 #[derive(Debug, thiserror::Error)]
 enum Ended {
@@ -125,27 +88,31 @@ enum Ended {
 }
 
 impl RaftNode {
-    /// Purges the log whenever it is too long. Ends with Raft.
-    pub(super) async fn keep_log_short(&self, limits: LogLimits, writer: AppliedWriter) {
+    /// Purges the log whenever it is too long. Never returns.
+    pub(super) async fn keep_log_short(self: Arc<Self>, limits: LogLimits, writer: AppliedWriter) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if let Err(error) = self.purge_if_due(&limits, &writer).await {
-                return debug!(%error, "the log is no longer purged");
+                debug!(%error, "stopped purging the log");
+                // `Self::failed` reports the cause.
+                return std::future::pending().await;
             }
         }
     }
 
     async fn purge_if_due(&self, limits: &LogLimits, writer: &AppliedWriter) -> Result<(), Ended> {
         let (state, len) = {
-            let log = self.log.upgrade().ok_or(Ended::Closed)?;
+            let log = self.storage.log.upgrade().ok_or(Ended::Closed)?;
             (log.state()?, log.size_on_disk()?)
         };
         let [purged, last] = [state.purged, state.last].map(|position| position.map_or(0, |at| at.index));
         let needed = self.needed_after(purged).map_or(0, |index| last.saturating_sub(index));
         let size = Size { entries: last - purged, len };
-        let Some(kept) = limits.entries_to_keep(size, self.stores.is_busy(), needed) else { return Ok(()) };
+        let Some(kept) = limits.entries_to_keep(size, self.storage.status.is_busy(), needed) else {
+            return Ok(());
+        };
         // Entries that are not applied yet cannot be purged.
-        let applied = index(&self.metrics.borrow_watched().last_applied).unwrap_or_default();
+        let applied = index(&self.watched.metrics.borrow_watched().last_applied).unwrap_or_default();
         let upto = applied.min(last - kept);
         if upto <= purged {
             return Ok(());
@@ -153,7 +120,7 @@ impl RaftNode {
 
         // Otherwise the log would do this when it purges, and Raft would wait.
         writer.ensure_synced(upto).await?;
-        // A timeout is not an error: the next round tries again.
+        // A timeout is not an error: the next round retries.
         let wait = || self.raft.wait(Some(COMPLETION_TIMEOUT));
         self.raft.trigger().snapshot().await?;
         if wait().metrics(|now| index(&now.snapshot) >= Some(upto), "snapshot").await.is_ok() {
@@ -163,7 +130,7 @@ impl RaftNode {
                 warn!(
                     node_ids = ?behind.map(|(id, _)| id).collect::<Vec<_>>(),
                     behind = needed,
-                    "a node is too far behind for the log, and gets the whole state; if this happens again, \
+                    "a follower lags behind the purged log, and gets a snapshot; if this happens again, \
                      check its disk and its network"
                 );
                 self.peers.retention().give_up(upto);
@@ -176,7 +143,7 @@ impl RaftNode {
     /// The index after which a living peer needs all entries of this leader. `None` if there is no such peer.
     /// A peer that needs purged entries is ignored, except while it gets a snapshot.
     fn needed_after(&self, purged: u64) -> Option<u64> {
-        if self.peers.retention().snapshots.load(Ordering::Relaxed) > 0 {
+        if self.peers.retention().is_sending_snapshot() {
             return Some(purged);
         }
         self.matching().map(|(_, index)| index).filter(|index| *index >= purged).min()
@@ -186,7 +153,7 @@ impl RaftNode {
     fn matching(&self) -> impl Iterator<Item = (u64, u64)> {
         let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
         heard.filter_map(|peer| {
-            let metrics = self.metrics.borrow_watched();
+            let metrics = self.watched.metrics.borrow_watched();
             Some((peer.node.0, index(metrics.replication.as_ref()?.get(&peer.node.0)?)?))
         })
     }

@@ -4,14 +4,13 @@
 //! its outcome shows what it does. After it, another client may change the file. If most machines then lose
 //! power, and the entry with it, the first client reclaims its oplock or lease and trusts a stale cache.
 //!
-//! So from that entry on, no request is answered until a majority has synced it. A *barrier* shows that: any
-//! later entry that always waits for the disks. The requests of other clients and nodes wait, too, because
-//! they find nothing to revoke any more, and may change the same file.
+//! So from that entry on, no request is answered until a quorum has synced it. The commit of a barrier proves
+//! this, as does any later entry that always waits for the disks. The requests of other clients and nodes
+//! wait, too, because they find nothing to revoke any more, and may change the same file.
 
 use std::time::Duration;
 
 use statedb::{Command, LogId};
-use tokio::sync::Mutex;
 
 use super::RaftNode;
 
@@ -19,13 +18,8 @@ use super::RaftNode;
 /// whether a barrier is needed. A node that is further behind commits one anyway.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The index of the newest barrier that this node has proposed. Locked during a proposal, so that concurrent
-/// requests share it.
-#[derive(Debug, Default)]
-pub(super) struct NewestBarrier(Mutex<u64>);
-
 impl RaftNode {
-    /// Waits until a majority has synced every entry up to `decided` that has revoked caching. Usually there
+    /// Waits until a quorum has synced every entry up to `decided` that has revoked caching. Usually there
     /// is none. Returns false if this node is shutting down.
     pub async fn revocations_synced(&self, decided: LogId) -> bool {
         let unsynced = || self.applied.unsynced_revocation(decided.index);
@@ -40,10 +34,10 @@ impl RaftNode {
         unsynced().is_none() || Box::pin(sync()).await
     }
 
-    /// Waits until a majority has synced the committed entry at `index`. Returns false if this node is
+    /// Waits until a quorum has synced the committed entry at `index`. Returns false if this node is
     /// shutting down.
     pub async fn synced_through(&self, index: u64) -> bool {
-        let mut newest = self.newest_barrier.0.lock().await;
+        let mut newest = self.proposals.newest_barrier.lock().await;
         if *newest < index {
             let Some((barrier, _)) = self.propose_until_answered(Command::Barrier).await else {
                 return false;

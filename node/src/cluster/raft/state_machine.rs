@@ -31,11 +31,11 @@ use tracing::trace;
 use super::acknowledge;
 use super::applied_writer::{AppliedWriter, Batch, Meta};
 use super::convert::{self, state_log_id};
-use super::identity::Identity;
-use super::own_requests::OwnRequests;
-use super::state_digest::Digests;
-use super::types::{LogId, Payload, Proposed, StoredMembership, TypeConfig};
+use super::own_requests::{OwnRequests, Responder};
+use super::types::{Entry, LogId, Payload, Proposed, StoredMembership, TypeConfig};
 use crate::cluster::events::EventRing;
+use crate::cluster::identity::Identity;
+use crate::cluster::state_digest::Digests;
 use crate::support::os;
 
 /// How many entries are applied at most while the lock is held. Readers wait meanwhile.
@@ -49,7 +49,7 @@ const APPLY_FOR_MAX: Duration = Duration::from_millis(2);
 const STATE_CHANGES_MAX: usize = 1024;
 
 /// The pause between two checks whether another thread still reads the state.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How many opens are looked up while the lock is held. This takes less than a millisecond.
 const LOOK_UP_MAX: usize = 4096;
@@ -149,7 +149,7 @@ struct Machine {
     /// The time of day at cluster time 0, in ms since 1970, by the newest entry. 0 if unknown. It changes
     /// when cluster time stands still, or a clock is set.
     unix_origin_ms: u64,
-    /// The index of the newest entry that has revoked caching, unless a majority is known to have synced it
+    /// The index of the newest entry that has revoked caching, unless a quorum is known to have synced it
     /// ([`super::revocations`]).
     unsynced_revocation: Option<u64>,
 }
@@ -205,7 +205,7 @@ impl AppliedState {
         (machine.state.now(), machine.time_since)
     }
 
-    /// Up to which index a majority has to sync the log, so that no revocation up to the entry at `index` can
+    /// Up to which index a quorum has to sync the log, so that no revocation up to the entry at `index` can
     /// be lost. `None` if it has done so. Entries that are not applied here yet count as revocations.
     pub(super) fn unsynced_revocation(&self, index: u64) -> Option<u64> {
         let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
@@ -219,7 +219,7 @@ impl AppliedState {
     /// thread.
     async fn is_free(&self) {
         while matches!(self.machine.try_write(), Err(TryLockError::WouldBlock)) {
-            tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -301,6 +301,14 @@ impl AppliedState {
         let _ = self.published.send(Arc::new(change));
         self.applied.send_replace(applied);
     }
+}
+
+/// What some applied entries have done. It is published after the lock of the state is released.
+#[derive(Default)]
+struct Effects {
+    entries: Vec<AppliedEntry>,
+    events: Vec<Event>,
+    own_responses: Vec<(Responder, (statedb::LogId, Outcome))>,
 }
 
 /// The state machine, as openraft uses it.
@@ -389,59 +397,14 @@ impl StateMachine {
 
     /// Applies at least one entry from the front of a batch, and publishes the result.
     fn apply_some(&self, batch: &mut VecDeque<EntryResponder<TypeConfig>>) -> io::Result<()> {
-        let mut applied_entries = Vec::with_capacity(batch.len());
-        let mut answers = Vec::with_capacity(batch.len());
-        let mut own_answers = Vec::new();
-        let mut events = Vec::new();
+        let mut effects = Effects { entries: Vec::with_capacity(batch.len()), ..Effects::default() };
+        let mut responses = Vec::with_capacity(batch.len());
         let (applied, changes, unix_origin_ms, up) = {
             let mut machine = self.shared.machine.write().unwrap_or_else(PoisonError::into_inner);
             let (began, time_before) = (Instant::now(), machine.state.now());
             while let Some((entry, responder)) = batch.pop_front() {
-                let log_id = state_log_id(&entry.log_id);
-                let is_synced = acknowledge::always_waits_for_disk(&entry.payload);
-                let outcome = match entry.payload {
-                    Payload::Blank => {
-                        machine.state.skip(log_id);
-                        None
-                    }
-                    Payload::Membership(membership) => {
-                        machine.state.skip(log_id);
-                        machine.membership = StoredMembership::new(Some(entry.log_id), membership);
-                        None
-                    }
-                    Payload::Normal(proposed) => {
-                        // Also for entries that are replayed after a restart.
-                        if acknowledge::makes_persistent(&proposed.command) {
-                            self.writer.status().note_persistent();
-                        }
-                        let outcome = machine.state.apply(log_id, proposed.at, &proposed.command);
-                        trace!(%log_id, command = ?proposed.command, %outcome, "applied");
-                        if proposed.command == Command::ComputeDigest {
-                            self.shared.digests.compute(log_id.index, machine.state.snapshot());
-                        }
-                        if let Some(origin) = proposed.unix_ms.checked_sub(machine.state.now().0) {
-                            machine.unix_origin_ms = origin;
-                        }
-                        if let Some(answer) = self.shared.own_requests.take(&proposed.command) {
-                            own_answers.push((answer, (log_id, outcome.clone())));
-                        }
-                        let new_events = machine.state.take_events();
-                        applied_entries.push(AppliedEntry {
-                            log_id,
-                            proposed,
-                            outcome: outcome.clone(),
-                            unix_ms: machine.unix_origin_ms.saturating_add(machine.state.now().0),
-                            lost_clients: new_events.iter().find_map(lost_clients),
-                            transitions: machine.state.take_transitions(),
-                        });
-                        events.extend(new_events);
-                        Some(outcome)
-                    }
-                };
-                let revocation = machine.state.take_revocation().then_some(log_id.index);
-                machine.unsynced_revocation =
-                    revocation.or(machine.unsynced_revocation).filter(|_| !is_synced);
-                answers.extend(responder.map(|responder| (responder, outcome)));
+                let outcome = self.apply_entry(&mut machine, entry, &mut effects);
+                responses.extend(responder.map(|responder| (responder, outcome)));
                 if began.elapsed() >= APPLY_FOR_MAX {
                     break;
                 }
@@ -458,8 +421,9 @@ impl StateMachine {
             }
             (machine.state.applied(), changes, machine.unix_origin_ms, machine.up())
         };
+        let Effects { entries, events, own_responses } = effects;
         self.shared.set_up(up);
-        let transitions = applied_entries.iter().flat_map(|entry| &entry.transitions);
+        let transitions = entries.iter().flat_map(|entry| &entry.transitions);
         let moved = transitions.filter(|transition| {
             matches!(transition.kind, TransitionKind::Orphaned { .. } | TransitionKind::Reclaimed { .. })
         });
@@ -470,13 +434,68 @@ impl StateMachine {
         } else {
             self.shared.events.replay(events, unix_origin_ms);
         }
-        self.shared.observers.iter().for_each(|observer| observer.applied(&applied_entries, are_new));
-        let change = StateChange::Applied { upto: applied, entries: applied_entries, changes };
-        self.shared.publish(applied, change);
-        answers.into_iter().for_each(|(responder, outcome)| responder.send(outcome));
-        // The receiver is gone if the leader has answered, or the request was abandoned.
-        own_answers.into_iter().for_each(|(answer, decided)| drop(answer.send(decided)));
+        self.shared.observers.iter().for_each(|observer| observer.applied(&entries, are_new));
+        self.shared.publish(applied, StateChange::Applied { upto: applied, entries, changes });
+        responses.into_iter().for_each(|(responder, outcome)| responder.send(outcome));
+        // The receiver is gone if the leader has responded, or the request was abandoned.
+        own_responses.into_iter().for_each(|(responder, decided)| drop(responder.send(decided)));
         Ok(())
+    }
+
+    /// Applies one entry. Returns the outcome if the entry is a command.
+    fn apply_entry(&self, machine: &mut Machine, entry: Entry, effects: &mut Effects) -> Option<Outcome> {
+        let log_id = state_log_id(&entry.log_id);
+        let is_synced = acknowledge::always_waits_for_disk(&entry.payload);
+        let outcome = match entry.payload {
+            Payload::Blank => {
+                machine.state.skip(log_id);
+                None
+            }
+            Payload::Membership(membership) => {
+                machine.state.skip(log_id);
+                machine.membership = StoredMembership::new(Some(entry.log_id), membership);
+                None
+            }
+            Payload::Normal(proposed) => Some(self.apply_command(machine, log_id, proposed, effects)),
+        };
+        let revocation = machine.state.take_revocation().then_some(log_id.index);
+        machine.unsynced_revocation = revocation.or(machine.unsynced_revocation).filter(|_| !is_synced);
+        outcome
+    }
+
+    fn apply_command(
+        &self,
+        machine: &mut Machine,
+        log_id: statedb::LogId,
+        proposed: Arc<Proposed>,
+        effects: &mut Effects,
+    ) -> Outcome {
+        // Also for entries that are replayed after a restart.
+        if acknowledge::makes_persistent(&proposed.command) {
+            self.writer.status().note_persistent();
+        }
+        let outcome = machine.state.apply(log_id, proposed.at, &proposed.command);
+        trace!(%log_id, command = ?proposed.command, %outcome, "applied");
+        if proposed.command == Command::ComputeDigest {
+            self.shared.digests.compute(log_id.index, machine.state.snapshot());
+        }
+        if let Some(origin) = proposed.unix_ms.checked_sub(machine.state.now().0) {
+            machine.unix_origin_ms = origin;
+        }
+        if let Some(responder) = self.shared.own_requests.take(&proposed.command) {
+            effects.own_responses.push((responder, (log_id, outcome.clone())));
+        }
+        let events = machine.state.take_events();
+        effects.entries.push(AppliedEntry {
+            log_id,
+            proposed,
+            outcome: outcome.clone(),
+            unix_ms: machine.unix_origin_ms.saturating_add(machine.state.now().0),
+            lost_clients: events.iter().find_map(lost_clients),
+            transitions: machine.state.take_transitions(),
+        });
+        effects.events.extend(events);
+        outcome
     }
 
     fn snapshot(&self) -> SnapshotOf<TypeConfig, SnapshotState> {
@@ -746,13 +765,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let limits = self.shared.read(State::limits);
         let state_machine = self.clone();
         // As long as it takes for all opens of the cluster, and others need this thread.
-        let encoding = os::spawn_blocking(move || {
+        let encoding = os::run_blocking(move || {
             let state = snapshot.into_state(limits)?;
             let stored = state.records().filter_map(|record| stored_record(&record)).collect();
             state_machine.note_persistent(&state);
             Ok::<_, io::Error>((state, stored))
         });
-        let (state, stored) = encoding.await.map_err(io::Error::other)??;
+        let (state, stored) = encoding.await?;
         let (applied, next_event) = (state.applied(), state.next_event());
         let machine = Machine::new(*state, meta.last_membership.clone());
         *self.shared.unwritten() = None;

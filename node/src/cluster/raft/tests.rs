@@ -33,15 +33,16 @@ use tonic::body::Body;
 use tonic::codegen::http;
 use tower::ServiceExt;
 
-use super::identity::Identity;
+use super::lifecycle::open;
 use super::log_storage::LogStorage;
-use super::node::open;
-use super::peer_stream::PeerStreamError;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::*;
 use crate::api::rpc::listen::{self, Sorted};
 use crate::cluster::config::TimingConfig;
+use crate::cluster::identity::Identity;
+use crate::cluster::liveness::Consensus;
+use crate::cluster::net::peer_stream::{self, PeerStreamError};
 use crate::cluster::net::transport::Transport;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::service_lease::ServiceLease;
@@ -250,7 +251,7 @@ impl Cluster {
         self.restart(id).await;
     }
 
-    /// Waits until a node takes part and has applied all entries that were committed before.
+    /// Waits until a node participates and has applied all entries that were committed before.
     async fn rejoins(&self, id: u64) {
         let node = self.node(id);
         within(async || {
@@ -390,7 +391,7 @@ async fn a_cluster_forms_elects_and_answers_through_every_node() {
     }
     cluster.states_are_equal();
     let leader = cluster.leader().await;
-    // A node follows the leader when it knows the settings, and its next answer tells the leader.
+    // A node follows the leader when it knows the settings, and its next response tells the leader.
     let acked = within(async || {
         loop {
             match cluster.node(leader).last_quorum_acked() {
@@ -524,7 +525,7 @@ async fn nodes_with_empty_directories_rejoin_while_the_others_work() {
 }
 
 /// A leader is paused. The other nodes elect a second leader, which dies, and the third node loses its disk.
-/// When the first leader continues, it still believes it leads, and reaches a node that has forgotten
+/// When the first leader continues, it still believes it leads, and reaches a node that has lost
 /// everything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_node_does_not_follow_a_stale_leader() {
@@ -551,7 +552,7 @@ async fn an_empty_node_does_not_follow_a_stale_leader() {
         assert!(matches!(answer, Err(ProposeError::Unknown | ProposeError::NoLeader)), "{answer:?} by {id}");
     }
     let status = cluster.node(lost).recovery().expect("it waits for the node that remembers").to_string();
-    assert!(status.contains(&format!("no answer from {second}")), "{status}");
+    assert!(status.contains(&format!("unreachable: {second}")), "{status}");
 
     cluster.restart(second).await;
     for id in 1..=3 {
@@ -670,7 +671,7 @@ async fn lose_newest_entries(
     (leader, node)
 }
 
-/// Waits until a node has heard what a peer remembers of it. Returns whether it still takes part.
+/// Waits until a node has heard what a peer remembers of it. Returns whether it still participates.
 async fn remembers_after_recall(node: &RaftNode, peer: u64) -> bool {
     within(async || {
         while !node.recall(peer).await {
@@ -688,7 +689,7 @@ async fn a_node_that_does_not_know_of_its_lost_entries_stops_voting() {
     assert!(!remembers_after_recall(cluster.node(node), leader).await);
 }
 
-/// A node that forgets everything needs a leader. If a majority did that, the cluster would never recover.
+/// A node that forgets everything needs a leader. If a quorum did that, the cluster would never recover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_recovered_from_a_power_failure_is_not_taken_for_an_old_copy() {
     let mut cluster = Cluster::new().await;
@@ -859,7 +860,7 @@ async fn ask(
 async fn after_a_break_no_request_is_answered_until_a_majority_has_synced_it() {
     let cluster = Cluster::new().await;
     let node = &cluster.running[&cluster.follower().await].node;
-    cluster.register(node.id, 1).await;
+    cluster.register(node.identity.id, 1).await;
     let open =
         |id, create| Request::Create(Box::new(Create { durable_file_id: Some(DurableFileId(id)), ..create }));
     let write = |id| Request::Operate { open: DurableFileId(id), operation: Operation::Write };
@@ -1232,7 +1233,7 @@ fn a_full_disk_ends_the_node_with_a_message() {
         .arg("-c")
         .arg("trap '' XFSZ; ulimit -f 1100; exec \"$0\" --ignored --exact --nocapture \"$1\"")
         .arg(std::env::current_exe().expect("this test binary"))
-        .arg("raft::tests::child_that_proposes_until_it_fails")
+        .arg("cluster::raft::tests::child_that_proposes_until_it_fails")
         .output()
         .expect("it ends by itself");
     let text = String::from_utf8_lossy(&child.stderr);
@@ -1251,7 +1252,7 @@ async fn a_failed_sync_ends_a_node_that_waits_for_others() {
     }
     let node = cluster.node(waiting);
     let source = Arc::new(std::io::Error::from_raw_os_error(libc::EIO));
-    let _ = node.stores.log_failed(StoreError::Io { operation: "sync", path: "log".into(), source });
+    let _ = node.storage.status.log_failed(StoreError::Io { operation: "sync", path: "log".into(), source });
     let failure = within(async || node.failed().await).await.to_string();
     assert!(failure.contains("Input/output error"), "{failure}");
 }
@@ -1281,23 +1282,23 @@ async fn proposals_per_second_and_their_latency() {
         for clients in [1, 16] {
             let started = Instant::now();
             let client = async || {
-                let mut timeouts = Vec::with_capacity(PROPOSALS / clients);
+                let mut latencies = Vec::with_capacity(PROPOSALS / clients);
                 for _ in 0..PROPOSALS / clients {
                     let started = Instant::now();
                     cluster.node(through).propose(Command::Barrier).await.expect("an outcome");
-                    timeouts.push(started.elapsed());
+                    latencies.push(started.elapsed());
                 }
-                timeouts
+                latencies
             };
-            let timeouts = futures::future::join_all((0..clients).map(|_| client())).await;
+            let latencies = futures::future::join_all((0..clients).map(|_| client())).await;
             let elapsed = started.elapsed();
-            let mut timeouts: Vec<_> = timeouts.into_iter().flatten().collect();
-            timeouts.sort();
+            let mut latencies: Vec<_> = latencies.into_iter().flatten().collect();
+            latencies.sort();
             println!(
                 "{clients} clients through the {name}: p50 {:?}, p99 {:?}, {:.0} a second",
-                timeouts[timeouts.len() / 2],
-                timeouts[timeouts.len() * 99 / 100],
-                timeouts.len() as f64 / elapsed.as_secs_f64()
+                latencies[latencies.len() / 2],
+                latencies[latencies.len() * 99 / 100],
+                latencies.len() as f64 / elapsed.as_secs_f64()
             );
         }
     }
@@ -1348,7 +1349,7 @@ async fn a_log_of_long_entries_is_purged_too() {
 
 /// The newest entry that a node has purged. 0 if there is none.
 fn purged(node: &RaftNode) -> u64 {
-    node.metrics.borrow_watched().purged.map_or(0, |purged| purged.index)
+    node.watched.metrics.borrow_watched().purged.map_or(0, |purged| purged.index)
 }
 
 /// Commits entries until `is_done`. Returns the index of the last one.

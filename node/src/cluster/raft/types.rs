@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use openraft::BasicNode;
 use openraft::impls::leader_id_std;
+use openraft::raft::VoteRequest;
 use openraft::type_config::alias::CommittedLeaderIdOf;
 use statedb::{Command, Outcome, Timestamp};
 
@@ -25,6 +26,11 @@ pub(super) type Payload = openraft::EntryPayload<Arc<Proposed>, u64, BasicNode>;
 pub(super) type Entry = openraft::Entry<CommittedLeaderId, Payload>;
 pub(super) type Membership = openraft::Membership<u64, BasicNode>;
 pub(super) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, BasicNode>;
+
+/// A vote request to which openraft does not apply its own leader lease. The liveness thread has the lease.
+pub(super) fn vote_request(vote: Vote, last_log_id: Option<LogId>) -> VoteRequest<TypeConfig> {
+    VoteRequest { leadership_transfer: true, ..VoteRequest::new(vote, last_log_id) }
+}
 
 /// The content of a log entry: a command, and when the leader proposed it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,58 +1,121 @@
-//! Whether this node may vote, acknowledge entries, and stand for election.
+//! Whether this node may vote, acknowledge entries, and campaign.
 //!
-//! Raft assumes that a node never forgets its promises. Two kinds of them may be lost:
+//! Raft assumes that a node never loses its promises. Two kinds of them may be lost:
 //!
 //! - **The leader lease.** After a heartbeat of its leader, a follower votes for no other node until the
 //!   leader lease is over. Fencing relies on this. A restarted node does not know whether such a lease runs,
 //!   so it waits one `leader_lease` before it votes.
-//! - **Votes and entries**, if the data directory is empty or an old copy. Such a node does not take part
+//! - **Votes and entries**, if the data directory is empty or an old copy. Such a node does not participate
 //!   until it is rebuilt from the others ([`recovery`](super::recovery)).
-//!
-//! In a *new cluster* all nodes have empty directories. The node with the lowest id asks all others whether
-//! they are new, too. Only if all of them are, it tells them so and forms the cluster. If a node is not new,
-//! the asking node has lost its disk and must be rebuilt. If a node does not answer, the cluster is not
-//! complete yet.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use statedb::NodeId;
 use statedb::store::StoreError;
 use statedb::store::election::{ElectionStore, Forgotten, Start};
-use statedb::store::log::{LogState, Position};
+use statedb::store::log::Position;
 use tokio::sync::watch;
 
 use crate::support::os;
+
+/// The response to a leader while this node may have lost votes or entries.
+pub(super) const IS_RECOVERING: &str = "this node may have lost data, and is being rebuilt";
+
+/// Why a node that may have lost votes or entries is still non-voting: it neither votes nor acknowledges
+/// entries.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecoveryStatus {
+    /// There is no leader with a quorum that does not need this node.
+    Waiting {
+        /// The nodes that are unreachable.
+        silent: Vec<NodeId>,
+        /// The nodes that are non-voting, too. In a new cluster, these are all nodes.
+        recovering: Vec<NodeId>,
+    },
+    /// The state of the leader is being copied.
+    Copying {
+        /// The leader.
+        from: NodeId,
+        /// How many records have been received.
+        records: u64,
+    },
+    /// An attempt has failed. The node retries.
+    Failed {
+        /// Why.
+        reason: String,
+    },
+}
+
+/// The status before the node has asked its peers.
+impl Default for RecoveryStatus {
+    fn default() -> Self {
+        Self::Waiting { silent: Vec::new(), recovering: Vec::new() }
+    }
+}
+
+impl fmt::Display for RecoveryStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            "this node is non-voting until it has recovered from data loss or a crash of its machine: ",
+        )?;
+        match self {
+            Self::Waiting { silent, recovering } if silent.is_empty() && recovering.is_empty() => {
+                f.write_str("waiting for its peers to elect a leader")
+            }
+            Self::Waiting { silent, recovering } => {
+                let list =
+                    |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                f.write_str("waiting for its peers")?;
+                if !silent.is_empty() {
+                    write!(f, "; unreachable: {}", list(silent))?;
+                }
+                if !recovering.is_empty() {
+                    write!(f, "; also non-voting: {}", list(recovering))?;
+                }
+                Ok(())
+            }
+            Self::Copying { from, records } => {
+                write!(f, "copying the state of node {from}, {records} records so far")
+            }
+            Self::Failed { reason } => write!(f, "the rebuild failed: {reason}"),
+        }
+    }
+}
 
 /// What this node may do in elections.
 #[derive(Debug)]
 pub(super) struct Voting {
     store: Arc<ElectionStore>,
-    /// Whether this node remembers all its votes and acknowledged entries.
-    remembers: watch::Sender<bool>,
+    /// Whether this node still has all its votes and acknowledged entries.
+    is_intact: watch::Sender<bool>,
     /// Whether every leader lease that it may have promised before its restart is over.
     lease_is_over: AtomicBool,
+    /// Why this node is non-voting. `None` if it participates.
+    pub(super) status: watch::Sender<Option<RecoveryStatus>>,
+    /// The peers whose latest start this node does not know yet, or that do not know the latest start of this
+    /// node.
+    pub(super) unknown_starts: watch::Sender<BTreeSet<u64>>,
 }
 
-/// Whether the log belongs to a node that never took part: it has no entry except the first membership.
+/// Whether the log belongs to a node that never participated: it has no entry except the first membership.
 pub(super) fn is_new(last_log_index: Option<u64>) -> bool {
     last_log_index.is_none_or(|index| index == 0)
 }
 
 impl Voting {
-    /// Loads the election store when this node starts. The arguments are those of [`ElectionStore::open`].
-    pub(super) fn at_start(
-        data_dir: &Path,
-        boot: u128,
-        log: &LogState,
-        log_is_restored: bool,
-        peers: impl IntoIterator<Item = u64>,
-    ) -> Result<Self, StoreError> {
-        let store = ElectionStore::open(data_dir, boot, rand::random(), log, log_is_restored, peers)?;
-        let remembers = matches!(store.forgotten(), Forgotten::Nothing | Forgotten::Votes);
-        let remembers = watch::Sender::new(remembers);
-        Ok(Self { store: Arc::new(store), remembers, lease_is_over: AtomicBool::new(false) })
+    /// The state at the start of a node.
+    pub(super) fn new(store: ElectionStore, is_intact: bool, peers: BTreeSet<u64>) -> Self {
+        Self {
+            store: Arc::new(store),
+            is_intact: watch::Sender::new(is_intact),
+            lease_is_over: AtomicBool::new(false),
+            status: watch::Sender::new((!is_intact).then(RecoveryStatus::default)),
+            unknown_starts: watch::Sender::new(peers),
+        }
     }
 
     /// The stored votes and starts.
@@ -60,42 +123,42 @@ impl Voting {
         &self.store
     }
 
-    /// Whether this node may vote and stand for election.
+    /// Whether this node may vote and campaign.
     pub(super) fn is_allowed(&self) -> bool {
         self.state_is_intact() && self.lease_is_over.load(Ordering::Acquire)
     }
 
     /// Whether this node may acknowledge entries.
     pub(super) fn state_is_intact(&self) -> bool {
-        *self.remembers.borrow()
+        *self.is_intact.borrow()
     }
 
-    /// Waits until [`Self::remembers`] is `wanted`.
+    /// Waits until [`Self::state_is_intact`] is `wanted`.
     pub(super) async fn until_state_is_intact(&self, wanted: bool) {
         // The sender lives as long as `self`.
-        let _ = self.remembers.subscribe().wait_for(|remembers| *remembers == wanted).await;
+        let _ = self.is_intact.subscribe().wait_for(|is_intact| *is_intact == wanted).await;
     }
 
-    /// Lets this node take part, because the cluster was formed with it or the leader has rebuilt it.
+    /// Lets this node participate, because the cluster was formed with it or the leader has rebuilt it.
     pub(super) async fn remember(&self) -> Result<(), StoreError> {
         self.write(ElectionStore::remember).await?;
-        self.remembers.send_replace(true);
+        self.is_intact.send_replace(true);
         Ok(())
     }
 
-    /// Lets this node take part after it has learnt what the others have. It votes for no candidate with an
+    /// Lets this node participate after it has learnt what the others have. It votes for no candidate with an
     /// older log than `newest_log`.
     pub(super) async fn elect_from(&self, newest_log: Option<Position>) -> Result<(), StoreError> {
         self.write(move |store| store.elect_from(newest_log)).await?;
         // A peer may just have remembered more of this node.
-        self.remembers.send_replace(self.store.forgotten() == Forgotten::Nothing);
+        self.is_intact.send_replace(self.store.forgotten() == Forgotten::Nothing);
         Ok(())
     }
 
-    /// Excludes this node until it is rebuilt, because a peer remembers data that it has forgotten. `known`
+    /// Excludes this node until it is rebuilt, because its data directory is stale. `known`
     /// is the newest start of this node that the peer knows.
     pub(super) async fn forget(&self, known: Start) -> Result<(), StoreError> {
-        self.remembers.send_replace(false);
+        self.is_intact.send_replace(false);
         self.write(move |store| store.forget(known)).await
     }
 
@@ -117,7 +180,7 @@ impl Voting {
 
 #[cfg(test)]
 mod tests {
-    use statedb::store::log::Vote;
+    use statedb::store::log::{LogState, Vote};
 
     use super::*;
 
@@ -125,7 +188,15 @@ mod tests {
     async fn a_restarted_node_votes_after_a_lease_and_an_empty_node_after_it_is_rebuilt() {
         let dir = tempfile::tempdir().expect("a directory");
         let start = |log: &LogState| {
-            Voting::at_start(dir.path(), os::boot_id().expect("Linux"), log, true, [2, 3]).expect("starts")
+            let store = ElectionStore::open(
+                dir.path(),
+                os::boot_id().expect("Linux"),
+                rand::random(),
+                log,
+                true,
+                [2, 3],
+            );
+            super::super::recovery::voting_at_start(store.expect("opens"), [2, 3].into())
         };
         let voting = start(&LogState::default());
         voting.wait_for_lease(Duration::from_millis(5)).await;

@@ -163,16 +163,12 @@ fn entries_may_be_forgotten_if_the_log_lacks_what_was_acknowledged_early() {
             "until it has recovered"
         );
     }
-    let [older, newest, newer] = [8, 9, 10].map(|index| Some(Position { term: 3, index }));
+    let [older, newest] = [8, 9].map(|index| Some(Position { term: 3, index }));
     open(false).expect("opens").elect_from(newest).expect("written");
     let store = open(false).expect("opens");
     assert_eq!(store.forgotten(), Forgotten::Nothing);
-    assert_eq!([None, older, newest, newer].map(|last| store.may_elect(last)), [false, false, true, true]);
-    assert_eq!([9, 10].map(|index| store.knows_of_loss(index, older)), [true, false]);
-    assert!(
-        !store.knows_of_loss(9, Some(Position { term: 4, index: 7 })),
-        "a later leader has other entries"
-    );
+    store.elect_from(older).expect("written");
+    assert_eq!(store.oldest_log(), newest);
 
     store.acknowledge_early(true).expect("written");
     store.stop().expect("written");

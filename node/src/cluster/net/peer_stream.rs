@@ -8,9 +8,9 @@
 //!
 //! ```text
 //!  caller ──► PREFACE, Hello                    by the first byte the listener tells a peer stream from gRPC
-//!         ◄── HelloResponse                       welcome, or why not
-//!         ──► AppendRequest   … ◄── AppendResponse   …    entries: answers in the order of the requests
-//!  or     ──► ProposeRequest  … ◄── ProposeResponse  …    proposals: answers in any order, by id
+//!         ◄── HelloResponse                       accepted, or why not
+//!         ──► AppendRequest   … ◄── AppendResponse   …    entries: responses in the order of the requests
+//!  or     ──► ProposeRequest  … ◄── ProposeResponse  …    proposals: responses in any order, by id
 //! ```
 //!
 //! A frame is the length of a message (32 bits, little-endian), and the message (protobuf).
@@ -21,12 +21,8 @@
 //!   node, the caller gets the reason, and the connection is closed.
 //! - A frame that is longer than [`MESSAGE_LEN_MAX`] is not read into memory. It ends the connection, as does
 //!   an invalid message.
-//! - TCP notices when a peer is cut off. A late answer does not end the connection, because it may only mean
-//!   a slow disk.
-
-mod forward;
-mod leader;
-mod serve;
+//! - TCP notices when a peer is partitioned. A late response does not end the connection, because it may only
+//!   mean a slow disk.
 
 use std::fmt;
 use std::io;
@@ -41,12 +37,11 @@ use proto::pb::raft::v1 as pb;
 use tokio::io::AsyncReadExt;
 use tokio_util::codec::{Decoder, Encoder, Framed};
 
-use super::MESSAGE_LEN_MAX;
-use crate::cluster::net::transport::{Stream, Transport};
+use super::transport::{Stream, Transport};
 
-pub(super) use self::forward::{ForwardError, Forwarder};
-pub(super) use self::leader::ReplicationStream;
-pub(super) use self::serve::serve;
+/// The longest message between nodes in bytes. The longest is a batch of entries: 1 MiB, one more entry of at
+/// most 1 MiB, and the framing. Messages of a snapshot have the same limit.
+pub(crate) const MESSAGE_LEN_MAX: usize = 8 * 1024 * 1024;
 
 /// The first bytes of a peer stream. The listener distinguishes peer streams from HTTP/2 by the first byte.
 pub(crate) const PREFACE: Preface = *b"HOLDFAST";
@@ -76,7 +71,7 @@ pub(crate) enum PeerStreamError {
     #[error("the connection failed")]
     Io(#[from] io::Error),
     /// The other end could not be reached in time, or sent nothing.
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     Silent(Duration),
     /// The other end refuses, with this reason.
     #[error("refused: {0}")]
@@ -94,14 +89,14 @@ pub(crate) enum PeerStreamError {
     },
     /// A message is invalid.
     #[error("invalid message")]
-    Nonsense(#[from] WireError),
+    Invalid(#[from] WireError),
     /// The other end closed the connection.
     #[error("the other end closed the connection")]
     Closed,
 }
 
 impl PeerStreamError {
-    /// Whether the other end has just closed the connection, which is not a fault.
+    /// Whether the other end has merely closed the connection, which is not a fault.
     pub(crate) fn is_disconnect(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         match self {
@@ -306,7 +301,7 @@ mod tests {
         assert!(matches!(accepted(&long).await, Err(PeerStreamError::TooLong { .. })));
         let mut nonsense = sound.clone();
         nonsense[PREFACE.len() + PREFIX_LEN] = 0xff;
-        assert!(matches!(accepted(&nonsense).await, Err(PeerStreamError::Nonsense(_))));
+        assert!(matches!(accepted(&nonsense).await, Err(PeerStreamError::Invalid(_))));
     }
 
     #[tokio::test]

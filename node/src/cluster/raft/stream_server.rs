@@ -11,34 +11,59 @@ use proto::WireError;
 use proto::convert::required;
 use proto::pb::raft::v1 as pb;
 use statedb::Command;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tracing::warn;
 
-use super::super::bounds::Known;
-use super::super::server::IS_RECOVERING;
-use super::super::types::TypeConfig;
-use super::super::{ProposeError, RaftNode, convert, own_requests};
-use super::{Frames, PeerStream, PeerStreamError};
+use super::bounds::Known;
+use super::types::TypeConfig;
+use super::voting::IS_RECOVERING;
+use super::{ProposeError, RaftNode, convert, own_requests};
 use crate::cluster::net::access::Caller;
-use crate::cluster::net::transport::Stream as Connection;
+use crate::cluster::net::peer_stream::{self, Frames, PeerStream, PeerStreamError};
+use crate::cluster::net::transport::{Arrival, Stream as Connection};
 use crate::support::error_chain::chain;
+use crate::support::tasks;
 
-/// How many proposals of one peer stream are in progress at most. Further ones are not read until some are
-/// answered.
-const UNDER_WAY_MAX: usize = 4096;
+/// How many proposals of one peer stream are in progress at most. Further ones are not read, which is
+/// backpressure for the peer.
+const IN_FLIGHT_MAX: usize = 4096;
 
-/// How long an answer that the peer does not wait for may be held back, so that it shares a write with later
+/// How long a response that the peer does not wait for may be held back, so that it shares a write with later
 /// ones. Three nodes need seven writes for a commit instead of ten.
 const HELD_BACK_MAX: Duration = Duration::from_millis(20);
 
-/// An answer for a peer.
+/// A response for a peer.
 struct Response<M> {
     message: M,
     /// Whether it has to be sent at once.
     is_awaited: bool,
 }
 
+impl RaftNode {
+    /// Serves the peer streams that peers open, until `peer_streams` is closed.
+    pub async fn serve_peer_streams(self: Arc<Self>, mut peer_streams: mpsc::Receiver<Arrival>) {
+        let mut served = JoinSet::new();
+        loop {
+            tokio::select! {
+                            peer_stream = peer_streams.recv() => match peer_stream {
+                                Some((stream, caller)) => {
+                                    // A connection that is already broken is dropped.
+                                    if let Ok(stream) = stream.resume() {
+                                        let serve = serve(Arc::clone(&self), stream, caller);
+            served.spawn(tasks::supervised("peer-stream", serve));
+                                    }
+                                }
+                                None => return,
+                            },
+                            Some(_) = served.join_next() => {}
+                        }
+        }
+    }
+}
+
 /// Serves one connection until it is closed or this node stops.
-pub(in super::super) async fn serve(node: Arc<RaftNode>, stream: Connection, caller: Caller) {
+async fn serve(node: Arc<RaftNode>, stream: Connection, caller: Caller) {
     match serve_peer_stream(node, stream, &caller).await {
         Ok(()) => {}
         Err(error) if error.is_disconnect() => {}
@@ -51,12 +76,12 @@ async fn serve_peer_stream(
     stream: Connection,
     caller: &Caller,
 ) -> Result<(), PeerStreamError> {
-    let (hello, mut peer_stream) = super::accept(stream, super::PREFACE).await?;
+    let (hello, mut peer_stream) = peer_stream::accept(stream, peer_stream::PREFACE).await?;
     let purpose = hello.peer_stream();
     let from = match node.check(caller, hello.envelope) {
         Ok(from) => from,
-        Err(stranger) => {
-            let refused_because = Some(stranger.to_string());
+        Err(refused) => {
+            let refused_because = Some(refused.to_string());
             return peer_stream.send(pb::HelloResponse { refused_because }).await;
         }
     };
@@ -81,7 +106,7 @@ async fn serve_peer_stream(
     }
 }
 
-/// Passes the entries of a leader to openraft, and returns the answers.
+/// Passes the entries of a leader to openraft, and returns the responses.
 async fn take_entries(
     node: &RaftNode,
     from: u64,
@@ -89,26 +114,26 @@ async fn take_entries(
 ) -> Result<(), PeerStreamError> {
     let (mut outgoing, incoming) = peer_stream.split();
     let results = Box::pin(node.raft.stream_append(requests(from, node.known(), incoming)));
-    let answers = stream::unfold((results, None), |(mut results, mut before)| async move {
+    let responses = stream::unfold((results, None), |(mut results, mut before)| async move {
         // An error means that Raft has stopped.
         let result = results.next().await?.ok()?;
         let upto = result.as_ref().ok().copied().flatten();
         if let Some(upto) = upto {
-            node.acknowledgements.reach(upto.index).await;
+            node.storage.acknowledgements.reach(upto.index).await;
         }
         // Checked again: this node may just have learnt that its disk is an old copy.
         if !node.voting.state_is_intact() {
             return None;
         }
-        // The request after new entries says that they are committed, and gets the same answer again. Further
-        // ones are heartbeats, which have a timeout.
+        // The request after new entries says that they are committed, and gets the same response again.
+        // Further ones are heartbeats, which have a timeout.
         let is_awaited = upto.is_none() || upto != before;
         before = upto.filter(|_| is_awaited);
         Some((Ok(Response { message: convert::append_result_to_pb(&result), is_awaited }), (results, before)))
     });
-    send(answers, &mut outgoing).await?;
+    send(responses, &mut outgoing).await?;
     // openraft keeps the other half of the connection until the next request comes. The leader sends none
-    // while it waits for an answer, so it has to see the end of this half.
+    // while it waits for a response, so it has to see the end of this half.
     outgoing.close().await
 }
 
@@ -127,7 +152,7 @@ fn requests(
         }
         Err(error) if error.is_disconnect() => None,
         Err(error) => {
-            warn!(error = %chain(&error), from, "closing the connection for entries of a peer");
+            warn!(error = %chain(&error), from, "closing the replication stream from a peer");
             None
         }
     });
@@ -140,11 +165,11 @@ async fn propose(
     peer_stream: PeerStream<pb::ProposeRequest>,
 ) -> Result<(), PeerStreamError> {
     let (outgoing, incoming) = peer_stream.split();
-    let answers = incoming.map_ok(|request| Box::pin(answer(node, request)).map(Ok));
-    send(answers.try_buffer_unordered(UNDER_WAY_MAX), outgoing).await
+    let responses = incoming.map_ok(|request| Box::pin(respond(node, request)).map(Ok));
+    send(responses.try_buffer_unordered(IN_FLIGHT_MAX), outgoing).await
 }
 
-async fn answer(node: &RaftNode, request: pb::ProposeRequest) -> Response<pb::ProposeResponse> {
+async fn respond(node: &RaftNode, request: pb::ProposeRequest) -> Response<pb::ProposeResponse> {
     use pb::propose_response::Result as PbResult;
     let command = required("ProposeRequest", "command", request.command).and_then(Command::try_from);
     let is_decided_by_peer = command.as_ref().is_ok_and(own_requests::is_decided_by_sender);
@@ -169,24 +194,24 @@ async fn answer(node: &RaftNode, request: pb::ProposeRequest) -> Response<pb::Pr
     Response { message: pb::ProposeResponse { id: request.id, result: Some(result) }, is_awaited }
 }
 
-/// Sends answers until their stream ends. Those that are ready at the same time are sent together.
+/// Sends responses until their stream ends. Those that are ready at the same time are sent together.
 async fn send<M>(
-    answers: impl Stream<Item = Result<Response<M>, PeerStreamError>>,
+    responses: impl Stream<Item = Result<Response<M>, PeerStreamError>>,
     mut outgoing: impl Sink<M, Error = PeerStreamError> + Unpin,
 ) -> Result<(), PeerStreamError> {
-    let mut answers = pin!(answers.fuse());
+    let mut responses = pin!(responses.fuse());
     // Not cancelled by an earlier write: to set a timer for each commit costs more than a needless flush.
     let mut held_back = pin!(Fuse::terminated());
-    while !answers.is_done() {
+    while !responses.is_done() {
         let (mut ready, mut is_due) = tokio::select! {
             biased;
             () = &mut held_back, if !held_back.is_terminated() => (None, true),
-            answer = answers.next() => (answer, false),
+            response = responses.next() => (response, false),
         };
         while let Some(Response { message, is_awaited }) = ready.transpose()? {
             outgoing.feed(message).await?;
             is_due |= is_awaited;
-            ready = answers.next().now_or_never().flatten();
+            ready = responses.next().now_or_never().flatten();
         }
         if is_due {
             outgoing.flush().await?;
@@ -208,22 +233,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_answer_that_is_not_awaited_is_sent_with_the_next_one_or_after_a_moment() {
         let (near, far) = duplex(1024);
-        let (answers, queue) = futures::channel::mpsc::unbounded();
+        let (responses, queue) = futures::channel::mpsc::unbounded();
         tokio::spawn(send(queue, FramedWrite::new(near, Frames::<()>::default())));
-        let answer = |id, is_awaited| {
+        let response = |id, is_awaited| {
             let message = pb::ProposeResponse { id, result: None };
-            answers.unbounded_send(Ok(Response { message, is_awaited })).expect("the task runs");
+            responses.unbounded_send(Ok(Response { message, is_awaited })).expect("the task runs");
         };
         let (mut received, began) =
             (FramedRead::new(far, Frames::<pb::ProposeResponse>::default()), Instant::now());
         let mut next = async || (received.next().await.unwrap().unwrap().id, began.elapsed());
 
-        answer(1, false);
+        response(1, false);
         assert_eq!(next().await, (1, HELD_BACK_MAX));
-        answer(2, false);
+        response(2, false);
         let pause = Duration::from_millis(1);
         tokio::time::sleep(pause).await;
-        answer(3, true);
+        response(3, true);
         assert_eq!([next().await, next().await], [2, 3].map(|id| (id, HELD_BACK_MAX + pause)));
     }
 }

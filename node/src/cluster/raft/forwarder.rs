@@ -10,67 +10,67 @@ use proto::pb::storage::v1 as stored;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, warn};
 
-use super::{PeerStream, PeerStreamError};
+use crate::cluster::net::peer_stream::{self, PeerStream, PeerStreamError};
 use crate::cluster::net::transport::Transport;
 use crate::support::error_chain::chain;
 use crate::support::tasks;
 
-/// How many proposals may wait to be sent. Further callers wait until there is room.
+/// How many proposals may wait to be sent. Further callers get backpressure.
 const QUEUE_LEN: usize = 256;
 
 /// With this many proposals in progress, those whose callers have given up are removed. Twice as many as an
 /// SMB service may have in progress by default.
-const UNDER_WAY_LEN: usize = 8192;
+const IN_FLIGHT_LEN: usize = 8192;
 
-/// Why a forwarded proposal has no answer.
+/// Why a forwarded proposal has no response.
 #[derive(Debug, thiserror::Error)]
-pub(in super::super) enum ForwardError {
+pub(super) enum ForwardError {
     /// It was not sent: the peer cannot be reached, or refuses to talk to this node. It may do so until this
     /// node is rebuilt.
     #[error("the peer cannot be reached")]
     NotSent,
     /// It may have been sent, and its outcome is unknown.
-    #[error("the connection was lost before the answer came")]
+    #[error("the connection was lost before the response came")]
     Lost,
 }
 
 /// Forwards proposals to one peer. Its peer stream is opened when it is needed, and again after it has
 /// failed.
 #[derive(Clone, Debug)]
-pub(in super::super) struct Forwarder {
+pub(super) struct Forwarder {
     queue: mpsc::Sender<Proposal>,
 }
 
-/// Receives the answer.
+/// Receives the response.
 type Responder = oneshot::Sender<Result<pb::ProposeResponse, ForwardError>>;
 
 #[derive(Debug)]
 struct Proposal {
     command: stored::Command,
-    answer: Responder,
+    responder: Responder,
 }
 
 impl Forwarder {
     /// Starts the task that owns the peer stream. It ends when the last clone is dropped.
-    pub(in super::super) fn start(
+    pub(super) fn start(
         transport: Transport,
         address: String,
         hello: impl Fn() -> pb::Hello + Send + 'static,
         timeout: Duration,
     ) -> Self {
         let (queue, proposals) = mpsc::channel(QUEUE_LEN);
-        tasks::spawn("forward-proposals", forward(transport, address, hello, timeout, proposals));
+        tasks::spawn_lasting("forward-proposals", forward(transport, address, hello, timeout, proposals));
         Self { queue }
     }
 
-    /// Lets the peer propose a command, and returns its answer.
-    pub(in super::super) async fn propose(
+    /// Lets the peer propose a command, and returns its response.
+    pub(super) async fn propose(
         &self,
         command: stored::Command,
     ) -> Result<pb::ProposeResponse, ForwardError> {
-        let (answer, answered) = oneshot::channel();
-        self.queue.send(Proposal { command, answer }).await.map_err(|_| ForwardError::NotSent)?;
-        answered.await.unwrap_or(Err(ForwardError::Lost))
+        let (responder, responded) = oneshot::channel();
+        self.queue.send(Proposal { command, responder }).await.map_err(|_| ForwardError::NotSent)?;
+        responded.await.unwrap_or(Err(ForwardError::Lost))
     }
 }
 
@@ -82,20 +82,20 @@ async fn forward(
     mut proposals: mpsc::Receiver<Proposal>,
 ) {
     while let Some(first) = proposals.recv().await {
-        match super::open(&transport, &address, hello(), timeout).await {
+        match peer_stream::open(&transport, &address, hello(), timeout).await {
             Ok(peer_stream) => {
                 let Err(error) = carry(peer_stream, first, &mut proposals).await else { return };
                 if !error.is_disconnect() {
-                    warn!(error = %chain(&error), address, "closing the connection for proposals to a peer");
+                    warn!(error = %chain(&error), address, "closing the proposal stream to a peer");
                 }
             }
             Err(error) => {
                 debug!(error = %chain(&error), address, "cannot connect to a peer");
                 // Proposals that were queued meanwhile would fail, too.
                 let mut refused = Some(first);
-                while let Some(Proposal { answer, .. }) = refused {
+                while let Some(Proposal { responder, .. }) = refused {
                     // The receiver is gone if the caller has given up.
-                    let _ = answer.send(Err(ForwardError::NotSent));
+                    let _ = responder.send(Err(ForwardError::NotSent));
                     refused = proposals.try_recv().ok();
                 }
             }
@@ -103,21 +103,21 @@ async fn forward(
     }
 }
 
-/// Sends proposals and receives answers at the same time. Otherwise both ends could wait for the other one to
-/// read. Returns `Ok` when all forwarders are dropped.
+/// Sends proposals and receives responses at the same time. Otherwise both ends could wait for the other one
+/// to read. Returns `Ok` when all forwarders are dropped.
 async fn carry(
     peer_stream: PeerStream<pb::ProposeResponse>,
     first: Proposal,
     proposals: &mut mpsc::Receiver<Proposal>,
 ) -> Result<(), PeerStreamError> {
-    let under_way = UnderWay::default();
+    let in_flight = InFlight::default();
     let (mut outgoing, mut incoming) = peer_stream.split();
     let send = async {
         let mut next = Some(first);
         let mut id = 0;
-        while let Some(Proposal { command, answer }) = next {
+        while let Some(Proposal { command, responder }) = next {
             id += 1;
-            under_way.begin(id, answer);
+            in_flight.begin(id, responder);
             outgoing.feed(pb::ProposeRequest { command: Some(command), id }).await?;
             next = match proposals.try_recv() {
                 Ok(more) => Some(more),
@@ -131,7 +131,7 @@ async fn carry(
     };
     let receive = async {
         while let Some(response) = incoming.next().await.transpose()? {
-            under_way.end(response);
+            in_flight.end(response);
         }
         Err(PeerStreamError::Closed)
     };
@@ -142,23 +142,23 @@ async fn carry(
     }
 }
 
-/// Proposals without an answer, by id.
+/// Proposals without a response, by id.
 #[derive(Default)]
-struct UnderWay(Mutex<HashMap<u64, Responder>>);
+struct InFlight(Mutex<HashMap<u64, Responder>>);
 
-impl UnderWay {
-    fn begin(&self, id: u64, answer: Responder) {
+impl InFlight {
+    fn begin(&self, id: u64, responder: Responder) {
         let mut proposals = self.lock();
-        if proposals.len() >= UNDER_WAY_LEN {
-            proposals.retain(|_, answer| !answer.is_closed());
+        if proposals.len() >= IN_FLIGHT_LEN {
+            proposals.retain(|_, responder| !responder.is_closed());
         }
-        proposals.insert(id, answer);
+        proposals.insert(id, responder);
     }
 
     fn end(&self, response: pb::ProposeResponse) {
         // The receiver is gone if the caller has given up.
-        if let Some(answer) = self.lock().remove(&response.id) {
-            let _ = answer.send(Ok(response));
+        if let Some(responder) = self.lock().remove(&response.id) {
+            let _ = responder.send(Ok(response));
         }
     }
 

@@ -1,9 +1,9 @@
 //! Sends entries from the leader to a follower over a peer stream.
 //!
-//! openraft passes a stream of requests and reads a stream of answers, then the next pair of streams, and so
-//! on. One peer stream carries them all, and the follower sees no border between them. openraft may also drop
-//! a stream early, for example if a heartbeat takes too long. The peer stream then stays open, and the
-//! missing answers are skipped. On a busy machine, a new connection for each stream might never be ready in
+//! openraft passes a stream of requests and reads a stream of responses, then the next pair of streams, and
+//! so on. One peer stream carries them all, and the follower sees no border between them. openraft may also
+//! drop a stream early, for example if a heartbeat takes too long. The peer stream then stays open, and the
+//! missing responses are skipped. On a busy machine, a new connection for each stream might never be ready in
 //! time.
 
 use std::collections::VecDeque;
@@ -17,15 +17,15 @@ use proto::WireError;
 use proto::pb::raft::v1 as pb;
 use tokio::task::JoinHandle;
 
-use super::super::convert::{self, Asked};
-use super::super::types::TypeConfig;
-use super::{PeerStream, PeerStreamError};
+use super::convert::{self, Asked};
+use super::types::TypeConfig;
+use crate::cluster::net::peer_stream::{self, PeerStream, PeerStreamError};
 use crate::cluster::net::transport::Transport;
 use crate::support::tasks;
 
 /// The peer stream to one follower. It is opened when it is needed, and again after it has failed.
 #[derive(Default)]
-pub(in super::super) enum ReplicationStream {
+pub(super) enum ReplicationStream {
     /// There is no peer stream.
     #[default]
     Closed,
@@ -46,20 +46,20 @@ impl fmt::Debug for ReplicationStream {
 }
 
 /// An open peer stream.
-pub(in super::super) struct OpenPeerStream {
+pub(super) struct OpenPeerStream {
     frames: PeerStream<pb::AppendResponse>,
-    /// The requests without an answer, in order.
+    /// The requests without a response, in order.
     unanswered: VecDeque<Asked>,
 }
 
 impl ReplicationStream {
-    /// Sends the requests of `input` as they come, and returns their answers in order.
+    /// Sends the requests of `input` as they come, and returns their responses in order.
     ///
     /// # Errors
     ///
     /// If no peer stream can be opened within `timeout`. If this future is dropped earlier, the next call
     /// continues the attempt.
-    pub(in super::super) async fn append<S>(
+    pub(super) async fn append<S>(
         &mut self,
         transport: &Transport,
         address: &str,
@@ -85,12 +85,12 @@ impl ReplicationStream {
         let mut input = Some(input);
         Ok(stream::poll_fn(move |cx| {
             let Self::Open(open) = self else { return Poll::Ready(None) };
-            let answer = ready!(open.poll_answer(&mut input, &mut stale, cx));
-            // The follower closes the peer stream after any answer but an acknowledgement.
-            if answer.as_ref().is_some_and(|answer| !matches!(answer, Ok(Ok(_)))) {
+            let response = ready!(open.poll_response(&mut input, &mut stale, cx));
+            // The follower closes the peer stream after any response but an acknowledgement.
+            if response.as_ref().is_some_and(|response| !matches!(response, Ok(Ok(_)))) {
                 *self = Self::Closed;
             }
-            Poll::Ready(answer)
+            Poll::Ready(response)
         }))
     }
 }
@@ -102,13 +102,13 @@ impl OpenPeerStream {
         hello: pb::Hello,
         timeout: Duration,
     ) -> Result<Self, PeerStreamError> {
-        let frames = super::open(&transport, &address, hello, timeout).await?;
+        let frames = peer_stream::open(&transport, &address, hello, timeout).await?;
         Ok(Self { frames, unanswered: VecDeque::new() })
     }
 
-    /// Sends the available requests, and polls for the next answer after `stale` skipped ones. Sets `input`
+    /// Sends the available requests, and polls for the next response after `stale` skipped ones. Sets `input`
     /// to `None` when it has ended. Returns `None` when everything is answered after that.
-    fn poll_answer<S>(
+    fn poll_response<S>(
         &mut self,
         input: &mut Option<S>,
         stale: &mut usize,
@@ -135,10 +135,10 @@ impl OpenPeerStream {
             if input.is_none() && self.unanswered.is_empty() {
                 return Poll::Ready(None);
             }
-            let answer = ready!(self.frames.poll_next_unpin(cx)).ok_or(PeerStreamError::Closed)??;
+            let response = ready!(self.frames.poll_next_unpin(cx)).ok_or(PeerStreamError::Closed)??;
             let nobody_asked = || WireError::invalid("AppendResponse", "result", "answers no request");
             let asked = self.unanswered.pop_front().ok_or_else(nobody_asked)?;
-            let result = convert::append_result_from_pb(answer, &asked)?;
+            let result = convert::append_result_from_pb(response, &asked)?;
             match stale.checked_sub(1) {
                 Some(fewer) => *stale = fewer,
                 None => return Poll::Ready(Some(Ok(result))),

@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
-use super::network::Link;
-use super::os::DiskFailure;
-use super::world::World;
+use super::World;
+use crate::simulation::network::Link;
+use crate::simulation::os::DiskFailure;
 
 /// A fault.
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ pub(super) enum Fault {
     LosePower { nodes: Vec<u64>, for_ms: u64 },
     /// All machines lose power, and one of them stays away until the others have gone on without it.
     LoseMachine { node: u64 },
-    /// A node is cut off from all others for more than a minute.
+    /// A node is partitioned from all others for more than a minute.
     CutOff { node: u64 },
     /// A process does not run for a while, as if its virtual machine was paused.
     Stop { node: u64, for_ms: u64 },

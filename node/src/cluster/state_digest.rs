@@ -5,8 +5,8 @@
 //! [`Command::ComputeDigest`](statedb::Command::ComputeDigest). Every node computes a digest of its state
 //! after that entry. It works on a copy, so no request waits. The heartbeats carry the newest digest.
 //!
-//! - A node whose state differs from that of a majority stops, and does not start with this data again.
-//! - If no majority has the same state, it is unknown which state is right. All nodes continue and report it:
+//! - A node whose state differs from that of a quorum stops, and does not start with this data again.
+//! - If no quorum has the same state, it is unknown which state is right. All nodes continue and report it:
 //!   if they stopped, every client would lose its opens.
 //!
 //! The digest is over the stored form of the records. A field that an older release does not know is not in
@@ -24,7 +24,7 @@ use proto::pb::storage::v1 as pb;
 use statedb::store::StoreError;
 use statedb::{NodeId, Snapshot, fnv_1a};
 
-use crate::support::os;
+use crate::support::{os, tasks};
 
 /// How often the states are compared. A digest of a million opens takes a few seconds of one processor.
 pub(super) const COMPUTE_INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -72,11 +72,11 @@ impl StateDigest {
 /// What a node learns from the digests of its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Comparison {
-    /// No peer has another state, or a majority has the state of this node.
+    /// No peer has another state, or a quorum has the state of this node.
     Agrees,
-    /// A majority has another state.
+    /// A quorum has another state.
     Outvoted,
-    /// These peers have another state, and no majority has the same one. More digests may follow.
+    /// These peers have another state, and no quorum has the same one. More digests may follow.
     Undecided(Vec<NodeId>),
 }
 
@@ -112,9 +112,9 @@ impl Digests {
         self.newest().digest
     }
 
-    /// Whether it is time for the next comparison.
-    pub(super) fn is_due(&self) -> bool {
-        self.newest().requested_at.elapsed() >= COMPUTE_INTERVAL
+    /// The time until the next comparison is due.
+    pub(super) fn due_in(&self) -> Duration {
+        COMPUTE_INTERVAL.saturating_sub(self.newest().requested_at.elapsed())
     }
 
     /// Computes the digest of the state after the entry at `index`, on another thread.
@@ -131,7 +131,7 @@ impl Digests {
         drop(skipped);
         if !is_computing {
             let digests = Arc::clone(self);
-            os::spawn_blocking(move || digests.compute_requested());
+            tasks::spawn("state-digest", os::run_blocking(move || digests.compute_requested()));
         }
     }
 
@@ -161,7 +161,7 @@ pub(super) fn reject(data_dir: &Path, index: u64) -> StoreError {
         File::open(data_dir)?.sync_all()
     };
     if let Err(error) = write() {
-        tracing::error!(%error, "cannot note in the data directory that its state is wrong");
+        tracing::error!(%error, "failed to mark the data directory as diverged");
     }
     differs(data_dir, format!("entry {index}"))
 }

@@ -1,0 +1,151 @@
+//! Whether a node works: its failure, the digests and versions of its peers, and its metrics.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use prometheus_client::registry::Registry;
+use statedb::{ClusterVersion, NodeId};
+
+use super::RaftNode;
+use crate::cluster::state_digest::{self, Comparison, StateDigest};
+use crate::support::error_chain::chain;
+use crate::support::metrics::{gauge, gauges};
+use crate::support::os;
+
+/// How often the stores and the digests are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Raft has failed on this node, which must end.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct RaftFailed(String);
+
+impl RaftNode {
+    /// Waits until Raft has failed, and returns why: usually a store is damaged or full, or the state differs
+    /// from that of a quorum. The node must then end. After [`Self::shutdown`] this never returns.
+    pub async fn failed(&self) -> RaftFailed {
+        tokio::select! {
+            failure = self.raft_failed() => failure,
+            failure = self.found_faulty() => failure,
+        }
+    }
+
+    async fn raft_failed(&self) -> RaftFailed {
+        let mut failure = self.watched.failure.clone();
+        let Ok(failure) = failure.wait_for(Option::is_some).await else {
+            return std::future::pending().await;
+        };
+        let store_failure = self.storage.status.failure().map(|error| chain(error).to_string());
+        RaftFailed(store_failure.or_else(|| failure.clone()).unwrap_or_default())
+    }
+
+    /// Waits until a store has failed, or the state of this node differs from that of a quorum.
+    async fn found_faulty(&self) -> RaftFailed {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            // Raft notices a failure only when it writes, which it does not while this node recovers.
+            if let Some(failure) = self.storage.status.failure() {
+                return RaftFailed(chain(failure).to_string());
+            }
+            let Some((digest, Comparison::Outvoted)) = self.compare_states() else { continue };
+            let data_dir = self.storage.data_dir.clone();
+            let error = os::run_blocking(move || state_digest::reject(&data_dir, digest.index)).await;
+            return RaftFailed(error.to_string());
+        }
+    }
+
+    /// The longest recent sync of the log.
+    pub(crate) fn sync_time(&self) -> Duration {
+        self.storage.sync_times.longest()
+    }
+
+    /// The time until the leader should request the next digest. `None` if the cluster version has none.
+    pub(crate) fn digest_due_in(&self) -> Option<Duration> {
+        (self.timeouts().version() >= ClusterVersion::COMPARES_STATES)
+            .then(|| self.applied.digests().due_in())
+    }
+
+    /// Compares the newest digest of this node's state with those of the peers. `None` if there is none yet.
+    fn compare_states(&self) -> Option<(StateDigest, Comparison)> {
+        let digest = self.applied.digests().digest()?;
+        let peers = self.liveness.peers().into_iter();
+        let peers = peers.filter_map(|peer| Some((peer.node, peer.state_digest?))).collect();
+        Some((digest, digest.compare(&peers, self.nodes())))
+    }
+
+    /// What is wrong if the states of the nodes differ, and no quorum has the same one. One sentence.
+    #[must_use]
+    pub fn contradicting_states(&self) -> Option<String> {
+        let Some((digest, Comparison::Undecided(others))) = self.compare_states() else { return None };
+        let others = others.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        Some(format!(
+            "after log entry {}, its state differs from that of node {others}, and no majority of the nodes has the same state: start nodes that are down, and wait {} minutes for the next comparison; if that does not help, rebuild every node except the leader, one after the other: stop it, move its data directory away, and start it with an empty one",
+            digest.index,
+            state_digest::COMPUTE_INTERVAL.as_secs() / 60
+        ))
+    }
+
+    /// The newest cluster version that every node supports. `None` if a node is not reachable.
+    pub(crate) fn version_of_all(&self) -> Option<ClusterVersion> {
+        // `None` is less than every version.
+        self.newest_versions().into_values().min().flatten()
+    }
+
+    /// The newest cluster version that each node supports. `None` for a node that is not reachable.
+    fn newest_versions(&self) -> BTreeMap<NodeId, Option<ClusterVersion>> {
+        let own = (NodeId(self.identity.id), Some(self.identity.newest_version));
+        let peers = self.liveness.peers().into_iter();
+        let peers = peers.map(|peer| (peer.node, peer.is_reachable.then_some(peer.newest_version)));
+        peers.chain([own]).collect()
+    }
+
+    /// The nodes for which an upgrade of the cluster waits: they have an older release than another node, or
+    /// are not reachable. Empty if no upgrade is in progress.
+    #[must_use]
+    pub fn nodes_to_upgrade(&self) -> Vec<NodeId> {
+        let versions = self.newest_versions();
+        let newest = versions.values().copied().flatten().max();
+        let version = self.identity.timeouts.version();
+        // A new cluster has no version until every node was reachable.
+        if version == ClusterVersion::default() || newest <= Some(version) {
+            return Vec::new();
+        }
+        versions.into_iter().filter(|(_, version)| *version < newest).map(|(node, _)| node).collect()
+    }
+
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        registry.register(
+            "is_leader",
+            "Whether this node leads the cluster",
+            gauge(self.leading().is_some()),
+        );
+        let help = "How often this node has learnt of a new leader";
+        registry.register("leader_changes", help, self.watched.leader_changes.clone());
+        let last = self.status().last_log_index.unwrap_or(0);
+        registry.register("log_index", "The newest entry in the log of this node", gauge(last));
+        let help = "How long a request of this node's SMB service takes until the cluster has decided it";
+        registry.register("commit_seconds", help, self.proposals.commits.clone());
+        registry.register(
+            "log_sync_seconds",
+            "How long a sync of the log takes",
+            self.storage.sync_times.all.clone(),
+        );
+        self.read(|state| {
+            let applied = state.applied().map_or(0, |applied| applied.index);
+            registry.register(
+                "log_applied_index",
+                "The newest entry that this node has applied",
+                gauge(applied),
+            );
+            let up = state.nodes().map(|(id, node)| (id, node.state == statedb::NodeState::Up));
+            let help = "Whether the SMB service of a node is up, as the cluster has decided";
+            registry.register("smb_service_up", help, gauges("node", up));
+            let help = "Requests that wait for an oplock or lease break";
+            registry.register("waiting_requests", help, gauge(state.waiting_requests().len()));
+            let help = "Oplock and lease breaks that are not acknowledged yet";
+            registry.register("breaks_in_progress", help, gauge(state.breaks().len()));
+        });
+        self.events().register_metrics(registry);
+        self.liveness.register_metrics(registry);
+    }
+}

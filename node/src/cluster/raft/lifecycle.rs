@@ -1,0 +1,404 @@
+//! Starts and stops a node: its stores, openraft, the liveness thread, and its tasks.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use openraft::SnapshotPolicy;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::Fatal;
+use prometheus_client::metrics::counter::Counter;
+use statedb::store::StoreError;
+use statedb::store::applied::AppliedStore;
+use statedb::store::election::{self, ElectionStore};
+use statedb::store::log::Position;
+use statedb::store::tail::{LeftTail, Tail, Writer};
+use statedb::{ClusterVersion, Limits, Millis, NodeId, Owner, SettingsChange};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+
+use super::applied_writer::AppliedWriter;
+use super::bounds::Known;
+use super::log_storage::LogStorage;
+use super::network::{InvalidAddress, Peers};
+use super::node::{Proposals, RaftNode, Storage, Watched};
+use super::purge::LogLimits;
+use super::recovery;
+use super::state_machine::{LoadError, Observer, Raft, StateMachine};
+use super::voting::Voting;
+use crate::cluster::config::TimingConfig;
+use crate::cluster::identity::{Identity, TooOld};
+use crate::cluster::liveness::{Consensus, Leading, Liveness};
+use crate::cluster::net::transport::Transport;
+use crate::cluster::service_lease::ServiceLease;
+use crate::cluster::settings::{CurrentTimeouts, Timeouts};
+use crate::cluster::state_digest::{self, StateDigest};
+use crate::support::metrics::latencies;
+use crate::support::os::{self, LogStore};
+use crate::support::tasks;
+
+/// How long a peer may take to respond to a request for its vote. If an election takes too long, another node
+/// campaigns earlier than this.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a peer may take to open a connection, or to acknowledge data. Its thread for this may be busy. A
+/// dead peer is noticed earlier, because its heartbeats stop.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often openraft sends its own heartbeats, in units of `heartbeat_interval`.
+const HEARTBEAT_MULTIPLE: u32 = 5;
+
+/// How many entries one message has at most. It is also bounded in bytes.
+const REPLICATE_ENTRIES_MAX: u64 = 512;
+
+/// The parameters of a node.
+#[derive(Clone, Debug)]
+pub struct RaftNodeConfig {
+    /// The id of this node, one of the voters.
+    pub id: NodeId,
+    /// All voters and their addresses, `host:port`.
+    pub voters: BTreeMap<NodeId, String>,
+    /// How the connections to the other nodes are protected.
+    pub transport: Transport,
+    /// The directory for the log and the stored state.
+    pub data_dir: PathBuf,
+    /// A directory in a file system in memory (tmpfs), for the newest entries of the log. Without it, this
+    /// node acknowledges entries only when they are synced.
+    pub memory_dir: Option<PathBuf>,
+    /// How long the log gets.
+    pub log_limits: LogLimits,
+    /// The timeouts until the cluster has settings. A new cluster starts with these timeouts and `limits`.
+    pub timing: TimingConfig,
+    /// The lease of the SMB service beside this node. It is extended from now on.
+    pub lease: Arc<ServiceLease>,
+    /// The fingerprint of the cluster's configuration, the same on all nodes.
+    pub fingerprint: u64,
+    /// The limits of the state until the cluster has settings.
+    pub limits: Limits,
+    /// The newest cluster version that this node supports.
+    pub newest_version: ClusterVersion,
+    /// They see every applied entry.
+    pub observers: Vec<Arc<dyn Observer>>,
+}
+
+/// Why a node cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The data directory cannot be used.
+    #[error("cannot {operation} {}", path.display())]
+    DataDir {
+        /// What was attempted.
+        operation: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// Why it failed.
+        source: io::Error,
+    },
+    /// The log cannot be used.
+    #[error(transparent)]
+    Log(#[from] StoreError),
+    /// The stored state cannot be used.
+    #[error(transparent)]
+    State(#[from] LoadError),
+    /// The release of this node is too old for its cluster.
+    #[error(transparent)]
+    TooOld(#[from] TooOld),
+    /// The address of a peer is invalid.
+    #[error(transparent)]
+    Address(#[from] InvalidAddress),
+    /// The liveness thread cannot be started.
+    #[error("cannot start the liveness thread")]
+    Liveness(#[source] io::Error),
+    /// Raft refuses its configuration or its stores.
+    #[error("Raft cannot start: {0}")]
+    Raft(String),
+}
+
+impl RaftNodeConfig {
+    fn identity(&self) -> Identity {
+        Identity {
+            id: self.id.0,
+            fingerprint: self.fingerprint,
+            peers: self.voters.keys().filter(|voter| **voter != self.id).map(|peer| peer.0).collect(),
+            newest_version: self.newest_version,
+            timeouts: CurrentTimeouts::of_file(self.timing.into()),
+        }
+    }
+
+    fn addresses(&self) -> BTreeMap<u64, String> {
+        self.voters.iter().map(|(id, address)| (id.0, address.clone())).collect()
+    }
+}
+
+impl RaftNode {
+    /// Opens the stores and starts Raft. Peers can reach this node when a gRPC server serves
+    /// [`Self::server`].
+    ///
+    /// # Errors
+    ///
+    /// If the data directory is in use, damaged, or cannot be written.
+    pub async fn start(config: RaftNodeConfig) -> Result<Arc<Self>, StartError> {
+        let (identity, addresses) = (config.identity(), config.addresses());
+        // Started before the state is loaded, which may take as long as a lease. So an SMB service that is
+        // still running after a restart of this process keeps its lease.
+        let liveness =
+            Liveness::start(identity.clone(), &config.transport, &addresses, Arc::clone(&config.lease));
+        let liveness = Arc::new(liveness.map_err(StartError::Liveness)?);
+        let (log, state_machine, voting, tail) = {
+            let (RaftNodeConfig { data_dir, memory_dir, limits, observers, .. }, identity) =
+                (config.clone(), identity.clone());
+            os::run_blocking(move || open(data_dir, memory_dir, limits, &identity, observers)).await?
+        };
+        let election = || Arc::clone(voting.store());
+        let peers = Peers::new(
+            &identity,
+            &config.transport,
+            &addresses,
+            PEER_TIMEOUT,
+            election(),
+            Arc::clone(&liveness),
+        )?;
+        recovery::settle_votes(identity.id, &voting, &peers).await?;
+
+        let (applied, writer, log) = (state_machine.shared(), state_machine.writer(), Arc::new(log));
+        let weak_log = Arc::downgrade(&log);
+        let log_storage = LogStorage::new(log, writer.clone(), election(), tail).await?;
+        let storage = Storage {
+            data_dir: config.data_dir.clone(),
+            first_limits: config.limits,
+            status: writer.status(),
+            log: weak_log,
+            last_position: log_storage.last(),
+            sync_times: log_storage.sync_times(),
+            acknowledgements: log_storage.acknowledgements(),
+        };
+        let raft_config = openraft_config(&identity.timeouts.now()).validate();
+        let raft_config = raft_config.map_err(|error| StartError::Raft(error.to_string()))?;
+        let raft =
+            Raft::new(identity.id, Arc::new(raft_config), peers.clone(), log_storage, state_machine).await;
+        let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
+
+        let watched = watch_metrics(&raft, Arc::clone(&liveness));
+        let proposals = Proposals { clock: Mutex::default(), newest_barrier: 0.into(), commits: latencies() };
+        let stop = CancellationToken::new();
+        let node = Arc::new(Self {
+            identity,
+            raft,
+            watched,
+            applied,
+            storage,
+            proposals,
+            peers,
+            voting,
+            liveness,
+            stop,
+        });
+        node.start_tasks(&config, writer);
+        Ok(node)
+    }
+
+    /// No lasting task returns when Raft fails: [`Self::failed`] has the better error.
+    fn start_tasks(self: &Arc<Self>, config: &RaftNodeConfig, writer: AppliedWriter) {
+        let node = || Arc::clone(self);
+        self.liveness.participate(Arc::<Self>::downgrade(self));
+        let heartbeat_interval = self.timeouts().now().heartbeat_interval();
+        tasks::spawn_lasting("progress", report_progress(Arc::downgrade(&self.liveness), heartbeat_interval));
+        let first = SettingsChange::Set { timing: config.timing.into(), limits: config.limits };
+        self.spawn_lasting("settings", node().propose_settings(first));
+        self.spawn_lasting("recovery", node().participate());
+        self.spawn_lasting("compare-starts", node().compare_starts());
+        self.spawn_lasting("early-acknowledgement", node().acknowledge_early());
+        self.spawn_lasting("stalled-elections", node().end_stalled_elections());
+        self.spawn_lasting("purge-log", node().keep_log_short(config.log_limits, writer));
+        if config.voters.keys().next() == Some(&config.id) && self.is_new() {
+            let form = node().form_cluster(config.addresses());
+            tasks::spawn("form-cluster", self.stop.clone().run_until_cancelled_owned(form));
+        }
+    }
+
+    /// Starts a task that runs until [`Self::shutdown`].
+    fn spawn_lasting(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        tasks::spawn_lasting(name, self.stop.clone().run_until_cancelled_owned(task));
+    }
+
+    /// Stops Raft on this node. Proposals in progress fail with
+    /// [`ShuttingDown`](super::ProposeError::ShuttingDown) or [`Unknown`](super::ProposeError::Unknown).
+    pub async fn shutdown(&self) {
+        self.stop.cancel();
+        if let Err(error) = self.raft.shutdown().await {
+            return warn!(%error, "Raft did not stop cleanly");
+        }
+        // From now on this node neither votes nor acknowledges, so a later crash of the machine loses
+        // nothing.
+        let stopped = async {
+            self.stop_early_acknowledgements().await?;
+            self.voting.write(ElectionStore::stop).await
+        };
+        if let Err(error) = stopped.await {
+            warn!(%error, "the last votes and entries may not be on disk");
+        }
+    }
+}
+
+impl Consensus for RaftNode {
+    fn leading(&self) -> Option<Leading> {
+        Self::leading(self)
+    }
+
+    fn term(&self) -> u64 {
+        self.vote().leader_id.term
+    }
+
+    fn accepts_term(&self, term: u64) -> bool {
+        Known::from(&self.vote()).check_term("Heartbeat", "leads_in", term).is_ok()
+    }
+
+    fn state_is_intact(&self) -> bool {
+        self.voting.state_is_intact()
+    }
+
+    fn votes(&self) -> bool {
+        self.voting.is_allowed()
+    }
+
+    fn last_position(&self) -> Option<Position> {
+        self.storage.last_position.get()
+    }
+
+    fn sync_time(&self) -> Duration {
+        Self::sync_time(self)
+    }
+
+    fn state_digest(&self) -> Option<StateDigest> {
+        self.applied.digests().digest()
+    }
+
+    fn is_up(&self, owner: Owner) -> bool {
+        self.applied.is_up(owner)
+    }
+
+    fn campaign(self: Arc<Self>) {
+        tasks::spawn("campaign", async move {
+            if !self.may_elect(self.last_position()) {
+                debug!("not campaigning: a peer has newer entries, which this node may have lost");
+            } else if let Err(error) = self.raft.trigger().elect(false).await {
+                debug!(%error, "failed to campaign");
+            }
+        });
+    }
+}
+
+/// Starts the only task that wakes with every change of the metrics, which change several times for each
+/// entry. It publishes the leader, and the reason if Raft fails.
+fn watch_metrics(raft: &Raft, liveness: Arc<Liveness>) -> Watched {
+    let (leader, failure) = (watch::Sender::new(None), watch::Sender::new(None));
+    let (mut metrics, leader_changes) = (raft.metrics(), Counter::default());
+    let watched = Watched {
+        metrics: metrics.clone(),
+        leader: leader.subscribe(),
+        leader_changes: leader_changes.clone(),
+        failure: failure.subscribe(),
+    };
+    tasks::spawn_lasting("raft-metrics", async move {
+        loop {
+            let (newest, fatal) = {
+                let metrics = metrics.borrow_watched();
+                let fatal = match &metrics.running_state {
+                    Err(Fatal::Stopped) | Ok(()) => None,
+                    Err(fatal) => Some(fatal.to_string()),
+                };
+                (metrics.current_leader.map(NodeId), fatal)
+            };
+            if leader.send_if_modified(|known| std::mem::replace(known, newest) != newest) {
+                // A new leader sends heartbeats at once.
+                liveness.look();
+                if newest.is_some() {
+                    leader_changes.inc();
+                }
+            }
+            if fatal.is_some() {
+                failure.send_replace(fatal);
+            }
+            if metrics.changed().await.is_err() {
+                // The task and its senders last as long as the node.
+                return failure.closed().await;
+            }
+        }
+    });
+    watched
+}
+
+/// Tells the liveness thread regularly that this runtime works.
+async fn report_progress(liveness: Weak<Liveness>, every: Duration) {
+    while let Some(liveness) = liveness.upgrade() {
+        liveness.note_progress();
+        drop(liveness);
+        tokio::time::sleep(every).await;
+    }
+}
+
+/// Opens the stores in the data directory, and the tail of the log in `memory_dir`.
+pub(super) fn open(
+    data_dir: PathBuf,
+    memory_dir: Option<PathBuf>,
+    limits: Limits,
+    identity: &Identity,
+    observers: Vec<Arc<dyn Observer>>,
+) -> Result<(LogStore, StateMachine, Voting, Option<Tail>), StartError> {
+    let failed = |operation| {
+        let path = data_dir.clone();
+        move |source| StartError::DataDir { operation, path, source }
+    };
+    std::fs::create_dir_all(&data_dir).map_err(failed("create the data directory"))?;
+    state_digest::check(&data_dir)?;
+    // The log first: if another process uses the directory, its error is the clearest.
+    let log = LogStore::open(&data_dir.join("log"))?;
+    let boot = os::boot_id().map_err(failed("read the machine's boot id for"))?;
+    let left = memory_dir.map(|dir| LeftTail::open(&dir)).transpose()?;
+    let log_is_restored = match &left {
+        Some(left) => {
+            left.restore(Writer { boot, nonce: election::newest_start(&data_dir)?.nonce() }, &log)?
+        }
+        None => false,
+    };
+    let applied = AppliedStore::open(&data_dir.join("applied")).map_err(LoadError::Store)?;
+    let log_state = log.state()?;
+    let state_machine = StateMachine::load(applied, limits, identity, &log_state, observers)?;
+    identity.supports(identity.timeouts.version())?;
+    let peers = identity.peers.clone();
+    let election =
+        ElectionStore::open(&data_dir, boot, rand::random(), &log_state, log_is_restored, peers.clone())?;
+    let voting = recovery::voting_at_start(election, peers);
+    let tail =
+        left.map(|left| left.replace(Writer { boot, nonce: voting.store().start().nonce() })).transpose()?;
+    Ok((log, state_machine, voting, tail))
+}
+
+fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
+    openraft::Config {
+        cluster_name: "holdfast".to_owned(),
+        // The liveness thread sends the heartbeats for the leases. These ones only make a follower notice
+        // missing entries.
+        heartbeat_interval: Millis::from(HEARTBEAT_MULTIPLE * timeouts.heartbeat_interval()).0,
+        // How long a peer may take to respond to a request for its vote. openraft also uses this for its own
+        // leader lease, which `server` switches off: the liveness thread decides when a node may vote.
+        election_timeout_min: Millis::from(VOTE_TIMEOUT).0,
+        election_timeout_max: Millis::from(VOTE_TIMEOUT).0 + 1,
+        max_payload_entries: REPLICATE_ENTRIES_MAX,
+        // `purge` decides when the state is stored and the log is purged.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX,
+        // Followers write an entry while the leader syncs it, not after that.
+        broadcast_submitted_on_append: Some(true),
+        // After a restart, a peer gets entries again within a few heartbeats.
+        backoff: "10ms 20ms 40ms ...100ms".to_owned(),
+        // The liveness thread decides which node campaigns, and when.
+        enable_elect: false,
+        // A restarted leader has lost its clock of the term, so it must be elected again.
+        enable_leader_restore: Some(false),
+        ..openraft::Config::default()
+    }
+}

@@ -1,0 +1,65 @@
+//! Switches early acknowledgement on while all nodes participate, and records on disk that it is on. After a
+//! crash, this record tells the node that it may have lost entries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use statedb::store::StoreError;
+use tracing::{debug, warn};
+
+use crate::cluster::raft::RaftNode;
+
+/// How long all nodes have to participate without a pause until entries are acknowledged early. Each change
+/// costs a sync.
+const ALL_PARTICIPATE_FOR: Duration = Duration::from_secs(2);
+
+/// How often the conditions for early acknowledgement are checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+impl RaftNode {
+    /// Lets this node acknowledge entries early while all nodes participate. Never returns.
+    pub(in super::super) async fn acknowledge_early(self: Arc<Self>) {
+        loop {
+            self.can_be_early_for_a_while().await;
+            if let Err(error) = self.voting.write(|store| store.acknowledge_early(true)).await {
+                break warn!(%error, "failed to enable early acknowledgement; entries wait for the disk");
+            }
+            self.storage.acknowledgements.set_early(true);
+            while self.can_be_early() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            debug!("disabling early acknowledgement");
+            if let Err(error) = self.stop_early_acknowledgements().await {
+                break warn!(%error, "failed to sync the log");
+            }
+        }
+        // Entries wait for the disk from now on. If the log has failed, `Self::failed` reports the cause.
+        std::future::pending().await
+    }
+
+    /// Waits until [`Self::can_be_early`] has been true for a while.
+    async fn can_be_early_for_a_while(&self) {
+        let mut since = tokio::time::Instant::now();
+        while since.elapsed() < ALL_PARTICIPATE_FOR {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if !self.can_be_early() {
+                since = tokio::time::Instant::now();
+            }
+        }
+    }
+
+    /// Whether any entry could be acknowledged early.
+    fn can_be_early(&self) -> bool {
+        self.storage.acknowledgements.has_tail()
+            && !self.storage.status.has_persistent()
+            && self.voting.state_is_intact()
+            && self.liveness.all_peers_participate()
+    }
+
+    /// Acknowledges no more entries early, and records that all of them are synced.
+    pub(in super::super) async fn stop_early_acknowledgements(&self) -> Result<(), StoreError> {
+        self.storage.acknowledgements.set_early(false);
+        self.sync_log().await?;
+        self.voting.write(|store| store.acknowledge_early(false)).await
+    }
+}
