@@ -17,6 +17,7 @@
 //! | [`cluster`] | Raft, liveness and the network between the nodes; knows nothing of Samba |
 //! | [`support`] | tasks, metrics and the operating system |
 
+#![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test waits for its tasks"))]
 
 pub mod api;

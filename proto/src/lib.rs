@@ -12,6 +12,8 @@
 //! - Values that a checked type cannot have, or that SMB2 does not allow, are refused here: lengths of ids,
 //!   values of enumerations, the number of ranges in a LOCK. The receiver limits the size of whole messages.
 
+#![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
+
 pub mod convert;
 mod error;
 
@@ -21,7 +23,12 @@ pub use error::WireError;
 pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("holdfast");
 
 /// Types generated from the `.proto` files.
-#[allow(missing_docs, clippy::all, reason = "generated; the .proto files have the documentation")]
+#[allow(
+    missing_docs,
+    clippy::all,
+    clippy::pedantic,
+    reason = "generated; the .proto files have the documentation"
+)]
 pub mod pb {
     /// Messages that SMB servers and the cluster share (`smb.proto`).
     pub mod smb {

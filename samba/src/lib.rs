@@ -24,6 +24,8 @@
 //! It does not communicate with the shim (see the `frame` crate and `node`), decide which orphans are placed
 //! and when, or watch for the end of smbd.
 
+#![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
+
 pub mod allocator;
 pub mod config;
 pub mod ctdb;

@@ -68,6 +68,8 @@
 //!   file, and checks the user's access, before it asks.
 //! - Waiting for byte-range locks: a server whose client waits retries.
 
+#![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
+
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 pub mod state;

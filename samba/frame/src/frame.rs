@@ -396,6 +396,7 @@ impl Request {
     /// # Errors
     ///
     /// [`FrameError::TooLarge`] or [`FrameError::NoMemory`]; nothing else.
+    #[allow(clippy::too_many_lines, reason = "one arm for each kind of request")]
     pub fn encode(&self, request_id: u32, out: &mut Vec<u8>) -> Result<(), FrameError> {
         match self {
             Self::Hello { protocol, instance, main_pid, pid, samba_version, client } => {
@@ -513,6 +514,7 @@ impl Request {
     /// # Errors
     ///
     /// If the frame is malformed. The connection should then be closed.
+    #[allow(clippy::too_many_lines, reason = "one arm for each kind of request")]
     pub fn decode(frame: &[u8]) -> Result<(u32, Self), FrameError> {
         let (mut decoder, kind, request_id) = Decoder::begin(frame)?;
         let request = match kind {

@@ -24,6 +24,8 @@
 //! - The socket and the page are in one directory, [`PRIVATE_DIR`] in the *run directory* ([`RUN_DIR_ENV`]).
 //!   The sidecar creates it, and only the sidecar's user and root can access it.
 
+#![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
+
 mod file;
 pub mod frame;
 pub mod page;

@@ -44,6 +44,8 @@
 //!   each process independently of all others, and must not need a chain lock for that. The exceptions are in
 //!   [`frame::frame`].
 
+#![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
+
 mod abi;
 mod connection;
 mod fence;
@@ -54,6 +56,10 @@ mod records;
 ///
 /// Cargo builds every crate type of a library that another crate depends on, and puts the shared object into
 /// `target/<profile>/deps`. Tests run from that directory, and programs from its parent.
+///
+/// # Errors
+///
+/// If the shared object has not been built.
 pub fn built_library_path() -> std::io::Result<std::path::PathBuf> {
     const FILE: &str = "libholdfast_tdb.so";
     let program = std::env::current_exe()?;

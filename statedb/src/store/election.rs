@@ -166,6 +166,10 @@ struct Record {
 }
 
 /// The newest start of the node that has its files in `dir`. [`Start::NONE`] if there was none.
+///
+/// # Errors
+///
+/// If the file cannot be read, or is damaged.
 pub fn newest_start(dir: &Path) -> Result<Start, StoreError> {
     let (_, stored) = SlotFile::open(&dir.join(ELECTION_FILE), Kind::Election)?;
     let record = stored.map(|bytes| Record::decode(&bytes)).transpose();
@@ -261,6 +265,10 @@ impl ElectionStore {
     }
 
     /// Records that a peer is about to store this start. The next start gets a greater number.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written or synced.
     pub fn tell_start(&self) -> Result<(), StoreError> {
         self.change(|record| record.is_start_untold = false)
     }
@@ -279,6 +287,10 @@ impl ElectionStore {
 
     /// Writes a vote, which may be given when this returns. Waits for the disk only if the vote's term is not
     /// reserved, see [`Self::reserve_terms`].
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written or synced.
     pub fn save_vote(&self, vote: Vote) -> Result<(), StoreError> {
         if vote.term >= self.record().terms_end {
             self.reserve_terms_after(vote.term)?;
@@ -291,6 +303,10 @@ impl ElectionStore {
 
     /// Reserves more terms if few are left after the newest vote. To be called after each vote, when no
     /// request waits for it.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written or synced.
     pub fn reserve_terms(&self) -> Result<(), StoreError> {
         let Some(vote) = self.vote() else { return Ok(()) };
         let left = self.record().terms_end.saturating_sub(vote.term);
@@ -308,6 +324,10 @@ impl ElectionStore {
     }
 
     /// Records the newest start of a peer, as the peer reports it.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written or synced.
     pub fn peer_started(&self, peer: u64, start: Start) -> Result<(), StoreError> {
         let is_newer = |known: Start| start.count() > known.count();
         if !is_newer(self.start_of(peer)) {
@@ -322,6 +342,10 @@ impl ElectionStore {
 
     /// Records that this directory is an old copy: a peer knows the start `known`, or more of this node than
     /// there is here. This start gets a number that no peer can know.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written or synced.
     pub fn forget(&self, known: Start) -> Result<(), StoreError> {
         self.change(|record| {
             if record.start.is_superseded_by(known) {
@@ -333,6 +357,10 @@ impl ElectionStore {
 
     /// Records whether this node may acknowledge entries that are not synced. Before that ends, all of them
     /// must be synced.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written or synced.
     pub fn acknowledge_early(&self, may_do_so: bool) -> Result<(), StoreError> {
         self.change(|record| record.acknowledges_early = may_do_so)
     }
@@ -345,6 +373,10 @@ impl ElectionStore {
 
     /// Records that this node votes for no candidate with an older log than this one. If it had only
     /// forgotten the newest entries, it has recovered by that.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written or synced.
     pub fn elect_from(&self, newest_log: Option<Position>) -> Result<(), StoreError> {
         self.change(|record| {
             record.oldest_log = record.oldest_log.max(newest_log);
@@ -355,11 +387,19 @@ impl ElectionStore {
     }
 
     /// Records that this node votes for candidates with any log.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written or synced.
     pub fn elect_any(&self) -> Result<(), StoreError> {
         self.change(|record| record.oldest_log = None)
     }
 
     /// Records that the cluster goes on without a peer. When it is back, it learns that it has to be rebuilt.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written or synced.
     pub fn leave_behind(&self, peer: u64) -> Result<(), StoreError> {
         self.change(|record| {
             let nonce = record.start.nonce();
@@ -370,6 +410,10 @@ impl ElectionStore {
     }
 
     /// Records that everything forgotten is known again, or does not bind this node any more.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written or synced.
     pub fn remember(&self) -> Result<(), StoreError> {
         if self.forgotten() == Forgotten::Nothing {
             return Ok(());
@@ -378,6 +422,10 @@ impl ElectionStore {
     }
 
     /// Records that the node has stopped: it gives no more votes, and its log is synced.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written or synced.
     pub fn stop(&self) -> Result<(), StoreError> {
         self.vote_file().slots.sync()?;
         self.change(|record| {
