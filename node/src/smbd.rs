@@ -15,7 +15,7 @@
 //! | `local_opens`, `group_commit` | the opens of this `smbd`, and how their changes are replicated |
 //! | `connection`, `refused`, `file_state` | one process: its requests, and the replies to it |
 //! | `unprotected` | finds, reports and ends an `smbd` that runs without Holdfast |
-//! | `installation`, `shares`, `topology` | version and configuration of `smbd`; separate, or a CTDB cluster |
+//! | `installation`, `shares`, `topology` | version and configuration of `smbd`; separate, or CTDB |
 //! | `admission`, `processes`, `unconnected_processes` | which processes belong to `smbd`, and are alive |
 //! | `key_filter` | the shared page |
 //! | [`config`], `context`, `hooks`, `problems` | `[samba]`, and what the rest of the sidecar provides |
