@@ -45,8 +45,7 @@
 //!   log notices a full or failing disk.
 //! - A log that has lost synced entries at its end, while the leader is lost or cut off. Nobody can
 //!   notice that (`docs/operating/limits.md`). One of some thousand seeds does this, and fails. Its report
-//! says that a
-//!   file of the log "is cut off".
+//!   says that a file of the log "is cut off".
 //! - Samba, its shim and TLS. The chaos tests (`tests/src/chaos`) have them, without a seed that reproduces a
 //!   run.
 

@@ -134,8 +134,7 @@ async fn list(
                 ids.truncate(limit);
                 (ids, filter)
             };
-            let found = os::run_blocking(find).await;
-            found
+            os::run_blocking(find).await
         }
     };
     let mut is_complete = true;

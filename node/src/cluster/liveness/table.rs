@@ -85,7 +85,8 @@ struct Promise {
     since: LeaseInstant,
 }
 
-/// What one node knows about its peers.
+/// What one node knows about its peers. All inputs of an election are in this one type, so that it decides
+/// synchronously and its tests are tables.
 #[derive(Debug)]
 pub(super) struct Table {
     id: u64,

@@ -323,6 +323,10 @@ fn watch_metrics(raft: &Raft, liveness: Arc<Liveness>) -> Watched {
                 failure.send_replace(fatal);
             }
             if metrics.changed().await.is_err() {
+                // openraft has no supervisor of its own: after a panic its metrics stay as they were.
+                if metrics.borrow_watched().running_state.is_ok() {
+                    failure.send_replace(Some("Raft has panicked; this is a bug in Holdfast".to_owned()));
+                }
                 // The task and its senders last as long as the node.
                 return failure.closed().await;
             }

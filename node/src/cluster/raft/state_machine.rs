@@ -36,7 +36,7 @@ use super::types::{Entry, LogId, Payload, Proposed, StoredMembership, TypeConfig
 use crate::cluster::events::EventRing;
 use crate::cluster::identity::Identity;
 use crate::cluster::state_digest::Digests;
-use crate::support::os;
+use crate::support::{os, tasks};
 
 /// How many entries are applied at most while the lock is held. Readers wait meanwhile.
 const APPLY_BATCH_MAX: usize = 256;
@@ -771,7 +771,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             state_machine.note_persistent(&state);
             Ok::<_, io::Error>((state, stored))
         });
-        let (state, stored) = encoding.await?;
+        let (state, stored) = tasks::supervised("install-snapshot", encoding).await?;
         let (applied, next_event) = (state.applied(), state.next_event());
         let machine = Machine::new(*state, meta.last_membership.clone());
         *self.shared.unwritten() = None;
