@@ -7,7 +7,7 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use statedb::{CloseReason, Command, Loss, Millis, NodeId, Outcome, Request, Transition, TransitionKind};
+use statedb::{CloseReason, Command, Loss, Millis, NodeId, Outcome, Transition, TransitionKind};
 
 use crate::support::metrics::counters;
 
@@ -92,15 +92,7 @@ impl Reclaims {
     /// Counts a refused attempt to reclaim an open. Does nothing for any other command or outcome.
     pub(super) fn add_refused(&self, command: &Command, outcome: &Outcome) {
         let Command::FromSmbServer { request, .. } = command else { return };
-        let is_reclaim = match request {
-            Request::Reclaim(_) => true,
-            Request::Create(create) => {
-                let contexts = &create.contexts;
-                contexts.durable_reconnect.is_some() || contexts.durable_reconnect_v2.is_some()
-            }
-            _ => false,
-        };
-        if is_reclaim && matches!(outcome, Outcome::Rejected(_)) {
+        if request.reclaims().is_some() && matches!(outcome, Outcome::Rejected(_)) {
             self.refused.inc();
         }
     }
