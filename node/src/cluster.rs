@@ -1,4 +1,4 @@
-//! Raft, liveness and the network between the nodes. Nothing here knows Samba.
+//! Raft, liveness and the network between the nodes. Nothing here knows Samba's records.
 
 pub mod config;
 pub mod events;

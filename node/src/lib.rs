@@ -14,7 +14,7 @@
 //! | [`smbd`] | the local Samba |
 //! | [`steering`] | directs clients to a serving node: public addresses, tickle ACKs, DFS |
 //! | [`history`] | the history of opens and failovers, for operators |
-//! | [`cluster`] | Raft, liveness and the network between the nodes; knows nothing of Samba |
+//! | [`cluster`] | Raft, liveness and the network between the nodes |
 //! | [`support`] | tasks, metrics and the operating system |
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]

@@ -399,7 +399,7 @@ pub struct EntryRemoval {
     pub unused_leases: BTreeSet<(ClientGuid, LeaseKey)>,
 }
 
-/// The share modes of a file without an orphan.
+/// The edit that removes an orphan from the share modes of its file.
 ///
 /// # Errors
 ///

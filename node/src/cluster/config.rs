@@ -28,7 +28,7 @@ pub(crate) const NODE_DOWN_AFTER_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Peer {
-    /// Its id, 1 or more. An id is never given to another machine.
+    /// Its id, 1 or more.
     pub id: u64,
     /// Where its peers and operators reach it: `host:port`.
     pub address: String,

@@ -283,7 +283,7 @@ impl Drainer {
         Ok(())
     }
 
-    /// Aborts the drain if that helps clients, because this node still serves its shares.
+    /// Aborts the drain if this node still serves its shares. Otherwise the hook is retried.
     async fn hook_has_failed(&mut self) {
         self.retry_at = Instant::now() + HOOK_RETRY_INTERVAL;
         if self.progress.was_empty {

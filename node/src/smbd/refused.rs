@@ -86,7 +86,7 @@ impl Refused {
                 Reply::Proceed
             }
             _ if matches!(self, Self::NotOwned(_)) => {
-                debug!(pid, reason = %self, "skipping a change of smbd");
+                debug!(pid, reason = %self, "skipping a store: this smbd process does not own the open");
                 Reply::Skip
             }
             // The client has asked for an open that is closed or not its own. An operator need not see that.

@@ -45,7 +45,7 @@ struct Sent {
     at: LeaseInstant,
     leads_in: Option<u64>,
     service: Option<Owner>,
-    /// Receives the response about the service, if the service belongs to another node.
+    /// For a lease request of another node: where to send the response.
     forwarded: Option<oneshot::Sender<LeaseResponse>>,
 }
 

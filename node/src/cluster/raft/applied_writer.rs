@@ -198,7 +198,7 @@ impl<F: Fn() -> Option<Batch>> Thread<F> {
             tracing::error!(error = %chain(&error), "failed to persist the applied state");
             // The queued jobs are dropped. Their callers read this error.
             let _ = self.status.failure.set(error);
-            // The node reports this error. If the thread ended, the supervisor would report a bug first.
+            // Never returns: the supervisor would report a bug before the node reports this error.
             drop(self);
             std::future::pending::<()>().await;
         }
