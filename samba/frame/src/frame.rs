@@ -358,351 +358,76 @@ impl std::fmt::Display for FrameError {
 
 impl std::error::Error for FrameError {}
 
-/// The message kinds. Numbers are never reused. Replies have the high bit set.
-mod kind {
-    pub(super) const HELLO: u8 = 0x01;
-    pub(super) const STORE: u8 = 0x02;
-    pub(super) const DELETE: u8 = 0x03;
-    pub(super) const RECORDS: u8 = 0x04;
-    pub(super) const ABANDON: u8 = 0x05;
-    pub(super) const LOOK: u8 = 0x06;
-    pub(super) const BREAK: u8 = 0x08;
-    pub(super) const LOCKS: u8 = 0x0B;
-    pub(super) const STORE_OPEN: u8 = 0x0C;
-    pub(super) const ENTER_SHARE: u8 = 0x0D;
-    pub(super) const HANDLE: u8 = 0x0E;
-    pub(super) const CHANGING: u8 = 0x0F;
-    pub(super) const SYNCED: u8 = 0x10;
-    pub(super) const RECLAIMING: u8 = 0x11;
-    pub(super) const RECLAIM_REFUSED: u8 = 0x12;
-    pub(super) const OPENING: u8 = 0x13;
-    pub(super) const NEXT_DELETION: u8 = 0x14;
-    pub(super) const DELETED: u8 = 0x15;
-    pub(super) const WELCOME: u8 = 0x81;
-    pub(super) const PROCEED: u8 = 0x82;
-    pub(super) const REFUSE: u8 = 0x83;
-    pub(super) const NEED: u8 = 0x84;
-    pub(super) const FENCE: u8 = 0x85;
-    pub(super) const SKIP: u8 = 0x86;
-    pub(super) const RETRY: u8 = 0x87;
-    pub(super) const COMPARE: u8 = 0x88;
-    pub(super) const DELETE_FILE: u8 = 0x89;
-}
-
-// Both functions are long because they are the table of the wire format: one flat arm for each message.
-impl Request {
-    /// Appends the frame of this request to `out`, which does not change in case of an error.
-    ///
-    /// # Errors
-    ///
-    /// [`FrameError::TooLarge`] or [`FrameError::NoMemory`]; nothing else.
-    #[allow(clippy::too_many_lines, reason = "one arm for each kind of request")]
-    pub fn encode(&self, request_id: u32, out: &mut Vec<u8>) -> Result<(), FrameError> {
-        match self {
-            Self::Hello { protocol, instance, main_pid, pid, samba_version, client } => {
-                let payload = 2 + 16 + 4 + 4 + bytes_len(samba_version) + bytes_len(client);
-                let mut frame = Encoder::begin(out, kind::HELLO, request_id, payload)?;
-                frame.fixed(&protocol.to_le_bytes());
-                frame.fixed(instance);
-                frame.fixed(&main_pid.to_le_bytes());
-                frame.fixed(&pid.to_le_bytes());
-                frame.bytes(samba_version);
-                frame.bytes(client);
-            }
-            Self::Store { database, key, value } => {
-                let payload = 1 + bytes_len(key) + bytes_len(value);
-                let mut frame = Encoder::begin(out, kind::STORE, request_id, payload)?;
-                frame.u8(*database as u8);
-                frame.bytes(key);
-                frame.bytes(value);
-            }
-            Self::StoreOpen { key, value, tree_id, deletes_file, file_state } => {
-                let payload = bytes_len(key) + bytes_len(value) + 4 + 1 + FILE_STATE_LEN;
-                let mut frame = Encoder::begin(out, kind::STORE_OPEN, request_id, payload)?;
-                frame.bytes(key);
-                frame.bytes(value);
-                frame.fixed(&tree_id.to_le_bytes());
-                frame.u8(u8::from(*deletes_file));
-                frame.file_state(file_state);
-            }
-            Self::EnterShare { tree_id, directory, device } => {
-                let payload = 4 + bytes_len(directory) + 8;
-                let mut frame = Encoder::begin(out, kind::ENTER_SHARE, request_id, payload)?;
-                frame.fixed(&tree_id.to_le_bytes());
-                frame.bytes(directory);
-                frame.fixed(&device.to_le_bytes());
-            }
-            Self::Locks { key, released, taken } => {
-                let payload = bytes_len(key) + bytes_len(released) + bytes_len(taken);
-                let mut frame = Encoder::begin(out, kind::LOCKS, request_id, payload)?;
-                frame.bytes(key);
-                frame.bytes(released);
-                frame.bytes(taken);
-            }
-            Self::Delete { database, key } => Encoder::record(out, kind::DELETE, request_id, *database, key)?,
-            Self::Look { database, key } => Encoder::record(out, kind::LOOK, request_id, *database, key)?,
-            Self::Break { receiver, message } => {
-                let payload = receiver.len() + bytes_len(message);
-                let mut frame = Encoder::begin(out, kind::BREAK, request_id, payload)?;
-                frame.fixed(receiver);
-                frame.bytes(message);
-            }
-            Self::Handle { open, state } => {
-                let mut frame = Encoder::begin(out, kind::HANDLE, request_id, 4 + 8 + 8 + 2)?;
-                frame.fixed(&open.to_le_bytes());
-                frame.fixed(&state.position.to_le_bytes());
-                frame.fixed(&state.allocation_size.to_le_bytes());
-                frame.fixed(&[state.is_write_time_sticky.into(), state.has_marked_file.into()]);
-            }
-            Self::Changing { file, opens, until_ns, changes_data, is_dirty } => {
-                let mut frame = Encoder::report(out, kind::CHANGING, request_id, file, opens, 8 + 2)?;
-                frame.fixed(&until_ns.to_le_bytes());
-                frame.fixed(&[(*changes_data).into(), (*is_dirty).into()]);
-            }
-            Self::Synced { file, opens, until_ns, synced } => {
-                let mut frame = Encoder::report(out, kind::SYNCED, request_id, file, opens, 8 + STAMP_LEN)?;
-                frame.fixed(&until_ns.to_le_bytes());
-                frame.stamp(synced);
-            }
-            Self::Reclaiming { open } => {
-                Encoder::begin(out, kind::RECLAIMING, request_id, 4)?.fixed(&open.to_le_bytes());
-            }
-            Self::ReclaimRefused { open, tree_id, refusal } => {
-                let mut frame = Encoder::begin(out, kind::RECLAIM_REFUSED, request_id, 4 + 4 + 1)?;
-                frame.fixed(&open.to_le_bytes());
-                frame.fixed(&tree_id.to_le_bytes());
-                frame.u8(*refusal as u8);
-            }
-            Self::Opening { file, path, may_write } => {
-                let payload = file.len() + bytes_len(path) + 1;
-                let mut frame = Encoder::begin(out, kind::OPENING, request_id, payload)?;
-                frame.fixed(file);
-                frame.bytes(path);
-                frame.u8((*may_write).into());
-            }
-            Self::NextDeletion => {
-                Encoder::begin(out, kind::NEXT_DELETION, request_id, 0)?;
-            }
-            Self::Deleted { file, result, status } => {
-                let mut frame = Encoder::begin(out, kind::DELETED, request_id, file.len() + 1 + 4)?;
-                frame.fixed(file);
-                frame.u8(*result as u8);
-                frame.fixed(&status.to_le_bytes());
-            }
-            Self::Records { records } => {
-                let payload = records.iter().map(Record::encoded_len).sum::<usize>();
-                let mut frame = Encoder::begin(out, kind::RECORDS, request_id, 4 + payload)?;
-                frame.u32(records.len());
-                for record in records {
-                    frame.u8(record.database as u8);
-                    frame.bytes(&record.key);
-                    frame.u8(u8::from(record.value.is_some()));
-                    if let Some(value) = &record.value {
-                        frame.bytes(value);
-                    }
+/// Implements `encode` and `decode` from a table of each message's kind and fields.
+macro_rules! messages {
+    ($type:ident { $($kind:literal => $variant:ident $({ $($field:ident),* })? $(($inner:ident))?,)* }) => {
+        impl $type {
+            /// Appends the frame of this message to `out`, which does not change in case of an error.
+            ///
+            /// # Errors
+            ///
+            /// [`FrameError::TooLarge`] or [`FrameError::NoMemory`]; nothing else.
+            pub fn encode(&self, request_id: u32, out: &mut Vec<u8>) -> Result<(), FrameError> {
+                match self {
+                    $(Self::$variant $({ $($field),* })? $(($inner))? => {
+                        encode($kind, request_id, &[$($($field),*)? $($inner)?], out)
+                    })*
                 }
             }
-            Self::Abandon { tdb_error } => {
-                Encoder::begin(out, kind::ABANDON, request_id, 1)?.u8(*tdb_error as u8);
+
+            /// Decodes a whole frame into its request id and the message.
+            ///
+            /// # Errors
+            ///
+            /// If the frame is malformed. The connection should then be closed.
+            pub fn decode(frame: &[u8]) -> Result<(u32, Self), FrameError> {
+                let (mut decoder, kind, request_id) = Decoder::begin(frame)?;
+                let message = match kind {
+                    $($kind => Self::$variant
+                        $({ $($field: Field::decode(&mut decoder, stringify!($field))?),* })?
+                        $((Field::decode(&mut decoder, stringify!($inner))?))?,)*
+                    _ => return Err(FrameError::Value { field: "kind", offset: 4, value: kind.into() }),
+                };
+                decoder.end()?;
+                Ok((request_id, message))
             }
         }
-        Ok(())
-    }
-
-    /// Decodes a whole frame into its request id and the request.
-    ///
-    /// # Errors
-    ///
-    /// If the frame is malformed. The connection should then be closed.
-    #[allow(clippy::too_many_lines, reason = "one arm for each kind of request")]
-    pub fn decode(frame: &[u8]) -> Result<(u32, Self), FrameError> {
-        let (mut decoder, kind, request_id) = Decoder::begin(frame)?;
-        let request = match kind {
-            kind::HELLO => Self::Hello {
-                protocol: u16::from_le_bytes(decoder.fixed("protocol")?),
-                instance: decoder.fixed("instance")?,
-                main_pid: decoder.u32("main_pid")?,
-                pid: decoder.u32("pid")?,
-                samba_version: decoder.bytes("samba_version")?,
-                client: decoder.bytes("client")?,
-            },
-            kind::STORE => Self::Store {
-                database: decoder.database()?,
-                key: decoder.bytes("key")?,
-                value: decoder.bytes("value")?,
-            },
-            kind::LOCKS => Self::Locks {
-                key: decoder.bytes("key")?,
-                released: decoder.bytes("released")?,
-                taken: decoder.bytes("taken")?,
-            },
-            kind::STORE_OPEN => Self::StoreOpen {
-                key: decoder.bytes("key")?,
-                value: decoder.bytes("value")?,
-                tree_id: decoder.u32("tree_id")?,
-                deletes_file: decoder.flag("deletes_file")?,
-                file_state: decoder.file_state()?,
-            },
-            kind::ENTER_SHARE => Self::EnterShare {
-                tree_id: decoder.u32("tree_id")?,
-                directory: decoder.bytes("directory")?,
-                device: decoder.u64("device")?,
-            },
-            kind::DELETE => Self::Delete { database: decoder.database()?, key: decoder.bytes("key")? },
-            kind::LOOK => Self::Look { database: decoder.database()?, key: decoder.bytes("key")? },
-            kind::BREAK => {
-                Self::Break { receiver: decoder.fixed("receiver")?, message: decoder.bytes("message")? }
-            }
-            kind::HANDLE => Self::Handle {
-                open: decoder.u32("open")?,
-                state: HandleState {
-                    position: decoder.u64("position")?,
-                    allocation_size: decoder.u64("allocation_size")?,
-                    is_write_time_sticky: decoder.flag("is_write_time_sticky")?,
-                    has_marked_file: decoder.flag("has_marked_file")?,
-                },
-            },
-            kind::CHANGING => Self::Changing {
-                file: decoder.fixed("file")?,
-                opens: decoder.list("opens", |decoder| decoder.u32("opens"))?,
-                until_ns: decoder.i64("until_ns")?,
-                changes_data: decoder.flag("changes_data")?,
-                is_dirty: decoder.flag("is_dirty")?,
-            },
-            kind::SYNCED => Self::Synced {
-                file: decoder.fixed("file")?,
-                opens: decoder.list("opens", |decoder| decoder.u32("opens"))?,
-                until_ns: decoder.i64("until_ns")?,
-                synced: decoder.stamp()?,
-            },
-            kind::RECLAIMING => Self::Reclaiming { open: decoder.u32("open")? },
-            kind::RECLAIM_REFUSED => Self::ReclaimRefused {
-                open: decoder.u32("open")?,
-                tree_id: decoder.u32("tree_id")?,
-                refusal: decoder.one_of("refusal", &Refusal::ALL)?,
-            },
-            kind::OPENING => Self::Opening {
-                file: decoder.fixed("file")?,
-                path: decoder.bytes("path")?,
-                may_write: decoder.flag("may_write")?,
-            },
-            kind::NEXT_DELETION => Self::NextDeletion,
-            kind::DELETED => Self::Deleted {
-                file: decoder.fixed("file")?,
-                result: decoder.one_of("result", &Deleted::ALL)?,
-                status: decoder.u32("status")?,
-            },
-            kind::RECORDS => Self::Records {
-                records: decoder.list("records", |decoder| {
-                    Ok(Record {
-                        database: decoder.database()?,
-                        key: decoder.bytes("key")?,
-                        value: decoder.optional_bytes("value")?,
-                    })
-                })?,
-            },
-            kind::ABANDON => Self::Abandon { tdb_error: decoder.tdb_error()? },
-            _ => return Err(unknown_kind(kind)),
-        };
-        decoder.end()?;
-        Ok((request_id, request))
-    }
+    };
 }
 
-impl Record {
-    fn encoded_len(&self) -> usize {
-        1 + bytes_len(&self.key) + 1 + self.value.as_deref().map_or(0, bytes_len)
-    }
-}
+// The numbers of the kinds are never reused. Replies have the high bit set.
+messages!(Request {
+    0x01 => Hello { protocol, instance, main_pid, pid, samba_version, client },
+    0x02 => Store { database, key, value },
+    0x03 => Delete { database, key },
+    0x04 => Records { records },
+    0x05 => Abandon { tdb_error },
+    0x06 => Look { database, key },
+    0x08 => Break { receiver, message },
+    0x0B => Locks { key, released, taken },
+    0x0C => StoreOpen { key, value, tree_id, deletes_file, file_state },
+    0x0D => EnterShare { tree_id, directory, device },
+    0x0E => Handle { open, state },
+    0x0F => Changing { file, opens, until_ns, changes_data, is_dirty },
+    0x10 => Synced { file, opens, until_ns, synced },
+    0x11 => Reclaiming { open },
+    0x12 => ReclaimRefused { open, tree_id, refusal },
+    0x13 => Opening { file, path, may_write },
+    0x14 => NextDeletion,
+    0x15 => Deleted { file, result, status },
+});
 
-impl Reply {
-    /// Appends the frame of this reply to `out`, which does not change in case of an error.
-    ///
-    /// # Errors
-    ///
-    /// [`FrameError::TooLarge`] or [`FrameError::NoMemory`]; nothing else.
-    pub fn encode(&self, request_id: u32, out: &mut Vec<u8>) -> Result<(), FrameError> {
-        match self {
-            Self::Welcome => {
-                Encoder::begin(out, kind::WELCOME, request_id, 0)?;
-            }
-            Self::Proceed => {
-                Encoder::begin(out, kind::PROCEED, request_id, 0)?;
-            }
-            Self::Refuse { tdb_error } => {
-                Encoder::begin(out, kind::REFUSE, request_id, 1)?.u8(*tdb_error as u8);
-            }
-            Self::Skip => {
-                Encoder::begin(out, kind::SKIP, request_id, 0)?;
-            }
-            Self::Need { keys } => {
-                let payload = keys.iter().map(|wanted| 1 + bytes_len(&wanted.key)).sum::<usize>();
-                let mut frame = Encoder::begin(out, kind::NEED, request_id, 4 + payload)?;
-                frame.u32(keys.len());
-                for wanted in keys {
-                    frame.u8(wanted.database as u8);
-                    frame.bytes(&wanted.key);
-                }
-            }
-            Self::Fence => {
-                Encoder::begin(out, kind::FENCE, request_id, 0)?;
-            }
-            Self::Retry => {
-                Encoder::begin(out, kind::RETRY, request_id, 0)?;
-            }
-            Self::Compare { known } => {
-                Encoder::begin(out, kind::COMPARE, request_id, FILE_STATE_LEN)?.file_state(known);
-            }
-            Self::Delete(deletion) => {
-                let Deletion { share, directory, path, file, state, owner, uid } = &**deletion;
-                let names = [share, directory, path, owner].map(|name| bytes_len(name)).iter().sum::<usize>();
-                let payload = names + file.len() + FILE_STATE_LEN + 4;
-                let mut frame = Encoder::begin(out, kind::DELETE_FILE, request_id, payload)?;
-                [share, directory, path].into_iter().for_each(|name| frame.bytes(name));
-                frame.fixed(file);
-                frame.file_state(state);
-                frame.bytes(owner);
-                frame.fixed(&uid.to_le_bytes());
-            }
-        }
-        Ok(())
-    }
-
-    /// Decodes a whole frame into its request id and the reply.
-    ///
-    /// # Errors
-    ///
-    /// If the frame is malformed. The connection should then be closed.
-    pub fn decode(frame: &[u8]) -> Result<(u32, Self), FrameError> {
-        let (mut decoder, kind, request_id) = Decoder::begin(frame)?;
-        let reply = match kind {
-            kind::WELCOME => Self::Welcome,
-            kind::PROCEED => Self::Proceed,
-            kind::REFUSE => Self::Refuse { tdb_error: decoder.tdb_error()? },
-            kind::SKIP => Self::Skip,
-            kind::NEED => Self::Need {
-                keys: decoder.list("keys", |decoder| {
-                    Ok(RecordKey { database: decoder.database()?, key: decoder.bytes("key")? })
-                })?,
-            },
-            kind::FENCE => Self::Fence,
-            kind::RETRY => Self::Retry,
-            kind::COMPARE => Self::Compare { known: decoder.file_state()? },
-            kind::DELETE_FILE => Self::Delete(Box::new(Deletion {
-                share: decoder.bytes("share")?,
-                directory: decoder.bytes("directory")?,
-                path: decoder.bytes("path")?,
-                file: decoder.fixed("file")?,
-                state: decoder.file_state()?,
-                owner: decoder.bytes("owner")?,
-                uid: decoder.u32("uid")?,
-            })),
-            _ => return Err(unknown_kind(kind)),
-        };
-        decoder.end()?;
-        Ok((request_id, reply))
-    }
-}
+messages!(Reply {
+    0x81 => Welcome,
+    0x82 => Proceed,
+    0x83 => Refuse { tdb_error },
+    0x84 => Need { keys },
+    0x85 => Fence,
+    0x86 => Skip,
+    0x87 => Retry,
+    0x88 => Compare { known },
+    0x89 => Delete(deletion),
+});
 
 /// Splits the byte stream of a connection into frames.
 ///
@@ -759,100 +484,149 @@ fn checked_length(length: u32) -> Result<usize, FrameError> {
     }
 }
 
-fn unknown_kind(kind: u8) -> FrameError {
-    FrameError::Value { field: "kind", offset: 4, value: u64::from(kind) }
+/// Appends one frame. It is measured first and written into reserved memory, so that it cannot fail halfway.
+fn encode(kind: u8, request_id: u32, fields: &[&dyn Field], out: &mut Vec<u8>) -> Result<(), FrameError> {
+    let mut length = HEADER_LEN;
+    fields.iter().for_each(|field| field.encode(&mut |bytes| length += bytes.len()));
+    let length_on_wire = match u32::try_from(length) {
+        Ok(on_wire) if length <= MAX_FRAME => on_wire,
+        _ => return Err(FrameError::TooLarge { length }),
+    };
+    out.try_reserve(length).map_err(|_| FrameError::NoMemory { length })?;
+    let header: [&dyn Field; 3] = [&length_on_wire, &[kind, 0, 0, 0], &request_id];
+    header.iter().chain(fields).for_each(|field| field.encode(&mut |bytes| out.extend_from_slice(bytes)));
+    Ok(())
 }
 
-/// The encoded length of a [`FileStamp`].
-const STAMP_LEN: usize = 3 * 8;
+/// A type that has a form on the wire.
+trait Field {
+    /// Passes the bytes to `put`, piece by piece.
+    fn encode(&self, put: &mut dyn FnMut(&[u8]));
 
-/// The encoded length of a [`FileState`].
-const FILE_STATE_LEN: usize = STAMP_LEN + 8 + 1 + 8;
-
-/// The encoded length of a byte string.
-fn bytes_len(bytes: &[u8]) -> usize {
-    4 + bytes.len()
+    /// Decodes the next field, which errors call `field`.
+    fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError>
+    where
+        Self: Sized;
 }
 
-/// Encodes one frame into reserved memory, so that it cannot fail halfway.
-struct Encoder<'a> {
-    out: &'a mut Vec<u8>,
+/// Implements [`Field`] for integers, for types of one byte with a list of their values, or for structures.
+macro_rules! fields {
+    (integers: $($type:ty),*) => {$(
+        impl Field for $type {
+            fn encode(&self, put: &mut dyn FnMut(&[u8])) {
+                put(&self.to_le_bytes());
+            }
+
+            fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError> {
+                decoder.fixed(field).map(Self::from_le_bytes)
+            }
+        }
+    )*};
+    (one_of: $($type:ty = $values:expr),*) => {$(
+        #[allow(clippy::cast_lossless, reason = "only `bool` has a `From`")]
+        impl Field for $type {
+            fn encode(&self, put: &mut dyn FnMut(&[u8])) {
+                put(&[*self as u8]);
+            }
+
+            fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError> {
+                let offset = decoder.offset;
+                let [number] = decoder.fixed(field)?;
+                let unknown = FrameError::Value { field, offset, value: number.into() };
+                $values.into_iter().find(|value| *value as u8 == number).ok_or(unknown)
+            }
+        }
+    )*};
+    (structures: $($type:ident { $($field:ident),* })*) => {$(
+        impl Field for $type {
+            fn encode(&self, put: &mut dyn FnMut(&[u8])) {
+                $(self.$field.encode(put);)*
+            }
+
+            fn decode(decoder: &mut Decoder<'_>, _: &'static str) -> Result<Self, FrameError> {
+                Ok(Self { $($field: Field::decode(decoder, stringify!($field))?),* })
+            }
+        }
+    )*};
 }
 
-impl<'a> Encoder<'a> {
-    fn begin(out: &'a mut Vec<u8>, kind: u8, request_id: u32, payload: usize) -> Result<Self, FrameError> {
-        let length = HEADER_LEN + payload;
-        let length_on_wire = match u32::try_from(length) {
-            Ok(on_wire) if length <= MAX_FRAME => on_wire,
-            _ => return Err(FrameError::TooLarge { length }),
-        };
-        out.try_reserve(length).map_err(|_| FrameError::NoMemory { length })?;
-        let mut encoder = Self { out };
-        encoder.fixed(&length_on_wire.to_le_bytes());
-        encoder.fixed(&[kind, 0, 0, 0]);
-        encoder.fixed(&request_id.to_le_bytes());
-        Ok(encoder)
+fields!(integers: u16, u32, u64, i64);
+fields!(one_of: bool = [false, true], Database = Database::ALL, TdbError = TdbError::ALL);
+fields!(one_of: Refusal = Refusal::ALL, Deleted = Deleted::ALL);
+fields!(structures:
+    RecordKey { database, key }
+    Record { database, key, value }
+    FileStamp { size, write_time_ns, change_time_ns }
+    FileState { synced, changing_until_ns, is_dirty, root_device }
+    HandleState { position, allocation_size, is_write_time_sticky, has_marked_file }
+    Deletion { share, directory, path, file, state, owner, uid }
+);
+
+/// Encodes a length or count. It fits into 32 bits if the whole frame does.
+fn encode_count(count: usize, put: &mut dyn FnMut(&[u8])) {
+    u32::try_from(count).unwrap_or(u32::MAX).encode(put);
+}
+
+impl<const N: usize> Field for [u8; N] {
+    fn encode(&self, put: &mut dyn FnMut(&[u8])) {
+        put(self);
     }
 
-    /// Encodes a message that consists of a record's database and key.
-    fn record(
-        out: &'a mut Vec<u8>,
-        kind: u8,
-        request_id: u32,
-        database: Database,
-        key: &[u8],
-    ) -> Result<(), FrameError> {
-        let mut frame = Self::begin(out, kind, request_id, 1 + bytes_len(key))?;
-        frame.u8(database as u8);
-        frame.bytes(key);
-        Ok(())
+    fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError> {
+        decoder.fixed(field)
+    }
+}
+
+impl Field for Vec<u8> {
+    fn encode(&self, put: &mut dyn FnMut(&[u8])) {
+        encode_count(self.len(), put);
+        put(self);
     }
 
-    /// Begins a message about a file and its opens, after which `more` bytes follow.
-    fn report(
-        out: &'a mut Vec<u8>,
-        kind: u8,
-        request_id: u32,
-        file: &[u8; 24],
-        opens: &[u32],
-        more: usize,
-    ) -> Result<Self, FrameError> {
-        let mut frame = Self::begin(out, kind, request_id, file.len() + 4 + size_of_val(opens) + more)?;
-        frame.fixed(file);
-        frame.u32(opens.len());
-        opens.iter().for_each(|open| frame.fixed(&open.to_le_bytes()));
-        Ok(frame)
+    fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError> {
+        let truncated = FrameError::Truncated { field, offset: decoder.offset };
+        let length = usize::try_from(u32::decode(decoder, field)?).unwrap_or(usize::MAX);
+        // The slice is taken first, so that an invalid length is refused before any memory is allocated.
+        let bytes = decoder.rest().get(..length).ok_or(truncated)?;
+        decoder.offset += length;
+        Ok(bytes.to_vec())
+    }
+}
+
+impl<T: Field> Field for Vec<T> {
+    fn encode(&self, put: &mut dyn FnMut(&[u8])) {
+        encode_count(self.len(), put);
+        self.iter().for_each(|item| item.encode(put));
     }
 
-    fn stamp(&mut self, stamp: &FileStamp) {
-        self.fixed(&stamp.size.to_le_bytes());
-        self.fixed(&stamp.write_time_ns.to_le_bytes());
-        self.fixed(&stamp.change_time_ns.to_le_bytes());
+    fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError> {
+        // The list grows while its items are decoded, so that an invalid count does not allocate memory.
+        let mut items = Vec::new();
+        for _ in 0..u32::decode(decoder, field)? {
+            items.push(T::decode(decoder, field)?);
+        }
+        Ok(items)
+    }
+}
+
+impl<T: Field> Field for Option<T> {
+    fn encode(&self, put: &mut dyn FnMut(&[u8])) {
+        self.is_some().encode(put);
+        self.iter().for_each(|value| value.encode(put));
     }
 
-    fn file_state(&mut self, state: &FileState) {
-        self.stamp(&state.synced);
-        self.fixed(&state.changing_until_ns.to_le_bytes());
-        self.u8(state.is_dirty.into());
-        self.fixed(&state.root_device.to_le_bytes());
+    fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError> {
+        bool::decode(decoder, field)?.then(|| T::decode(decoder, field)).transpose()
+    }
+}
+
+impl<T: Field> Field for Box<T> {
+    fn encode(&self, put: &mut dyn FnMut(&[u8])) {
+        T::encode(self, put);
     }
 
-    fn fixed(&mut self, bytes: &[u8]) {
-        self.out.extend_from_slice(bytes);
-    }
-
-    fn u8(&mut self, value: u8) {
-        self.out.push(value);
-    }
-
-    /// Encodes a length or count. It fits into 32 bits because the whole frame does.
-    fn u32(&mut self, value: usize) {
-        self.fixed(&u32::try_from(value).unwrap_or(u32::MAX).to_le_bytes());
-    }
-
-    fn bytes(&mut self, bytes: &[u8]) {
-        self.u32(bytes.len());
-        self.fixed(bytes);
+    fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError> {
+        T::decode(decoder, field).map(Self::new)
     }
 }
 
@@ -865,120 +639,34 @@ struct Decoder<'a> {
 impl<'a> Decoder<'a> {
     fn begin(frame: &'a [u8]) -> Result<(Self, u8, u32), FrameError> {
         let mut decoder = Self { frame, offset: 0 };
-        let length = checked_length(decoder.u32("length")?)?;
+        let length = checked_length(u32::decode(&mut decoder, "length")?)?;
         if frame.len() < length {
             return Err(FrameError::Truncated { field: "payload", offset: HEADER_LEN });
         }
         if frame.len() > length {
             return Err(FrameError::Trailing { offset: length, excess: frame.len() - length });
         }
-        let kind = decoder.u8("kind")?;
-        let flags = decoder.u8("flags")?;
+        let [kind] = decoder.fixed("kind")?;
+        let [flags] = decoder.fixed("flags")?;
         if flags != 0 {
             return Err(FrameError::Value { field: "flags", offset: 5, value: u64::from(flags) });
         }
-        let reserved = u16::from_le_bytes(decoder.fixed("reserved")?);
+        let reserved = u16::decode(&mut decoder, "reserved")?;
         if reserved != 0 {
             return Err(FrameError::Value { field: "reserved", offset: 6, value: u64::from(reserved) });
         }
-        let request_id = decoder.u32("request_id")?;
+        let request_id = u32::decode(&mut decoder, "request_id")?;
         Ok((decoder, kind, request_id))
     }
 
+    fn rest(&self) -> &'a [u8] {
+        self.frame.get(self.offset..).unwrap_or_default()
+    }
+
     fn fixed<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], FrameError> {
-        let rest = self.frame.get(self.offset..).unwrap_or_default();
-        let bytes = rest.first_chunk::<N>().ok_or(FrameError::Truncated { field, offset: self.offset })?;
+        let bytes = self.rest().first_chunk().ok_or(FrameError::Truncated { field, offset: self.offset })?;
         self.offset += N;
         Ok(*bytes)
-    }
-
-    fn u8(&mut self, field: &'static str) -> Result<u8, FrameError> {
-        self.fixed::<1>(field).map(|[byte]| byte)
-    }
-
-    fn u32(&mut self, field: &'static str) -> Result<u32, FrameError> {
-        self.fixed(field).map(u32::from_le_bytes)
-    }
-
-    fn u64(&mut self, field: &'static str) -> Result<u64, FrameError> {
-        self.fixed(field).map(u64::from_le_bytes)
-    }
-
-    fn i64(&mut self, field: &'static str) -> Result<i64, FrameError> {
-        self.fixed(field).map(i64::from_le_bytes)
-    }
-
-    fn stamp(&mut self) -> Result<FileStamp, FrameError> {
-        Ok(FileStamp {
-            size: self.u64("size")?,
-            write_time_ns: self.i64("write_time_ns")?,
-            change_time_ns: self.i64("change_time_ns")?,
-        })
-    }
-
-    fn file_state(&mut self) -> Result<FileState, FrameError> {
-        Ok(FileState {
-            synced: self.stamp()?,
-            changing_until_ns: self.i64("changing_until_ns")?,
-            is_dirty: self.flag("is_dirty")?,
-            root_device: self.u64("root_device")?,
-        })
-    }
-
-    /// One of these values, by its position.
-    fn one_of<T: Copy>(&mut self, field: &'static str, values: &[T]) -> Result<T, FrameError> {
-        let offset = self.offset;
-        let number = self.u8(field)?;
-        values.get(usize::from(number)).copied().ok_or(FrameError::Value {
-            field,
-            offset,
-            value: number.into(),
-        })
-    }
-
-    fn bytes(&mut self, field: &'static str) -> Result<Vec<u8>, FrameError> {
-        let offset = self.offset;
-        let length = self.u32(field)?;
-        let rest = self.frame.get(self.offset..).unwrap_or_default();
-        let truncated = FrameError::Truncated { field, offset };
-        let length = usize::try_from(length).map_err(|_| truncated.clone())?;
-        // The slice is taken first, so that an invalid length is refused before any memory is allocated.
-        let bytes = rest.get(..length).ok_or(truncated)?;
-        self.offset += length;
-        Ok(bytes.to_vec())
-    }
-
-    fn flag(&mut self, field: &'static str) -> Result<bool, FrameError> {
-        self.one_of(field, &[false, true])
-    }
-
-    fn optional_bytes(&mut self, field: &'static str) -> Result<Option<Vec<u8>>, FrameError> {
-        self.flag(field)?.then(|| self.bytes(field)).transpose()
-    }
-
-    /// The list grows while its items are decoded, so that an invalid count does not allocate memory.
-    fn list<T>(
-        &mut self,
-        field: &'static str,
-        mut item: impl FnMut(&mut Self) -> Result<T, FrameError>,
-    ) -> Result<Vec<T>, FrameError> {
-        let count = self.u32(field)?;
-        let mut items = Vec::new();
-        for _ in 0..count {
-            items.push(item(self)?);
-        }
-        Ok(items)
-    }
-
-    fn database(&mut self) -> Result<Database, FrameError> {
-        self.one_of("database", &Database::ALL)
-    }
-
-    fn tdb_error(&mut self) -> Result<TdbError, FrameError> {
-        let offset = self.offset;
-        let number = self.u8("tdb_error")?;
-        let unknown = FrameError::Value { field: "tdb_error", offset, value: u64::from(number) };
-        TdbError::from_wire(number).ok_or(unknown)
     }
 
     fn end(self) -> Result<(), FrameError> {
