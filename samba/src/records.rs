@@ -24,7 +24,6 @@ mod v4_19;
 mod v4_22;
 mod v4_25;
 mod values;
-mod version_0;
 
 pub use brlock::BrlockEntry;
 pub use error::{Problem, RecordError};
