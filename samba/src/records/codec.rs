@@ -15,7 +15,7 @@ use super::ndr::{NdrReader, NdrWriter};
 use super::open_global::{DurableCookie, OpenGlobal};
 use super::parts::{
     COOKIE_MAGIC, TIMES, read_cookie_magic, read_counted, read_file_key, read_lease_key, read_lock,
-    read_locks, read_security_tokens, read_server_id, read_sid, read_stat, read_unix_micros, read_unix_nanos,
+    read_security_tokens, read_server_id, read_sid, read_stat, read_unix_micros, read_unix_nanos,
     write_file_key, write_lease_key, write_lock, write_server_id, write_sid, write_stat, write_unix_micros,
     write_unix_nanos,
 };
@@ -193,8 +193,7 @@ pub(super) trait Codec {
 
     /// Decodes a record of `brlock.tdb`, or an empty value.
     fn decode_brlocks(&self, value: &[u8]) -> Result<Vec<BrlockEntry>, RecordError> {
-        let mut reader = NdrReader::new(Database::Brlock, value);
-        read_locks(&mut reader, LOCK_STRUCT_LEN, read_lock)
+        NdrReader::new(Database::Brlock, value).items("lock_struct", LOCK_STRUCT_LEN, read_lock)
     }
 
     /// Encodes a record of `brlock.tdb`. The value is empty if there is no lock.

@@ -35,7 +35,7 @@ impl<'a> NdrReader<'a> {
     }
 
     /// A reader of a blob that begins at `base` in the value of `record`.
-    pub(crate) fn nested(record: Database, bytes: &'a [u8], base: usize) -> Self {
+    fn nested(record: Database, bytes: &'a [u8], base: usize) -> Self {
         Self { record, bytes, offset: 0, base, next_referent: FIRST_REFERENT }
     }
 
@@ -196,6 +196,22 @@ impl<'a> NdrReader<'a> {
         let content = read(&mut reader)?;
         reader.end(field)?;
         Ok(Some(content))
+    }
+
+    /// An array up to the end, whose items have this length and are marshalled separately.
+    pub(crate) fn items<T>(
+        &mut self,
+        field: &'static str,
+        item_len: usize,
+        read: impl Fn(&mut NdrReader<'_>) -> Result<T, RecordError>,
+    ) -> Result<Vec<T>, RecordError> {
+        let mut items = Vec::new();
+        while self.remaining() > 0 {
+            let base = self.position();
+            let bytes = self.take(field, item_len)?;
+            items.push(read(&mut NdrReader::nested(self.record, bytes, base))?);
+        }
+        Ok(items)
     }
 
     /// The string of a pointer that is not null.

@@ -1,6 +1,5 @@
 //! Structures that several records contain and that are the same in all layouts.
 
-use frame::Database;
 use statedb::{FileKey, LeaseKey};
 
 use super::brlock::BrlockEntry;
@@ -204,24 +203,6 @@ pub(super) fn write_unix_micros(writer: &mut NdrWriter, time: UnixMicros) {
 pub(super) fn read_security_tokens(reader: &mut NdrReader<'_>, marks: Vec<DeleteMark>) -> DeleteTokens {
     let security_tokens = if marks.is_empty() { Vec::new() } else { reader.rest().to_vec() };
     DeleteTokens { marks, security_tokens }
-}
-
-/// An array of C structures with this length, up to the end.
-pub(super) fn read_locks(
-    reader: &mut NdrReader<'_>,
-    lock_len: usize,
-    read_lock: impl Fn(&mut NdrReader<'_>) -> Result<BrlockEntry, RecordError>,
-) -> Result<Vec<BrlockEntry>, RecordError> {
-    let base = reader.position();
-    let read = |(index, lock): (usize, &[u8])| {
-        let mut reader = NdrReader::nested(Database::Brlock, lock, base + index * lock_len);
-        if lock.len() < lock_len {
-            let problem = Problem::Truncated { wanted: lock_len, left: lock.len() };
-            return Err(reader.error_at(reader.position(), "lock_struct", problem));
-        }
-        read_lock(&mut reader)
-    };
-    reader.rest().chunks(lock_len).enumerate().map(read).collect()
 }
 
 pub(super) fn read_lock(reader: &mut NdrReader<'_>) -> Result<BrlockEntry, RecordError> {

@@ -13,9 +13,9 @@ use super::locking::{DeleteMark, ShareModeData, ShareModeEntry};
 use super::ndr::{NdrReader, NdrWriter};
 use super::open_global::{DurableCookie, OpenGlobal};
 use super::parts::{
-    COOKIE_MAGIC, read_cookie_magic, read_file_key, read_lease_key, read_lock, read_locks,
-    read_security_tokens, read_server_id, read_sid, read_stat, read_unix_micros, write_file_key,
-    write_lease_key, write_lock, write_server_id, write_sid, write_stat, write_unix_micros,
+    COOKIE_MAGIC, read_cookie_magic, read_file_key, read_lease_key, read_lock, read_security_tokens,
+    read_server_id, read_sid, read_stat, read_unix_micros, write_file_key, write_lease_key, write_lock,
+    write_server_id, write_sid, write_stat, write_unix_micros,
 };
 
 /// The layout of Samba 4.25.
@@ -238,7 +238,7 @@ impl Codec for V4_25 {
             let problem = Problem::unexpected(version, "SHARE_MODE_DATA_VERSION_1");
             return Err(reader.error_at(position, "version", problem));
         }
-        let locks = read_locks(&mut reader, LOCK_STRUCT_LEN, |reader| {
+        let locks = reader.items("lock_struct", LOCK_STRUCT_LEN, |reader| {
             let lock = read_lock(reader)?;
             let persistent = reader.bool8("persistent")?;
             // The compiler's padding, which need not be zero.

@@ -5,7 +5,7 @@ use statedb::{ByteRangeLock, DurableFileId};
 
 use super::brlock::BrlockEntry;
 use super::codec::Codec;
-use super::error::{Problem, RecordError};
+use super::error::RecordError;
 use super::identity::{NtTime, ServerId};
 use super::lease::LeaseRecord;
 use super::locking::{LockingRecord, ShareModeLock, ShareModes, Watcher};
@@ -221,14 +221,8 @@ impl ShareModes {
     /// The part of a record that its lock protects, byte for byte as smbd would store it.
     pub(crate) fn encode(&self, layout: Layout) -> Vec<u8> {
         let codec = layout.codec();
-        let mut data = NdrWriter::default();
-        if let Some(share_mode_data) = &self.data {
-            codec.write_share_mode_data(&mut data, share_mode_data);
-        }
-        let data = data.into_bytes();
         let mut writer = NdrWriter::default();
-        writer.count(data.len());
-        writer.raw(&data);
+        writer.blob(self.data.as_ref(), |writer, data| codec.write_share_mode_data(writer, data));
         for share_mode_entry in &self.entries {
             // Each entry is marshalled separately: alignment counts from its beginning.
             let mut entry = NdrWriter::default();
@@ -241,27 +235,8 @@ impl ShareModes {
 
 fn read_share_modes(layout: Layout, reader: &mut NdrReader<'_>) -> Result<ShareModes, RecordError> {
     let codec = layout.codec();
-    let length = u32::from_le_bytes(reader.array("share_mode_data_len")?);
-    let base = reader.position();
-    let blob = reader.take("share_mode_data", usize::try_from(length).unwrap_or(usize::MAX))?;
-    let data = if blob.is_empty() {
-        None
-    } else {
-        let mut reader = NdrReader::nested(Database::Locking, blob, base);
-        let data = codec.read_share_mode_data(&mut reader)?;
-        reader.end("share_mode_data")?;
-        Some(data)
-    };
-    let base = reader.position();
+    let data = reader.blob("share_mode_data", |reader| codec.read_share_mode_data(reader))?;
     let entry_len = codec.share_mode_entry_len();
-    let mut entries = Vec::new();
-    for (index, entry) in reader.rest().chunks(entry_len).enumerate() {
-        let mut reader = NdrReader::nested(Database::Locking, entry, base + index * entry_len);
-        if entry.len() < entry_len {
-            let problem = Problem::Truncated { wanted: entry_len, left: entry.len() };
-            return Err(reader.error_at(reader.position(), "share_modes", problem));
-        }
-        entries.push(codec.read_share_mode_entry(&mut reader)?);
-    }
+    let entries = reader.items("share_modes", entry_len, |reader| codec.read_share_mode_entry(reader))?;
     Ok(ShareModes { data, entries })
 }
