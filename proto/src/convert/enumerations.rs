@@ -9,15 +9,17 @@ use super::field::*;
 use crate::pb::events::v1 as events;
 use crate::pb::smb::v1 as pb;
 
-/// Every message type has a further value for "not set". It is refused, unless it stands for a variant.
+/// Every message type has a further value for "not set". It is refused, unless it stands for a variant. The
+/// variants with another name come last, as `variant = variant_of_the_message`.
 macro_rules! enumerations {
     ($($checked:ident $(or $not_set:ident)? = $pb:path {
-        $($variant:ident = $pb_variant:ident),+ $(,)?
+        $($same:ident),+ $(; $($variant:ident = $pb_variant:ident),+)?
     })+) => {$(
         impl From<$checked> for $pb {
             fn from(value: $checked) -> Self {
                 match value {
-                    $($checked::$variant => Self::$pb_variant),+
+                    $($checked::$same => Self::$same,)+
+                    $($($checked::$variant => Self::$pb_variant,)+)?
                 }
             }
         }
@@ -30,7 +32,8 @@ macro_rules! enumerations {
             fn decode(value: i32, at: At) -> Result<Self, WireError> {
                 match <$pb>::try_from(value).map_err(|error| invalid(at, error.to_string()))? {
                     $(<$pb>::Unspecified => Ok(Self::$not_set),)?
-                    $(<$pb>::$pb_variant => Ok(Self::$variant),)+
+                    $(<$pb>::$same => Ok(Self::$same),)+
+                    $($(<$pb>::$pb_variant => Ok(Self::$variant),)+)?
                     #[allow(unreachable_patterns, reason = "some have a variant for \"not set\"")]
                     <$pb>::Unspecified => Err(invalid(at, "is not specified".to_owned())),
                 }
@@ -41,47 +44,19 @@ macro_rules! enumerations {
 
 enumerations! {
     // Data without an arbiter is from before this field existed. Then all SMB servers decided themselves.
-    Arbiter or SmbServer = pb::Arbiter { Cluster = Cluster, SmbServer = SmbServer, SmbCluster = SmbCluster }
+    Arbiter or SmbServer = pb::Arbiter { Cluster, SmbServer, SmbCluster }
     CloseReason = events::CloseReason {
-        Expired = Expired,
-        Purged = Purged,
-        AppInstanceReplaced = AppInstanceReplaced,
-        Reclaimed = Reclaimed,
-        Operator = Operator,
-        Dirty = Dirty,
-        FileChanged = FileChanged,
-        FileRolledBack = FileRolledBack,
-        FileMissing = FileMissing,
-        OtherDevice = OtherDevice,
-        OtherSharePath = OtherSharePath,
-        SeveralOpens = SeveralOpens,
-        SambaRefused = SambaRefused,
+        Expired, Purged, AppInstanceReplaced, Reclaimed, Operator, Dirty, FileChanged, FileRolledBack,
+        FileMissing, OtherDevice, OtherSharePath, SeveralOpens, SambaRefused
     }
-    CreateAction or Opened = pb::CreateAction {
-        Superseded = Superseded,
-        Opened = Opened,
-        Created = Created,
-        Overwritten = Overwritten,
-    }
-    Dialect = pb::Dialect { Smb202 = Smb202, Smb210 = Smb21, Smb300 = Smb30, Smb302 = Smb302, Smb311 = Smb311 }
-    Durability = pb::Durability {
-        NotDurable = NotDurable,
-        DurableV1 = V1,
-        DurableV2 = V2,
-        Resilient = Resilient,
-        Persistent = Persistent,
-    }
-    LeaseVersion = pb::LeaseVersion { V1 = V1, V2 = V2 }
-    LockKind = pb::LockKind { Shared = Shared, Exclusive = Exclusive, Unlock = Unlock }
-    OpenedHow = pb::OpenedHow { Created = Created, Replayed = Replayed, Reconnected = Reconnected }
-    OplockLevel = pb::OplockLevel {
-        None = None,
-        LevelII = Ii,
-        Exclusive = Exclusive,
-        Batch = Batch,
-        Lease = Lease,
-    }
-    OplockState = pb::OplockState { Held = Held, Breaking = Breaking }
+    CreateAction or Opened = pb::CreateAction { Superseded, Opened, Created, Overwritten }
+    Dialect = pb::Dialect { Smb202, Smb302, Smb311; Smb210 = Smb21, Smb300 = Smb30 }
+    Durability = pb::Durability { NotDurable, Resilient, Persistent; DurableV1 = V1, DurableV2 = V2 }
+    LeaseVersion = pb::LeaseVersion { V1, V2 }
+    LockKind = pb::LockKind { Shared, Exclusive, Unlock }
+    OpenedHow = pb::OpenedHow { Created, Replayed, Reconnected }
+    OplockLevel = pb::OplockLevel { None, Exclusive, Batch, Lease; LevelII = Ii }
+    OplockState = pb::OplockState { Held, Breaking }
 }
 
 /// The arbiter in messages in which a missing one stands for the cluster.
