@@ -12,6 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use proto::pb::ops::v1::{FailoverCause as Cause, FailoverStep as Step, FailoverStepKind as StepKind};
 use statedb::{
     CloseReason, Command, DurableFileId, Loss, Millis, NodeId, Observation, ObservationKind, Owner, Silence,
     Subject, Transition, TransitionKind,
@@ -28,57 +29,6 @@ const FAILOVERS_MAX: usize = 128;
 
 /// How many opens are retained per failover. In total they take a few megabytes.
 const OPENS_MAX: usize = 256;
-
-/// The cause of a failover.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
-    /// The leader stopped receiving the node's heartbeats.
-    Silent,
-    /// The node's sidecar saw the SMB service exit.
-    Ended,
-    /// The node registered a new SMB service.
-    Replaced,
-    /// An operator drained the node.
-    Drained,
-}
-
-/// A step of a failover, in the usual order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum StepKind {
-    /// The leader received the node's last heartbeat.
-    LastHeartbeat,
-    /// Another node has become the leader.
-    NewLeader,
-    /// The SMB service was declared down.
-    DeclaredDown,
-    /// An operator drained the node.
-    Drained,
-    /// The latest open left the SMB service: it was orphaned, disconnected, or closed as not durable.
-    Orphaned,
-    /// A surviving node has placed orphans in the databases of its SMB server.
-    Placed,
-    /// That node has admitted the first client.
-    Admitted,
-    /// The first open was reclaimed.
-    FirstReclaimed,
-    /// The latest reclaim.
-    LastReclaimed,
-    /// The latest expiry of an orphan.
-    Expired,
-}
-
-/// A step of a failover, with its time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Step {
-    /// The kind of step.
-    pub kind: StepKind,
-    /// Unix time in ms, by the leader's clock.
-    pub unix_ms: u64,
-    /// The node that took the step, if any.
-    pub node: Option<NodeId>,
-    /// The number of opens involved. 0 if the step is not about opens.
-    pub opens: u64,
-}
 
 /// The opens of a failover, counted by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -156,7 +106,7 @@ impl OrphanEnd {
 }
 
 /// The record of one failover.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Failover {
     /// Its id: the log index of the verdict or of the drain, which is the same on every node.
     pub id: u64,
@@ -182,7 +132,8 @@ impl Failover {
     #[must_use]
     pub fn steps(&self) -> Vec<Step> {
         let mut steps = self.steps.clone();
-        steps.sort_by_key(|step| (step.unix_ms, step.kind));
+        // The kinds are numbered in their usual order, except that a drain is the first step.
+        steps.sort_by_key(|step| (step.unix_ms, step.kind() != StepKind::Drained, step.kind));
         steps
     }
 
@@ -199,14 +150,14 @@ impl Failover {
     #[must_use]
     pub fn reached_after(&self, kind: StepKind) -> Option<Millis> {
         let began = self.steps.iter().map(|step| step.unix_ms).min()?;
-        let reached = self.steps.iter().filter(|step| step.kind == kind).map(|step| step.unix_ms).max()?;
+        let reached = self.steps.iter().filter(|step| step.kind() == kind).map(|step| step.unix_ms).max()?;
         Some(Millis(reached - began))
     }
 
     /// Records a step with its running count of opens. Replaces an earlier step of the same kind and node.
     fn note(&mut self, kind: StepKind, unix_ms: u64, node: Option<NodeId>, opens: u64) {
-        let step = Step { kind, unix_ms, node, opens };
-        match self.steps.iter_mut().find(|known| (known.kind, known.node) == (kind, node)) {
+        let step = Step { kind: kind.into(), unix_ms, node_id: node.map(|node| node.0), opens };
+        match self.steps.iter_mut().find(|known| (known.kind(), known.node_id) == (kind, step.node_id)) {
             Some(known) => *known = step,
             None => self.steps.push(step),
         }
@@ -230,8 +181,8 @@ impl Failover {
                 if self.opens.reclaimed == 1 {
                     self.note(StepKind::FirstReclaimed, unix_ms, Some(by.node), 1);
                 }
-                let last = (StepKind::LastReclaimed, Some(by.node));
-                let before = self.steps.iter().find(|step| (step.kind, step.node) == last);
+                let last = (StepKind::LastReclaimed, Some(by.node.0));
+                let before = self.steps.iter().find(|step| (step.kind(), step.node_id) == last);
                 let through_node = before.map_or(0, |step| step.opens) + 1;
                 self.note(StepKind::LastReclaimed, unix_ms, Some(by.node), through_node);
                 self.smallest_margin = Some(self.smallest_margin.map_or(left, |margin| margin.min(left)));
@@ -258,11 +209,10 @@ impl Failover {
 
 /// Totals over all failovers since this process started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FailoverCounts {
-    /// The number of failovers by cause.
-    pub deaths: BTreeMap<Cause, u64>,
+struct FailoverCounts {
+    deaths: BTreeMap<Cause, u64>,
     /// Their opens by outcome. Waiting opens are not counted.
-    pub opens: OpensOfDead,
+    opens: OpensOfDead,
 }
 
 /// The newest failovers.
@@ -339,7 +289,7 @@ impl FailoverHistory {
         let mut kept = self.kept();
         kept.orphans.clear();
         for failover in kept.failovers.values_mut() {
-            let knows_opens = failover.steps.iter().any(|step| step.kind == StepKind::Orphaned);
+            let knows_opens = failover.steps.iter().any(|step| step.kind() == StepKind::Orphaned);
             if failover.opens.waiting > 0 || !knows_opens {
                 failover.opens.waiting = 0;
                 failover.is_incomplete = true;
@@ -406,7 +356,7 @@ impl FailoverHistory {
     }
 
     pub(super) fn register_metrics(&self, registry: &mut Registry) {
-        let FailoverCounts { deaths, opens } = self.counts();
+        let FailoverCounts { deaths, opens } = self.kept().counts.clone();
         let causes = [
             ("silent", Cause::Silent),
             ("ended", Cause::Ended),
@@ -446,10 +396,6 @@ impl FailoverHistory {
         }
         let help = "The newest failover: the time from the last heartbeat or the drain until each phase was complete";
         registry.register("last_failover_seconds", help, phases);
-    }
-
-    fn counts(&self) -> FailoverCounts {
-        self.kept().counts.clone()
     }
 
     fn take_unreported(&self) -> Vec<(u64, ObservationKind)> {
@@ -605,7 +551,7 @@ mod tests {
         let steps: Vec<_> = failover
             .steps()
             .iter()
-            .map(|step| (step.unix_ms, step.kind, step.node.map(|node| node.0), step.opens))
+            .map(|step| (step.unix_ms, step.kind(), step.node_id, step.opens))
             .collect();
         assert_eq!(
             steps,

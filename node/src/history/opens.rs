@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use proto::pb::ops::v1::Found;
 use statedb::{CloseReason, DurableFileId, Open, Subject, TransitionKind};
 
 use crate::cluster::raft::AppliedEntry;
@@ -30,23 +31,11 @@ pub struct Asked {
 }
 
 /// The state of an open at a reclaim attempt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
-    /// There is no such open.
-    Nothing,
-    /// Its client is still connected.
-    Connected,
-    /// It can be reclaimed. `smbd` still compares the user, the lease and the file.
-    Reclaimable,
-}
-
-impl From<Option<&Open>> for Found {
-    fn from(open: Option<&Open>) -> Self {
-        match open {
-            None => Self::Nothing,
-            Some(open) if open.deadline().is_some() => Self::Reclaimable,
-            Some(_) => Self::Connected,
-        }
+pub(crate) fn found(open: Option<&Open>) -> Found {
+    match open {
+        None => Found::Nothing,
+        Some(open) if open.deadline().is_some() => Found::Reclaimable,
+        Some(_) => Found::Connected,
     }
 }
 

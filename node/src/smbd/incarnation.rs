@@ -25,8 +25,7 @@ use super::refused::Refused;
 use super::tree_connects::TreeConnect;
 use super::tree_connects::gate::{Gate, GateDecision};
 use super::unconnected_processes::UnconnectedProcesses;
-use crate::history::History;
-use crate::history::opens::Found;
+use crate::history::{self, History};
 
 /// How long the other processes may take to exit when the whole service is dying. They get their signals
 /// within microseconds, and the last one exits within milliseconds.
@@ -143,7 +142,7 @@ impl Incarnation {
     async fn before_open_lookup(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
         let disconnected = self.capture.wait_for_previous_process(open, connection.pid(), &self.reconciled);
         let reply = self.ctdb.before_open_lookup(open, disconnected).await;
-        let found = self.opens.replica.read(|state| Found::from(state.open(open)));
+        let found = self.opens.replica.read(|state| history::opens::found(state.open(open)));
         self.history.opens.asked(open, connection.client_address(), found);
         reply
     }

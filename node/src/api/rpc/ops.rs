@@ -30,7 +30,6 @@ use crate::cluster::net::audit::Changed;
 use crate::cluster::raft::{HandOverError, RaftNode, report_within};
 use crate::cluster::settings::Values;
 use crate::config::Config;
-use crate::history::opens::Found;
 use crate::steering::public_addresses::config::key;
 
 /// How long node reports are cached, so that a busy caller cannot load all nodes.
@@ -412,12 +411,7 @@ impl Ops for OpsService {
         let attempts = newest(self.parts.smbd.history.opens.asked_for(id)).map(|asked| pb::ReclaimAttempt {
             unix_ms: asked.unix_ms,
             client_address: asked.client_address.to_string(),
-            found: match asked.found {
-                Found::Nothing => pb::Found::Nothing,
-                Found::Connected => pb::Found::Connected,
-                Found::Reclaimable => pb::Found::Reclaimable,
-            }
-            .into(),
+            found: asked.found.into(),
         });
         let closed = self.parts.smbd.history.opens.close_of(id).filter(|_| open.is_none());
         Ok(Response::new(pb::ExplainHandleResponse {
