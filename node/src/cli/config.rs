@@ -8,9 +8,8 @@ use clap::{Args, Subcommand};
 use proto::pb::ops::v1::{SettingsRequest, SettingsResponse};
 use serde_json::json;
 
-use super::output::{Output, Rows, json_lines, print, printable};
+use super::output::{Rows, print, printable};
 use super::query::Query;
-use crate::cli::connect::ask;
 use crate::config::Config as NodeConfig;
 use crate::support::error_chain::chain;
 
@@ -81,11 +80,7 @@ fn show(show: &Show) -> anyhow::Result<()> {
     let config = NodeConfig::load(file)?;
     let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
     let written: toml::Table = text.parse().with_context(|| format!("cannot parse {}", file.display()))?;
-    let settings = ask(async {
-        let node = show.query.target.connect().await?;
-        let answer = node.ops().settings(SettingsRequest {}).await;
-        Ok(answer.map_err(|status| node.failure(&status))?.into_inner())
-    });
+    let settings = show.query.ask(async |node| node.answer(node.ops().settings(SettingsRequest {}).await));
     if let Err(error) = &settings {
         // On standard error, because a program may read the values from standard output.
         eprintln!(
@@ -94,26 +89,20 @@ fn show(show: &Show) -> anyhow::Result<()> {
         );
     }
     let values = effective(&config, &written, settings.ok().as_ref())?;
-    print(&match show.query.output {
-        Output::Json => {
-            json_lines(values.iter().map(
-                |(name, (value, origin))| json!({ "name": name, "value": value, "origin": origin.name() }),
-            ))
-        }
-        Output::Table => {
-            let text = |value: &toml::Value| printable(&value.to_string());
-            if show.origin {
-                let row = |(name, (value, origin)): (&String, &(toml::Value, Origin))| {
-                    [name.clone(), origin.name().to_owned(), text(value)]
-                };
-                Rows::whole(["SETTING", "ORIGIN", "VALUE"]).page(values.iter().map(row))
-            } else {
-                let rows = values.iter().map(|(name, (value, _))| [name.clone(), text(value)]);
-                Rows::whole(["SETTING", "VALUE"]).page(rows)
-            }
-        }
-    })
-    .map(drop)
+    let text = |value: &toml::Value| printable(&value.to_string());
+    let table = if show.origin {
+        let rows = values
+            .iter()
+            .map(|(name, (value, origin))| [name.clone(), origin.name().to_owned(), text(value)]);
+        Rows::whole(["SETTING", "ORIGIN", "VALUE"]).page(rows)
+    } else {
+        let rows = values.iter().map(|(name, (value, _))| [name.clone(), text(value)]);
+        Rows::whole(["SETTING", "VALUE"]).page(rows)
+    };
+    let documents = values
+        .iter()
+        .map(|(name, (value, origin))| json!({ "name": name, "value": value, "origin": origin.name() }));
+    show.query.print(documents, &table)
 }
 
 /// The effective values by name. The cluster's settings override those of the file.

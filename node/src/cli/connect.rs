@@ -12,7 +12,7 @@ use proto::pb::events::v1::event_service_client::EventServiceClient;
 use proto::pb::ops::v1::ops_client::OpsClient;
 use tokio::time::sleep;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 use crate::cluster::net::tls::Tls;
 use crate::cluster::net::transport::Transport;
@@ -132,6 +132,11 @@ impl Connection {
     #[must_use]
     pub fn events(&self) -> EventServiceClient<Channel> {
         EventServiceClient::new(self.channel.clone())
+    }
+
+    /// The message of a response, or the description of the failure.
+    pub(super) fn answer<T>(&self, answer: Result<Response<T>, Status>) -> anyhow::Result<T> {
+        answer.map(Response::into_inner).map_err(|status| self.failure(&status))
     }
 
     /// Describes a failed call: a timeout, a denial, or another error.

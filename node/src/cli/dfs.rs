@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use statedb::ShareName;
 
 use super::findings::NeedsAttention;
-use super::output::{Output, Rows, json_lines, print, printable};
+use super::output::{Rows, printable};
 use super::query::Query;
 use super::status;
 use crate::config::Config;
@@ -59,10 +59,7 @@ pub(super) fn run(dfs: &Dfs) -> anyhow::Result<()> {
 fn show(query: &Query) -> anyhow::Result<()> {
     let (namespace, services) = namespace(query)?;
     let links = namespace.links(&services);
-    print(&match query.output {
-        Output::Json => json_lines(links.iter().map(link_json)),
-        Output::Table => table(&links),
-    })?;
+    query.print(links.iter().map(link_json), &table(&links))?;
     if links.iter().all(is_written) { Ok(()) } else { Err(NeedsAttention::as_printed().into()) }
 }
 
@@ -133,34 +130,30 @@ fn explain(Explain { query, client }: &Explain) -> anyhow::Result<()> {
     let site = dfs.site_of_client(*client);
     let nearest: Vec<_> = site.iter().flat_map(|(site, _)| order::nearest(dfs, site, &services)).collect();
     let hosts: Vec<_> = nearest.iter().map(|server| &*server.host).collect();
-    print(&match query.output {
-        Output::Json => json_lines([json!({
-            "client_address": client,
-            "site": site.map(|(site, _)| site),
-            "subnet": site.map(|(_, subnet)| subnet.to_string()),
-            "server_site": Some(own).filter(|own| !own.is_empty()),
-            "nearest_servers": hosts,
-            "links": links.iter().map(link_json).collect::<Vec<_>>(),
-        })]),
-        Output::Table => {
-            let place = match site {
-                Some((site, subnet)) if site == own => {
-                    format!("{client} is in site {site} ({subnet}), like this server.")
-                }
-                Some((site, subnet)) => format!(
-                    "{client} is in site {site} ({subnet}), and this server is in site {own}. A client gets the links of the server that it asks. The nearest: {}.",
-                    hosts.join(", ")
-                ),
-                None if dfs.sites.is_empty() => "There are no sites, so all clients get the same links.".to_owned(),
-                None => format!("{client} is in no site: no subnet in [samba.dfs] contains it."),
-            };
-            format!(
-                "{place}\n\nIf it asks this server, it tries these targets in their order, and remembers them for ten minutes:\n\n{}",
-                table(&links)
-            )
+    let document = json!({
+        "client_address": client,
+        "site": site.map(|(site, _)| site),
+        "subnet": site.map(|(_, subnet)| subnet.to_string()),
+        "server_site": Some(own).filter(|own| !own.is_empty()),
+        "nearest_servers": hosts,
+        "links": links.iter().map(link_json).collect::<Vec<_>>(),
+    });
+    let place = match site {
+        Some((site, subnet)) if site == own => {
+            format!("{client} is in site {site} ({subnet}), like this server.")
         }
-    })
-    .map(drop)
+        Some((site, subnet)) => format!(
+            "{client} is in site {site} ({subnet}), and this server is in site {own}. A client gets the links of the server that it asks. The nearest: {}.",
+            hosts.join(", ")
+        ),
+        None if dfs.sites.is_empty() => "There are no sites, so all clients get the same links.".to_owned(),
+        None => format!("{client} is in no site: no subnet in [samba.dfs] contains it."),
+    };
+    let text = format!(
+        "{place}\n\nIf it asks this server, it tries these targets in their order, and remembers them for ten minutes:\n\n{}",
+        table(&links)
+    );
+    query.print([document], &text)
 }
 
 fn switch(Switch { query, link: name, node }: &Switch) -> anyhow::Result<()> {
@@ -185,12 +178,9 @@ fn switch(Switch { query, link: name, node }: &Switch) -> anyhow::Result<()> {
     let first = &link.targets[0];
     ensure!(first.server == server, "{name} leads to {}: {}", unc(first), first.reason());
     links::write(&link.path, &link.text())?;
-    print(&match query.output {
-        Output::Json => json_lines([json!({ "link": name, "target": unc(first) })]),
-        Output::Table => format!(
-            "{name} leads to {} now. Run this command on every other server of the namespace, too.",
-            unc(first)
-        ),
-    })
-    .map(drop)
+    let target = unc(first);
+    let text = format!(
+        "{name} leads to {target} now. Run this command on every other server of the namespace, too."
+    );
+    query.print([json!({ "link": name, "target": target })], &text)
 }

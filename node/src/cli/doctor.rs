@@ -7,7 +7,7 @@ use proto::pb::ops::v1::StatusResponse;
 use serde_json::json;
 
 use super::findings::{Findings, NeedsAttention, Verdict, text};
-use super::output::{Output, bytes, json_lines, print};
+use super::output::bytes;
 use super::query::Query;
 use super::samba_check::SHIM;
 use super::status::{self, failures_left};
@@ -39,13 +39,9 @@ pub(super) fn run(doctor: &Doctor) -> anyhow::Result<()> {
             let is_problem = findings.0.iter().any(|finding| finding.verdict == Verdict::Problem);
             is_problem.then_some("holdfast samba check")
         });
-    print(&match doctor.query.output {
-        Output::Json => json_lines([json!({ "findings": findings.0, "next_command": next })]),
-        Output::Table => {
-            let next = next.map_or("All is well.".to_owned(), |next| format!("Next: {next}"));
-            format!("{}\n{next}\n", text(&findings.0))
-        }
-    })?;
+    let last_line = next.map_or("All is well.".to_owned(), |next| format!("Next: {next}"));
+    let document = json!({ "findings": findings.0, "next_command": next });
+    doctor.query.print([document], &format!("{}\n{last_line}\n", text(&findings.0)))?;
     NeedsAttention::check(&findings.0)?;
     Ok(())
 }

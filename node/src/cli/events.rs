@@ -14,7 +14,6 @@ use super::output::{
     terminal_width,
 };
 use super::query::Query;
-use crate::cli::connect::ask;
 
 /// Which events to show.
 #[derive(Debug, Args)]
@@ -33,11 +32,8 @@ pub(super) struct Events {
 pub(super) fn run(events: &Events) -> anyhow::Result<()> {
     let Events { query, after, follow } = events;
     let terminal = terminal_width();
-    ask(async {
-        let node = query.target.connect().await?;
-        let failed = |status| node.failure(&status);
-        let status = node.ops().status(StatusRequest::default()).await.map_err(failed)?;
-        let next_event = status.into_inner().next_event;
+    query.ask(async |node| {
+        let next_event = node.answer(node.ops().status(StatusRequest::default()).await)?.next_event;
         // The default is the first event. Events are counted from 1.
         let after_sequence = if *follow { *after } else { after.or(Some(0)) };
         let is_all = |seen: u64| !follow && seen >= next_event;
@@ -45,10 +41,10 @@ pub(super) fn run(events: &Events) -> anyhow::Result<()> {
             return Ok(());
         }
         let request = WatchRequest { after_sequence, incarnation: None };
-        let mut stream = node.events().watch(request).await.map_err(failed)?.into_inner();
+        let mut stream = node.answer(node.events().watch(request).await)?;
         loop {
             let message = if *follow {
-                stream.message().await.map_err(failed)?
+                stream.message().await.map_err(|status| node.failure(&status))?
             } else {
                 node.next(&mut stream).await?
             };

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use statedb::{DurableFileId, Subject};
 
 use super::close_reasons::close_reason;
-use super::output::{Output, Rows, json_lines, local_time, number_of_handles, print, printable, rfc3339};
+use super::output::{Rows, local_time, number_of_handles, printable, rfc3339};
 use super::query::Query;
-use crate::cli::connect::{Connection, ask};
+use crate::cli::connect::Connection;
 
 /// How many handles are shown without `--all`. Lost handles come first, then the smallest margins.
 pub(super) const HANDLES_MAX: usize = 10;
@@ -55,39 +55,30 @@ pub(super) fn run(failovers: &Failovers) -> anyhow::Result<()> {
 }
 
 fn list(query: &Query) -> anyhow::Result<()> {
-    let failovers = ask(async { fetch(&query.target.connect().await?, None).await })?;
-    print(&match query.output {
-        Output::Json => json_lines(failovers.iter().map(failover_json)),
-        Output::Table if failovers.is_empty() => "this node knows of no failover".to_owned(),
-        Output::Table => table(&failovers),
-    })
-    .map(drop)
+    let failovers = query.ask(async |node| fetch(node, None).await)?;
+    let text =
+        if failovers.is_empty() { "this node knows of no failover".to_owned() } else { table(&failovers) };
+    query.print(failovers.iter().map(failover_json), &text)
 }
 
 fn show(Show { query, all, id }: &Show) -> anyhow::Result<()> {
-    let failover = ask(async {
-        let node = query.target.connect().await?;
+    let failover = query.ask(async |node| {
         let id = match id {
             Some(id) => *id,
             None => {
-                let newest = fetch(&node, None).await?.into_iter().next();
+                let newest = fetch(node, None).await?.into_iter().next();
                 newest.context("this node knows of no failover")?.id
             }
         };
-        let found = fetch(&node, Some(id)).await?.into_iter().next();
+        let found = fetch(node, Some(id)).await?.into_iter().next();
         found.with_context(|| format!("this node knows of no failover {id}; see `holdfast failovers`"))
     })?;
-    print(&match query.output {
-        Output::Json => json_lines([failover_json(&failover)]),
-        Output::Table => timeline(&failover, if *all { usize::MAX } else { HANDLES_MAX }),
-    })
-    .map(drop)
+    query.print([failover_json(&failover)], &timeline(&failover, if *all { usize::MAX } else { HANDLES_MAX }))
 }
 
 /// The failover with this id, or all without their handles.
 pub(super) async fn fetch(node: &Connection, id: Option<u64>) -> anyhow::Result<Vec<Failover>> {
-    let answer = node.ops().failovers(FailoversRequest { id }).await;
-    Ok(answer.map_err(|status| node.failure(&status))?.into_inner().failovers)
+    Ok(node.answer(node.ops().failovers(FailoversRequest { id }).await)?.failovers)
 }
 
 /// A failover as JSON, also for the status page.

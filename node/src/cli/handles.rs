@@ -20,7 +20,7 @@ use super::output::{
     Output, Reader, Rows, json_lines, length, local_time, number_of_handles, print, printable, rfc3339,
 };
 use super::query::Query;
-use crate::cli::connect::{Connection, Target, ask};
+use crate::cli::connect::{Connection, Target};
 use crate::config::Config;
 
 /// `holdfast handles` with or without a verb.
@@ -126,10 +126,8 @@ fn list(list: List) -> anyhow::Result<()> {
     };
     let mut rows = Rows::new(HEADER, 1);
     let (mut listed, mut last) = (0, None);
-    let read = ask(async {
-        let node = query.target.connect().await?;
-        let answer = node.ops().handles(request).await;
-        let mut parts = answer.map_err(|status| node.failure(&status))?.into_inner();
+    let read = query.ask(async |node| {
+        let mut parts = node.answer(node.ops().handles(request).await)?;
         while let Some(part) = node.next(&mut parts).await? {
             let clock = Clock::of(&part);
             let opens = opens(part)?;
@@ -162,8 +160,7 @@ pub(super) async fn handles_json(
     request: HandlesRequest,
     names: &Arc<Mutex<UserNames>>,
 ) -> anyhow::Result<Vec<Value>> {
-    let answer = node.ops().handles(request).await;
-    let mut parts = answer.map_err(|status| node.failure(&status))?.into_inner();
+    let mut parts = node.answer(node.ops().handles(request).await)?;
     let mut handles = Vec::new();
     while let Some(part) = node.next(&mut parts).await? {
         let clock = Clock::of(&part);
@@ -286,10 +283,8 @@ fn open_json(open: &Open, clock: Clock, names: &UserNames) -> Value {
 
 fn show(one: &One) -> anyhow::Result<()> {
     let request = HandlesRequest { durable_file_id: Some(one.id.0), ..HandlesRequest::default() };
-    let part = ask(async {
-        let node = one.query.target.connect().await?;
-        let answer = node.ops().handles(request).await;
-        let mut parts = answer.map_err(|status| node.failure(&status))?.into_inner();
+    let part = one.query.ask(async |node| {
+        let mut parts = node.answer(node.ops().handles(request).await)?;
         node.next(&mut parts).await
     })?;
     let part = part.unwrap_or_default();
@@ -300,11 +295,7 @@ fn show(one: &One) -> anyhow::Result<()> {
     })?;
     let mut names = user_names(&one.query.target);
     names.learn([&*open.description.durable_owner.0]);
-    print(&match one.query.output {
-        Output::Json => json_lines([open_json(open, clock, &names)]),
-        Output::Table => details(open, clock, &names),
-    })
-    .map(drop)
+    one.query.print([open_json(open, clock, &names)], &details(open, clock, &names))
 }
 
 /// One property on each line.
@@ -351,17 +342,9 @@ fn state(open: &Open, clock: Clock) -> String {
 
 fn explain(one: &One) -> anyhow::Result<()> {
     let request = ExplainHandleRequest { durable_file_id: one.id.0 };
-    let answer = ask(async {
-        let node = one.query.target.connect().await?;
-        let answer = node.ops().explain_handle(request).await;
-        Ok(answer.map_err(|status| node.failure(&status))?.into_inner())
-    })?;
+    let answer = one.query.ask(async |node| node.answer(node.ops().explain_handle(request).await))?;
     let explanation = Explanation::new(one.id, answer)?;
-    print(&match one.query.output {
-        Output::Json => json_lines([explanation.json()]),
-        Output::Table => explanation.text(),
-    })
-    .map(drop)
+    one.query.print([explanation.json()], &explanation.text())
 }
 
 /// The state and history of a handle.
@@ -446,16 +429,12 @@ fn attempt_of_client(attempt: &ReclaimAttempt) -> String {
 
 fn close(one: &One) -> anyhow::Result<()> {
     let request = CloseHandleRequest { durable_file_id: one.id.0 };
-    ask(async {
-        let node = one.query.target.connect().await?;
+    one.query.ask(async |node| {
         let answer = node.ops().close_handle(request).await;
-        answer.map_err(|status| refusal(&node, one.id, &status)).map(drop)
+        answer.map_err(|status| refusal(node, one.id, &status)).map(drop)
     })?;
-    print(&match one.query.output {
-        Output::Json => json_lines([json!({ "id": one.id.to_string(), "closed": true })]),
-        Output::Table => format!("handle {} is closed\n", one.id),
-    })
-    .map(drop)
+    let document = json!({ "id": one.id.to_string(), "closed": true });
+    one.query.print([document], &format!("handle {} is closed\n", one.id))
 }
 
 fn refusal(node: &Connection, id: DurableFileId, status: &tonic::Status) -> anyhow::Error {

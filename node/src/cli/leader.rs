@@ -1,13 +1,11 @@
 //! `holdfast leader`: leadership transfer.
 
 use clap::{Args, Subcommand};
-use proto::pb::ops::v1::TransferLeadershipRequest;
+use proto::pb::ops::v1::{TransferLeadershipRequest, TransferLeadershipResponse};
 use serde_json::json;
 use tonic::Code;
 
-use super::output::{Output, json_lines, print};
 use super::query::Query;
-use crate::cli::connect::ask;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Leader {
@@ -26,8 +24,7 @@ pub(super) struct Transfer {
 
 pub(super) fn run(leader: &Leader) -> anyhow::Result<()> {
     let Leader::Transfer(Transfer { query, node }) = leader;
-    let transferred = ask(async {
-        let connection = query.target.connect().await?;
+    let TransferLeadershipResponse { before, leader } = query.ask(async |connection| {
         let request = TransferLeadershipRequest { node_id: *node };
         let answer = connection.ops().transfer_leadership(request).await;
         let answer = answer.map_err(|status| match status.code() {
@@ -36,11 +33,6 @@ pub(super) fn run(leader: &Leader) -> anyhow::Result<()> {
         });
         Ok(answer?.into_inner())
     })?;
-    print(&match query.output {
-        Output::Json => json_lines([json!({ "before": transferred.before, "leader": transferred.leader })]),
-        Output::Table => {
-            format!("node {} leads now, instead of node {}", transferred.leader, transferred.before)
-        }
-    })
-    .map(drop)
+    let text = format!("node {leader} leads now, instead of node {before}");
+    query.print([json!({ "before": before, "leader": leader })], &text)
 }

@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use proto::pb::ops::v1::{
-    DrainNodeRequest, DrainNodeResponse, Failover, NonDurableOpen, StatusRequest, StatusResponse,
-    UndrainNodeRequest,
+    DrainNodeRequest, DrainNodeResponse, Failover, NonDurableOpen, StatusResponse, UndrainNodeRequest,
 };
 use serde_json::json;
 use tonic::{Code, Status};
@@ -14,10 +13,10 @@ use tonic::{Code, Status};
 use super::failovers::{self, HANDLES_MAX, failover_json, timeline};
 use super::findings::NeedsAttention;
 use super::handles::user_names;
-use super::output::{Output, Reader, Rows, json_lines, number_of_handles, print, printable};
+use super::output::{Output, Rows, number_of_handles, print, printable};
 use super::query::Query;
 use super::status;
-use crate::cli::connect::{Connection, Target, ask};
+use crate::cli::connect::{Connection, Target};
 
 /// How often the progress of a drain is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -92,39 +91,34 @@ pub(super) fn run(nodes: &Nodes) -> anyhow::Result<()> {
 
 fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Result<()> {
     let (id, dry_run, force, output) = (*id, *dry_run, *force, query.output);
-    let (checked, moved) = ask(async {
-        let node = query.target.connect().await?;
+    let (checked, moved) = query.ask(async |node| {
         if *wait {
-            all_handles_are_durable(&node, id, output).await?;
+            all_handles_are_durable(node, id, output).await?;
         }
         // A separate request, because finding the non-durable opens on a busy node may take most of the
         // response timeout.
         let checks = DrainNodeRequest { node_id: id, dry_run: !force, force, ..Default::default() };
-        let mut checked = request_drain(&node, checks).await?;
+        let mut checked = request_drain(node, checks).await?;
         if output == Output::Table {
             print(&plan(id, &checked, &query.target))?;
         }
         if !dry_run && checked.drain.is_none() && checked.warnings.is_empty() {
             let drain = DrainNodeRequest { node_id: id, opens_are_checked: true, ..Default::default() };
-            let DrainNodeResponse { drain, warnings, .. } = request_drain(&node, drain).await?;
+            let DrainNodeResponse { drain, warnings, .. } = request_drain(node, drain).await?;
             if output == Output::Table {
                 print(&warning_lines(&warnings))?;
             }
             (checked.drain, checked.warnings) = (drain, warnings);
         }
         let moved = match checked.drain.filter(|_| !dry_run) {
-            Some(drain) => Some(follow(&node, id, drain, output).await?),
+            Some(drain) => Some(follow(node, id, drain, output).await?),
             None => None,
         };
         Ok((checked, moved))
     })?;
-    match output {
-        Output::Json => print(&json_lines([drain_json(id, &checked, moved.as_ref())]))?,
-        Output::Table => match &moved {
-            Some(moved) => print(&format!("\nNode {id} is drained. {}", timeline(moved, HANDLES_MAX)))?,
-            None => Reader::Reads,
-        },
-    };
+    let text =
+        moved.as_ref().map(|moved| format!("\nNode {id} is drained. {}", timeline(moved, HANDLES_MAX)));
+    query.print([drain_json(id, &checked, moved.as_ref())], &text.unwrap_or_default())?;
     match moved {
         Some(moved) if moved.expired + moved.purged + moved.refused > 0 => {
             Err(NeedsAttention::as_printed().into())
@@ -192,8 +186,7 @@ async fn follow(node: &Connection, id: u64, drain: u64, output: Output) -> anyho
     let (mut shown, mut changed_at, mut emptied_at) = (String::new(), Instant::now(), Instant::now());
     loop {
         let read = async {
-            let answer = node.ops().status(StatusRequest { with_reports: true }).await;
-            let status = answer.map_err(|status| node.failure(&status))?.into_inner();
+            let status = status::fetch_from(node).await?;
             let found = failovers::fetch(node, Some(drain)).await?.into_iter().next();
             let moved = found.context("the sidecar was restarted and has no record of the drain")?;
             anyhow::Ok((status, moved))
@@ -266,18 +259,12 @@ fn drain_json(id: u64, checked: &DrainNodeResponse, moved: Option<&Failover>) ->
 }
 
 fn undrain(Undrain { query, node: id }: &Undrain) -> anyhow::Result<()> {
-    ask(async {
-        let node = query.target.connect().await?;
+    query.ask(async |node| {
         let answer = node.ops().undrain_node(UndrainNodeRequest { node_id: *id }).await;
-        answer.map_err(|status| failure(&node, &status)).map(drop)
+        answer.map_err(|status| failure(node, &status)).map(drop)
     })?;
-    print(&match query.output {
-        Output::Json => json_lines([json!({ "node_id": id, "drained": false })]),
-        Output::Table => {
-            format!("node {id} may have clients again; those that have left it stay where they are")
-        }
-    })
-    .map(drop)
+    let text = format!("node {id} may have clients again; those that have left it stay where they are");
+    query.print([json!({ "node_id": id, "drained": false })], &text)
 }
 
 /// The cluster's rejection verbatim, or a connection error.

@@ -1,9 +1,10 @@
 //! The arguments that all commands share which query a node.
 
 use clap::Args;
+use serde_json::Value;
 
-use super::output::Output;
-use crate::cli::connect::Target;
+use super::output::{Output, json_lines, print};
+use crate::cli::connect::{Connection, Target, ask};
 
 /// The node to query, and the output format.
 #[derive(Debug, Args)]
@@ -13,4 +14,22 @@ pub(super) struct Query {
     /// The output format.
     #[arg(long, value_enum, default_value_t)]
     pub(super) output: Output,
+}
+
+impl Query {
+    /// Connects to the node, and runs `question` to its end.
+    pub(super) fn ask<T>(
+        &self,
+        question: impl AsyncFnOnce(&Connection) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        ask(async { question(&self.target.connect().await?).await })
+    }
+
+    /// Prints the result of a command in the chosen format.
+    pub(super) fn print(&self, documents: impl IntoIterator<Item = Value>, text: &str) -> anyhow::Result<()> {
+        match self.output {
+            Output::Json => print(&json_lines(documents)).map(drop),
+            Output::Table => print(text).map(drop),
+        }
+    }
 }

@@ -5,9 +5,8 @@ use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, Settin
 use serde_json::json;
 use tonic::Code;
 
-use super::output::{Output, Rows, json_lines, print};
+use super::output::Rows;
 use super::query::Query;
-use crate::cli::connect::ask;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Settings {
@@ -41,18 +40,13 @@ pub(super) fn run(settings: Settings) -> anyhow::Result<()> {
 }
 
 fn show(query: &Query) -> anyhow::Result<()> {
-    let settings = ask(async {
-        let node = query.target.connect().await?;
-        let answer = node.ops().settings(SettingsRequest {}).await;
-        Ok(answer.map_err(|status| node.failure(&status))?.into_inner())
-    })?;
-    print_settings(&settings, query.output)
+    let settings = query.ask(async |node| node.answer(node.ops().settings(SettingsRequest {}).await))?;
+    print_settings(&settings, query)
 }
 
 fn change(query: &Query, values: Vec<(String, u64)>) -> anyhow::Result<()> {
     let settings = values.into_iter().map(|(name, value)| Setting { name, value }).collect();
-    let settings = ask(async {
-        let node = query.target.connect().await?;
+    let settings = query.ask(async |node| {
         let answer = node.ops().change_settings(ChangeSettingsRequest { settings }).await;
         let answer = answer.map_err(|status| match status.code() {
             Code::InvalidArgument => anyhow::anyhow!("nothing was changed:\n{}", status.message()),
@@ -60,22 +54,18 @@ fn change(query: &Query, values: Vec<(String, u64)>) -> anyhow::Result<()> {
         });
         Ok(answer?.into_inner())
     })?;
-    print_settings(&settings, query.output)
+    print_settings(&settings, query)
 }
 
-fn print_settings(response: &SettingsResponse, output: Output) -> anyhow::Result<()> {
+fn print_settings(response: &SettingsResponse, query: &Query) -> anyhow::Result<()> {
     let values = response.settings.iter().map(|Setting { name, value }| (name.clone(), json!(value)));
-    let text = match output {
-        Output::Json => json_lines([json!({
-            "settings": values.collect::<serde_json::Map<_, _>>(),
-            "earlier_times_apply": response.earlier_times_apply,
-        })]),
-        Output::Table => {
-            let rows = values.map(|(name, value)| [name, value.to_string()]);
-            let table = Rows::new(["SETTING", "VALUE"], 0).page(rows);
-            let settling = "\nThe earlier timeouts also apply for a few seconds, until all leases based on them have expired.\n";
-            format!("{table}{}", if response.earlier_times_apply { settling } else { "" })
-        }
-    };
-    print(&text).map(drop)
+    let document = json!({
+        "settings": values.clone().collect::<serde_json::Map<_, _>>(),
+        "earlier_times_apply": response.earlier_times_apply,
+    });
+    let table =
+        Rows::new(["SETTING", "VALUE"], 0).page(values.map(|(name, value)| [name, value.to_string()]));
+    let settling =
+        "\nThe earlier timeouts also apply for a few seconds, until all leases based on them have expired.\n";
+    query.print([document], &format!("{table}{}", if response.earlier_times_apply { settling } else { "" }))
 }

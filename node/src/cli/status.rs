@@ -6,9 +6,9 @@ use proto::pb::ops::v1::{NodeStatus, ShareStatus, StatusRequest, StatusResponse}
 use serde_json::{Value, json};
 
 use super::findings::NeedsAttention;
-use super::output::{Output, Rows, bytes, json_lines, length, number_of_handles, print, printable};
+use super::output::{Rows, bytes, length, number_of_handles, printable};
 use super::query::Query;
-use crate::cli::connect::{Connection, ask};
+use crate::cli::connect::Connection;
 
 /// More shares are listed only by `holdfast shares`: there may be one for each user.
 const SHARES_MAX: usize = 20;
@@ -16,10 +16,7 @@ const SHARES_MAX: usize = 20;
 /// Prints whether handles are protected, how many nodes may fail, and any warnings.
 pub(super) fn status(query: &Query) -> anyhow::Result<()> {
     let status = fetch(query)?;
-    print(&match query.output {
-        Output::Json => json_lines([status_json(&status)]),
-        Output::Table => status_text(&status),
-    })?;
+    query.print([status_json(&status)], &status_text(&status))?;
     if status.is_protected && status.warnings.is_empty() {
         Ok(())
     } else {
@@ -30,32 +27,23 @@ pub(super) fn status(query: &Query) -> anyhow::Result<()> {
 /// Lists the nodes.
 pub(super) fn nodes(query: &Query) -> anyhow::Result<()> {
     let status = fetch(query)?;
-    print(&match query.output {
-        Output::Json => json_lines(status.nodes.iter().map(|node| node_json(&status, node))),
-        Output::Table => nodes_table(&status),
-    })
-    .map(drop)
+    query.print(status.nodes.iter().map(|node| node_json(&status, node)), &nodes_table(&status))
 }
 
 /// Lists the shares that have a serving node.
 pub(super) fn shares(query: &Query) -> anyhow::Result<()> {
     let status = fetch(query)?;
-    print(&match query.output {
-        Output::Json => json_lines(status.shares.iter().map(share_json)),
-        Output::Table => shares_table(&status.shares),
-    })
-    .map(drop)
+    query.print(status.shares.iter().map(share_json), &shares_table(&status.shares))
 }
 
 /// The cluster's status, including each node's report.
 pub(super) async fn fetch_from(node: &Connection) -> anyhow::Result<StatusResponse> {
-    let answer = node.ops().status(StatusRequest { with_reports: true }).await;
-    Ok(answer.map_err(|status| node.failure(&status))?.into_inner())
+    node.answer(node.ops().status(StatusRequest { with_reports: true }).await)
 }
 
 /// [`fetch_from`] the node that the command line names.
 pub(super) fn fetch(query: &Query) -> anyhow::Result<StatusResponse> {
-    ask(async { fetch_from(&query.target.connect().await?).await })
+    query.ask(async |node| fetch_from(node).await)
 }
 
 pub(super) fn status_json(status: &StatusResponse) -> Value {
