@@ -57,7 +57,7 @@ fn configuration(findings: &mut Findings, path: &Path) -> Result<Config, Next> {
         }
         Err(error) => {
             let error = format!("{:#}", anyhow::Error::new(error));
-            findings.note("configuration", Verdict::Problem, error, "correct the file");
+            findings.problem("configuration", error, "correct the file");
             Err("holdfast config check")
         }
     }
@@ -70,9 +70,8 @@ fn sidecar(findings: &mut Findings, query: &Query) -> Result<StatusResponse, Nex
             Ok(status)
         }
         Err(error) => {
-            findings.note(
+            findings.problem(
                 "sidecar",
-                Verdict::Problem,
                 chain(error.as_ref()).to_string(),
                 "start it: systemctl start holdfast; its log says why it exited",
             );
@@ -89,19 +88,16 @@ fn cluster(findings: &mut Findings, status: &StatusResponse) -> Result<(), Next>
     }
     match status.leader {
         Some(leader) => findings.ok("quorum", format!("node {leader} leads, and has a quorum")),
-        None => findings.note(
-            "quorum",
-            Verdict::Problem,
-            "the cluster has no quorum",
-            "start the nodes that are unreachable",
-        ),
+        None => {
+            findings.problem("quorum", "the cluster has no quorum", "start the nodes that are unreachable")
+        }
     }
     for warning in &status.warnings {
-        findings.note("cluster", Verdict::Problem, warning, "");
+        findings.problem("cluster", warning, "");
     }
     match status.is_protected {
         true => findings.ok("protection", format!("every durable handle, and {}", failures_left(status))),
-        false => findings.note("protection", Verdict::Problem, "not every durable handle is protected", ""),
+        false => findings.problem("protection", "not every durable handle is protected", ""),
     }
     if status.is_protected && status.warnings.is_empty() { Ok(()) } else { Err("holdfast status") }
 }

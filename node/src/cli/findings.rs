@@ -33,13 +33,21 @@ pub(super) struct Finding {
 pub(super) struct Findings(pub(super) Vec<Finding>);
 
 impl Findings {
-    pub(super) fn note(&mut self, what: &str, verdict: Verdict, found: impl Display, advice: impl Display) {
+    fn note(&mut self, what: &str, verdict: Verdict, found: impl Display, advice: impl Display) {
         let (what, found, advice) = (what.to_owned(), found.to_string(), advice.to_string());
         self.0.push(Finding { what, verdict, found, advice });
     }
 
     pub(super) fn ok(&mut self, what: &str, found: impl Display) {
         self.note(what, Verdict::Ok, found, "");
+    }
+
+    pub(super) fn warning(&mut self, what: &str, found: impl Display, advice: impl Display) {
+        self.note(what, Verdict::Warning, found, advice);
+    }
+
+    pub(super) fn problem(&mut self, what: &str, found: impl Display, advice: impl Display) {
+        self.note(what, Verdict::Problem, found, advice);
     }
 }
 

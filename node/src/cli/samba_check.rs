@@ -19,7 +19,7 @@ use samba::tdb::Tdb;
 use samba::{Layout, SambaVersion};
 use serde::{Deserialize, Serialize};
 
-use super::findings::{Finding, Findings, NeedsAttention, Verdict, text};
+use super::findings::{Finding, Findings, NeedsAttention, text};
 use super::output::{Output, print};
 use crate::config::ClusterConfig;
 use crate::config::Config;
@@ -115,38 +115,29 @@ impl Findings {
         let version = SambaVersion::of_smbd(&samba.smbd);
         match version.and_then(|version| Layout::for_version(&version).map(|layout| (version, layout))) {
             Ok((version, layout)) => {
-                self.ok(
-                    "smbd",
-                    format!(
-                        "{} is {version}, which is supported (records of {layout})",
-                        samba.smbd.display()
-                    ),
-                );
+                let smbd = samba.smbd.display();
+                self.ok("smbd", format!("{smbd} is {version}, which is supported (records of {layout})"));
             }
-            Err(error) => self.note(
+            Err(error) => self.problem(
                 "smbd",
-                Verdict::Problem,
                 chain(&error),
                 "install a supported Samba, or name its smbd in [samba] smbd",
             ),
         }
         match Preload::ask(&samba.smbd, shim) {
             Ok(Preload::Works) => self.ok("shim", format!("{} can be preloaded", shim.display())),
-            Ok(Preload::ShimMissing { why }) => self.note(
+            Ok(Preload::ShimMissing { why }) => self.problem(
                 "shim",
-                Verdict::Problem,
                 format!("{} is not loaded: {why}", shim.display()),
                 "install it there or name it with --shim; build it on the oldest system on which it has to run",
             ),
-            Ok(Preload::NoLibtdb) => self.note(
+            Ok(Preload::NoLibtdb) => self.problem(
                 "shim",
-                Verdict::Problem,
                 format!("{} does not load libtdb.so.1", samba.smbd.display()),
                 "use an smbd that links libtdb dynamically, as distributions build it",
             ),
-            Ok(Preload::Bypassed { functions }) => self.note(
+            Ok(Preload::Bypassed { functions }) => self.problem(
                 "shim",
-                Verdict::Problem,
                 format!(
                     "{} contains the libraries of Samba itself, so the library cannot replace {}",
                     samba.smbd.display(),
@@ -154,17 +145,16 @@ impl Findings {
                 ),
                 "use an smbd with shared libraries, as distributions build it",
             ),
-            Ok(Preload::Script) => self.note(
+            Ok(Preload::Script) => self.warning(
                 "shim",
-                Verdict::Warning,
                 format!("{} is a script, so the libraries that it loads could not be checked", samba.smbd.display()),
                 "name the smbd binary in [samba] smbd",
             ),
-            Err(error) => self.note("shim", Verdict::Problem, chain(&error), "check [samba] smbd"),
+            Err(error) => self.problem("shim", chain(&error), "check [samba] smbd"),
         }
         match Tdb::load() {
             Ok(_) => self.ok("libtdb", "the sidecar can use it"),
-            Err(error) => self.note("libtdb", Verdict::Problem, chain(&error), "install libtdb1"),
+            Err(error) => self.problem("libtdb", chain(&error), "install libtdb1"),
         }
     }
 
@@ -174,18 +164,16 @@ impl Findings {
         let in_memory = |kind: FsType| kind == TMPFS_MAGIC;
         match statfs(there).map(|statistics| in_memory(statistics.filesystem_type())) {
             Ok(true) => self.ok("run directory", format!("{} is in memory", run_dir.display())),
-            Ok(false) => self.note(
+            Ok(false) => self.warning(
                 "run directory",
-                Verdict::Warning,
                 format!(
                     "{} is on a disk, but every smbd process reads a file in it many times a second",
                     run_dir.display()
                 ),
                 "put [samba] run_dir under /run",
             ),
-            Err(error) => self.note(
+            Err(error) => self.problem(
                 "run directory",
-                Verdict::Problem,
                 format!("{}: {error}", there.display()),
                 "check [samba] run_dir",
             ),
@@ -198,15 +186,14 @@ impl Findings {
         let conf = match samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf) {
             Ok(conf) => conf,
             Err(error) => {
-                self.note("smb.conf", Verdict::Problem, chain(&error), "check [samba] smb_conf and testparm");
+                self.problem("smb.conf", chain(&error), "check [samba] smb_conf and testparm");
                 return Identity::default();
             }
         };
         let protected = conf.shares.iter().filter(|share| !unprotected.contains(&share.name));
         for share in protected.clone().filter(|share| share.is_relaxed) {
-            self.note(
+            self.warning(
                 "smb.conf",
-                Verdict::Warning,
                 format!(
                     "[{}] has \"holdfast:durability = relaxed\": a handle is lost if its node dies while its changes are not synced",
                     share.name
@@ -220,18 +207,18 @@ impl Findings {
         }
         for problem in problems {
             let advice = "change it, or name the share in [samba] unprotected_shares";
-            self.note("smb.conf", Verdict::Problem, problem, advice);
+            self.problem("smb.conf", problem, advice);
         }
         if let Some(problem) = conf.address_problem.as_ref().filter(|_| !cluster.public_addresses.is_empty())
         {
             let advice = "change it: smbd has to listen on public addresses that are added after its start";
-            self.note("smb.conf", Verdict::Problem, problem, advice);
+            self.problem("smb.conf", problem, advice);
         }
         if let Some(dfs) = &samba.dfs {
             match dfs::root(dfs, &conf) {
                 Ok(directory) => self.ok("DFS", format!("the links are in {}", directory.display())),
                 Err(problems) => problems.into_iter().for_each(|problem| {
-                    self.note("DFS", Verdict::Problem, problem, "docs/operating/dfs.md has an example");
+                    self.problem("DFS", problem, "docs/operating/dfs.md has an example");
                 }),
             }
         }
@@ -239,16 +226,15 @@ impl Findings {
         let is_reachable = self.topology(&conf);
         for share in &conf.shares {
             if share.has_fixed_path() && !share.path.is_dir() {
-                self.note(
+                self.warning(
                     "share",
-                    Verdict::Warning,
                     format!("{}: the directory {} does not exist now", share.name, share.path.display()),
                     "expected if this node does not have the storage at the moment; otherwise correct the path",
                 );
             }
         }
         if !is_reachable {
-            self.note("identity", Verdict::Warning, "not checked: it is in CTDB's databases", "start ctdbd");
+            self.warning("identity", "not checked: it is in CTDB's databases", "start ctdbd");
             return Identity::default();
         }
         self.identity(samba, &conf)
@@ -261,15 +247,10 @@ impl Findings {
             Ok(Some(smbd)) => match Flaw::of(&smbd, run_dir) {
                 None => self.ok(RUNNING_SMBD, format!("process {} has loaded the shim", smbd.pid)),
                 Some(flaw) => {
-                    self.note(
-                        RUNNING_SMBD,
-                        Verdict::Problem,
-                        format!("process {}: {flaw}", smbd.pid),
-                        flaw.advice(),
-                    );
+                    self.problem(RUNNING_SMBD, format!("process {}: {flaw}", smbd.pid), flaw.advice());
                 }
             },
-            Err(error) => self.note(RUNNING_SMBD, Verdict::Warning, error, "run this command as root"),
+            Err(error) => self.warning(RUNNING_SMBD, error, "run this command as root"),
         }
     }
 
@@ -285,9 +266,8 @@ impl Findings {
         let (pnn, lock, bans_are_allowed) = match asked {
             Ok(answer) => answer,
             Err(error) => {
-                self.note(
+                self.problem(
                     "topology",
-                    Verdict::Problem,
                     format!("clustering = yes, but ctdbd does not answer: {}", chain(&error)),
                     "start ctdbd, or set \"ctdbd socket\" in smb.conf",
                 );
@@ -297,9 +277,8 @@ impl Findings {
         self.ok("topology", format!("node {pnn} of a CTDB cluster, through {}", socket.display()));
         match lock {
             Some(lock) => self.ok("cluster lock", lock),
-            None => self.note(
+            None => self.warning(
                 "cluster lock",
-                Verdict::Warning,
                 "CTDB has none: a partitioned node can continue alone (split brain)",
                 "set \"cluster lock\" in the [cluster] section of ctdb.conf, on every node",
             ),
@@ -307,9 +286,8 @@ impl Findings {
         if bans_are_allowed {
             self.ok("bans", "allowed: a node that has hung can be kept from restoring its old records");
         } else {
-            self.note(
+            self.warning(
                 "bans",
-                Verdict::Warning,
                 "not allowed: a node that has hung can restore stale records",
                 "set EnableBans=1 in ctdb.tunables, on every node",
             );
@@ -321,12 +299,7 @@ impl Findings {
         let tools = samba.testparm.parent().unwrap_or(Path::new(""));
         match Identity::read(tools, &samba.smb_conf, &conf.shares) {
             Ok(identity) if identity.machine_sid.is_empty() => {
-                self.note(
-                    "identity",
-                    Verdict::Problem,
-                    "this machine has no SID",
-                    "create one with `net setlocalsid`",
-                );
+                self.problem("identity", "this machine has no SID", "create one with `net setlocalsid`");
                 identity
             }
             Ok(identity) => {
@@ -336,7 +309,7 @@ impl Findings {
             }
             Err(error) => {
                 let advice = "net and pdbedit are expected beside testparm; see [samba] testparm";
-                self.note("identity", Verdict::Problem, chain(&error), advice);
+                self.problem("identity", chain(&error), advice);
                 Identity::default()
             }
         }
@@ -349,7 +322,7 @@ impl Findings {
             self.ok(&what, "looks the same to a client as this node");
         }
         for difference in differences {
-            self.note(&what, Verdict::Problem, &difference, difference.advice());
+            self.problem(&what, &difference, difference.advice());
         }
     }
 }
