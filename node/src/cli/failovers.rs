@@ -86,7 +86,7 @@ pub(super) fn failover_json(failover: &Failover) -> Value {
     let died = failover.died.unwrap_or_default();
     let step = |step: &FailoverStep| {
         json!({
-            "step": step_name(step.kind()),
+            "step": name(step.kind().as_str_name(), "FAILOVER_STEP_KIND_"),
             "time": rfc3339(step.unix_ms),
             "after_ms": after(failover, step.unix_ms),
             "node_id": step.node_id,
@@ -113,7 +113,7 @@ pub(super) fn failover_json(failover: &Failover) -> Value {
         "id": failover.id,
         "node_id": died.node_id,
         "incarnation": died.incarnation,
-        "cause": cause_name(failover.cause()),
+        "cause": cause_name(failover),
         "time": rfc3339(began(failover)),
         "steps": failover.steps.iter().map(step).collect::<Vec<_>>(),
         "opens": opens(failover),
@@ -135,7 +135,7 @@ fn table(failovers: &[Failover]) -> String {
             failover.id.to_string(),
             local_time(began(failover)),
             failover.died.unwrap_or_default().node_id.to_string(),
-            cause_name(failover.cause()).to_owned(),
+            cause_name(failover),
             result(failover),
         ]
     };
@@ -222,30 +222,16 @@ fn sentence(failover: &Failover, step: &FailoverStep) -> String {
     }
 }
 
-fn step_name(kind: FailoverStepKind) -> &'static str {
-    match kind {
-        FailoverStepKind::LastHeartbeat => "last-heartbeat",
-        FailoverStepKind::NewLeader => "new-leader",
-        FailoverStepKind::DeclaredDown => "declared-down",
-        FailoverStepKind::Drained => "drained",
-        FailoverStepKind::Orphaned => "orphaned",
-        FailoverStepKind::Placed => "placed",
-        FailoverStepKind::Admitted => "admitted",
-        FailoverStepKind::FirstReclaimed => "first-reclaimed",
-        FailoverStepKind::LastReclaimed => "last-reclaimed",
-        FailoverStepKind::Expired => "expired",
-        FailoverStepKind::Unspecified => "unknown",
+/// The name of a constant of the API in the output: `last-heartbeat` for `FAILOVER_STEP_KIND_LAST_HEARTBEAT`.
+fn name(constant: &str, prefix: &str) -> String {
+    match constant.trim_start_matches(prefix) {
+        "UNSPECIFIED" => "unknown".to_owned(),
+        name => name.to_lowercase().replace('_', "-"),
     }
 }
 
-fn cause_name(cause: FailoverCause) -> &'static str {
-    match cause {
-        FailoverCause::Silent => "silent",
-        FailoverCause::Ended => "ended",
-        FailoverCause::Replaced => "replaced",
-        FailoverCause::Drained => "drained",
-        FailoverCause::Unspecified => "unknown",
-    }
+fn cause_name(failover: &Failover) -> String {
+    name(failover.cause().as_str_name(), "FAILOVER_CAUSE_")
 }
 
 fn cause(failover: &Failover) -> String {

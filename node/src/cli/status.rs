@@ -83,7 +83,7 @@ fn node_json(status: &StatusResponse, node: &NodeStatus) -> Value {
         "node_id": node.node_id,
         "address": node.address,
         "role": report.map(|report| &report.role),
-        "sidecar": Sidecar::of(node).name(),
+        "sidecar": sidecar_state(node),
         "silent_for_ms": node.silent_for_ms,
         "smb_service": smb_service(status, node),
         "drained": node.drain.is_some(),
@@ -109,44 +109,23 @@ fn share_json(share: &ShareStatus) -> Value {
 }
 
 /// The state of a node's sidecar, as the responding node sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sidecar {
-    Answers,
-    /// Its heartbeats arrive, but its report timed out.
-    Hangs,
-    Recovers,
-    Refuses,
-    Silent,
-}
-
-impl Sidecar {
-    fn of(node: &NodeStatus) -> Self {
-        match &node.report {
-            _ if node.refused_because.is_some() => Self::Refuses,
-            _ if !node.is_reachable => Self::Silent,
-            Some(report) if report.recovering.is_some() => Self::Recovers,
-            Some(_) => Self::Answers,
-            None => Self::Hangs,
-        }
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Answers => "answers",
-            Self::Hangs => "hangs",
-            Self::Recovers => "recovers",
-            Self::Refuses => "refuses",
-            Self::Silent => "silent",
-        }
+fn sidecar_state(node: &NodeStatus) -> &'static str {
+    match &node.report {
+        _ if node.refused_because.is_some() => "refuses",
+        _ if !node.is_reachable => "silent",
+        Some(report) if report.recovering.is_some() => "recovers",
+        Some(_) => "answers",
+        // Its heartbeats arrive, but its report timed out.
+        None => "hangs",
     }
 }
 
 /// The role of a node in Raft, or what is wrong with its sidecar.
 pub(super) fn sidecar(node: &NodeStatus) -> String {
-    match (Sidecar::of(node), node.silent_for_ms, &node.report) {
-        (Sidecar::Answers, _, Some(report)) => printable(&report.role),
-        (Sidecar::Silent, Some(ms), _) => format!("silent {}", length(ms)),
-        (sidecar, _, _) => sidecar.name().to_owned(),
+    match (sidecar_state(node), node.silent_for_ms, &node.report) {
+        ("answers", _, Some(report)) => printable(&report.role),
+        ("silent", Some(ms), _) => format!("silent {}", length(ms)),
+        (state, _, _) => state.to_owned(),
     }
 }
 
