@@ -50,11 +50,7 @@ where
         let Some(caller) = request.extensions().get::<Caller>().cloned() else {
             return ready(Ok(Status::internal("the caller is unknown").into_http())).boxed();
         };
-        if let Err(refusal) = caller.may_call(&method) {
-            audit::refused(&caller, &method, &refusal.message());
-            return ready(Ok(refusal.into_http())).boxed();
-        }
-        let place = match caller.begin_call() {
+        let place = match caller.may_call(&method).and_then(|()| caller.begin_call()) {
             Ok(place) => place,
             Err(refusal) => {
                 audit::refused(&caller, &method, &refusal.message());

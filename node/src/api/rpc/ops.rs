@@ -180,6 +180,14 @@ impl OpsService {
         })
     }
 
+    /// Proposes a command, and waits until this node has applied it, so that the caller's next read sees it.
+    async fn commit(&self, command: Command) -> Result<Outcome, Status> {
+        let proposed = self.raft.propose(command).await;
+        let (log_id, outcome) = proposed.map_err(|error| Status::unavailable(error.to_string()))?;
+        self.raft.applied_through(log_id.index).await;
+        Ok(outcome)
+    }
+
     /// Proposes a drain or an undrain, and waits until this node has applied it.
     async fn propose_drain(&self, command: Command) -> Result<(), Status> {
         if self.raft.timeouts().version() < ClusterVersion::DRAINS_NODES {
@@ -187,10 +195,7 @@ impl OpsService {
                 "a node of the cluster has an older release, which cannot drain nodes: finish the upgrade first",
             ));
         }
-        let proposed = self.raft.propose(command).await;
-        let (log_id, outcome) = proposed.map_err(|error| Status::unavailable(error.to_string()))?;
-        self.raft.applied_through(log_id.index).await;
-        match outcome {
+        match self.commit(command).await? {
             Outcome::Updated => Ok(()),
             Outcome::Rejected(rejection @ Rejection::NodeNotFound(_)) => {
                 Err(Status::not_found(rejection.to_string()))
@@ -202,8 +207,10 @@ impl OpsService {
         }
     }
 
-    fn settings(&self) -> Option<Settings> {
-        self.raft.read(|state| state.settings().copied())
+    fn settings(&self) -> Result<Settings, Status> {
+        let settings = self.raft.read(|state| state.settings().copied());
+        settings
+            .ok_or_else(|| Status::unavailable("the cluster has no settings yet: no leader has been elected"))
     }
 }
 
@@ -214,17 +221,20 @@ fn newest<T>(mut entries: Vec<T>) -> impl Iterator<Item = T> {
     entries.into_iter()
 }
 
-fn no_settings() -> Status {
-    Status::unavailable("the cluster has no settings yet: no leader has been elected")
+/// A response that tells the audit log what was changed.
+fn audited<T>(message: T, changed: String) -> Response<T> {
+    let mut response = Response::new(message);
+    response.extensions_mut().insert(Changed(changed));
+    response
 }
 
-fn settings_response(settings: &Settings) -> Response<pb::SettingsResponse> {
+fn settings_response(settings: &Settings) -> pb::SettingsResponse {
     let named = Values::of_cluster(settings).named().into_iter();
     let settings_of_cluster = named.map(|(name, value)| pb::Setting { name: name.to_owned(), value });
-    Response::new(pb::SettingsResponse {
+    pb::SettingsResponse {
         settings: settings_of_cluster.collect(),
         earlier_times_apply: settings.earlier.is_some(),
-    })
+    }
 }
 
 #[tonic::async_trait]
@@ -300,7 +310,7 @@ impl Ops for OpsService {
         &self,
         _: Request<pb::SettingsRequest>,
     ) -> Result<Response<pb::SettingsResponse>, Status> {
-        Ok(settings_response(&self.settings().ok_or_else(no_settings)?))
+        Ok(Response::new(settings_response(&self.settings()?)))
     }
 
     async fn change_settings(
@@ -309,22 +319,16 @@ impl Ops for OpsService {
     ) -> Result<Response<pb::SettingsResponse>, Status> {
         let wanted = request.into_inner().settings;
         loop {
-            let before = self.settings().ok_or_else(no_settings)?;
+            let before = self.settings()?;
             let changed = wanted.iter().map(|setting| (setting.name.as_str(), setting.value));
             let values = Values::of_cluster(&before).with(changed);
             let values = values.map_err(|problems| Status::invalid_argument(problems.to_string()))?;
             let change = ChangeSettings { after: Some(before.changed_at), change: values.into() };
-            let proposed = self.raft.propose(Command::ChangeSettings(Box::new(change))).await;
-            let (log_id, outcome) = proposed.map_err(|error| Status::unavailable(error.to_string()))?;
-            // Read-your-writes: the next read sees this change, or the conflicting one that won.
-            self.raft.applied_through(log_id.index).await;
-            match outcome {
+            match self.commit(Command::ChangeSettings(Box::new(change))).await? {
                 Outcome::SettingsChanged => {
-                    let mut response = settings_response(&self.settings().ok_or_else(no_settings)?);
+                    let response = settings_response(&self.settings()?);
                     let changed = wanted.iter().map(|pb::Setting { name, value }| format!("{name}={value}"));
-                    let changed = Changed(changed.collect::<Vec<_>>().join(" "));
-                    response.extensions_mut().insert(changed);
-                    return Ok(response);
+                    return Ok(audited(response, changed.collect::<Vec<_>>().join(" ")));
                 }
                 Outcome::Rejected(Rejection::SettingsOutdated) => {}
                 other => return Err(Status::internal(other.to_string())),
@@ -342,10 +346,8 @@ impl Ops for OpsService {
             HandOverError::NoLeader | HandOverError::NotElected => Status::unavailable(error.to_string()),
             error => Status::failed_precondition(error.to_string()),
         })?;
-        let mut response =
-            Response::new(pb::TransferLeadershipResponse { before: before.0, leader: leader.0 });
-        response.extensions_mut().insert(Changed(format!("leader={leader}")));
-        Ok(response)
+        let response = pb::TransferLeadershipResponse { before: before.0, leader: leader.0 };
+        Ok(audited(response, format!("leader={leader}")))
     }
 
     async fn drain_node(
@@ -382,9 +384,7 @@ impl Ops for OpsService {
         }
         self.propose_drain(Command::DrainNode { node: id }).await?;
         let drain = self.raft.read(|state| state.node(id).and_then(|node| node.drained_at));
-        let mut response = Response::new(pb::DrainNodeResponse { drain, ..answer });
-        response.extensions_mut().insert(Changed(format!("node_id={id} drained=true")));
-        Ok(response)
+        Ok(audited(pb::DrainNodeResponse { drain, ..answer }, format!("node_id={id} drained=true")))
     }
 
     async fn undrain_node(
@@ -396,9 +396,7 @@ impl Ops for OpsService {
             return Err(Status::not_found(Rejection::NodeNotFound(id).to_string()));
         }
         self.propose_drain(Command::UndrainNode { node: id }).await?;
-        let mut response = Response::new(pb::UndrainNodeResponse {});
-        response.extensions_mut().insert(Changed(format!("node_id={id} drained=false")));
-        Ok(response)
+        Ok(audited(pb::UndrainNodeResponse {}, format!("node_id={id} drained=false")))
     }
 
     async fn explain_handle(
@@ -433,16 +431,8 @@ impl Ops for OpsService {
         request: Request<pb::CloseHandleRequest>,
     ) -> Result<Response<pb::CloseHandleResponse>, Status> {
         let open = DurableFileId(request.into_inner().durable_file_id);
-        let proposed = self.raft.propose(Command::CloseOpen { open }).await;
-        let (log_id, outcome) = proposed.map_err(|error| Status::unavailable(error.to_string()))?;
-        // Read-your-writes: the next listing must not contain the open.
-        self.raft.applied_through(log_id.index).await;
-        match outcome {
-            Outcome::Closed => {
-                let mut response = Response::new(pb::CloseHandleResponse {});
-                response.extensions_mut().insert(Changed(format!("durable_file_id={open}")));
-                Ok(response)
-            }
+        match self.commit(Command::CloseOpen { open }).await? {
+            Outcome::Closed => Ok(audited(pb::CloseHandleResponse {}, format!("durable_file_id={open}"))),
             Outcome::Rejected(rejection @ Rejection::OpenNotFound(_)) => {
                 Err(Status::not_found(rejection.to_string()))
             }
