@@ -132,38 +132,18 @@ impl Default for LimitsConfig {
 impl LimitsConfig {
     /// Appends one message for each invalid value.
     pub(crate) fn problems(&self, problems: &mut Vec<String>) {
-        let Self {
-            opens_max,
-            waiting_max,
-            locks_max,
-            break_timeout_ms,
-            persistent_oplock_break_timeout_ms,
-            persistent_lease_break_timeout_ms,
-            resiliency_timeout_max_ms,
-        } = *self;
-        for (name, value, max, why) in [
-            ("opens_max", opens_max, OPENS_MAX_MAX, "no node has the memory for more"),
-            ("waiting_max", waiting_max, WAITING_MAX_MAX, "no node has the memory for more"),
-            ("locks_max", locks_max, LOCKS_MAX_MAX, "a message between nodes holds no more"),
-            ("break_timeout_ms", break_timeout_ms, BREAK_TIMEOUT_MAX_MS, "waiting clients would give up"),
-            (
-                "persistent_oplock_break_timeout_ms",
-                persistent_oplock_break_timeout_ms,
-                BREAK_TIMEOUT_MAX_MS,
-                "waiting clients would give up",
-            ),
-            (
-                "persistent_lease_break_timeout_ms",
-                persistent_lease_break_timeout_ms,
-                BREAK_TIMEOUT_MAX_MS,
-                "waiting clients would give up",
-            ),
-            (
-                "resiliency_timeout_max_ms",
-                resiliency_timeout_max_ms,
-                Limits::DEFAULT.durable_open_timeout_max.0,
-                "no open outlives its connection for longer",
-            ),
+        let memory = "no node has the memory for more";
+        let breaks = (BREAK_TIMEOUT_MAX_MS, "waiting clients would give up");
+        let durable =
+            (Limits::DEFAULT.durable_open_timeout_max.0, "no open outlives its connection for longer");
+        for (name, value, (max, why)) in [
+            ("opens_max", self.opens_max, (OPENS_MAX_MAX, memory)),
+            ("waiting_max", self.waiting_max, (WAITING_MAX_MAX, memory)),
+            ("locks_max", self.locks_max, (LOCKS_MAX_MAX, "a message between nodes holds no more")),
+            ("break_timeout_ms", self.break_timeout_ms, breaks),
+            ("persistent_oplock_break_timeout_ms", self.persistent_oplock_break_timeout_ms, breaks),
+            ("persistent_lease_break_timeout_ms", self.persistent_lease_break_timeout_ms, breaks),
+            ("resiliency_timeout_max_ms", self.resiliency_timeout_max_ms, durable),
         ] {
             if !(1..=max).contains(&value) {
                 problems.push(format!("[cluster.limits] {name} = {value}: must be 1 to {max}; {why}"));

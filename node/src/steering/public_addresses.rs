@@ -109,7 +109,7 @@ struct Machine {
 }
 
 /// An address that this node has.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Held {
     /// When the address was first added. `None` if that never succeeded.
     added_at: Option<Instant>,
@@ -258,13 +258,7 @@ impl OwnAddresses {
         }
         let (lifetime, announced_for) = (self.lifetime(), self.announced_for());
         for address in wanted {
-            let held = held.entry(address).or_insert_with(|| Held {
-                added_at: None,
-                extended_at: None,
-                failure: None,
-                not_announced: None,
-                duplicate: None,
-            });
+            let held = held.entry(address).or_default();
             if held.extended_at.is_some_and(|extended_at| extended_at.elapsed() < EXTEND_INTERVAL) {
                 continue;
             }

@@ -161,15 +161,11 @@ pub(crate) fn sort_all<L: Listener<Stream: Into<os::TcpStream> + Send>>(
     listener: L,
     transport: Transport,
 ) -> (Sorted, impl Future<Output = ()> + Send) {
-    let (calls_opened, calls) = mpsc::channel(SORTED_MAX);
-    let (peer_streams_opened, peer_streams) = mpsc::channel(SORTED_MAX);
-    let (heartbeat_streams_opened, beats) = mpsc::channel(SORTED_MAX);
+    let (to_calls, calls) = mpsc::channel(SORTED_MAX);
+    let (to_peer_streams, peer_streams) = mpsc::channel(SORTED_MAX);
+    let (to_beats, beats) = mpsc::channel(SORTED_MAX);
+    let queues = Queues { calls: to_calls, peer_streams: to_peer_streams, beats: to_beats };
     let accept = async move {
-        let queues = Queues {
-            calls: calls_opened,
-            peer_streams: peer_streams_opened,
-            beats: heartbeat_streams_opened,
-        };
         let limits = ConnectionLimits::default();
         let mut accepted = std::pin::pin!(accepted(listener));
         loop {

@@ -137,7 +137,6 @@ async fn list(
             os::run_blocking(find).await
         }
     };
-    let mut is_complete = true;
     let mut left = ids.iter();
     while !left.as_slice().is_empty() {
         let (now, opens) = raft.read(|state| {
@@ -154,22 +153,19 @@ async fn list(
             (state.now(), opens)
         });
         let message = pb::HandlesResponse { opens, now_ms: now.0, unix_origin_ms: raft.unix_origin_ms() };
-        match timeout(read_within, messages.send(Ok(message))).await {
-            Ok(Ok(())) => {}
-            Ok(Err(_)) => return,
-            Err(_) => {
-                is_complete = false;
-                break;
-            }
+        let Ok(is_sent) = timeout(read_within, messages.send(Ok(message))).await.map(|sent| sent.is_ok())
+        else {
+            debug!("aborting a listing: the caller stopped reading");
+            drop((room, ids));
+            // Without an error, the listing would look complete.
+            let why = format!("the listing is incomplete: it was not read for {read_within:?}");
+            // The caller may have disconnected.
+            let _ = messages.send(Err(Status::aborted(why))).await;
+            return;
+        };
+        if !is_sent {
+            return;
         }
-    }
-    if !is_complete {
-        debug!("aborting a listing: the caller stopped reading");
-        drop((room, ids));
-        // Without an error, the listing would look complete.
-        let why = format!("the listing is incomplete: it was not read for {read_within:?}");
-        // The caller may have disconnected.
-        let _ = messages.send(Err(Status::aborted(why))).await;
     }
 }
 
