@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::config::{LimitsConfig, Peer, TimingConfig};
@@ -109,52 +110,21 @@ fn default_log() -> String {
     "info".to_owned()
 }
 
-/// Why a configuration cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The file cannot be read.
-    #[error("cannot read the configuration {path}")]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
-    /// The file is not valid TOML, or has fields of the wrong type or name.
-    #[error("the configuration {path} cannot be parsed")]
-    Parse {
-        /// The file.
-        path: PathBuf,
-        /// The position and the cause.
-        source: Box<toml::de::Error>,
-    },
-    /// The file can be parsed, but has invalid values.
-    #[error("the configuration {path} is not usable:\n{problems}")]
-    Invalid {
-        /// The file.
-        path: PathBuf,
-        /// One problem on each line.
-        problems: Problems,
-    },
-}
-
 impl Config {
     /// Reads and checks a configuration file.
     ///
     /// # Errors
     ///
     /// If the file cannot be read or parsed, or if [`Config::problems`] finds any problem.
-    pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path)
-            .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
-        let config: Self = toml::from_str(&text)
-            .map_err(|source| ConfigError::Parse { path: path.to_owned(), source: Box::new(source) })?;
+    pub fn load(path: &Path) -> anyhow::Result<Self> {
+        let file = path.display();
+        let text =
+            std::fs::read_to_string(path).with_context(|| format!("cannot read the configuration {file}"))?;
+        let config: Self =
+            toml::from_str(&text).with_context(|| format!("the configuration {file} cannot be parsed"))?;
         let problems = config.problems();
-        if problems.is_empty() {
-            Ok(config)
-        } else {
-            Err(ConfigError::Invalid { path: path.to_owned(), problems: Problems(problems) })
-        }
+        ensure!(problems.is_empty(), "the configuration {file} is not usable:\n{}", Problems(problems));
+        Ok(config)
     }
 
     /// The path of the shared page from which the local SMB service reads its lease. For an SMB server that

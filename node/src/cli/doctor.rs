@@ -56,8 +56,7 @@ fn configuration(findings: &mut Findings, path: &Path) -> Result<Config, Next> {
             Ok(config)
         }
         Err(error) => {
-            let error = format!("{:#}", anyhow::Error::new(error));
-            findings.problem("configuration", error, "correct the file");
+            findings.problem("configuration", format!("{error:#}"), "correct the file");
             Err("holdfast config check")
         }
     }

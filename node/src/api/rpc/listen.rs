@@ -10,12 +10,13 @@
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use anyhow::{Context as _, bail, ensure};
 use futures::{Stream, StreamExt, stream};
 use nix::sys::stat::{Mode, fchmod};
 use nix::unistd::Group;
@@ -370,37 +371,9 @@ impl<S> Connected for Connection<S> {
 /// The group that may use the operator socket, in addition to root.
 const OPERATORS: &str = "holdfast";
 
-/// Why this process cannot listen on a unix socket.
-#[derive(Debug, thiserror::Error)]
-pub enum SocketError {
-    /// Another process listens on it.
-    #[error(
-        "another process listens on {path}: is another holdfast running? Set a different [node] {setting}"
-    )]
-    InUse {
-        /// The setting with the path.
-        setting: &'static str,
-        /// The path.
-        path: PathBuf,
-    },
-    /// The path is another kind of file.
-    #[error("{path} exists and is not a socket: move it away, or choose another [node] {setting}")]
-    NoSocket {
-        /// The setting with the path.
-        setting: &'static str,
-        /// The path.
-        path: PathBuf,
-    },
-    /// A system call failed.
-    #[error("cannot {operation} {path}")]
-    System {
-        /// What was attempted.
-        operation: &'static str,
-        /// The path.
-        path: PathBuf,
-        /// Why it failed.
-        source: io::Error,
-    },
+/// The context of an error of a system call.
+fn cannot(operation: &str, path: &Path) -> String {
+    format!("cannot {operation} {}", path.display())
 }
 
 /// Listens on the operator socket, which root and the group `holdfast` may use. Creates its directory if
@@ -409,13 +382,9 @@ pub enum SocketError {
 /// # Errors
 ///
 /// See [`at_socket`].
-pub fn for_operators(path: &Path) -> Result<UnixListener, SocketError> {
-    let failed = |operation| {
-        let path = path.to_owned();
-        move |source| SocketError::System { operation, path, source }
-    };
+pub fn for_operators(path: &Path) -> anyhow::Result<UnixListener> {
     if let Some(dir) = path.parent() {
-        std::fs::create_dir_all(dir).map_err(failed("create the directory of"))?;
+        std::fs::create_dir_all(dir).context(cannot("create the directory of", path))?;
     }
     let listener = at_socket("operator_socket", path)?;
     match Group::from_name(OPERATORS) {
@@ -438,44 +407,43 @@ pub fn for_operators(path: &Path) -> Result<UnixListener, SocketError> {
 /// # Errors
 ///
 /// If another process listens on it, or if the socket cannot be created.
-pub fn at_socket(setting: &'static str, path: &Path) -> Result<UnixListener, SocketError> {
-    let failed = |operation| {
-        let path = path.to_owned();
-        move |source| SocketError::System { operation, path, source }
-    };
+pub fn at_socket(setting: &str, path: &Path) -> anyhow::Result<UnixListener> {
+    let (creating, listening) = (|| cannot("create a socket at", path), || cannot("listen on", path));
     remove_stale(setting, path)?;
-    let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)
-        .map_err(failed("create a socket at"))?;
+    let socket =
+        socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None).with_context(creating)?;
     // Set the mode before `bind`, so that no other user can connect in between.
     let mode = Mode::from_bits_truncate(SOCKET_MODE);
-    fchmod(socket.as_fd(), mode).map_err(|error| failed("create a socket at")(error.into()))?;
-    let address = socket2::SockAddr::unix(path).map_err(failed("create a socket at"))?;
-    socket.bind(&address).map_err(failed("create a socket at"))?;
+    fchmod(socket.as_fd(), mode).with_context(creating)?;
+    let address = socket2::SockAddr::unix(path).with_context(creating)?;
+    socket.bind(&address).with_context(creating)?;
     // The umask may have removed permissions.
     std::fs::set_permissions(path, PermissionsExt::from_mode(SOCKET_MODE))
-        .map_err(failed("set the permissions of"))?;
-    socket.listen(BACKLOG).map_err(failed("listen on"))?;
-    socket.set_nonblocking(true).map_err(failed("listen on"))?;
-    UnixListener::from_std(socket.into()).map_err(failed("listen on"))
+        .context(cannot("set the permissions of", path))?;
+    socket.listen(BACKLOG).with_context(listening)?;
+    socket.set_nonblocking(true).with_context(listening)?;
+    UnixListener::from_std(socket.into()).with_context(listening)
 }
 
 /// Removes a socket on which no process listens.
-fn remove_stale(setting: &'static str, path: &Path) -> Result<(), SocketError> {
-    let failed = |operation, source| SocketError::System { operation, path: path.to_owned(), source };
-    match std::fs::symlink_metadata(path) {
+fn remove_stale(setting: &str, path: &Path) -> anyhow::Result<()> {
+    let found = match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(failed("inspect", error)),
-        Ok(found) if !found.file_type().is_socket() => {
-            return Err(SocketError::NoSocket { setting, path: path.to_owned() });
-        }
-        Ok(_) => {}
-    }
+        found => found.context(cannot("inspect", path))?,
+    };
+    let file = path.display();
+    ensure!(
+        found.file_type().is_socket(),
+        "{file} exists and is not a socket: move it away, or choose another [node] {setting}"
+    );
     match std::os::unix::net::UnixStream::connect(path) {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            std::fs::remove_file(path).map_err(|error| failed("remove", error))
+            std::fs::remove_file(path).context(cannot("remove", path))
         }
-        Err(error) => Err(failed("connect to", error)),
-        Ok(_) => Err(SocketError::InUse { setting, path: path.to_owned() }),
+        Err(error) => Err(error).context(cannot("connect to", path)),
+        Ok(_) => bail!(
+            "another process listens on {file}: is another holdfast running? Set a different [node] {setting}"
+        ),
     }
 }
 
@@ -503,7 +471,7 @@ mod tests {
         assert!(path.exists(), "it is left behind");
         let living = at_socket("handle_socket", &path).expect("the socket is stale");
         let error = at_socket("handle_socket", &path).expect_err("the socket is in use");
-        assert!(matches!(error, SocketError::InUse { .. }), "{error}");
+        assert!(error.to_string().starts_with("another process listens"), "{error}");
         assert!(UnixStream::connect(&path).await.is_ok(), "the first is still there");
         drop(living);
     }
@@ -514,10 +482,10 @@ mod tests {
         let path = dir.path().join("precious");
         std::fs::write(&path, "data").expect("a file");
         let error = at_socket("handle_socket", &path).expect_err("it is in the way");
-        assert!(matches!(error, SocketError::NoSocket { .. }), "{error}");
+        assert!(error.to_string().contains("is not a socket"), "{error}");
         assert_eq!(std::fs::read(&path).expect("it is there"), b"data");
         let error = at_socket("handle_socket", &path.join("below")).expect_err("no directory");
-        assert!(matches!(error, SocketError::System { .. }), "{error}");
+        assert!(error.is::<io::Error>(), "{error}");
     }
 
     #[tokio::test]
