@@ -88,7 +88,7 @@ fn next_command(raft: &RaftNode) -> Result<Command, Option<Duration>> {
     let expiry_in = deadline.map_or(Duration::MAX, |deadline| {
         Duration::from_millis(deadline.0.saturating_sub(raft.cluster_now().0))
     });
-    let digest_in = raft.digest_due_in().unwrap_or(Duration::MAX);
+    let digest_in = raft.digest_due_in();
     if expiry_in.is_zero() {
         Ok(Command::ExpireOpens)
     } else if !opens.is_empty() {

@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use statedb::{ClusterVersion, Command, EventKind, LogId, Origin, Outcome, Owner, Rejection, Request, State};
+use statedb::{Command, EventKind, LogId, Origin, Outcome, Owner, Rejection, Request, State};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -119,12 +119,6 @@ impl Proposer {
         self.owner
     }
 
-    /// Whether the requests that a cluster version adds can be made.
-    #[must_use]
-    pub fn cluster_has(&self, version: ClusterVersion) -> bool {
-        self.raft.timeouts().version() >= version
-    }
-
     /// Cancelled when the incarnation is over. Cancelling this ends the incarnation.
     #[must_use]
     pub fn ended(&self) -> &CancellationToken {
@@ -191,11 +185,6 @@ impl Proposer {
     ///
     /// As [`Self::propose`].
     pub async fn ask(&self, request: Request) -> Result<ProposalResponse<'_>, RequestError> {
-        let needed = request.needs_version();
-        if needed > ClusterVersion::default() && !self.cluster_has(needed) {
-            let reason = format!("it needs cluster version {needed}; upgrade the other nodes");
-            return Err(RequestError::Refused { reason });
-        }
         let outstanding = Outstanding::begin(self, &request);
         Ok(match self.first_response(outstanding.sequence, &request).await? {
             FirstResponse::Decided(decided) => {

@@ -288,7 +288,7 @@ impl Capture {
         let create_options =
             CreateOptions(if new_open.deletes_file { CreateOptions::DELETE_ON_CLOSE } else { 0 });
         let client_address = Arc::clone(connection.client_address());
-        let file_state = self.opens.knows_file_states().then(|| file_state::from_smbd(new_open.file_state));
+        let file_state = Some(file_state::from_smbd(new_open.file_state));
         let description =
             OpenDescription { create_options, client_address, file_state, ..image.describe(share) };
         // Tracked before the cluster grants it: the next change of the open can come as soon as smbd goes on.

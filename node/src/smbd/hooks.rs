@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
-use statedb::{ClusterVersion, Command, EventKind, HookReport, Incarnation, NodeId, ShareName};
+use statedb::{Command, EventKind, HookReport, Incarnation, NodeId, ShareName};
 use tokio::process;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -247,9 +247,7 @@ impl Hooks {
             Some(_) => warn!(hook = %report, output = %report.output, "a hook has failed"),
         }
         let has_succeeded = report.failure.is_none();
-        if self.replica.timeouts().version() >= ClusterVersion::DRAINS_NODES {
-            self.replica.propose_until_answered(Command::ReportHook(report)).await;
-        }
+        self.replica.propose_until_answered(Command::ReportHook(report)).await;
         has_succeeded
     }
 

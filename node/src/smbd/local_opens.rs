@@ -12,8 +12,8 @@ use frame::{Database, RecordKey};
 use samba::records::{Holder, LockingRecord, OpenGlobal, ShareModes, SharedRecord, file_key};
 use samba::{ImageChange, ImageError, OpenImage};
 use statedb::{
-    ClusterVersion, DurableFileId, FileKey, ImageDigest, Open, OpenDescription, OpenState, Outcome,
-    Rejection, Request, State, Update,
+    DurableFileId, FileKey, ImageDigest, Open, OpenDescription, OpenState, Outcome, Rejection, Request,
+    State, Update,
 };
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -79,11 +79,6 @@ impl LocalOpens {
     /// may be delayed to share its commit. Requests that go to the proposer directly can overtake it then.
     pub(super) async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
         self.group_commit.run(async || self.proposer.propose(request).await).await
-    }
-
-    /// Whether the cluster records the states of files. It does not while a node has an older release.
-    pub(crate) fn knows_file_states(&self) -> bool {
-        self.proposer.cluster_has(ClusterVersion::KNOWS_FILE_STATES)
     }
 
     /// The opens as they are now.

@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prometheus_client::registry::Registry;
-use statedb::{Arbiter, ClusterVersion, Command, NodeState, Owner, ShareName, State};
+use statedb::{Arbiter, Command, NodeState, Owner, ShareName, State};
 use tokio::select;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -378,9 +378,7 @@ impl OwnAddresses {
 
     /// The next proposal: acquire a free address, or release an unusable one.
     fn next_command(&self, machine: &mut Machine) -> Option<Command> {
-        let own =
-            self.serving().filter(|_| self.replica.timeouts().version() >= ClusterVersion::DRAINS_NODES);
-        let Some(own) = own.filter(|_| machine.checked_at.is_some()) else {
+        let Some(own) = self.serving().filter(|_| machine.checked_at.is_some()) else {
             machine.free.clear();
             return None;
         };

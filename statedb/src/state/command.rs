@@ -58,14 +58,13 @@ pub enum Command {
     /// What a node has seen of a failover. Changes nothing: it is logged for the failover history.
     Observe(Observation),
     /// Every replica computes a digest of its state after this entry, and they compare the digests. Changes
-    /// nothing. Since [`ClusterVersion::COMPARES_STATES`](super::ClusterVersion::COMPARES_STATES).
+    /// nothing.
     ComputeDigest,
     /// Changes nothing. Its commit proves that a quorum follows the leader and has synced all earlier
-    /// entries. Every cluster version has it, because a node may need it before the version is agreed.
+    /// entries.
     Barrier,
     /// An operator keeps clients away from a node: it gets no new ones, and disconnects those that it has.
-    /// Holds until [`Self::UndrainNode`], also after a restart of the node. Since
-    /// [`ClusterVersion::DRAINS_NODES`](super::ClusterVersion::DRAINS_NODES).
+    /// Holds until [`Self::UndrainNode`], also after a restart of the node.
     DrainNode {
         /// The node.
         node: NodeId,
@@ -75,12 +74,10 @@ pub enum Command {
         /// The node.
         node: NodeId,
     },
-    /// A hook has ended on a node. Changes nothing: it is in the log for operators. Since
-    /// [`ClusterVersion::DRAINS_NODES`](super::ClusterVersion::DRAINS_NODES).
+    /// A hook has ended on a node. Changes nothing: it is in the log for operators.
     ReportHook(HookReport),
     /// An SMB service acquires a free public address, or its owner releases or transfers it. No effect if the
-    /// address belongs to another one by now. Since
-    /// [`ClusterVersion::DRAINS_NODES`](super::ClusterVersion::DRAINS_NODES).
+    /// address belongs to another one by now.
     MoveAddress {
         /// The address.
         address: PublicAddress,
@@ -473,21 +470,6 @@ impl Request {
             | Self::FileSynced(_)
             | Self::KeepFile(_) => arbiter != Arbiter::Cluster,
             _ => arbiter == Arbiter::Cluster,
-        }
-    }
-
-    /// The oldest cluster version in which this request may be proposed.
-    #[must_use]
-    pub fn needs_version(&self) -> ClusterVersion {
-        match self {
-            Self::Grant(open) if open.file_state.is_some() => ClusterVersion::KNOWS_FILE_STATES,
-            Self::Claim(_)
-            | Self::GrantClaim { .. }
-            | Self::RefuseClaim { .. }
-            | Self::FileChanging(_)
-            | Self::FileSynced(_)
-            | Self::KeepFile(_) => ClusterVersion::KNOWS_FILE_STATES,
-            _ => ClusterVersion::default(),
         }
     }
 

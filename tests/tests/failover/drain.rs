@@ -40,7 +40,7 @@ fn document(output: &Output) -> Value {
     serde_json::from_slice(&output.stdout).expect("a document")
 }
 
-/// Three nodes whose cluster can drain nodes.
+/// Three nodes that have all heard each other.
 async fn cluster() -> Cluster {
     let mut cluster = crate::failover::cluster().await;
     cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();

@@ -10,8 +10,8 @@ use proto::pb::events::v1 as events;
 use proto::pb::ops::v1 as pb;
 use proto::pb::ops::v1::ops_server::{Ops, OpsServer};
 use statedb::{
-    ChangeSettings, ClusterVersion, Command, DurableFileId, Millis, Node, NodeId, NodeState, Outcome, Owner,
-    Rejection, Settings, State,
+    ChangeSettings, Command, DurableFileId, Millis, Node, NodeId, NodeState, Outcome, Owner, Rejection,
+    Settings, State,
 };
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -190,11 +190,6 @@ impl OpsService {
 
     /// Proposes a drain or an undrain, and waits until this node has applied it.
     async fn propose_drain(&self, command: Command) -> Result<(), Status> {
-        if self.raft.timeouts().version() < ClusterVersion::DRAINS_NODES {
-            return Err(Status::failed_precondition(
-                "a node of the cluster has an older release, which cannot drain nodes: finish the upgrade first",
-            ));
-        }
         match self.commit(command).await? {
             Outcome::Updated => Ok(()),
             Outcome::Rejected(rejection @ Rejection::NodeNotFound(_)) => {

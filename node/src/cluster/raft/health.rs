@@ -59,10 +59,9 @@ impl RaftNode {
         self.storage.sync_times.longest()
     }
 
-    /// The time until the leader should request the next digest. `None` if the cluster version has none.
-    pub(crate) fn digest_due_in(&self) -> Option<Duration> {
-        (self.timeouts().version() >= ClusterVersion::COMPARES_STATES)
-            .then(|| self.applied.digests().due_in())
+    /// The time until the leader should request the next digest.
+    pub(crate) fn digest_due_in(&self) -> Duration {
+        self.applied.digests().due_in()
     }
 
     /// Compares the newest digest of this node's state with those of the peers. `None` if there is none yet.

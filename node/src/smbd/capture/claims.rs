@@ -25,8 +25,6 @@ use crate::support::error_chain::chain;
 /// A claim that Samba has not decided yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
-    /// False if the cluster has counted the reclaim already, because a node has an older release.
-    is_counted_later: bool,
     /// The time that the client had left.
     left: Millis,
     /// For how long the open was disconnected.
@@ -43,9 +41,7 @@ impl Capture {
         let (opens, id) = (&self.opens, local.description.durable_file_id);
         let reclaim = Reclaim { durable_file_id: id, create_guid: local.description.create_guid };
         let deadline = opens.replica.read(|state| state.open(id).and_then(|open| open.deadline()));
-        let is_counted_later = opens.knows_file_states();
-        let request = if is_counted_later { Request::Claim(reclaim) } else { Request::Reclaim(reclaim) };
-        let (log_id, outcome) = opens.proposer.propose(request).await?;
+        let (log_id, outcome) = opens.proposer.propose(Request::Claim(reclaim)).await?;
         match outcome {
             Outcome::Reclaimed => self.crashed_processes.remove(id),
             // This is a retry after a restart of this sidecar. The first response was lost, but the
@@ -62,8 +58,7 @@ impl Capture {
         let timeout = local.description.durable_open_timeout;
         let left =
             deadline.map_or(timeout, |deadline| deadline.since(opens.replica.read(|state| state.now())));
-        self.claims()
-            .insert(id, Claim { left, away: Millis(timeout.0.saturating_sub(left.0)), is_counted_later });
+        self.claims().insert(id, Claim { left, away: Millis(timeout.0.saturating_sub(left.0)) });
         Ok(())
     }
 
@@ -84,10 +79,8 @@ impl Capture {
         let open = local.description.durable_file_id;
         // An earlier run of this sidecar may have made the claim.
         let claim = self.claims().remove(&open);
-        if claim.map_or(self.opens.knows_file_states(), |claim| claim.is_counted_later) {
-            let left = claim.map_or(local.description.durable_open_timeout, |claim| claim.left);
-            self.opens.proposer.propose(Request::GrantClaim { open, left }).await?;
-        }
+        let left = claim.map_or(local.description.durable_open_timeout, |claim| claim.left);
+        self.opens.proposer.propose(Request::GrantClaim { open, left }).await?;
         info!(durable_file_id = %open, share = %local.description.share, "a client has reclaimed its open");
         Ok(())
     }
@@ -115,12 +108,7 @@ impl Capture {
         if opens.index().get(open).is_none_or(|local| local.process.is_some()) {
             return Ok(());
         }
-        let close = if opens.knows_file_states() {
-            Request::RefuseClaim { open, reason }
-        } else {
-            Request::Close(open)
-        };
-        let (log_id, outcome) = opens.proposer.propose(close).await?;
+        let (log_id, outcome) = opens.proposer.propose(Request::RefuseClaim { open, reason }).await?;
         if outcome != Outcome::Closed {
             return Ok(());
         }

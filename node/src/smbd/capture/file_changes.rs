@@ -7,12 +7,9 @@ use super::super::local_opens::LocalOpens;
 use super::super::refused::Refused;
 
 impl LocalOpens {
-    /// Reports changes that a process is about to make. False if the cluster cannot record them: the process
-    /// then syncs them before it acknowledges them.
+    /// Reports changes that a process is about to make. False if the cluster does not record them: the
+    /// process then syncs them before it acknowledges them.
     pub(crate) async fn file_changing(&self, report: FileChanging) -> Result<bool, Refused> {
-        if !self.knows_file_states() {
-            return Ok(false);
-        }
         // The shared page has false positives.
         if !self.key_filter.has_file(report.file) {
             return Ok(true);
@@ -28,9 +25,7 @@ impl LocalOpens {
 
     /// Reports that the changes of a process are on stable storage.
     pub(crate) async fn file_synced(&self, report: FileSynced) -> Result<(), Refused> {
-        if self.knows_file_states() {
-            self.proposer.propose(Request::FileSynced(report)).await?;
-        }
+        self.proposer.propose(Request::FileSynced(report)).await?;
         Ok(())
     }
 }

@@ -292,7 +292,7 @@ impl Deletions {
         });
         match is_refused {
             None => Ok(true),
-            Some(false) if may_write && self.opens.knows_file_states() => {
+            Some(false) if may_write => {
                 let (_, outcome) = self.opens.proposer.propose_synced(Request::KeepFile(file)).await?;
                 Ok(outcome == Outcome::Updated)
             }
