@@ -80,8 +80,6 @@ thread_local! {
     /// file when it closes the stream.
     static STREAMS: ManuallyDrop<RefCell<Vec<(Fsp, FileId)>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
-    /// Whether the cluster has recorded an announcement. It records none while a node has an older release.
-    static IS_RECORDED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Begins to protect the file of an open that has become durable. `is_new` if the open has just created the
@@ -90,10 +88,8 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, is_new: bool) -> Resu
     let file = fsp.file_id();
     let synced = Found::of(fsp).ok_or(libc::EIO)?.stamp;
     add(fsp, id, share, synced);
-    // The grant marks only the new open as dirty, and only in a cluster that records this.
-    if files::with(file, |known| known.is_dirty() && (known.opens.len() > 1 || !IS_RECORDED.get()))
-        == Some(true)
-    {
+    // The grant marks only the new open as dirty.
+    if files::with(file, |known| known.is_dirty() && known.opens.len() > 1) == Some(true) {
         announce(file, Change::Metadata, 0);
     }
     if files::with(file, |known| known.is_strict && known.changes != known.synced) == Some(true) {
@@ -302,7 +298,6 @@ fn announce(file: FileId, change: Change, within_ns: i64) {
         is_dirty: is_dirty && !before.is_dirty,
     };
     let is_known = connection::ask(&request, Vec::new()) == Some(Reply::Proceed);
-    IS_RECORDED.set(IS_RECORDED.get() || is_known);
     let announced = Announced { until_ns, changes_data, is_dirty: before.is_dirty || (is_dirty && is_known) };
     let is_own = files::with(file, |known| {
         known.announced = announced;
