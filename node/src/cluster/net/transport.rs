@@ -18,6 +18,7 @@ use hyper_util::rt::TokioIo;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
+use tokio_util::either::Either;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
@@ -94,7 +95,8 @@ fn keep_alive(stream: &TcpStream) -> io::Result<()> {
 
 /// One connection.
 pub struct Stream {
-    io: Io,
+    /// In plain text, or with TLS.
+    io: Either<Socket, Box<TlsStream<Socket>>>,
     /// These resolve when the certificate of the other end is revoked: one for the task that reads, and one
     /// for the task that writes. `None` in plain text.
     revoked: Box<[Option<Revoked>; 2]>,
@@ -107,11 +109,6 @@ type Revoked = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 const READS: usize = 0;
 const WRITES: usize = 1;
 
-enum Io {
-    Plain(Socket),
-    Tls(Box<TlsStream<Socket>>),
-}
-
 impl fmt::Debug for Stream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Stream").field("permit", &self.permit).finish_non_exhaustive()
@@ -121,7 +118,7 @@ impl fmt::Debug for Stream {
 impl From<TcpStream> for Stream {
     /// A connection in plain text.
     fn from(stream: TcpStream) -> Self {
-        Self { io: Io::Plain(Socket(Some(stream))), revoked: Box::default(), permit: None }
+        Self { io: Either::Left(Socket(Some(stream))), revoked: Box::default(), permit: None }
     }
 }
 
@@ -132,7 +129,7 @@ impl Stream {
             let revoked: Revoked = Box::pin(certificate.revoked());
             Some(revoked)
         });
-        (Self { io: Io::Tls(Box::new(stream)), revoked: Box::new(revoked), permit: None }, peer)
+        (Self { io: Either::Right(Box::new(stream)), revoked: Box::new(revoked), permit: None }, peer)
     }
 
     /// Keeps a permit until this connection is closed.
@@ -143,8 +140,8 @@ impl Stream {
 
     fn socket(&mut self) -> &mut Socket {
         match &mut self.io {
-            Io::Plain(socket) => socket,
-            Io::Tls(stream) => stream.get_mut().0,
+            Either::Left(socket) => socket,
+            Either::Right(stream) => stream.get_mut().0,
         }
     }
 
@@ -158,12 +155,12 @@ impl Stream {
     /// Waits for the first byte, and leaves it in the stream. `None` if the other end sends nothing.
     pub(crate) async fn first_byte(&mut self) -> io::Result<Option<u8>> {
         match &mut self.io {
-            Io::Plain(Socket(stream)) => {
+            Either::Left(Socket(stream)) => {
                 let mut first = [0];
                 let stream = stream.as_ref().ok_or(io::ErrorKind::NotConnected)?;
                 Ok((stream.peek(&mut first).await? == 1).then_some(first[0]))
             }
-            Io::Tls(stream) => Ok(stream.fill_buf().await?.first().copied()),
+            Either::Right(stream) => Ok(stream.fill_buf().await?.first().copied()),
         }
     }
 
@@ -262,10 +259,7 @@ impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_revoked(READS, cx)?;
-        match &mut this.io {
-            Io::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
-            Io::Tls(stream) => Pin::new(&mut **stream).poll_read(cx, buf),
-        }
+        Pin::new(&mut this.io).poll_read(cx, buf)
     }
 }
 
@@ -273,26 +267,17 @@ impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_revoked(WRITES, cx)?;
-        match &mut this.io {
-            Io::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
-            Io::Tls(stream) => Pin::new(&mut **stream).poll_write(cx, buf),
-        }
+        Pin::new(&mut this.io).poll_write(cx, buf)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_revoked(WRITES, cx)?;
-        match &mut this.io {
-            Io::Plain(stream) => Pin::new(stream).poll_flush(cx),
-            Io::Tls(stream) => Pin::new(&mut **stream).poll_flush(cx),
-        }
+        Pin::new(&mut this.io).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().io {
-            Io::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
-            Io::Tls(stream) => Pin::new(&mut **stream).poll_shutdown(cx),
-        }
+        Pin::new(&mut self.get_mut().io).poll_shutdown(cx)
     }
 
     fn poll_write_vectored(
@@ -302,10 +287,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_revoked(WRITES, cx)?;
-        match &mut this.io {
-            Io::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-            Io::Tls(stream) => Pin::new(&mut **stream).poll_write_vectored(cx, bufs),
-        }
+        Pin::new(&mut this.io).poll_write_vectored(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
