@@ -14,6 +14,10 @@ use super::raft::{PeerClient, ProposeError, RaftNode, StateChange};
 use super::registration::{self, Registered};
 use super::service_lease::LeaseInstant;
 use super::settings::CurrentTimeouts;
+use crate::support::os;
+
+/// More opens are listed from a copy of the state, so that no command waits for the list.
+const LISTED_MAX: usize = 10_000;
 
 /// [`Replica::changed`] reads the state at most this often, so that it costs a busy node nothing.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -41,18 +45,47 @@ impl Replica {
         self.0.read(read)
     }
 
-    /// The opens of an SMB server, connected or kept, ordered by id. No entry waits for the list.
+    /// The current opens of an SMB server, connected or kept, ordered by id. Works on a copy, so commands do
+    /// not wait.
     pub async fn opens_of(&self, owner: Owner) -> Vec<Open> {
-        self.0.opens_of(owner).await
+        let Some(opens) =
+            self.read(|state| (!state.open_counts(owner).is_empty()).then(|| state.copy_opens()))
+        else {
+            return Vec::new();
+        };
+        let list = move || {
+            let mut opens: Vec<_> =
+                opens.iter().filter(|open| open.holder() == Some(owner)).cloned().collect();
+            opens.sort_unstable_by_key(|open| open.description.durable_file_id);
+            opens
+        };
+        os::run_blocking(list).await
     }
 
-    /// The wanted orphans of these shares. No entry waits for the list.
+    /// The orphans of these shares for which `is_wanted` returns true. Commands do not wait for the list.
     pub async fn orphans_of(
         &self,
         shares: BTreeSet<ShareName>,
         is_wanted: impl Fn(&OpenDescription) -> bool + Send + 'static,
     ) -> Vec<Open> {
-        self.0.orphans_of(shares, is_wanted).await
+        let is_wanted = move |open: &&Open| open.holder().is_none() && is_wanted(&open.description);
+        let listed = self.read(|state| {
+            let number: usize = shares.iter().map(|share| state.opens_in_share(share)).sum();
+            if number > LISTED_MAX {
+                return Err(state.copy_opens());
+            }
+            let ids = shares.iter().flat_map(|share| state.ids_in_share(share));
+            Ok(ids.filter_map(|id| state.open(id)).filter(&is_wanted).cloned().collect())
+        });
+        let opens = match listed {
+            Ok(listed) => return listed,
+            Err(opens) => opens,
+        };
+        let list = move || {
+            let of_shares = opens.iter().filter(|open| shares.contains(&open.description.share));
+            of_shares.filter(&is_wanted).cloned().collect()
+        };
+        os::run_blocking(list).await
     }
 
     /// The timeouts in effect. Does not take the lock of the state.

@@ -1,6 +1,5 @@
 //! One node of the Raft group.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -15,7 +14,7 @@ use proto::convert::required;
 use proto::pb::raft::v1 as pb;
 use statedb::store::StoreError;
 use statedb::store::election::Start;
-use statedb::{Limits, LogId, NodeId, Open, OpenDescription, Owner, ShareName, State, Timestamp};
+use statedb::{Limits, LogId, NodeId, State, Timestamp};
 use tokio::sync::{broadcast, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -36,10 +35,7 @@ use crate::cluster::liveness::{Leading, Liveness};
 use crate::cluster::net::access::Caller;
 use crate::cluster::service_lease::LeaseInstant;
 use crate::cluster::settings::CurrentTimeouts;
-use crate::support::os::{self, LogStore};
-
-/// More opens are listed from a copy of the state, so that no command waits for the list.
-const LISTED_MAX: usize = 10_000;
+use crate::support::os::LogStore;
 
 /// The state of Raft, for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,49 +110,6 @@ impl RaftNode {
     /// is applied meanwhile.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         self.applied.read(read)
-    }
-
-    /// The current opens of an SMB server, connected or kept, ordered by id. Works on a copy, so commands do
-    /// not wait.
-    pub async fn opens_of(&self, owner: Owner) -> Vec<Open> {
-        let Some(opens) =
-            self.read(|state| (!state.open_counts(owner).is_empty()).then(|| state.copy_opens()))
-        else {
-            return Vec::new();
-        };
-        let list = move || {
-            let mut opens: Vec<_> =
-                opens.iter().filter(|open| open.holder() == Some(owner)).cloned().collect();
-            opens.sort_unstable_by_key(|open| open.description.durable_file_id);
-            opens
-        };
-        os::run_blocking(list).await
-    }
-
-    /// The orphans of these shares for which `is_wanted` returns true. Commands do not wait for the list.
-    pub async fn orphans_of(
-        &self,
-        shares: BTreeSet<ShareName>,
-        is_wanted: impl Fn(&OpenDescription) -> bool + Send + 'static,
-    ) -> Vec<Open> {
-        let is_wanted = move |open: &&Open| open.holder().is_none() && is_wanted(&open.description);
-        let listed = self.read(|state| {
-            let number: usize = shares.iter().map(|share| state.opens_in_share(share)).sum();
-            if number > LISTED_MAX {
-                return Err(state.copy_opens());
-            }
-            let ids = shares.iter().flat_map(|share| state.ids_in_share(share));
-            Ok(ids.filter_map(|id| state.open(id)).filter(&is_wanted).cloned().collect())
-        });
-        let opens = match listed {
-            Ok(listed) => return listed,
-            Err(opens) => opens,
-        };
-        let list = move || {
-            let of_shares = opens.iter().filter(|open| shares.contains(&open.description.share));
-            of_shares.filter(&is_wanted).cloned().collect()
-        };
-        os::run_blocking(list).await
     }
 
     /// The newest applied entry, and its changes. A read after a change sees the effects.
