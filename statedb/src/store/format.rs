@@ -12,8 +12,6 @@
 //! The *context* is the key under which the value is stored. It is not part of the frame, but the checksum
 //! covers it: a valid frame under another key is damage, too.
 
-use std::fmt;
-
 /// The first bytes of every frame.
 const MAGIC: [u8; 2] = *b"HF";
 
@@ -52,13 +50,16 @@ pub enum Kind {
 }
 
 /// Why bytes are not a frame of the expected kind.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// Fewer bytes than a header has.
+    #[error("{0} bytes, fewer than the {HEADER_LEN} of a header")]
     TooShort(usize),
     /// The magic is missing.
+    #[error("magic {0:02x?} instead of {MAGIC:02x?}")]
     Magic([u8; 2]),
     /// A valid frame of another kind.
+    #[error("a value of kind {found} instead of {} ({expected:?})", *expected as u8)]
     Kind {
         /// The kind expected.
         expected: Kind,
@@ -66,8 +67,10 @@ pub enum FrameError {
         found: u8,
     },
     /// A format version that this release does not know.
+    #[error("format version {0}, this release knows {FORMAT_VERSION}")]
     Version(u8),
     /// The header contains another length.
+    #[error("{found} bytes where {stated} are stated")]
     Length {
         /// The length in the header.
         stated: usize,
@@ -75,33 +78,13 @@ pub enum FrameError {
         found: usize,
     },
     /// The checksum does not match.
+    #[error("checksum {stored:08x} stored, {computed:08x} computed")]
     Checksum {
         /// As stored.
         stored: u32,
         /// As computed.
         computed: u32,
     },
-}
-
-impl std::error::Error for FrameError {}
-
-impl fmt::Display for FrameError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TooShort(len) => write!(f, "{len} bytes, fewer than the {HEADER_LEN} of a header"),
-            Self::Magic(found) => write!(f, "magic {found:02x?} instead of {MAGIC:02x?}"),
-            Self::Kind { expected, found } => {
-                write!(f, "a value of kind {found} instead of {} ({expected:?})", *expected as u8)
-            }
-            Self::Version(found) => {
-                write!(f, "format version {found}, this release knows {FORMAT_VERSION}")
-            }
-            Self::Length { stated, found } => write!(f, "{found} bytes where {stated} are stated"),
-            Self::Checksum { stored, computed } => {
-                write!(f, "checksum {stored:08x} stored, {computed:08x} computed")
-            }
-        }
-    }
 }
 
 /// Frames `payload`. `context` is the key that it will be stored under.
