@@ -22,6 +22,7 @@ mod command;
 mod create_request;
 mod decided;
 mod delete_on_close;
+mod display;
 mod drain;
 mod event;
 mod file_state;

@@ -1,6 +1,6 @@
 //! Which party decides whether two opens conflict.
 
-use std::fmt;
+use crate::state::display::display_names;
 
 /// The party that resolves conflicts between opens: which of them may share a file, and cache it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,12 +15,8 @@ pub enum Arbiter {
     SmbCluster,
 }
 
-impl fmt::Display for Arbiter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Cluster => "cluster",
-            Self::SmbServer => "smb-server",
-            Self::SmbCluster => "smb-cluster",
-        })
-    }
+display_names! { Arbiter:
+    Cluster => "cluster",
+    SmbServer => "smb-server",
+    SmbCluster => "smb-cluster",
 }

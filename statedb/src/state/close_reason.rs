@@ -1,6 +1,6 @@
 //! Why the cluster closes an open.
 
-use std::fmt;
+use crate::state::display::display_names;
 
 /// Why an open was closed without a request of its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,22 +44,18 @@ impl CloseReason {
     }
 }
 
-impl fmt::Display for CloseReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Expired => "expired",
-            Self::Purged => "purged",
-            Self::AppInstanceReplaced => "app-instance-replaced",
-            Self::Reclaimed => "reclaimed",
-            Self::Operator => "operator",
-            Self::Dirty => "dirty",
-            Self::FileChanged => "file-changed",
-            Self::FileRolledBack => "file-rolled-back",
-            Self::FileMissing => "file-missing",
-            Self::OtherDevice => "other-device",
-            Self::OtherSharePath => "other-share-path",
-            Self::SeveralOpens => "several-opens",
-            Self::SambaRefused => "samba-refused",
-        })
-    }
+display_names! { CloseReason:
+    Expired => "expired",
+    Purged => "purged",
+    AppInstanceReplaced => "app-instance-replaced",
+    Reclaimed => "reclaimed",
+    Operator => "operator",
+    Dirty => "dirty",
+    FileChanged => "file-changed",
+    FileRolledBack => "file-rolled-back",
+    FileMissing => "file-missing",
+    OtherDevice => "other-device",
+    OtherSharePath => "other-share-path",
+    SeveralOpens => "several-opens",
+    SambaRefused => "samba-refused",
 }

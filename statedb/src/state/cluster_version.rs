@@ -1,6 +1,6 @@
 //! The cluster version, by which nodes of different releases work in one cluster.
 
-use std::fmt;
+use crate::state::display::display_inner;
 
 /// The commands, rules and fields that the cluster uses: those of this version and of all earlier ones.
 ///
@@ -17,8 +17,4 @@ impl ClusterVersion {
     pub const NEWEST: Self = Self(3);
 }
 
-impl fmt::Display for ClusterVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
+display_inner!(ClusterVersion);

@@ -1,8 +1,8 @@
 //! A CREATE request, as its SMB server has decoded it. `decided::create` has the rules.
 
-use std::fmt;
 use std::sync::Arc;
 
+use crate::state::display::display_names;
 use crate::state::{
     AccessMask, AppInstance, ClientGuid, CreateAction, CreateGuid, CreateOptions, DurableFileId, FileKey,
     LeaseId, Millis, Oplock, SessionId, ShareAccess, ShareName, Sid,
@@ -147,14 +147,10 @@ impl Create {
     }
 }
 
-impl fmt::Display for Dialect {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Smb202 => "2.0.2",
-            Self::Smb210 => "2.1",
-            Self::Smb300 => "3.0",
-            Self::Smb302 => "3.0.2",
-            Self::Smb311 => "3.1.1",
-        })
-    }
+display_names! { Dialect:
+    Smb202 => "2.0.2",
+    Smb210 => "2.1",
+    Smb300 => "3.0",
+    Smb302 => "3.0.2",
+    Smb311 => "3.1.1",
 }

@@ -5,6 +5,8 @@ use std::num::ParseIntError;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use crate::state::display::display_inner;
+
 /// The position of an entry in the Raft log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId {
@@ -176,16 +178,7 @@ impl fmt::Display for Owner {
     }
 }
 
-macro_rules! display_number {
-    ($($name:ident),+) => {$(
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.fmt(f)
-            }
-        }
-    )+};
-}
-display_number!(NodeId, Incarnation, SessionId, ShareName, Directory, Sid);
+display_inner!(NodeId, Incarnation, SessionId, ShareName, Directory, Sid);
 
 /// In hexadecimal digits, as in all commands and logs.
 impl fmt::Display for DurableFileId {

@@ -10,6 +10,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use crate::state::display::display_names;
 use crate::state::{
     AppInstance, Arbiter, ByteRangeLock, ClientGuid, CreateGuid, DurableFileId, FileKey, FileState, LeaseId,
     Millis, Oplock, OplockState, Owner, SessionId, ShareName, Sid, Timestamp, fnv_1a,
@@ -306,27 +307,19 @@ impl Open {
     }
 }
 
-impl fmt::Display for CreateAction {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Superseded => "superseded",
-            Self::Opened => "opened",
-            Self::Created => "created",
-            Self::Overwritten => "overwritten",
-        })
-    }
+display_names! { CreateAction:
+    Superseded => "superseded",
+    Opened => "opened",
+    Created => "created",
+    Overwritten => "overwritten",
 }
 
-impl fmt::Display for Durability {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NotDurable => "not-durable",
-            Self::DurableV1 => "durable-v1",
-            Self::DurableV2 => "durable-v2",
-            Self::Resilient => "resilient",
-            Self::Persistent => "persistent",
-        })
-    }
+display_names! { Durability:
+    NotDurable => "not-durable",
+    DurableV1 => "durable-v1",
+    DurableV2 => "durable-v2",
+    Resilient => "resilient",
+    Persistent => "persistent",
 }
 
 impl fmt::Display for OpenState {

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use crate::state::LeaseKey;
+use crate::state::display::display_names;
 
 /// What a lease allows its holder to cache (MS-SMB2 2.2.13.2.8).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -211,25 +212,17 @@ impl fmt::Display for Oplock {
     }
 }
 
-impl fmt::Display for OplockLevel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::None => "none",
-            Self::LevelII => "level2",
-            Self::Exclusive => "exclusive",
-            Self::Batch => "batch",
-            Self::Lease => "lease",
-        })
-    }
+display_names! { OplockLevel:
+    None => "none",
+    LevelII => "level2",
+    Exclusive => "exclusive",
+    Batch => "batch",
+    Lease => "lease",
 }
 
-impl fmt::Display for OplockState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Held => "held",
-            Self::Breaking => "breaking",
-        })
-    }
+display_names! { OplockState:
+    Held => "held",
+    Breaking => "breaking",
 }
 
 #[cfg(test)]

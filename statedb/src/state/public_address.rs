@@ -4,9 +4,9 @@
 //! at a time. It is free when that one is declared down, or has released it. The nodes themselves acquire
 //! free addresses: only they know whether they can use one.
 
-use std::fmt;
 use std::sync::Arc;
 
+use crate::state::display::display_inner;
 use crate::state::{Outcome, Owner, State};
 
 /// An IP address to which clients connect. Only its text matters here.
@@ -30,11 +30,7 @@ impl PublicAddress {
     }
 }
 
-impl fmt::Display for PublicAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
+display_inner!(PublicAddress);
 
 impl State {
     /// The owner of a public address. `None` if it is free.

@@ -1,0 +1,25 @@
+//! Implementations of `Display` that several types have in common.
+
+/// Displays each of these wrappers as the value in it.
+macro_rules! display_inner {
+    ($($name:ident),+) => {$(
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                std::fmt::Display::fmt(&self.0, f)
+            }
+        }
+    )+};
+}
+
+/// Displays each variant of an enum as a fixed text.
+macro_rules! display_names {
+    ($name:ident: $($variant:ident => $text:literal,)+) => {
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(match self { $(Self::$variant => $text,)+ })
+            }
+        }
+    };
+}
+
+pub(super) use {display_inner, display_names};
