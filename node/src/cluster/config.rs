@@ -35,7 +35,7 @@ pub struct Peer {
 }
 
 /// Timeouts in milliseconds. With the defaults, a client can reclaim its handle within a second of a node's
-/// death. These are the first timeouts of a new cluster. Those in effect are in
+/// death. These are only the initial timeouts of a new cluster. The timeouts in effect are in
 /// [`crate::cluster::settings::Timeouts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
@@ -44,8 +44,8 @@ pub struct TimingConfig {
     pub heartbeat_interval_ms: u64,
     /// After a heartbeat of its leader, a follower votes for no other node for this time.
     pub leader_lease_ms: u64,
-    /// How long one sync of the log may take. A slower disk is reported. If a leader dies, it may also end
-    /// the SMB services of other nodes.
+    /// How long one sync of the log may take. A slower disk is reported. When a leader dies, a slower disk
+    /// may also cause the SMB services of other nodes to be fenced.
     pub disk_sync_max_ms: u64,
     /// A node that has not reached a quorum for this time ends its SMB service.
     pub self_fence_after_ms: u64,
@@ -68,9 +68,9 @@ pub struct LimitsConfig {
     pub locks_max: u64,
     /// How long a client may take to acknowledge a break. After this time, the break counts as acknowledged.
     pub break_timeout_ms: u64,
-    /// The same timeout for the oplock of a persistent open.
+    /// The break timeout for the oplock of a persistent open.
     pub persistent_oplock_break_timeout_ms: u64,
-    /// The same for the lease of a persistent open.
+    /// The break timeout for the lease of a persistent open.
     pub persistent_lease_break_timeout_ms: u64,
     /// The longest timeout that a client may request for a resilient open.
     pub resiliency_timeout_max_ms: u64,

@@ -72,7 +72,7 @@ pub struct AnomalyCounts {
     pub contradictions: u64,
 }
 
-/// The requested events are not kept here, or no longer. Their results are in the state.
+/// The requested events are not in this node's ring. The state has their effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("events before {first} are not kept here: read the state instead")]
 pub struct Missed {
@@ -101,7 +101,7 @@ impl EventRing {
         self.replay(events, unix_origin_ms);
     }
 
-    /// Adds events that were added before this process was restarted. Those that should never happen are not
+    /// Adds events that were already added before this process restarted. Anomalies among them are not
     /// reported again.
     ///
     /// # Panics
@@ -155,8 +155,8 @@ impl EventRing {
         );
     }
 
-    /// The kept events for which `is_wanted` returns true, in order. The thread that applies entries waits
-    /// meanwhile, less than a millisecond.
+    /// The kept events for which `is_wanted` returns true, in order. Blocks the thread that applies entries
+    /// for less than a millisecond.
     pub fn find(&self, is_wanted: impl Fn(&Event) -> bool) -> Vec<Arc<DatedEvent>> {
         self.kept().events.iter().filter(|dated| is_wanted(&dated.event)).cloned().collect()
     }
@@ -242,8 +242,7 @@ impl Subscription {
         self.position
     }
 
-    /// Continues at another event. After [`Missed`], that is the next event of the state that was read
-    /// instead.
+    /// Continues at another event. After [`Missed`], read the state and pass the number of its next event.
     pub fn continue_at(&mut self, position: u64) {
         self.position = position;
     }
@@ -273,7 +272,7 @@ mod tests {
 
     use super::*;
 
-    /// Means "it hangs".
+    /// A wait that takes this long counts as a hang.
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     fn event(sequence: u64) -> Event {

@@ -104,9 +104,8 @@ impl Identity {
         if cluster <= newest { Ok(()) } else { Err(TooOld { node, newest, cluster }) }
     }
 
-    /// Returns the sender of a message. Refuses messages from other clusters, from unknown nodes, for other
-    /// nodes, from a caller that is not the sender, and between nodes of which one is too old for the
-    /// cluster.
+    /// Returns the sender of a message. Refuses a message that is from another cluster or an unknown node, is
+    /// meant for another node, or has a forged sender. Also fails if either node is too old for the cluster.
     pub(crate) fn check(
         &self,
         caller: &Caller,

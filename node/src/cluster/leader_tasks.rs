@@ -19,7 +19,7 @@ use crate::cluster::raft::RaftNode;
 /// The leader reads the state for work at most this often, however many entries it applies.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
-/// The same for whether it is drained, and the pause before a transfer of the leadership is retried.
+/// How often the leader checks whether it is drained, and retries a transfer of the leadership.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often the leader checks for overdue nodes in each heartbeat interval. So a verdict is late by at most
@@ -78,7 +78,7 @@ async fn commit_due_work(raft: &RaftNode) -> Option<Duration> {
     idle_for
 }
 
-/// The command that is due. Otherwise the time until one is, or `None` if this leader has not caught up.
+/// The command that is due. `Err` has the time until the next one, or `None` if this leader is catching up.
 fn next_command(raft: &RaftNode) -> Result<Command, Option<Duration>> {
     raft.leading().filter(|leading| leading.caught_up).ok_or(None)?;
     let (opens, deadline) = raft.read(|state| {
@@ -109,8 +109,8 @@ pub async fn hand_over_while_drained(raft: Arc<RaftNode>, stop: CancellationToke
             let _ = applied.changed().await;
             return;
         }
-        // Without a named successor, another drained node could be elected, which would hand over again. Or
-        // two nodes split the vote. Without a leader, all SMB services of the cluster are soon fenced.
+        // Without a named successor, another drained node could be elected and hand over again, or two nodes
+        // could split the vote. Without a leader, all SMB services of the cluster are soon fenced.
         let Some(successor) = raft.leading().and_then(|_| raft.successor()) else { return };
         if let Err(error) = raft.transfer_leadership(Some(successor)).await {
             debug!(%error, "failed to transfer the leadership of this drained node");

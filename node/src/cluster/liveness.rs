@@ -1,8 +1,8 @@
 //! Which nodes are alive, which one leads, and how long the SMB service beside this node may serve.
 //!
-//! A separate thread, the *liveness thread*, does this. Many times a second it exchanges a short message, a
-//! *heartbeat*, with every other node. A storm of tree connects, the death of a node with many opens, or a
-//! slow disk may delay commits, but not heartbeats.
+//! A separate thread, the *liveness thread*, tracks all three. Many times a second it exchanges a short
+//! message, a *heartbeat*, with every other node. A storm of tree connects, the death of a node with many
+//! opens, or a slow disk may delay commits, but never delays a heartbeat.
 //!
 //! ```text
 //!  liveness thread                                    other threads
@@ -23,7 +23,7 @@
 //!
 //! # What must stay true
 //!
-//! - No other thread holds a lock that this thread takes for more than a few instructions. The lock of the
+//! - Other threads hold the locks that this thread needs only for a few instructions. The lock of the
 //!   replicated state may be held for longer, so this thread never reads the state.
 //! - A node votes, also for itself, only if `Liveness::may_vote` allows it. openraft's own leases and
 //!   election timers are switched off.
@@ -236,7 +236,7 @@ impl Liveness {
     /// Lets this node vote, follow leaders and campaign. To be called once.
     pub(crate) fn participate(&self, raft: Weak<dyn Consensus>) {
         self.note_progress();
-        // It is set only here.
+        // Cannot fail: `raft` is set only here.
         let _ = self.shared.raft.set(raft);
         self.shared.wake.notify_one();
     }
@@ -265,8 +265,8 @@ impl Liveness {
         self.shared.progress_at.store(now.as_ns(), Ordering::Relaxed);
     }
 
-    /// Whether this leader has stepped down, so that another node is elected. It must not add to its log
-    /// then: nodes with a shorter log are not elected.
+    /// Whether this leader has stepped down, so that another node is elected. It must then not append to its
+    /// log, because a node with a shorter log cannot be elected.
     pub(crate) fn is_aside(&self) -> bool {
         let until = LeaseInstant::from_ns(self.shared.aside_until.load(Ordering::Relaxed));
         !until.left().is_zero()
@@ -277,8 +277,8 @@ impl Liveness {
         self.shared.wake.notify_one();
     }
 
-    /// Whether this node may vote in a term, also for itself. It may not while a leader lease runs. If it
-    /// may, it follows no leader of an earlier term from now on.
+    /// Whether this node may vote in a term, even for itself. False while a leader lease runs. After true is
+    /// returned, this node follows no leader of an earlier term.
     pub(crate) fn may_vote(&self, term: u64) -> bool {
         self.shared.table().may_vote(term, LeaseInstant::now())
     }
@@ -299,7 +299,7 @@ impl Liveness {
         }
     }
 
-    /// Whether a quorum follows this node, or the leader whose lease runs here.
+    /// Whether a quorum follows this node or, on a follower, whether a leader lease is running.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         let now = LeaseInstant::now();
@@ -351,7 +351,7 @@ impl Liveness {
         self.shared.table().all_peers_participate(LeaseInstant::now())
     }
 
-    /// Which of the incarnations that are `up` this leader must declare down. They get no more leases.
+    /// The incarnations among `up` that this leader must declare down. They get no more leases.
     pub(crate) fn overdue(&self, leading: &Leading, up: Vec<Owner>, timeouts: &Timeouts) -> Vec<Owner> {
         self.shared.verdicts.overdue(leading, up, timeouts)
     }

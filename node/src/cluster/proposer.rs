@@ -1,4 +1,4 @@
-//! Makes the requests of this node's SMB service. Each one is applied exactly once.
+//! Proposes the requests of this node's SMB service. Each request is applied exactly once.
 //!
 //! If the leader changes or there is no quorum, a request is retried with the same sequence number until
 //! there is a definite response. The replicated state remembers the first response. So the caller learns
@@ -67,8 +67,8 @@ pub enum RequestError {
     AnswerLost,
 }
 
-/// The decision, and the log entry that made it or a later one. Once this entry is applied, this node's state
-/// has the effects.
+/// The decision, with the id of the deciding log entry or of a later entry. Once that entry is applied, this
+/// node's state has the effects.
 pub type Decided = (LogId, Outcome);
 
 /// Makes requests for one incarnation.
@@ -79,8 +79,8 @@ pub struct Proposer {
     /// Cancelled when the incarnation is over.
     ended: CancellationToken,
     sequences: Mutex<Sequences>,
-    /// Sequences of abandoned requests, which are to be cancelled. Unbounded, but there are no more than
-    /// requests in progress.
+    /// Sequence numbers of abandoned requests, which are to be cancelled. The channel is unbounded, but holds
+    /// at most one item for each request in progress.
     abandoned: mpsc::UnboundedSender<u64>,
 }
 
@@ -139,8 +139,8 @@ impl Proposer {
         }
     }
 
-    /// Like [`Self::propose`], but also waits until a quorum has synced the decision. For a request that
-    /// revokes caching, although the replicated state cannot see that.
+    /// Like [`Self::propose`], but also waits until a quorum has synced the decision. Use it for a request
+    /// that revokes caching in a way that the replicated state cannot see.
     ///
     /// # Errors
     ///
@@ -168,8 +168,8 @@ impl Proposer {
     ///
     /// As [`Self::propose`]. If the incarnation is over, its requests are, too.
     pub async fn cancel_earlier_requests(&self) -> Result<(), RequestError> {
-        // After the first request of this run, the cluster refuses those that the earlier one still has on
-        // the way. So no more of them begin to wait. No request has the sequence 0.
+        // After the first request of this run, the cluster refuses the requests of the earlier run that are
+        // still in flight, so none of them can begin to wait. No request has the sequence 0.
         let (log_id, _) = self.propose(Request::Cancel { sequence: 0 }).await?;
         self.raft.applied_through(log_id.index).await;
         let cancels = self.raft.read(|state| {
@@ -359,7 +359,7 @@ impl Waiting<'_> {
 struct Outstanding<'a> {
     proposer: &'a Proposer,
     sequence: u64,
-    /// Whether an abandoned request must be cancelled, because it could wait on.
+    /// Whether the request must be cancelled if it is abandoned, because it could still be waiting.
     is_to_be_cancelled: bool,
 }
 

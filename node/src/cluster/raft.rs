@@ -76,9 +76,9 @@ pub use self::voting::RecoveryStatus;
 /// opens of one SMB request.
 pub const COMMAND_LEN_MAX: usize = 1024 * 1024;
 
-/// A log filter against messages that do not help an operator. openraft describes each step of an election at
-/// `info`. It also warns of each failed attempt to reach a peer, hundreds of times a second. `network` logs
-/// once when a peer becomes unreachable, and once when it is reached again.
+/// A log filter that suppresses messages which do not help an operator. openraft logs each step of an
+/// election at `info`, and warns of each failed attempt to reach a peer, hundreds of times a second.
+/// `network` logs once when a peer becomes unreachable, and once when it is reached again.
 pub const NOISY_TARGETS_FILTER: &str = "openraft=warn,openraft::core::heartbeat=error,\
     openraft::replication=error,openraft::engine::handler::replication_handler=error,raft_log=warn,\
     chunked_wal=warn";

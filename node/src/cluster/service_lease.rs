@@ -1,8 +1,8 @@
 //! The service lease: the time until which this node's SMB service may serve.
 //!
-//! The lease prevents split brain: two nodes that serve the same open. A node extends its lease by responses
-//! of the leader, which a quorum follows. Its SMB service ends when the lease ends. The leader declares a
-//! node down only after every lease that the node can have is over. A lease counts from the moment at which
+//! The lease prevents split brain: two nodes that serve the same open. A node extends its lease with each
+//! response from a leader that has a quorum. Its SMB service ends when the lease expires. The leader declares
+//! a node down only after every lease that the node can have is over. A lease counts from the moment at which
 //! the node *asked*, which is no later than the moment at which the leader received the request. So a slow
 //! response shortens a lease, and never lengthens it.
 //!
@@ -26,8 +26,8 @@ use statedb::{Incarnation, Instance, NodeId, Owner};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-/// How long restarted sidecars may continue the lease of an SMB service without serving it. To load a million
-/// opens takes 10 s. If the sidecar cannot start, another node has to take over.
+/// How long restarted sidecars may keep renewing the lease of an SMB service without serving it. Loading a
+/// million opens takes 10 s. If the sidecar cannot start, another node has to take over.
 const RESUMED_FOR_MAX: Duration = Duration::from_secs(30);
 
 /// An instant on the clock that measures leases, the clock of the page that this node shares with `smbd`
@@ -119,7 +119,7 @@ pub struct ServiceLease {
     resumed: OnceLock<Resumed>,
 }
 
-/// A file with the instant since which restarted sidecars have continued a lease, but not served.
+/// A marker file that records when restarted sidecars began to renew a lease without serving the service.
 #[derive(Debug)]
 struct Resumed(PathBuf);
 
@@ -134,7 +134,7 @@ impl Resumed {
     /// Whether the lease may be continued once more.
     fn may_continue(&self, now: LeaseInstant) -> bool {
         let since = fs::read_to_string(&self.0).ok().and_then(|since| since.parse().ok());
-        // After a restart of the machine the clock has begun anew.
+        // A time in the future dates from before a reboot, which resets the clock.
         if let Some(since) = since.map(LeaseInstant).filter(|since| *since <= now) {
             return now.since(since) < RESUMED_FOR_MAX;
         }

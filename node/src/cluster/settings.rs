@@ -1,8 +1,8 @@
 //! The cluster's settings at this node: the timeouts and limits in effect, and how they change.
 //!
 //! The settings are part of the replicated state. Module `settings` of [`statedb::state`] explains why
-//! changing them is safe. `[cluster.timing]` and `[cluster.limits]` of the configuration only apply to a new
-//! cluster. The leader proposes them, and completes changes.
+//! changing them is safe. `[cluster.timing]` and `[cluster.limits]` of the configuration are only the initial
+//! settings of a new cluster. The leader proposes them, and also completes later changes.
 //!
 //! The liveness thread needs the timeouts, but must never wait for the state. So [`CurrentTimeouts`] has a
 //! copy of the newest timeouts, and of the cluster version.
@@ -163,7 +163,7 @@ impl From<&Settings> for Timeouts {
     }
 }
 
-/// The timeouts of a cluster that never had others.
+/// The timeouts of a cluster whose settings have never changed.
 impl From<Timing> for Timeouts {
     fn from(timing: Timing) -> Self {
         let node_down_after_election = timing.node_down_after.0.saturating_sub(timing.leader_lease.0);

@@ -1,4 +1,4 @@
-//! Notices when a replica has another state than the others.
+//! Detects a replica whose state has diverged from the others.
 //!
 //! Replicas with the same log have the same state. A fault of this program, of the memory or of a disk may
 //! break that, and Raft does not notice it. So from time to time the leader commits a
@@ -9,8 +9,8 @@
 //! - If no quorum has the same state, it is unknown which state is right. All nodes continue and report it:
 //!   if they stopped, every client would lose its opens.
 //!
-//! The digest is over the stored form of the records. A field that an older release does not know is not in
-//! it as long as it has its default value. So nodes of two releases have the same digest.
+//! The digest covers the stored form of the records. A field that an older release does not know is omitted
+//! while it has its default value. So nodes of two releases compute the same digest.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -127,7 +127,7 @@ impl Digests {
         let skipped = newest.next.replace((index, state));
         let is_computing = std::mem::replace(&mut newest.is_computing, true);
         drop(newest);
-        // Only now, because the heartbeats need the lock.
+        // Dropped after the lock is released, because the heartbeats need the lock.
         drop(skipped);
         if !is_computing {
             let digests = Arc::clone(self);

@@ -1,4 +1,4 @@
-//! The failure detector: by it, the leader decides which nodes are down.
+//! The failure detector, with which the leader decides which nodes are down.
 //!
 //! This module only has the rules. The instants are arguments, so that tests need no clock. The rules
 //! guarantee: *when [`Detector::overdue`] returns an incarnation, every lease that it can have is over.*
@@ -23,7 +23,7 @@ pub(super) struct Detector {
     overdue_at: BTreeMap<NodeId, LeaseInstant>,
     /// Incarnations that are being declared down. They get no more leases, even if the proposal fails.
     being_declared_down: BTreeMap<NodeId, Owner>,
-    /// When a node is overdue that has sent no heartbeat since this leader was elected.
+    /// The deadline for nodes that have sent no heartbeat since this leader was elected.
     first_overdue_at: LeaseInstant,
     /// The incarnations that were up at the last check. `None` before the first check.
     up_at_last_check: Option<BTreeMap<NodeId, Incarnation>>,
@@ -52,7 +52,7 @@ impl Detector {
         true
     }
 
-    /// Never moves the deadline back: a lease that was granted with longer timeouts stays valid when the
+    /// Never shortens the deadline: a lease that was granted with longer timeouts stays valid when the
     /// timeouts become shorter.
     fn give_time(&mut self, node: NodeId, overdue_at: LeaseInstant) {
         let known = self.overdue_at.entry(node).or_insert(overdue_at);

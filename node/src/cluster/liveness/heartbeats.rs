@@ -205,8 +205,8 @@ async fn respond_to_heartbeats(
 }
 
 impl Shared {
-    /// Returns the response to a heartbeat, and its request about an SMB service if only the leader can
-    /// answer that.
+    /// Returns the response to a heartbeat, and the SMB service whose lease request must be forwarded to the
+    /// leader, if any.
     fn heartbeat_received(&self, from: u64, beat: pb::Heartbeat) -> (pb::HeartbeatResponse, Option<Owner>) {
         // A node that may have lost a vote must not follow: the leader may already have a successor.
         let raft = self.raft().filter(|raft| raft.state_is_intact());

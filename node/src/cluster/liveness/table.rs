@@ -20,20 +20,20 @@ const SILENT_AFTER_HEARTBEATS: u32 = 5;
 /// candidate would interrupt the election.
 const ELECTION_LEASES: u32 = 2;
 
-/// That time doubles with every second election without a leader, at most this many times. If the first two
-/// nodes campaign at the same time, the next election is still over before SMB services end.
+/// How often the election timeout doubles at most. It doubles after every second failed election, so after
+/// one split vote the next election is still over before SMB services are fenced.
 const DOUBLINGS_MAX: u32 = 3;
 
 /// How long another node must reach more nodes than the leader before the leader steps down, in leader
-/// leases. A broken connection is restored within one.
+/// leases. A broken connection is restored within one lease.
 const STEP_ASIDE_AFTER_LEASES: u32 = 3;
 
 /// How long a leader that has stepped down does not campaign, in leader leases. Meanwhile another
 /// node can be elected.
 const ASIDE_FOR_LEASES: u32 = 15;
 
-/// How long a successor that the leader has named is preferred, in leader leases. The lease of the old leader
-/// takes one, and the election has to be over before SMB services end.
+/// How long a successor that the leader has named is preferred, in leader leases. The old leader's lease must
+/// expire first, and the election has to be over before SMB services are fenced.
 const SUCCESSOR_PREFERRED_LEASES: u32 = 2;
 
 /// Why a leader steps down.
@@ -85,8 +85,8 @@ struct Promise {
     since: LeaseInstant,
 }
 
-/// What one node knows about its peers. All inputs of an election are in this one type, so that it decides
-/// synchronously and its tests are tables.
+/// What one node knows about its peers. This type has all inputs of an election, so it decides synchronously
+/// and its tests are table-driven.
 #[derive(Debug)]
 pub(super) struct Table {
     id: u64,
@@ -179,8 +179,8 @@ impl Table {
         heard.map(|(id, _)| *id).collect()
     }
 
-    /// Follows a leader whose heartbeat has arrived, and returns whether this node may. From then on, it
-    /// votes for no other node until the leader lease is over.
+    /// Follows a leader whose heartbeat has arrived. Returns false if this node must not follow it. After
+    /// true, this node votes for no other node until the leader lease is over.
     pub(super) fn follow(&mut self, leader: u64, term: u64, now: LeaseInstant) -> bool {
         if self.term_min.is_none_or(|term_min| term < term_min) {
             return false;
@@ -203,8 +203,8 @@ impl Table {
         self.promise.map(|promise| promise.since)
     }
 
-    /// Whether this node may vote in a term, also for itself. If it may, it follows no leader of an earlier
-    /// term from now on.
+    /// Whether this node may vote in a term, even for itself. After true is returned, this node follows no
+    /// leader of an earlier term.
     pub(super) fn may_vote(&mut self, term: u64, now: LeaseInstant) -> bool {
         // A leader also follows itself.
         let followed_at = self.term_min.and_then(|leads_in| self.quorum_followed_at(leads_in, now));
@@ -313,7 +313,7 @@ impl Table {
         is_due
     }
 
-    /// Lets this leader step down, after its peers know its successor by a heartbeat.
+    /// Lets this leader step down once a heartbeat has announced its successor to the peers.
     pub(super) fn hand_over(&mut self, to: Option<u64>, now: LeaseInstant) {
         self.hands_over = Some((to, now));
     }
@@ -349,7 +349,7 @@ impl Table {
         Some(reason)
     }
 
-    /// Whether another node has reached all nodes that this one reaches, and more, for some time.
+    /// Whether, for some time, another node has reached a strict superset of this node's peers.
     fn is_surpassed(&mut self, now: LeaseInstant) -> bool {
         let mut reached = self.reachable_nodes(now);
         reached.insert(self.id);

@@ -53,8 +53,8 @@ impl Verdicts {
         match raft.is_up(owner) {
             true if may_go_on => LeaseResponse::GoOn { quorum_age, lease: timeouts.self_fence_after() },
             true => LeaseResponse::AskAgain,
-            // Also if this leader has declared it down. A service that has had no lease yet waits for this
-            // response.
+            // Sent even if this leader made the verdict itself: a service that has had no lease yet waits for
+            // this response.
             false => LeaseResponse::Fenced,
         }
     }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
-/// What a caller is to the cluster.
+/// The role of a caller in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Another node of the cluster.
@@ -89,13 +89,13 @@ pub fn changes(method: &str) -> bool {
     roles.contains(&Role::Operator) && !roles.contains(&Role::Viewer)
 }
 
-/// The name in a certificate: a role, and which one of that role. `node-2` is the node with the id 2,
-/// `operator-anna` an operator.
+/// The name in a certificate: a role and an identifier. `node-2` is the node with the id 2, and
+/// `operator-anna` is an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateName {
     /// The role.
     pub role: Role,
-    /// Which one: a node's id, or any name.
+    /// The identifier: a node's id, or any name for the other roles.
     pub which: String,
 }
 
@@ -268,14 +268,14 @@ impl Caller {
     ///
     /// # Errors
     ///
-    /// If it may not. The error says who may.
+    /// If the caller is not authorized. The error names the roles that are.
     pub fn may_call(&self, method: &str) -> Result<(), Status> {
         let Some(role) = self.role() else { return Ok(()) };
         let allowed = METHODS.iter().find(|(known, _)| *known == method).map_or(&[][..], |(_, roles)| *roles);
         if !allowed.contains(&role) {
             return Err(self.refusal(allowed));
         }
-        // Its lease is counted by the clock of the machine.
+        // An SMB server must be local, because its lease is measured on this machine's clock.
         if role == Role::SmbServer && !self.is_on_this_machine {
             return Err(Status::permission_denied(
                 "an SMB server must use the sidecar of its own machine: their lease is counted by one clock",
@@ -350,7 +350,7 @@ mod tests {
         assert_eq!(known.len(), METHODS.len());
     }
 
-    /// One row for all neighbours with the same roles.
+    /// Adjacent methods with the same roles share a row.
     #[test]
     fn the_table_in_the_documentation_is_this_one() {
         let mut expected =

@@ -14,12 +14,12 @@ use tracing::{info, warn};
 /// The target of all lines.
 pub(crate) const TARGET: &str = "audit";
 
-/// How many refusals of one caller are logged in each [`PERIOD`]. A node with an expired certificate comes
-/// back many times a second, and must not hide others.
+/// How many refusals of one caller are logged in each [`PERIOD`]. A node with an expired certificate
+/// reconnects many times a second, and must not crowd out other callers.
 const OF_CALLER_MAX: u32 = 3;
 
-/// How many callers are counted, and how many unauthenticated addresses. So at most 360 lines are logged in
-/// each [`PERIOD`], 120 MB a day.
+/// How many callers are tracked. Unauthenticated addresses have a separate limit of the same size. So at most
+/// 360 lines are logged in each [`PERIOD`], 120 MB a day.
 const CALLERS_MAX: usize = 60;
 
 /// How much of a method's name is logged. The caller chooses it.
@@ -28,8 +28,8 @@ const METHOD_LEN_MAX: usize = 100;
 /// The time after which refusals are counted anew.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// The refusals of this process. As global as the log that it bounds. Unauthenticated callers, who can have
-/// many addresses, are counted separately, so that they hide no known caller.
+/// The refusals of this process; global, like the log. Unauthenticated callers can have many addresses, and
+/// are counted separately so that they cannot crowd out a known caller.
 static OF_CALLERS: Mutex<Refusals> = Mutex::new(Refusals::NONE);
 static OF_UNAUTHENTICATED: Mutex<Refusals> = Mutex::new(Refusals::NONE);
 
@@ -38,7 +38,7 @@ static OF_UNAUTHENTICATED: Mutex<Refusals> = Mutex::new(Refusals::NONE);
 struct Refusals {
     since: Option<Instant>,
     of_callers: BTreeMap<String, u32>,
-    /// Those that were not logged.
+    /// How many refusals were not logged.
     missed: u64,
 }
 
@@ -66,7 +66,7 @@ impl Refusals {
     }
 }
 
-/// Notes that a call was refused, or a message between nodes.
+/// Logs that a call or a message between nodes was refused.
 pub(crate) fn refused(who: &dyn Display, what: &str, why: &dyn Display) {
     log(&OF_CALLERS, who, what, why);
 }

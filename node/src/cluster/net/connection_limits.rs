@@ -19,14 +19,14 @@ const UNAUTHENTICATED_MAX: usize = 256;
 /// address opens seven connections.
 const UNAUTHENTICATED_OF_HOST_MAX: usize = 64;
 
-/// The most connections of known callers, without those of nodes. An SMB server needs a few, and an operator
-/// one for each command.
+/// The limit on authenticated connections, not counting those of nodes. An SMB server needs a few, and an
+/// operator needs one for each command.
 const KNOWN_MAX: usize = 1024;
 
 /// The length in bits of the prefix that all addresses of one IPv6 host share (RFC 4291, 2.5.1).
 const IPV6_HOST_PREFIX: u32 = 64;
 
-/// The first address of a host. All its addresses have the same.
+/// Maps all addresses of a host to the first one, which identifies the host.
 fn host(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         // A dual-stack socket reports IPv4 addresses as ::ffff:10.1.2.3.
@@ -116,7 +116,7 @@ impl Permit {
     ///
     /// # Errors
     ///
-    /// If there are too many connections. Nodes always get one.
+    /// If there are too many connections. The limit does not apply to nodes.
     pub fn keep(mut self, is_node: bool) -> Result<Self, TooMany> {
         let limits = self.limits.clone();
         let mut taken = limits.lock();

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 /// How long a connection waits for the present addresses of a name before it uses the last known ones.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// For how long a request to the resolver counts. The next connection may come months later.
+/// How long a pending lookup stays valid. Without a limit, its result could be used months later.
 const ANSWER_COUNTS_FOR: Duration = Duration::from_secs(30);
 
 /// The names that this process has resolved. All its connections share them, like the resolver of the system.
@@ -35,8 +35,8 @@ struct HostNames(Mutex<BTreeMap<String, HostName>>);
 struct HostName {
     /// The last known addresses. Empty if there are none.
     addresses: Addresses,
-    /// Since when, and the response. It goes on when no connection waits for it any more, so that the next
-    /// one gets the result.
+    /// The pending lookup and its start time. It is kept when no connection waits for it any more, so that
+    /// the next connection gets the result.
     resolving: Option<(Instant, Resolving)>,
 }
 

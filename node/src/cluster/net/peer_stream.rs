@@ -1,5 +1,5 @@
-//! PeerStreams: connections between nodes for messages that are sent thousands of times a second, log entries
-//! and forwarded proposals.
+//! Peer streams: connections between nodes for log entries and forwarded proposals, which are sent thousands
+//! of times a second.
 //!
 //! The heartbeats of the liveness thread ([`crate::cluster::liveness`]) have separate peer streams. All other
 //! messages between nodes use gRPC on the same port. A change of an open crosses the network several times.

@@ -35,7 +35,7 @@ const REVOKED_DIR: &str = "revoked";
 
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long the CA and its revocation list are valid. Nodes do not check these dates, other programs may.
+/// How long the CA and its revocation list are valid. Only other programs, not nodes, may check this.
 const CA_VALID_FOR: Duration = Duration::from_secs(20 * 365 * 24 * 60 * 60);
 
 /// How far the clock of another machine may be behind this one when it gets a new certificate.
@@ -121,7 +121,7 @@ impl Authority {
         let certificate = params.signed_by(&key, &issuer)?;
         let dir = self.dir.join(name.to_string());
         make_private_dir(&dir)?;
-        // First of all, so that every certificate can be revoked.
+        // The CA records the certificate first, so that every certificate can be revoked.
         let serial = SerialNumber::from(serial(certificate.der())?);
         let record =
             self.dir.join(ISSUED_DIR).join(format!("{name}.{}.pem", serial.to_string().replace(':', "")));
@@ -145,7 +145,7 @@ impl Authority {
         let mut certificates = BTreeSet::new();
         for name in names {
             let of_name = self.certificates(ISSUED_DIR, Some(name))?;
-            // Those that are revoked already may be missing in the list.
+            // Revoked certificates count, too: an interrupted call may not have added them to the CRL.
             let has_any = !of_name.is_empty() || !self.certificates(REVOKED_DIR, Some(name))?.is_empty();
             ensure!(has_any, "{name} has no certificate that could be revoked");
             certificates.extend(of_name.into_iter().map(|(_, path)| path));
@@ -158,7 +158,7 @@ impl Authority {
         self.write_revoked()
     }
 
-    /// All certificates: first those that count, then the revoked ones, each sorted by name.
+    /// All certificates: first the unrevoked ones, then the revoked ones, each sorted by name.
     ///
     /// # Errors
     ///
@@ -219,7 +219,7 @@ impl Authority {
         let list = CertificateRevocationListParams {
             this_update: now,
             next_update: now + CA_VALID_FOR,
-            // It must grow with each list.
+            // The CRL number must increase with each list.
             crl_number: now.unix_timestamp().to_be_bytes().to_vec().into(),
             issuing_distribution_point: None,
             revoked_certs,
@@ -229,7 +229,7 @@ impl Authority {
     }
 }
 
-/// What the certificate of the CA says. Its name follows from its key, so that two CAs have different names.
+/// The parameters of the CA certificate. Its name is derived from its key, so two CAs have different names.
 fn ca_params(key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name =

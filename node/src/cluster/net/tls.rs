@@ -9,16 +9,16 @@
 //! | `key.pem` | its private key |
 //! | `revoked.pem` | the certificates that do not count any more: a revocation list (CRL); may be missing |
 //!
-//! Each cluster has a CA of its own, so a certificate that it has signed belongs to this cluster. The DNS
-//! name in a certificate says to whom it belongs: `node-2.holdfast` (see [`CertificateName`]). This name is
-//! no address, and does not depend on any.
+//! Each cluster has its own CA, so every certificate that the CA has signed belongs to this cluster. The DNS
+//! name in a certificate identifies its owner: `node-2.holdfast` (see [`CertificateName`]). This name is
+//! independent of the owner's network address.
 //!
 //! # What must stay true
 //!
 //! - Both ends of a connection have a valid certificate that is not revoked.
 //! - A node is reached only if its certificate has the expected id.
-//! - Connections of a revoked certificate end. Those of an expired one do not: a forgotten renewal must not
-//!   end all connections of a cluster at the same moment.
+//! - Revoking a certificate closes its connections. Expiry does not: a forgotten renewal must not close all
+//!   connections of a cluster at the same moment.
 
 use std::fs;
 use std::io;
@@ -61,22 +61,22 @@ pub const REVOKED_FILE: &str = "revoked.pem";
 /// The domain of the names in certificates.
 const DOMAIN: &str = "holdfast";
 
-/// The additional name in the certificates of all nodes. An operator expects it, who may ask any node.
+/// The additional name in every node's certificate. Operators verify it, because they may ask any node.
 pub(crate) const ANY_NODE: &str = "node.holdfast";
 
-/// The only version, and so the only one whose weaknesses count.
+/// Only TLS 1.3 is enabled, so weaknesses of older versions do not matter.
 const VERSIONS: &[&SupportedProtocolVersion] = &[&TLS13];
 
 /// HTTP/2, in the list of protocols (RFC 7301). Other implementations of gRPC insist on it.
 const HTTP2: &[u8] = b"h2";
 
-/// The most certificates between that of a caller and the CA. `holdfast pki` needs none.
+/// The most intermediate certificates in a chain. `holdfast pki` uses none.
 const INTERMEDIATES_MAX: usize = 2;
 
 /// How often the files are checked for a change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long before the end of a certificate `holdfast status` begins to warn.
+/// How long before a certificate expires `holdfast status` begins to warn.
 const WARN_BEFORE: Duration = Duration::from_secs(45 * 24 * 60 * 60);
 
 /// Why certificates cannot be used.
@@ -118,14 +118,14 @@ pub enum TlsError {
 #[derive(Debug)]
 pub struct Tls {
     dir: PathBuf,
-    /// From before the files were read.
+    /// The stamp of the files, taken before they were read.
     stamp: Stamp,
     current: watch::Sender<Arc<Credentials>>,
     /// Why the newest files are not used. `None` if they are.
     problem: Mutex<Option<String>>,
 }
 
-/// What changes when one of the files is replaced. Has an entry for each file.
+/// The modification time and size of each file, to detect that a file was replaced.
 type Stamp = Vec<Option<(SystemTime, u64)>>;
 
 fn stamp(dir: &Path) -> Stamp {
@@ -137,7 +137,7 @@ fn stamp(dir: &Path) -> Stamp {
     files.into_iter().map(stamp).collect()
 }
 
-/// What one version of the files says.
+/// The credentials loaded from one version of the files.
 #[derive(Debug)]
 struct Credentials {
     name: CertificateName,
@@ -147,7 +147,7 @@ struct Credentials {
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// A connection whose other end has proved its name.
+/// A TLS connection with an authenticated peer.
 #[derive(Debug)]
 pub(crate) struct Secured<S> {
     pub(crate) stream: TlsStream<S>,
@@ -214,7 +214,7 @@ impl Tls {
     /// Starts a thread that reads the files again whenever they have changed, until this is dropped. New
     /// connections use the new files. If these are unusable, the earlier ones stay in use.
     ///
-    /// A thread of its own, because the disk with the files may hang.
+    /// A dedicated thread is used, because the disk with the files may hang.
     pub(crate) fn follow_files(self: &Arc<Self>) -> io::Result<()> {
         let (tls, mut loaded) = (Arc::downgrade(self), self.stamp.clone());
         let mut seen = loaded.clone();
@@ -287,7 +287,7 @@ impl Tls {
     }
 }
 
-/// `current` is from before the handshake, so that no change of the files is missed.
+/// `current` must be subscribed before the handshake, so that no change of the files is missed.
 fn secured<S>(
     stream: TlsStream<S>,
     chain: Vec<CertificateDer<'static>>,
@@ -306,7 +306,7 @@ impl Presented {
     pub(crate) async fn revoked(mut self) {
         while self.current.changed().await.is_ok() {
             let verifier = Arc::clone(&self.current.borrow_and_update().verifier);
-            // At the time of the handshake, so that an expired certificate is still accepted.
+            // Verified as of the handshake, so that a certificate that has expired since is still accepted.
             if verify(&*verifier, &self.chain, self.verified_at).is_err() {
                 return;
             }
@@ -343,12 +343,12 @@ pub(crate) fn name_in(certificate: &CertificateDer<'_>) -> Option<CertificateNam
     names.find_map(|name| name.strip_suffix(DOMAIN)?.strip_suffix('.')?.parse().ok())
 }
 
-/// Until when a certificate is valid, which `verifier` must accept.
+/// When a certificate expires. `verifier` must accept the certificate.
 pub(crate) fn end_of(
     verifier: &dyn ClientCertVerifier,
     chain: &[CertificateDer<'_>],
 ) -> Result<SystemTime, rustls::Error> {
-    // The verifier says it when it is asked about the end of all time.
+    // Verifying at the latest possible time fails with an error that contains the expiry date.
     let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     match verify(verifier, chain, end_of_time) {
         Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
@@ -383,7 +383,7 @@ pub(crate) fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
     Ok(Arc::new(roots))
 }
 
-/// What checks the certificates of callers.
+/// Builds the verifier for client certificates.
 pub(crate) fn verifier(
     roots: Arc<RootCertStore>,
     revoked: Vec<CertificateRevocationListDer<'static>>,
@@ -391,14 +391,14 @@ pub(crate) fn verifier(
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
         .with_crls(revoked)
         .only_check_end_entity_revocation()
-        // While one CA replaces another, the list may be of one of them only.
+        // During a CA rotation, the CRL may cover only one of the two CAs.
         .allow_unknown_revocation_status()
         .build()?;
     Ok(Arc::new(ShortChains(verifier)))
 }
 
-/// Refuses a certificate that comes with too many others, before the verifier sees them. It looks for a way
-/// to the CA through all of them, which takes minutes for some hundreds. Anyone can send them.
+/// Refuses a certificate chain that is too long, before the verifier sees it. With some hundred
+/// intermediates, which anyone can send, the verifier's search for a path to the CA takes minutes.
 #[derive(Debug)]
 struct ShortChains<V: ?Sized>(Arc<V>);
 
@@ -517,7 +517,7 @@ impl Credentials {
             .with_single_cert(certificates.clone(), key.clone_key())
             .map_err(failed)?;
         server.alpn_protocols = vec![HTTP2.to_owned()];
-        // Every connection proves its certificate anew, which may have been revoked meanwhile.
+        // Session resumption is disabled, because the certificate may have been revoked meanwhile.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         let mut client = ClientConfig::builder_with_provider(provider())

@@ -36,7 +36,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// How the connections of this process are protected.
 #[derive(Clone, Debug)]
 pub enum Transport {
-    /// Not at all. Only for connections within one machine.
+    /// No protection. Only for connections within one machine.
     PlainText,
     /// By mutual TLS.
     Tls(Arc<Tls>),
@@ -184,7 +184,7 @@ impl Stream {
     }
 }
 
-/// A connection that no runtime has.
+/// A connection that is not registered with any tokio runtime.
 #[derive(Debug)]
 pub struct Parked {
     stream: Stream,

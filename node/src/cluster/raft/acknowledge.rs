@@ -1,12 +1,12 @@
 //! When this node may acknowledge entries of the log: when they are on disk, or earlier.
 //!
 //! A durable open has to survive the loss of one node, not of all nodes at once. So while all nodes
-//! participate, a request of an SMB server is acknowledged when the memory of this machine has it
-//! ([`statedb::store::tail`]). The disk syncs it shortly after. Then clients rarely wait for a disk.
+//! participate, a request of an SMB server is acknowledged as soon as it is in this machine's memory
+//! ([`statedb::store::tail`]), and is synced shortly after. Clients therefore rarely wait for a disk.
 //!
 //! Every entry waits for the disk
 //!
-//! - if a node is missing. So the crash of another machine loses nothing that a quorum has
+//! - if a node is missing, so that the crash of a second machine loses nothing that a quorum has
 //!   acknowledged.
 //! - if there are persistent opens, which have to survive the loss of all nodes.
 //! - if it does not come from an SMB server. These are rare, and some must never be lost: the number of
@@ -30,8 +30,8 @@ use tokio::sync::watch;
 
 use super::types::{Payload, TypeConfig};
 
-/// How many bytes may be acknowledged and not synced, and for how long. With disks that are slower than that
-/// for a while, clients wait for them.
+/// How many bytes may be acknowledged but not synced, and for how long. Beyond either limit, clients wait for
+/// the disk.
 const UNSYNCED_LEN_MAX: usize = 32 * 1024 * 1024;
 const UNSYNCED_FOR_MAX: Duration = Duration::from_secs(1);
 
@@ -68,7 +68,7 @@ struct Waiting {
     appends: VecDeque<Append>,
     /// How many appends there were.
     appended: u64,
-    /// Those that are not synced, in order.
+    /// The appends that are not synced, in order.
     unsynced: VecDeque<Unsynced>,
     /// The length of their entries in bytes.
     unsynced_len: usize,

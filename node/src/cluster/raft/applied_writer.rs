@@ -3,8 +3,8 @@
 //! Applying does not wait for the copy, which may lag behind. Changed records are only read and encoded when
 //! they are written. So a record that changes often is written once in [`WRITE_INTERVAL`], and a record that
 //! is added and removed meanwhile is never written. During a large failover a node is *busy*, and writes only
-//! before its log is purged. This leaves the processor to the clients that reclaim their opens. After a
-//! failure the next change returns the error, and Raft stops the node.
+//! before its log is purged. This leaves the processor to the clients that reclaim their opens. If a write
+//! fails, the next change returns the error, and Raft stops the node.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -24,8 +24,8 @@ use crate::support::os;
 /// busy.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A node is busy if more opens than this are orphaned or reclaimed within [`WRITE_INTERVAL`]. To write so
-/// many takes about 10 ms. Other changes do not count: they would pile up in memory under a lasting load.
+/// A node is busy if more opens than this are orphaned or reclaimed within [`WRITE_INTERVAL`]; writing so
+/// many takes about 10 ms. Other changes do not count, or they would pile up in memory under sustained load.
 const BUSY_ABOVE: usize = 1000;
 
 /// Sends work to the thread. The thread ends when the last clone is dropped.
@@ -132,7 +132,7 @@ impl AppliedWriter {
         Arc::clone(&self.status)
     }
 
-    /// Notes that the state has changed, and how many opens were orphaned or reclaimed. That is written
+    /// Notes that the state has changed, and how many opens were orphaned or reclaimed. The change is written
     /// within [`WRITE_INTERVAL`], unless the node is busy.
     pub(super) fn changed(&self, moved_opens: usize) -> Result<(), StoreError> {
         self.status.moved_opens.fetch_add(moved_opens, Ordering::Relaxed);
@@ -322,7 +322,7 @@ mod tests {
                 None
             }
         };
-        // As a task, so that its time is that of this test.
+        // Runs as a task instead of a thread, so that it uses the paused clock of this test.
         let (jobs, queue) = mpsc::unbounded_channel();
         tokio::spawn(Thread { store, unwritten, status: Arc::clone(&status), written_next: 0 }.run(queue));
         let writer = AppliedWriter { jobs, status };

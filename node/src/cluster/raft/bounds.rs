@@ -30,7 +30,7 @@ const TIME_AHEAD_MAX: Millis = Millis(100 * 365 * 24 * 60 * 60 * 1000);
 /// snapshot. It leaves half of the range.
 const UNCOMPARED_MAX: u64 = u64::MAX / 2;
 
-/// What this node knows, to check the numbers of a peer.
+/// The values known to this node, against which the numbers from a peer are checked.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Known {
     /// The newest known term; 0 for none.

@@ -52,7 +52,7 @@ pub(super) fn vote_from_pb(
     Ok(vote_from_parts(vote.term, vote.voted_for, vote.committed))
 }
 
-/// The vote of a candidate or a leader in its own request. No node speaks for another one.
+/// Decodes the vote in a request of a candidate or a leader. The vote must be for the sender.
 pub(super) fn vote_of_sender(
     message: &'static str,
     vote: Option<pb::Vote>,

@@ -18,15 +18,15 @@ use crate::support::tasks;
 /// How many proposals may wait to be sent. Further callers get backpressure.
 const QUEUE_LEN: usize = 256;
 
-/// With this many proposals in progress, those whose callers have given up are removed. Twice as many as an
-/// SMB service may have in progress by default.
+/// At this many proposals in flight, the abandoned ones are removed. The value is twice the default limit on
+/// the outstanding requests of an SMB service.
 const IN_FLIGHT_LEN: usize = 8192;
 
 /// Why a forwarded proposal has no response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ForwardError {
-    /// It was not sent: the peer cannot be reached, or refuses to talk to this node. It may do so until this
-    /// node is rebuilt.
+    /// The proposal was not sent: the peer is unreachable, or refuses this node. A refusal may last until
+    /// this node is rebuilt.
     #[error("the peer cannot be reached")]
     NotSent,
     /// It may have been sent, and its outcome is unknown.

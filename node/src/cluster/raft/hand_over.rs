@@ -18,8 +18,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// timeouts, and the operator's command waits for 5 s.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How many of the newest entries the log of a successor may lack. It gets them in the one heartbeat before
-/// this leader steps down, in which some hundred entries are sent. Otherwise others would not vote for it.
+/// How many of the newest entries a successor may lack. It must catch up within the heartbeat before this
+/// leader steps down, or the others will not vote for it. Some hundred entries are sent in that time.
 const ENTRIES_LACKED_MAX: u64 = 200;
 
 /// Why the leadership is not handed over.
@@ -78,7 +78,7 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Makes another node the leader, and returns the leader before and now.
+    /// Makes another node the leader. Returns the old leader and the new one.
     ///
     /// # Errors
     ///
@@ -99,8 +99,8 @@ impl RaftNode {
     }
 }
 
-/// Of some nodes, each with the newest entry that it has acknowledged, the one that lacks the fewest entries
-/// up to `newest`. `None` if each lacks too many.
+/// The node that lacks the fewest entries up to `newest`. `nodes` has the newest entry that each node has
+/// acknowledged. `None` if every node lacks too many.
 fn best_successor(nodes: impl Iterator<Item = (NodeId, Option<u64>)>, newest: u64) -> Option<NodeId> {
     let lacks = |acknowledged: Option<u64>| Some(newest.saturating_sub(acknowledged?));
     let lacking = nodes.filter_map(|(node, acknowledged)| Some((lacks(acknowledged)?, node)));

@@ -72,7 +72,7 @@ impl RaftNode {
         Some((digest, digest.compare(&peers, self.nodes())))
     }
 
-    /// What is wrong if the states of the nodes differ, and no quorum has the same one. One sentence.
+    /// A one-sentence warning if the states of the nodes differ and no quorum has the same state.
     #[must_use]
     pub fn contradicting_states(&self) -> Option<String> {
         let Some((digest, Comparison::Undecided(others))) = self.compare_states() else { return None };

@@ -40,12 +40,12 @@ use crate::support::metrics::latencies;
 use crate::support::os::{self, LogStore};
 use crate::support::tasks;
 
-/// How long a peer may take to respond to a request for its vote. If an election takes too long, another node
-/// campaigns earlier than this.
+/// How long a peer may take to respond to a vote request. If an election stalls, another node campaigns
+/// before this timeout expires.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a peer may take to open a connection, or to acknowledge data. Its thread for this may be busy. A
-/// dead peer is noticed earlier, because its heartbeats stop.
+/// How long a peer may take to open a connection, or to acknowledge data. This allows for a busy peer. A dead
+/// peer is noticed earlier, because its heartbeats stop.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often openraft sends its own heartbeats, in units of `heartbeat_interval`.
@@ -68,7 +68,7 @@ pub struct RaftNodeConfig {
     /// A directory in a file system in memory (tmpfs), for the newest entries of the log. Without it, this
     /// node acknowledges entries only when they are synced.
     pub memory_dir: Option<PathBuf>,
-    /// How long the log gets.
+    /// The size limits of the log.
     pub log_limits: LogLimits,
     /// The timeouts until the cluster has settings. A new cluster starts with these timeouts and `limits`.
     pub timing: TimingConfig,
@@ -80,7 +80,7 @@ pub struct RaftNodeConfig {
     pub limits: Limits,
     /// The newest cluster version that this node supports.
     pub newest_version: ClusterVersion,
-    /// They see every applied entry.
+    /// The observers, which see every applied entry.
     pub observers: Vec<Arc<dyn Observer>>,
 }
 
@@ -200,7 +200,7 @@ impl RaftNode {
         Ok(node)
     }
 
-    /// No lasting task returns when Raft fails: [`Self::failed`] has the better error.
+    /// The lasting tasks do not return when Raft fails, so that [`Self::failed`] can report the cause.
     fn start_tasks(self: &Arc<Self>, config: &RaftNodeConfig, writer: AppliedWriter) {
         let node = || Arc::clone(self);
         self.liveness.participate(Arc::<Self>::downgrade(self));
@@ -291,8 +291,8 @@ impl Consensus for RaftNode {
     }
 }
 
-/// Starts the only task that wakes with every change of the metrics, which change several times for each
-/// entry. It publishes the leader, and the reason if Raft fails.
+/// Starts a task that publishes the leader, and the reason if Raft fails. The metrics change several times
+/// for each entry, so this is the only task that watches every change.
 fn watch_metrics(raft: &Raft, liveness: Arc<Liveness>) -> Watched {
     let (leader, failure) = (watch::Sender::new(None), watch::Sender::new(None));
     let (mut metrics, leader_changes) = (raft.metrics(), Counter::default());
@@ -384,8 +384,8 @@ pub(super) fn open(
 fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
     openraft::Config {
         cluster_name: "holdfast".to_owned(),
-        // The liveness thread sends the heartbeats for the leases. These ones only make a follower notice
-        // missing entries.
+        // The liveness thread sends the heartbeats for the leases. openraft's heartbeats only make a follower
+        // notice missing entries.
         heartbeat_interval: Millis::from(HEARTBEAT_MULTIPLE * timeouts.heartbeat_interval()).0,
         // How long a peer may take to respond to a request for its vote. openraft also uses this for its own
         // leader lease, which `server` switches off: the liveness thread decides when a node may vote.
@@ -401,7 +401,7 @@ fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
         backoff: "10ms 20ms 40ms ...100ms".to_owned(),
         // The liveness thread decides which node campaigns, and when.
         enable_elect: false,
-        // A restarted leader has lost its clock of the term, so it must be elected again.
+        // A restarted leader has lost the cluster clock of its term, so it must be elected again.
         enable_leader_restore: Some(false),
         ..openraft::Config::default()
     }

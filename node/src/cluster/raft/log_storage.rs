@@ -163,7 +163,7 @@ impl LogStorage {
         receiver.await.map_err(io::Error::other)?.map(drop).map_err(|error| self.failed(error))
     }
 
-    /// Writes changes to the tail. Returns their number there, or `None` if they are not in it.
+    /// Writes changes to the tail. Returns their number in the tail, or `None` if they were not written.
     fn keep(&self, changes: impl IntoIterator<Item = Change>) -> Option<u64> {
         match self.tail.as_ref()?.write(changes) {
             Ok(number) => Some(number),
@@ -294,7 +294,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             (self.tail.clone(), Arc::clone(&self.sync_times), Instant::now());
         let on_synced: OnSynced = Box::new(move |result| {
             match result {
-                // A request waits for the end of the sync before, too.
+                // The request also waits for the preceding sync to end, so the whole wait is measured.
                 Ok(_) if waits_for_disk => sync_times.add(appended_at.elapsed()),
                 Ok(took) => sync_times.add(took),
                 Err(error) => {

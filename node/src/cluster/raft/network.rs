@@ -126,8 +126,8 @@ impl Acknowledged {
     }
 
     /// Notes a response to the leader of `term`. Fails if a follower lacks an entry that it has acknowledged
-    /// to the same leader, because it has lost data. openraft only has a debug assertion for this. In a
-    /// release build, it would still count this follower.
+    /// to the same leader: the follower has lost data. openraft only has a debug assertion for this, and a
+    /// release build would still count the follower.
     fn check(
         &self,
         peer: u64,
@@ -299,7 +299,7 @@ impl PeerConnection {
         })
     }
 
-    /// Whether the peer can be reached and accepts entries. It does not while it is being rebuilt.
+    /// Whether the peer is reachable and accepts entries. A peer refuses entries while it is being rebuilt.
     async fn takes_entries(&self) -> bool {
         let hello = hello(self.peers.shared.envelopes.to(self.target), pb::PeerStream::Entries);
         let transport = &self.peers.shared.transport;
@@ -470,7 +470,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let cancel = std::pin::pin!(cancel);
         let keeps_entries = self.peers.retention().sends_snapshot();
         if !self.takes_entries().await {
-            // A snapshot is a copy of the whole state, and the peer may be away for days.
+            // Frees the snapshot: it is a copy of the whole state, and the peer may be down for days.
             drop((snapshot, keeps_entries));
             let again = async {
                 while !self.takes_entries().await {
@@ -487,9 +487,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         }
         let chunks =
             send_snapshot(peer.envelope, &vote, snapshot).map_err(|error| NetworkError::new(&error))?;
-        // Without a timeout: the peer responds when it has stored all opens. If the peer is gone, the
-        // connection ends. If its disk hangs, another attempt would hang, too, and the log is purged at its
-        // limit all the same.
+        // There is no timeout: the peer responds when it has stored all opens. If the peer dies, the
+        // connection ends. If its disk hangs, a retry would hang, too, and the log is still purged at its
+        // size limit.
         let response = tokio::select! {
             response = peer.client.install_snapshot(chunks) => {
                 response.map_err(|status| failed(&status))?.into_inner()
@@ -502,8 +502,8 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     }
 }
 
-/// Encodes a snapshot as messages. Uses blocking threads, because this takes long if there are many opens,
-/// but none while the peer is slow. Stops when the stream is dropped.
+/// Encodes a snapshot as messages. With many opens this takes long, so it runs on blocking threads. No thread
+/// is held while waiting for a slow peer. Stops when the stream is dropped.
 pub(super) fn send_snapshot(
     envelope: pb::Envelope,
     vote: &Vote,
@@ -651,7 +651,7 @@ mod tests {
         assert!(to.heartbeat().await.unwrap_err().contains("too far behind"));
     }
 
-    /// Otherwise the leader would wait for its response, and never send it another entry.
+    /// If the stream stayed open, the leader would wait for a response and never send another entry.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_follower_that_finds_that_it_has_lost_data_closes_its_peer_stream() {
         let cluster = Cluster::new().await;

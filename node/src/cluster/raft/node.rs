@@ -92,8 +92,8 @@ pub(super) struct Storage {
 /// What the proposals of this node share.
 pub(super) struct Proposals {
     pub(super) clock: Mutex<LeaderClock>,
-    /// The index of this node's newest barrier. Locked during a proposal, so that concurrent requests share
-    /// it.
+    /// The index of this node's newest barrier. Locked while a barrier is proposed, so that concurrent
+    /// requests share one barrier.
     pub(super) newest_barrier: tokio::sync::Mutex<u64>,
     /// How long requests of the SMB service beside this node take until they are decided.
     pub(super) commits: Histogram,
@@ -210,15 +210,15 @@ impl RaftNode {
         self.watched.metrics.borrow_watched().current_leader.map(NodeId)
     }
 
-    /// The leadership of this node, if it leads. It may already have a successor without knowing it. At
-    /// [`Self::last_quorum_acked`] it had none.
+    /// The leadership of this node, if it leads. Another leader may have been elected without this node's
+    /// knowledge, but only after [`Self::last_quorum_acked`].
     #[must_use]
     pub fn leading(&self) -> Option<Leading> {
         let (term, caught_up) = {
             let metrics = self.watched.metrics.borrow_watched();
             let is_leader =
                 metrics.state == ServerState::Leader && metrics.current_leader == Some(self.identity.id);
-            // This node may run on an old copy of its disk. Peers that did not know that may have elected it.
+            // This node may have a stale data directory, and may have been elected by peers unaware of that.
             if !is_leader || !self.voting.state_is_intact() {
                 return None;
             }
@@ -312,9 +312,9 @@ impl RaftNode {
         synced.map(drop).inspect_err(|error| _ = self.storage.status.log_failed(error.clone()))
     }
 
-    /// Returns the sender of a message. Refuses messages from other clusters, from unknown nodes, for other
-    /// nodes, from a caller that is not the sender, and if the sender or this node runs on an old copy of its
-    /// disk.
+    /// Returns the sender of a message. Refuses a message that is from another cluster or an unknown node, is
+    /// meant for another node, or has a forged sender. Also fails if the sender or this node has a stale data
+    /// directory.
     pub(super) fn check(
         &self,
         caller: &Caller,
@@ -339,7 +339,7 @@ impl RaftNode {
         Ok(from)
     }
 
-    /// What this node knows, to check the numbers of peers.
+    /// The values against which this node checks the numbers from its peers.
     pub(super) fn known(&self) -> Known {
         let (index, now) =
             self.read(|state| (state.applied().map_or(0, |applied| applied.index), state.now()));

@@ -1,8 +1,8 @@
-//! Requests of this node's SMB service that another node proposes, because that one leads.
+//! Requests of this node's SMB service that are forwarded to the leader.
 //!
-//! This node decides them too, like every replica, when it applies their entries. It does so before the
-//! leader's response arrives, unless it is behind: the leader tells its followers at once that an entry is
-//! committed, and holds the response back for a moment.
+//! Like every replica, this node computes their outcomes when it applies their entries. Unless it lags, it
+//! does so before the leader's response arrives: the leader announces a commit at once, but delays the
+//! response for a moment.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

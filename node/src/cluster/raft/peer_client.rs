@@ -14,8 +14,8 @@ use crate::cluster::liveness::Liveness;
 /// How long a node may take to report on itself. It only reads a few values.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The timeout if it has to look for opens that are not durable, in the databases of a busy `smbd`. An
-/// operator waits for 5 s.
+/// The timeout of a report that lists non-durable opens, which are read from the databases of a busy `smbd`.
+/// The operator's command waits for 5 s.
 const REPORT_ON_OPENS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long a node may take to report on itself, with or without its opens that are not durable.

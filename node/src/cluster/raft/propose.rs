@@ -20,7 +20,7 @@ use crate::support::os::unix_ms;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between two attempts at a proposal. A reachable leader responds within a millisecond, and an
-/// election takes hundreds of them.
+/// election takes hundreds of milliseconds.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why a proposal has no outcome.

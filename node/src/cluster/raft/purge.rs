@@ -29,15 +29,15 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long openraft may take for a step of a purge before the size is checked again.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the log of a node gets. It exceeds a limit by what is appended while the state is stored, and by
-/// one file of 16 MiB.
+/// The size limits of the log. The log can exceed a limit by the entries that are appended while the state is
+/// stored, plus one file of 16 MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLimits {
     /// How many entries stay after a purge, so that a follower needs no snapshot after a short outage.
     /// A node that is not busy purges when it has twice as many.
     pub kept_entries: u64,
-    /// From this size in bytes on, a busy node purges, too, unless a peer needs the entries. A quarter of
-    /// this size stays.
+    /// Above this size in bytes, even a busy node purges, unless a peer needs the entries. A quarter of this
+    /// size is kept.
     pub len: u64,
     /// From this size in bytes on, the log is also purged if a peer still needs its entries.
     pub len_for_peers: u64,
@@ -52,7 +52,7 @@ impl LogLimits {
     /// How many entries of a log stay if it is purged now. `None` if it is not purged. A peer needs the
     /// newest `needed` entries.
     fn entries_to_keep(&self, log: Size, is_busy: bool, needed: u64) -> Option<u64> {
-        // As if all entries had the same length.
+        // An estimate that assumes entries of equal length.
         let entries_in = |len: u64| log.entries.saturating_mul(len) / log.len.max(1);
         let mut kept = match log.len > self.len {
             true => entries_in(self.len / 4),
@@ -118,7 +118,7 @@ impl RaftNode {
             return Ok(());
         }
 
-        // Otherwise the log would do this when it purges, and Raft would wait.
+        // Syncs the stored state first. Otherwise the purge itself would sync it, and block Raft.
         writer.ensure_synced(upto).await?;
         // A timeout is not an error: the next round retries.
         let wait = || self.raft.wait(Some(COMPLETION_TIMEOUT));

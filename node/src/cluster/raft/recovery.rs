@@ -65,8 +65,8 @@ pub(super) fn voting_at_start(store: ElectionStore, peers: BTreeSet<u64>) -> Vot
     Voting::new(store, is_intact, peers)
 }
 
-/// Asks all peers to commit a barrier. Returns the response of one that has done so, or else of all. `term`
-/// is that of this node's vote.
+/// Asks all peers to commit a barrier. Returns only the response with a barrier if there is one, and
+/// otherwise all responses. `term` is the term of this node's vote.
 async fn request_barrier(peers: &Peers, term: u64) -> Round {
     let request = |mut peer: network::Peer| async move {
         let request = pb::ConfirmRequest { envelope: Some(peer.envelope), term };
@@ -98,8 +98,8 @@ fn waiting(round: &Round) -> RecoveryStatus {
     RecoveryStatus::Waiting { silent: peers(Option::is_none), recovering }
 }
 
-/// Makes sure, before Raft starts, that votes lost in a crash of the machine cannot count. To skip the
-/// reserved terms is always safe, but would depose a leader.
+/// Makes sure, before Raft starts, that votes lost in a crash of the machine cannot count. Skipping the
+/// reserved terms is always safe, but would depose a leader, so it is done only if there is none.
 pub(super) async fn settle_votes(id: u64, voting: &Voting, peers: &Peers) -> Result<(), StoreError> {
     if voting.store().forgotten() != Forgotten::Votes {
         return Ok(());
@@ -152,7 +152,7 @@ impl RaftNode {
                     () = self.voting.until_state_is_intact(true) => {}
                 }
             }
-            // Waits only now, because a rebuilt node has just learnt how long the leases of the cluster are.
+            // The wait follows recovery, because only then does a rebuilt node know the lease length.
             self.voting.wait_for_lease(self.timeouts().now().leader_lease()).await;
             self.voting.status.send_replace(None);
             self.liveness.look();
@@ -239,8 +239,8 @@ impl RaftNode {
             let written = self.voting.write(move |store| store.leave_behind(peer)).await;
             written.map_err(|error| error.to_string())?;
         }
-        // In this term the node votes for itself, so in no earlier one for anybody. The peers see this vote.
-        // One that found its own id there would take the vote for its own, and could lead with an older one.
+        // This node votes for itself in the new term, which rules out votes in earlier terms. Peers see this
+        // vote: a peer named in it would adopt it as its own, and could lead with an older one.
         let beyond = self.voting.store().vote_beyond_forgotten(self.identity.id);
         let request = vote_request(Vote::new(beyond.term, beyond.voted_for), oldest_log.map(log_id));
         let response = self.raft.vote(request).await.map_err(|error| error.to_string())?;

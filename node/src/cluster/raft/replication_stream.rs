@@ -129,7 +129,7 @@ impl OpenPeerStream {
                 Poll::Pending => break,
             }
         }
-        // The rest is sent when there is room, because this is polled again then.
+        // Unflushed data is sent later: this task is polled again when the socket is writable.
         let _ = SinkExt::<pb::AppendRequest>::poll_flush_unpin(&mut self.frames, cx)?;
         loop {
             if input.is_none() && self.unanswered.is_empty() {

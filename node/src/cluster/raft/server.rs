@@ -220,7 +220,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         let (caller, request) = of(request)?;
         let envelope = required("RecallRequest", "envelope", request.envelope).map_err(invalid)?;
         let from = self.node.identity.check(&caller, Some(envelope))?;
-        // Only for its effect: if the peer was restarted, this node asks it in return.
+        // Called only for its side effect: if the peer has restarted, this node sends it a `Recall`, too.
         let _ = self.node.check(&caller, Some(envelope));
         self.node.respond_to_recall(from, envelope.known_start.into()).await.map(Response::new)
     }

@@ -16,8 +16,8 @@ impl RaftNode {
     /// when the earlier ones no longer apply, and raises the cluster version when every node supports a newer
     /// one. Never returns.
     pub(super) async fn propose_settings(self: Arc<Self>, first: SettingsChange) {
-        // The term in which this node leads and the log index of the newest settings, and since when both are
-        // unchanged.
+        // The term in which this node leads, the log index of the newest settings, and when either of them
+        // last changed.
         let mut led: Option<((u64, Option<u64>), Instant)> = None;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -92,7 +92,7 @@ pub struct AppliedEntry {
     pub outcome: Outcome,
     /// The SMB service that loses its clients by this command: it was declared down, or its node was drained.
     pub lost_clients: Option<Owner>,
-    /// What has become of opens.
+    /// The state transitions of opens that the command caused.
     pub transitions: Vec<Transition>,
     /// The time of day at the leader when it has proposed the command, in ms since 1970 (UTC).
     pub unix_ms: u64,
@@ -205,8 +205,8 @@ impl AppliedState {
         (machine.state.now(), machine.time_since)
     }
 
-    /// Up to which index a quorum has to sync the log, so that no revocation up to the entry at `index` can
-    /// be lost. `None` if it has done so. Entries that are not applied here yet count as revocations.
+    /// The index up to which a quorum must sync the log, so that no revocation up to `index` can be lost.
+    /// `None` if no sync is needed. Entries that are not applied here yet count as revocations.
     pub(super) fn unsynced_revocation(&self, index: u64) -> Option<u64> {
         let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
         match machine.state.applied().is_some_and(|applied| applied.index >= index) {
@@ -507,7 +507,7 @@ impl StateMachine {
     }
 }
 
-/// The SMB service that loses its clients by what an event announces.
+/// The SMB service that loses its clients according to this event, if any.
 fn lost_clients(event: &Event) -> Option<Owner> {
     match event.kind {
         EventKind::NodeDown { owner, .. } | EventKind::NodeDrained { owner } => Some(owner),
@@ -553,7 +553,7 @@ impl SnapshotState {
 
 impl Machine {
     fn new(state: State, membership: StoredMembership) -> Self {
-        // A state does not say what its newest entries have done.
+        // A loaded state does not show whether its newest entries revoked caching, so assume that they did.
         let unsynced_revocation = state.applied().map(|applied| applied.index);
         Self { state, membership, time_since: Instant::now(), unix_origin_ms: 0, unsynced_revocation }
     }
@@ -764,7 +764,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> io::Result<()> {
         let limits = self.shared.read(State::limits);
         let state_machine = self.clone();
-        // As long as it takes for all opens of the cluster, and others need this thread.
+        // Runs on a blocking thread, because it encodes all opens of the cluster.
         let encoding = os::run_blocking(move || {
             let state = snapshot.into_state(limits)?;
             let stored = state.records().filter_map(|record| stored_record(&record)).collect();

@@ -125,8 +125,8 @@ async fn take_entries(
         if !node.voting.state_is_intact() {
             return None;
         }
-        // The request after new entries says that they are committed, and gets the same response again.
-        // Further ones are heartbeats, which have a timeout.
+        // The request that follows new entries only announces their commit, so its repeated response may be
+        // delayed. Later requests are heartbeats, which have a timeout and are answered at once.
         let is_awaited = upto.is_none() || upto != before;
         before = upto.filter(|_| is_awaited);
         Some((Ok(Response { message: convert::append_result_to_pb(&result), is_awaited }), (results, before)))
@@ -200,7 +200,7 @@ async fn send<M>(
     mut outgoing: impl Sink<M, Error = PeerStreamError> + Unpin,
 ) -> Result<(), PeerStreamError> {
     let mut responses = pin!(responses.fuse());
-    // Not cancelled by an earlier write: to set a timer for each commit costs more than a needless flush.
+    // A flush does not cancel this timer: a new timer for each commit costs more than an extra flush.
     let mut held_back = pin!(Fuse::terminated());
     while !responses.is_done() {
         let (mut ready, mut is_due) = tokio::select! {

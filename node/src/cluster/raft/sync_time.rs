@@ -7,7 +7,7 @@ use prometheus_client::metrics::histogram::Histogram;
 
 use crate::support::metrics::latencies;
 
-/// How long a slow sync counts: between half of this time and all of it.
+/// A slow sync is remembered for at least half of this time, and at most for all of it.
 const REMEMBERED_FOR: Duration = Duration::from_secs(20);
 
 /// How long syncs of the log take.

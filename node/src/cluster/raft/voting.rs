@@ -150,7 +150,7 @@ impl Voting {
     /// older log than `newest_log`.
     pub(super) async fn elect_from(&self, newest_log: Option<Position>) -> Result<(), StoreError> {
         self.write(move |store| store.elect_from(newest_log)).await?;
-        // A peer may just have remembered more of this node.
+        // A peer may have revealed meanwhile that the data directory is stale.
         self.is_intact.send_replace(self.store.forgotten() == Forgotten::Nothing);
         Ok(())
     }

@@ -9,8 +9,8 @@ use tracing::{debug, warn};
 
 use crate::cluster::raft::RaftNode;
 
-/// How long all nodes have to participate without a pause until entries are acknowledged early. Each change
-/// costs a sync.
+/// How long all nodes must participate without interruption before entries are acknowledged early. Each
+/// switch of the mode costs a sync.
 const ALL_PARTICIPATE_FOR: Duration = Duration::from_secs(2);
 
 /// How often the conditions for early acknowledgement are checked.

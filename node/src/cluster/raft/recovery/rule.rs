@@ -24,8 +24,8 @@
 //! - If *e* is committed later, its leader still runs, with the same start in both rounds. It had *e* before
 //!   this node did, so it reports *e*.
 //!
-//! A peer that is unreachable for [`EVICT_AFTER`] is evicted, if the others can elect a leader. What only
-//! that peer has was never synced on a quorum, and is given up.
+//! A peer that is unreachable for [`EVICT_AFTER`] is evicted, if the others can elect a leader. Entries that
+//! only this peer has were never synced on a quorum, and are discarded.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -83,7 +83,7 @@ pub(crate) enum Decision {
 /// What a recovering node remembers between rounds.
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
-    /// The unreachable peers, and since when exactly these are. `None` if the others form no quorum.
+    /// The unreachable peers, and when this set last changed. `None` if the other nodes form no quorum.
     unreachable: Option<(Vec<u64>, Duration)>,
     /// The start of each peer in the previous round, if that round counted.
     starts: BTreeMap<u64, u64>,
@@ -105,7 +105,7 @@ impl Recovery {
         let (mut newest, mut voters, mut has_leader, mut all_evictable) = (None, 0, false, true);
         for (&peer, response) in round {
             match *response {
-                // The cluster has given up entries that only this node had synced. Each retry adds an entry.
+                // The cluster has discarded entries that only this node synced. Each retry adds an entry.
                 Response::Barrier(barrier) if applied >= Some(barrier.index) => return Decision::Wait,
                 Response::Barrier(barrier) => return Decision::Rebuild { leader: peer, barrier },
                 Response::Report { start, last, leads, needs_leader } => {
@@ -123,7 +123,7 @@ impl Recovery {
         if own.forgotten != Forgotten::NewestEntries {
             return Decision::Wait;
         }
-        // An evicted peer needs a leader. So without a quorum for an election, none may be evicted.
+        // An evicted peer needs a leader to rebuild it. So no peer is evicted unless a quorum can elect one.
         if !form_quorum(voters, round.len()) {
             self.unreachable = None;
         } else if self.unreachable.as_ref().is_none_or(|(known, _)| *known != unreachable) {
@@ -148,7 +148,7 @@ fn form_quorum(voters: usize, peers: usize) -> bool {
     voters >= peers.div_ceil(2)
 }
 
-/// If a third node reaches two that do not reach each other, only the lower id may evict the other.
+/// If two nodes cannot reach each other but a third reaches both, only the lower id may evict the other.
 fn may_evict(own: &Own, peer: u64, is_unreachable_by_all: bool) -> bool {
     is_unreachable_by_all || own.id < peer
 }
@@ -188,7 +188,7 @@ pub(crate) fn check_snapshot(
     }
 }
 
-/// A peer, by its heartbeats.
+/// The state of a peer according to its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Peer {
     Voting,
@@ -199,8 +199,8 @@ pub(crate) enum Peer {
     },
 }
 
-/// For a voting node without a leader: whether it would vote for any log, if this lasts for [`EVICT_AFTER`].
-/// Returns the peers to evict then. The node with the newest log may have died, or been evicted by others.
+/// Detects that no up-to-date candidate is electable: the node with the newest log may have died or been
+/// evicted. Returns the peers to evict after [`EVICT_AFTER`], when this node starts to vote for any log.
 pub(crate) fn stalled_election(own: &Own, peers: &BTreeMap<u64, Peer>) -> Option<Vec<u64>> {
     let voters = peers.values().filter(|peer| **peer == Peer::Voting).count();
     // Without a quorum this node must evict nobody. The others may have a leader, or be needed to elect one.
@@ -230,7 +230,7 @@ pub(crate) struct Recalled {
 pub(crate) fn is_stale(own: &Own, last_index: Option<u64>, recalled: &Recalled) -> bool {
     // An evicted peer remembers entries that the cluster has given up.
     let acknowledged = recalled.acknowledged.filter(|_| !recalled.is_evicted);
-    // A loss in a crash is no sign of an old copy. It is known until the log has caught up.
+    // Entries lost in a crash do not mean a stale directory. The loss is known until the log catches up.
     let is_known_loss = |index| {
         own.forgotten == Forgotten::NewestEntries
             || (own.last < own.oldest_log && own.oldest_log.is_some_and(|oldest| index <= oldest.index))

@@ -70,7 +70,7 @@ impl RaftNode {
         true
     }
 
-    /// Tells a peer what this node remembers of it. `known_start` is the peer's newest start of this node.
+    /// Tells a peer what this node remembers of it. `known_start` is the peer's view of this node's start.
     pub(in super::super) async fn respond_to_recall(
         &self,
         peer: u64,
