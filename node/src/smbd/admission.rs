@@ -35,8 +35,8 @@ pub(crate) enum Refusal {
         /// Its process id in this sidecar's namespace; 0 if it has none there.
         ours: u32,
     },
-    /// The process does not descend from the main process that it names. Otherwise it could make this sidecar
-    /// kill any process.
+    /// The process does not descend from the main process that it names. Without this check, it could make
+    /// this sidecar kill any process.
     #[error(
         "process {pid} names process {main_process} as the main process of smbd, \
          but does not descend from it"
@@ -63,7 +63,7 @@ pub(crate) enum Refusal {
     },
 }
 
-/// Whether processes of a user can belong to `smbd`: the user is root, or the one of this sidecar.
+/// Whether processes of a user can belong to `smbd`: the user is root, or the sidecar's own user.
 pub(crate) fn is_trusted(uid: u32) -> bool {
     uid == 0 || uid == nix::unistd::geteuid().as_raw()
 }

@@ -1,7 +1,7 @@
 //! Turns the records that `smbd` is about to store into requests to the cluster.
 //!
-//! **Commit, then speak.** `smbd` waits in its store until the reply, and only then responds to its client.
-//! So the reply is sent only after the commit. The exception is a CLOSE, which promises the client nothing.
+//! **Commit before response.** `smbd` blocks in its store until the sidecar replies, and only then responds
+//! to its client. The sidecar replies after the commit, except for a CLOSE, which promises nothing.
 //!
 //! This module handles the open's own record: a new open, a claim, the loss of a client, a close. Its
 //! submodules handle the records that several opens share, and what no record contains. Changes that concern
@@ -40,7 +40,7 @@ use super::tree_connects::gate::{Gate, GateDecision};
 use crate::cluster::proposer::RequestError;
 use crate::support::tasks;
 
-/// How often a process is asked for records of one new open: share modes, then the lease, then nothing.
+/// The most fetch rounds for one new open: the share modes, then the lease, then a round that needs nothing.
 const FETCH_ROUNDS_MAX: usize = 3;
 
 /// The TreeId that the shim reports if its VFS module has not seen the open. Samba uses no such id.
@@ -53,7 +53,7 @@ const DISCONNECT_CONCURRENCY: usize = 64;
 /// failure detection if the node dies.
 const DELETED_FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pause before such a grant is retried. Each refusal sends an event to all listeners.
+/// Pause before a grant that conflicts with a deleted file is retried. Each refusal is a cluster event.
 const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Turns changes of the opens' own records into requests.
@@ -102,7 +102,7 @@ impl Capture {
         let disconnect = |id| self.disconnect_for_dead_process(id, process);
         let served = stream::iter(served).map(Ok);
         served.try_for_each_concurrent(DISCONNECT_CONCURRENCY, disconnect).await?;
-        // Until now, a client that wants to reclaim the open waits.
+        // Until this entry is removed, a client that wants to reclaim the open waits.
         self.last_disconnected().remove(&process);
         Ok(())
     }
@@ -125,7 +125,7 @@ impl Capture {
     /// Disconnects an open of a process that has exited, and has its records rewritten. The last request of
     /// the process may have disconnected the open already, but the process has not stored that.
     async fn disconnect_for_dead_process(&self, id: DurableFileId, process: u32) -> Result<(), RequestError> {
-        // Otherwise the open is closed, or another process has reclaimed it meanwhile.
+        // Skips an open that is closed, or that another process has reclaimed meanwhile.
         let is_left = |local: &&LocalOpen| local.process.is_none_or(|served_by| served_by == process);
         let file = self.opens.index().get(id).filter(is_left).map(|local| local.description.file);
         let Some(file) = file else { return Ok(()) };
@@ -222,8 +222,8 @@ impl Capture {
             return Ok(false);
         }
         let known = OpenImage::decode(&local.description.image)?;
-        // After a restart of this sidecar, the image may be older than the last claim, unless its process
-        // lives.
+        // After a restart of this sidecar, the image may be older than the last claim. It can be trusted only
+        // if its process is still alive.
         let holder = process_of(known.open_global().holder());
         if local.process == Some(UNKNOWN_PROCESS) && holder.is_none_or(super::processes::is_ending_or_killed)
         {
@@ -270,8 +270,8 @@ impl Capture {
             None => self.image_of_new(value, connection).await,
         };
         let image = match image {
-            // Its share-mode entry or lease is missing or being removed. smbd would notice that next. Until
-            // then, a node that does not know of the end yet might place them again.
+            // The open's share-mode entry or lease is missing or being removed. smbd would notice that in its
+            // next step, but until then a node that does not know of the purge might place them again.
             Err(Refused::Image(ImageError::NoShareModeEntry { id, .. } | ImageError::NoLease { id, .. }))
                 if self.was_purged(id, connection).await? =>
             {
@@ -335,8 +335,8 @@ impl Capture {
         })
     }
 
-    /// Whether `smbd` has purged an open: it then removes only the share-mode entry, and leaves the open's
-    /// record as disconnected. It notices the missing entry after the claim, right after this store.
+    /// Whether `smbd` has purged an open. A purge removes only the share-mode entry, and leaves the open's
+    /// record as disconnected. `smbd` notices the missing entry only after this store of the claim.
     async fn was_purged(&self, id: DurableFileId, connection: &mut SmbdConnection) -> Result<bool, Refused> {
         let key = RecordKey { database: Database::OpenGlobal, key: open_global_key(id).to_vec() };
         let fetched = connection.fetch(vec![key]).await?;
@@ -411,7 +411,7 @@ impl Capture {
                 false => None,
             }
         };
-        // Together, because its client may wait until all opens of the process are disconnected.
+        // Runs both concurrently, because the client may be waiting for all its opens to be disconnected.
         let report = self.opens.report(local, |image| image.update_open_global(value));
         let (reported, disconnected) = tokio::join!(report, disconnect);
         let local = match reported {
@@ -469,8 +469,8 @@ impl Capture {
             return Ok(self.opens.close(id).await?);
         }
         let opens = Arc::clone(&self.opens);
-        // If this node dies before the commit, the next one deletes the file. So the client must not have
-        // made a new one with this name.
+        // If this node dies before the commit, the next node deletes a delete-on-close file. So such an open
+        // is not marked as closing: the client must not create a new file with this name before the commit.
         if opens.index().get(id).is_some_and(|local| !local.description.deletes_its_file()) {
             opens.index().set_closing(id);
         }

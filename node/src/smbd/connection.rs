@@ -149,7 +149,7 @@ pub(crate) enum ShimRequest {
     FileChanging(FileChanging),
     /// Does the cluster know that changes of a file are on stable storage?
     FileSynced(FileSynced),
-    /// With which state is the file of a claimed open to be compared?
+    /// Which state must the file of a claimed open be compared with?
     Reclaiming(DurableFileId),
     /// Does the cluster know that `smbd` has refused a reclaim?
     ReclaimRefused {
@@ -175,7 +175,7 @@ pub(crate) enum ShimRequest {
     Deleted {
         /// The file.
         file: FileKey,
-        /// What has become of it.
+        /// The result of the deletion.
         result: Deleted,
         /// The NTSTATUS with which Samba has refused, or 0.
         status: u32,
@@ -255,8 +255,8 @@ impl ShimRequest {
         matches!(self, Self::DeleteOpen(_) | Self::ChangeShared { .. } | Self::ChangeLocks { .. })
     }
 
-    /// What happens if the cluster does not learn of this step. `None` if the step can be refused. `smbd`
-    /// takes the others whatever the reply is.
+    /// The warning to log if the cluster does not learn of a step that `smbd` takes regardless of the reply.
+    /// `None` if the step can be refused.
     pub(crate) fn consequence_if_unknown(&self) -> Option<&'static str> {
         match self {
             Self::Break { .. } => Some(
@@ -548,7 +548,7 @@ impl Socket {
             written => written?,
         };
         if written < bytes.len() {
-            // The process does not read. A second descriptor is watched for room until it does.
+            // The socket buffer is full, so a second descriptor waits until it is writable.
             let mut watched = UnixStream::from_std(self.stream.get_ref().try_clone()?)?;
             watched.write_all(&bytes[written..]).await?;
         }

@@ -19,13 +19,13 @@ pub(crate) struct Context {
     pub replica: Replica,
     /// How long `smbd` may serve.
     pub lease: Arc<ServiceLease>,
-    /// Gets the reclaim attempts at this node, and its steps in a failover.
+    /// Records the reclaim attempts at this node, and this node's steps in a failover.
     pub history: Arc<History>,
     /// The programs of the administrator.
     pub hooks: Arc<Hooks>,
-    /// Gets what keeps `smbd` unprotected.
+    /// Collects the problems that leave `smbd` unprotected.
     pub problems: Arc<Problems>,
-    /// Gets how long each request of `smbd` waits, in seconds.
+    /// Records how long each request of `smbd` waits, in seconds.
     pub waits: Histogram,
     /// The position of this node among the ids of the cluster, which chooses its range of persistent ids.
     pub slot: u8,

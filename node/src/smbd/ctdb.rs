@@ -124,8 +124,8 @@ impl Ctdb {
         member.open_lookup.reply_when_settled(open).await
     }
 
-    /// Holds a client before `smbd` locks the record of its tree connect. Without CTDB it waits at the gate
-    /// instead. The result of `crashed_opens_placed` is ignored: the tree connect waits for that again.
+    /// Holds a client before `smbd` locks the record of its tree connect. Without CTDB the client waits at
+    /// the gate instead. The result of `crashed_opens_placed` is ignored: the tree connect waits again later.
     pub(crate) async fn before_tree_connect(
         &self,
         gate: &Gate,

@@ -9,8 +9,8 @@
 //!
 //! The replicated state says whether this node is drained. So a drain continues after a restart of the
 //! sidecar or of `smbd`, and ends with `holdfast nodes undrain`. It is aborted, and the clients stay, if a
-//! hook fails before they have left, or if no other node is left that could serve them. The hooks run for the
-//! end of each drain, also if the next one has begun.
+//! hook fails before they have left, or if no other node is left that could serve them. The `undrained` hooks
+//! run after each drain, even if the next drain has already begun.
 //!
 //! Under CTDB all nodes serve all shares, so there is nothing to release. `ctdb disable` moves the addresses.
 
@@ -37,13 +37,13 @@ use crate::steering::public_addresses::OwnAddresses;
 /// Pause between two steps while this node is drained. They depend on processes, not only on the state.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a process may take to sync the files of dirty opens. Killed, it would lose the opens.
+/// How long a process may take to sync the files of dirty opens. Killing it earlier would lose these opens.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How often slow processes are looked for. A process with some dozens of opens exits in this time.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long the clients stay for the leadership transfer. A later election would delay their reclaims.
+/// How long the drain waits for the leadership transfer. An election after it would delay the reclaims.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long killed processes may take to exit. One that is stuck in the kernel may still write to a file.
@@ -118,7 +118,7 @@ impl Drainer {
             let (drain, incarnation) = (self.drain(), self.registrar.running());
             self.step(drain, incarnation.as_deref()).await;
             let is_idle = drain.is_none() && self.known_to_hooks.is_none();
-            // By a drain that was too short to be seen here.
+            // Clients may have left shares during a drain that was too short for this task to see.
             let shares_left = async {
                 let Some(incarnation) = &incarnation else { return std::future::pending().await };
                 incarnation.gate.until_shares_left().await;
@@ -141,12 +141,12 @@ impl Drainer {
             return self.run_undrained_hooks(drain.is_some()).await;
         }
         let Some(drain) = drain else { return };
-        // An smbd that runs is registered soon, and one that has ended is declared down.
+        // Waits: a running smbd will soon be registered, and one that has ended will be declared down.
         if incarnation.is_none() && self.replica.read(|state| is_up(state, self.replica.id())) {
             return;
         }
         let running = incarnation.map(Incarnation::owner);
-        // A machine that has booted may have its storage and addresses again.
+        // A new smbd restarts the drain: after a reboot, the machine may have its storage and addresses back.
         if self.progress.drain != Some(drain) || (running.is_some() && self.progress.incarnation != running) {
             self.progress = Progress {
                 drain: Some(drain),
@@ -162,7 +162,7 @@ impl Drainer {
         if Instant::now() < self.retry_at {
             return;
         }
-        // One or the other, because the drain may end while the hooks run.
+        // Only one phase runs in each step, because the drain may end while the hooks run.
         match self.progress.is_prepared {
             false => self.run_draining_hooks(drain, incarnation.is_some()).await,
             true => self.empty(drain, incarnation).await,
@@ -192,7 +192,7 @@ impl Drainer {
         let done = &mut self.undrained;
         done.hooks = done.hooks || self.hooks.run(&HookEvent::Undrained).await;
         if !is_drained_again {
-            // CTDB needs no hook to succeed.
+            // CTDB is enabled even if a hook has failed.
             done.ctdb = done.ctdb || self.registrar.ctdb.enable(&self.hooks).await;
         }
         // The next drain does not wait until everything has succeeded, because it runs the same programs.
@@ -266,7 +266,7 @@ impl Drainer {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        // If no other node can lead, this one still does.
+        // After the timeout, the drain continues with this node as the leader.
         let _ = timeout(HAND_OVER_TIMEOUT, led_elsewhere).await;
         if self.drain() != self.progress.drain {
             return Ok(());

@@ -15,8 +15,8 @@ pub(super) fn from_smbd(state: frame::FileState) -> FileState {
     FileState { synced: stamp_of(synced), changing_until_ns, is_dirty, is_stale: false, root_device }
 }
 
-/// The state with which `smbd` compares a file. An open from before the cluster knew states has none. Then
-/// all changes count as its own that were made until `lost_at_ns`, a time of day.
+/// The state with which `smbd` compares a file. An open that predates the cluster's file states has none;
+/// then all changes until `lost_at_ns`, a time of day, are attributed to that open.
 pub(super) fn for_smbd(state: Option<FileState>, lost_at_ns: i64) -> frame::FileState {
     let state = state.unwrap_or(FileState { changing_until_ns: lost_at_ns, ..FileState::default() });
     let FileStamp { size, write_time_ns, change_time_ns } = state.synced;

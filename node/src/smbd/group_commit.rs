@@ -20,8 +20,8 @@ const DELAY: Duration = Duration::from_millis(2);
 /// With fewer requests in progress, too few clients work to keep the processors busy during the delay.
 const CONCURRENT_MIN: usize = 5;
 
-/// How long requests count as concurrent after that. The requests of a group end together, and the next ones
-/// take some milliseconds to arrive.
+/// How long requests still count as concurrent after [`CONCURRENT_MIN`] was reached. The requests of a group
+/// end together, and the next ones take some milliseconds to arrive.
 const CONCURRENT_FOR: Duration = Duration::from_millis(50);
 
 /// A machine is overloaded if it has more runnable threads than this for each processor.
@@ -61,7 +61,7 @@ impl GroupCommit {
         match self.group.try_write() {
             Ok(_first) if is_concurrent && (self.is_overloaded)() => sleep(DELAY).await,
             Ok(_) => {}
-            // A group is released, and goes first.
+            // A group has just been released. This request must not overtake it.
             Err(_) if self.group.try_read().is_ok() => drop(self.group.write().await),
             Err(_) => drop(self.group.read().await),
         }
@@ -101,7 +101,7 @@ fn is_overloaded() -> bool {
 /// The threads of the whole machine that run or wait for a processor.
 struct RunQueue {
     loadavg: File,
-    /// Of the whole machine, too, even if this process may only use some of them.
+    /// The processors of the whole machine, even if this process may only use some of them.
     processors: usize,
 }
 
@@ -114,7 +114,7 @@ impl RunQueue {
         Some(Self { loadavg: File::open("/proc/loadavg").ok()?, processors })
     }
 
-    /// How many there are now: the 5 in `0.52 0.58 0.59 5/863 4711`, see proc_loadavg(5).
+    /// The current number of runnable threads: the 5 in `0.52 0.58 0.59 5/863 4711`, see proc_loadavg(5).
     fn runnable(&self) -> Option<usize> {
         let mut line = [0; 128];
         let len = self.loadavg.read_at(&mut line, 0).ok()?;
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(proposed(&GroupCommit::new(|| true), four_at_a_time).await, four_at_a_time);
     }
 
-    /// Otherwise a CREATE could be refused because of an open that its client has closed.
+    /// If they were reordered, a CREATE could be refused because of an open that its client has closed.
     #[tokio::test(start_paused = true)]
     async fn the_requests_of_a_group_keep_their_order() {
         let (group, order) = (Arc::new(GroupCommit::new(|| true)), Arc::new(Mutex::new(Vec::new())));

@@ -2,8 +2,8 @@
 //! storage. `docs/operating/hooks.md` describes them for administrators.
 //!
 //! All programs in the directory `[node] hooks_dir` run for each event, one after the other, ordered by name.
-//! The arguments are the event, and what it is about. The first failure ends the run. What depends on an
-//! event waits for its hooks. Their results are events of the cluster.
+//! The arguments are the event and its subject. The first failure ends the run. Steps that depend on an event
+//! wait for its hooks. The results of the hooks are published as cluster events.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -59,8 +59,8 @@ pub(crate) enum HookEvent {
     Released,
     /// This node is not drained any more.
     Undrained,
-    /// This incarnation of this node's SMB service is about to let the first client into a share. Its storage
-    /// must be here after this.
+    /// This incarnation of this node's SMB service is about to let the first client into a share. The hooks
+    /// must make the share's storage available here.
     TakeOver(ShareName, Incarnation),
     /// The SMB service of a node has registered.
     NodeUp(NodeId),
@@ -94,11 +94,11 @@ impl HookEvent {
 pub(crate) struct Hooks {
     dir: PathBuf,
     replica: Replica,
-    /// The incarnation of this node's SMB service for which hooks have brought storage. Locked while they
-    /// take the storage away or bring it back.
+    /// The incarnation of this node's SMB service for which hooks have taken over storage. Locked while they
+    /// release the storage or take it over.
     storage: Mutex<Option<Incarnation>>,
     taken_over: Notify,
-    /// This file also names that incarnation.
+    /// The file that persists the incarnation in `storage`.
     has_storage: PathBuf,
     /// This file names the drain from [`HookEvent::Draining`] until [`HookEvent::Undrained`].
     drained: PathBuf,
@@ -119,7 +119,7 @@ impl Hooks {
         }
     }
 
-    /// Whether there are any.
+    /// Whether any hook is installed.
     pub(crate) fn exist(&self) -> bool {
         !programs(&self.dir).is_empty()
     }
@@ -130,17 +130,17 @@ impl Hooks {
         noted(&self.drained)
     }
 
-    /// Notes of which drain the hooks know, so that [`HookEvent::Undrained`] follows also after a restart.
+    /// Persists the drain that the hooks have seen, so that [`HookEvent::Undrained`] survives a restart.
     pub(crate) fn note_drain(&self, known: Option<u64>) {
         note(&self.drained, known);
     }
 
-    /// The incarnation for which hooks have taken over storage, once no hook runs for the storage.
+    /// The incarnation for which hooks have taken over storage. Waits while storage hooks are running.
     pub(crate) async fn storage_user(&self) -> Option<Incarnation> {
         *self.storage.lock().await
     }
 
-    /// Resolves when [`Self::storage_user`] has become another incarnation. For one waiting task.
+    /// Resolves when [`Self::storage_user`] has become another incarnation. Only one task may wait.
     pub(crate) async fn storage_taken_over(&self) {
         self.taken_over.notified().await;
     }
@@ -167,12 +167,12 @@ impl Hooks {
             HookEvent::TakeOver(_, incarnation) => {
                 let mut storage = self.storage.lock().await;
                 if *storage != Some(*incarnation) {
-                    // The storage of an earlier incarnation may belong to another node by now. It may also be
-                    // in use here, and stay.
+                    // Releases the storage of an earlier incarnation, which may belong to another node by
+                    // now. The release may fail if the storage is in use here.
                     if storage.is_some() {
                         self.release(&mut storage).await;
                     }
-                    // First, because a hook that fails may have brought a part of it.
+                    // Recorded before the hooks run: a failing hook may have taken over some of the storage.
                     *storage = Some(*incarnation);
                     self.taken_over.notify_one();
                     note(&self.has_storage, Some(incarnation.0));
@@ -198,8 +198,8 @@ impl Hooks {
             }
         }
         let have_succeeded = results.iter().all(|(_, result)| result.is_ok());
-        // A report waits for a quorum, and the storage must leave a partitioned node. Then only the log
-        // of this node has the results.
+        // Reports need a quorum, but a partitioned node must still release its storage. After the timeout,
+        // the results are only in this node's log.
         let reports = async {
             for (program, result) in results {
                 self.report(&program, &arguments, result).await;
@@ -209,8 +209,8 @@ impl Hooks {
         have_succeeded
     }
 
-    /// Runs an idempotent program within the timeout of a hook, and reports its result like that of one.
-    /// False if it has failed.
+    /// Runs an idempotent program with the timeout and the reporting of a hook. False if the program has
+    /// failed.
     pub(crate) async fn run_like_hook(&self, program: &str, argument: &str) -> bool {
         let (program, arguments) = (Path::new(program), [argument.to_owned()]);
         let attempt =
@@ -282,7 +282,7 @@ impl Hooks {
 /// The number in a file that [`note`] has written.
 fn noted(path: &Path) -> Option<u64> {
     let noted = fs::read_to_string(path).ok()?;
-    // A power failure may have left an empty file. It counts as one of an earlier drain or SMB service.
+    // A power failure may have left an empty file. It is read as 0, an earlier drain or incarnation.
     Some(noted.parse().unwrap_or_default())
 }
 
@@ -323,7 +323,7 @@ fn check_mode(program: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs a program and returns the end of its output; with the reason if it fails.
+/// Runs a program and returns the tail of its output. The error has the reason and that tail.
 async fn run(
     program: &Path,
     arguments: &[String],
@@ -349,7 +349,7 @@ async fn run(
         }
         Ok(Err(error)) => Err(failed(error.to_string())),
         Err(_) => {
-            // What it has started must not go on while another node takes over.
+            // Kills the hook's children, too: they must not run on while another node takes over.
             if let Some(group) = group {
                 let _ = kill_process_group(group, Signal::KILL);
             }

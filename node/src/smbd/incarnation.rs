@@ -124,7 +124,7 @@ impl Incarnation {
             ShimRequest::DeleteTreeConnect(tree_id) => {
                 self.gate.leave(&TreeConnect { process, tree_id }).await?;
             }
-            // The scavenger reads the record of an open before it deletes that.
+            // The scavenger reads the record of an open only to delete it, so it does not wait.
             ShimRequest::BeforeOpenLookup(_) if connection.is_scavenger() => {}
             ShimRequest::BeforeOpenLookup(open) => {
                 return Ok(self.before_open_lookup(open, connection).await);
@@ -170,7 +170,7 @@ impl Incarnation {
         if smbd.shares.is_unprotected(&share) {
             return Ok(Reply::Proceed);
         }
-        // Only SMB1 has TreeIds of its own. Such a client does not pass the functions that the shim watches.
+        // The two ids differ only with SMB1, whose requests bypass the functions that the shim intercepts.
         if record.tcon_wire_id != record.tcon_global_id {
             warn!(%share, pid = connect.process, "refusing a client that speaks SMB1, which may see outdated files here; name the share in unprotected_shares to let it in");
             return Ok(Reply::Refuse { tdb_error: TdbError::Io });
@@ -197,7 +197,7 @@ impl Incarnation {
 
     async fn enter(&self, connect: TreeConnect, share: &ShareName, root: &Root) -> Result<Reply, Refused> {
         let started_at = Instant::now();
-        // First, because only the serving node may close an orphan that it cannot place.
+        // The gate comes first, because only the serving node may close an orphan that it cannot place.
         let decision = self.gate.enter(connect, share, root).await?;
         let left = HELD_MAX.saturating_sub(started_at.elapsed());
         if decision == GateDecision::Enter && !self.crashed_opens_ready(Some(share), left).await {
@@ -271,8 +271,8 @@ fn reply_to(decision: &GateDecision) -> Reply {
         GateDecision::NotMounted => Reply::Retry,
         // The client sees STATUS_FILE_LOCK_CONFLICT and may retry.
         GateDecision::ServedBy(_) => Reply::Refuse { tdb_error: TdbError::Lock },
-        // After a refusal the client could give up its handles. After a lost connection it retries, where
-        // its address is now, or at another server.
+        // After a refusal the client could give up its handles. After a lost connection it reconnects, to the
+        // node that has the address now or to another server.
         GateDecision::Drained => {
             info!("disconnecting a client: this node is drained; `holdfast nodes undrain` ends that");
             Reply::Fence

@@ -32,11 +32,11 @@ use crate::support::error_chain::chain;
 
 pub(crate) use self::index::{LocalOpen, OpenIndex};
 
-/// Files are divided among this many locks, so that changes of one file reach the log in their order. Changes
-/// of two files rarely share a lock.
+/// The number of lock stripes. A file's lock makes its changes reach the log in order. With this many
+/// stripes, concurrent changes of two files rarely share a lock.
 const STRIPES: usize = 64;
 
-/// The process of an open whose process is not known yet. No process has this id.
+/// The placeholder for a process that is not known yet. No process has this id.
 pub(super) const UNKNOWN_PROCESS: u32 = 0;
 
 /// The opens of one incarnation.
@@ -138,7 +138,7 @@ impl LocalOpens {
         processes
     }
 
-    /// Forgets those of these opens that another node has now, or that are closed or orphans.
+    /// Forgets the disconnected opens among `opens` that are closed, orphaned, or held by another node.
     pub(crate) fn forget_moved(&self, opens: impl Iterator<Item = DurableFileId>) {
         let me = Some(self.proposer.owner());
         for id in opens {
@@ -235,7 +235,7 @@ impl LocalOpens {
     }
 
     /// Reports changes of opens that this node does not have. False if another node has changed one of them
-    /// first. Its result is the base for this change, and this node has applied it when this returns.
+    /// first. This node has then applied that change, so the caller can retry on top of it.
     pub(super) async fn update_others(&self, changed: Update) -> Result<bool, Refused> {
         if changed.opens.is_empty() {
             return Ok(true);
@@ -324,8 +324,8 @@ impl LocalOpens {
         }
     }
 
-    /// Locks the files of all opens that share a record, in an order that cannot deadlock. Does not wait for
-    /// the commit of a CLOSE by the same process: its client knows of that CLOSE.
+    /// Locks the files of all opens that share a record, in an order that cannot deadlock. Skips opens that
+    /// the same process is closing: their client already knows that they are closed.
     pub(super) async fn lock_sharing(&self, record: SharedRecord, process: u32) -> Vec<OwnedMutexGuard<()>> {
         let stripes: BTreeSet<_> =
             self.index().concerned(record, process).map(|local| stripe_of(local.description.file)).collect();

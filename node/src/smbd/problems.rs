@@ -10,8 +10,8 @@ use tracing::{error, warn};
 /// How long a problem is shown after its last report. Problems that persist are reported every second.
 const SHOWN_FOR: Duration = Duration::from_secs(60);
 
-/// How many problems are shown. The text can contain data from a process, so there is no limit on different
-/// texts.
+/// How many problems are shown. A text can contain data from a process, so the number of different texts is
+/// unbounded.
 const SHOWN_MAX: usize = 8;
 
 /// The problems of each share that has any: a sentence for each.

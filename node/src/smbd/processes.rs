@@ -44,8 +44,8 @@ impl Processes {
     ///
     /// # Errors
     ///
-    /// If there is no such process, or it does not belong to this `smbd`: its id may have belonged to an
-    /// earlier process of it. [`Self::kill_all`] must not reach it.
+    /// If there is no such process, or it does not belong to this `smbd`. The id may have been reused for an
+    /// unrelated process, which [`Self::kill_all`] must not kill.
     pub(crate) fn watch(self: &Arc<Self>, pid: u32) -> io::Result<Option<impl Future<Output = ()> + use<>>> {
         let mut living = self.living();
         if living.contains_key(&pid) {
@@ -192,7 +192,7 @@ pub(crate) async fn has_client(pid: u32) -> bool {
     !matches!(found.await, Ok(false))
 }
 
-/// Asks the sockets of the process. Some kernels forbid that (`kernel.yama.ptrace_scope = 3`).
+/// Inspects copies of the process's sockets. Some kernels forbid that (`kernel.yama.ptrace_scope = 3`).
 fn by_sockets(pid: u32) -> io::Result<bool> {
     let parent = ProcStat::of(pid.into())?.ok_or(io::ErrorKind::NotFound)?.parent;
     let mut ports = BTreeSet::new();
@@ -213,8 +213,8 @@ fn by_table(pid: u32) -> io::Result<bool> {
     Ok(table.accepted_by(|_| true).any(|connection| own.contains(&connection.inode)))
 }
 
-/// Whether `is_wanted` is true for a socket of a process. It gets a copy of each, until one is found. While a
-/// copy exists, the process cannot close the connection.
+/// Whether `is_wanted` is true for a socket of a process. It is called with a duplicate of each descriptor.
+/// While a duplicate exists, the process cannot close the connection.
 fn any_socket(pid: u32, mut is_wanted: impl FnMut(&Socket) -> bool) -> io::Result<bool> {
     let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
     let pidfd = pidfd_open(raw, PidfdFlags::empty())?;

@@ -36,8 +36,8 @@ use crate::cluster::proposer::Proposer;
 use crate::cluster::registration::Registered;
 use crate::support::{os, tasks};
 
-/// How many ended instances are remembered. A process that outlives its instance must not register it again.
-/// Each entry takes a restart of `smbd`.
+/// How many ended instances are remembered, one for each restart of `smbd`. A process that outlives its
+/// instance must not register it again.
 const ENDED_INSTANCES_MAX: usize = 1024;
 
 /// After the main process has exited, its children exit one after the other and close the files of their
@@ -55,7 +55,7 @@ const TREE_CONNECTS_DIR: &str = "tree-connects";
 /// Whether an `smbd` is registered with this run of the sidecar.
 #[derive(Clone, Debug)]
 pub(super) enum Phase {
-    /// None is. After a restart of the sidecar, a running one may not have connected yet.
+    /// No `smbd` is registered. After a restart of the sidecar, a running one may not have connected yet.
     Unregistered,
     /// The previous incarnation is being ended, or the registration waits for a quorum.
     Registering,
@@ -63,7 +63,7 @@ pub(super) enum Phase {
     Registered(Arc<Incarnation>),
 }
 
-/// Registers and ends incarnations, and has what outlives them.
+/// Registers and ends incarnations, and owns the state that outlives them.
 #[derive(Debug)]
 pub(super) struct Registrar {
     pub(super) context: Context,
@@ -143,7 +143,7 @@ impl Registrar {
         }
     }
 
-    /// Resolves when no process of an incarnation is left. During a registration, that is unknown.
+    /// Resolves when no process of an incarnation is left. Does not resolve during a registration.
     pub(super) async fn until_ended(&self, incarnation: statedb::Incarnation) {
         let (replica, mut phases) = (&self.context.replica, self.phase());
         let owner = Owner { node: replica.id(), incarnation };
@@ -280,7 +280,7 @@ impl Registrar {
         let Registered { owner, proposer, .. } = registered;
         let incarnation =
             Arc::new(self.new_incarnation(instance, main_process, &proposer, tree_connects).await);
-        // After a restart of this sidecar, the reconciler has already read the list from the records.
+        // Kept after a restart of this sidecar: the reconciler has already rebuilt the list from the records.
         if *self.context.lease.owner().borrow() != Some(owner) {
             self.crashed_processes.clear();
         }
@@ -294,7 +294,7 @@ impl Registrar {
             () = incarnation.ended().cancelled() => return None,
         }
         self.context.lease.bind(owner, instance, main_process);
-        // The main process may send nothing for hours. As long as it lives, the service can accept clients.
+        // Watches the main process now: it may send nothing for hours, but accepts clients while it lives.
         if let Err(error) = self.watch_process(&incarnation, main_process) {
             warn!(main_process, %error, "the main process of smbd has already exited");
         }

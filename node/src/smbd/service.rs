@@ -38,7 +38,7 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a shutdown waits for commits. Without a quorum there are none.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a CREATE may take until its open is durable, on a busy node. A longer one only causes a warning.
+/// How long a CREATE may take to make its open durable on a busy node. Exceeding it only causes a warning.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Backlog of the listening socket.
@@ -160,9 +160,9 @@ impl SmbService {
         }
     }
 
-    /// The opens of `smbd` that are not durable. `None` if its databases cannot be read. A durable open is
-    /// not durable either while its CREATE is in progress. So if one is new, the databases are read again
-    /// later.
+    /// The opens of `smbd` that are not durable. `None` if its databases cannot be read. A durable open looks
+    /// non-durable while its CREATE is in progress, so if an open is very new, the databases are read again
+    /// after a pause.
     pub(crate) async fn non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
         let before = self.read_non_durable_opens().await?;
         let age =
@@ -277,9 +277,9 @@ async fn serve_requests(
 fn open_page(run_dir: &Path, smbd: &SmbdSetup, context: &Context) -> Result<KeyFilter, SmbServiceError> {
     let self_fence_after = context.replica.timeouts().now().self_fence_after();
     let limits = frame::Limits {
-        // Often enough that a thread which gets no processor for most of a lease does not end its
-        // process, and seldom enough for a thousand processes. At the end of a shorter lease the shim
-        // checks more often.
+        // The tick is short enough that a thread which is starved for most of a lease does not end its
+        // process, and long enough for a thousand processes. Near the end of a shorter lease, the shim checks
+        // more often.
         fence_tick_ns: u64::try_from(self_fence_after.as_nanos() / 10).unwrap_or(u64::MAX),
         open_global_durable_min_len: samba::allocator::open_global_durable_min_len(smbd.layout),
     };
@@ -298,8 +298,8 @@ fn open_page(run_dir: &Path, smbd: &SmbdSetup, context: &Context) -> Result<KeyF
     Ok(key_filter)
 }
 
-/// Locks the run directory for this process until the file is closed. The file is in the private directory:
-/// any user who can read a file can lock it.
+/// Locks the run directory for this process until the file is closed. The lock file is in the private
+/// directory, because any user who can read a file can lock it.
 fn lock_run_dir(run_dir: &Path) -> Result<File, SmbServiceError> {
     let path = run_dir.join(frame::PRIVATE_DIR).join("lock");
     let failed = |operation, source| SmbServiceError::RunDir { operation, path: path.clone(), source };

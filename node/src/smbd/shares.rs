@@ -23,8 +23,8 @@ use crate::support::{os, tasks};
 /// which takes about 30 ms.
 const OPTIONS_AGE_MAX: Duration = Duration::from_secs(2);
 
-/// The maximum age for an unknown share, which may have just been added. Not less, because many users may
-/// connect at once to home shares, which have no section of their own.
+/// The maximum age of the options for an unknown share, which may have just been added. A lower age would run
+/// `testparm` too often when many users connect to home shares, which have no section of their own.
 const UNKNOWN_OPTIONS_AGE_MAX: Duration = Duration::from_millis(200);
 
 /// How often to check whether problems of shares are fixed.

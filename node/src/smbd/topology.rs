@@ -124,9 +124,9 @@ impl Topology {
     /// How a drain ends the processes of clients.
     pub(crate) fn drain_rules(&self) -> DrainRules {
         if self.is_ctdb() {
-            // In batches, because the other nodes serve clients of their own. Only a process that hangs is
-            // killed: the client's new `smbd` waits for the end of the old session, and is not notified of a
-            // kill. The client would wait until it gives up.
+            // Clients move in batches, because the other nodes serve clients of their own. A process is
+            // killed only if it hangs: the client's new `smbd` waits for the end of the old session, and is
+            // not notified of a kill, so the client would wait until it gives up.
             DrainRules { batch_max: 50, exit_timeout: Duration::from_secs(20), kills_disconnecting: false }
         } else {
             DrainRules {

@@ -31,8 +31,8 @@ const OF_PROCESS_MAX: usize = 4096;
 /// The tree connects of one instance of the SMB service.
 #[derive(Debug)]
 pub(crate) struct TreeConnects {
-    /// Has a file for each tree connect, beside [`INSTANCE_FILE`], with the start time of the process, the
-    /// share, and the share's directory if no node serves it.
+    /// Contains [`INSTANCE_FILE`] and a file for each tree connect. Such a file has the start time of the
+    /// process, the share, and the share's directory if no node serves the share.
     dir: PathBuf,
     shares: BTreeMap<TreeConnect, Entered>,
     /// The number of tree connects to each share. There are no entries with zero.
@@ -196,7 +196,7 @@ fn read(path: &Path) -> Option<(TreeConnect, Entered)> {
     };
     let lives = match ProcStat::of(connect.process.into()) {
         Ok(stat) => stat.is_some_and(|stat| process_started_at.parse() == Ok(stat.started_at)),
-        // If it is unknown, the share counts as in use.
+        // If the state of the process is unknown, the share counts as in use.
         Err(_) => true,
     };
     lives.then(|| (connect, Entered { share: ShareName::new(share), unserved_at }))

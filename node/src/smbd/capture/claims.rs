@@ -1,9 +1,9 @@
 //! A reclaim, from its claim until Samba has granted or refused it.
 //!
 //! Samba stores the record of the open with its new process first, and checks the file afterwards. That store
-//! is the *claim*: the cluster gives the open to this node, so that no other can have it meanwhile. The
-//! reclaim counts when Samba stores the open with a new cookie. After a refusal the open is closed, unless
-//! only the request was wrong.
+//! is the *claim*: the cluster gives the open to this node, so that no other node can take it meanwhile. The
+//! reclaim is complete when Samba stores the open with a new cookie. If Samba refuses, the open is closed,
+//! unless a corrected request could still reclaim it.
 
 use std::collections::BTreeMap;
 use std::sync::MutexGuard;
@@ -62,7 +62,7 @@ impl Capture {
         Ok(())
     }
 
-    /// What `smbd` has to compare the file of a claimed open with.
+    /// The file state that `smbd` must compare with the file of a claimed open.
     pub(crate) fn reclaiming(&self, id: DurableFileId) -> Reply {
         let Some(known) =
             self.opens.replica.read(|state| state.open(id).map(|open| open.description.file_state))
@@ -116,7 +116,7 @@ impl Capture {
         drop(in_order);
         warn!(durable_file_id = %open, %share, %path, %reason, "reclaim refused; the handle is lost");
         opens.replica.applied_through(log_id.index).await;
-        // Before the client gets its response: its next request may be for the same file.
+        // Removes the records before the client gets its response: its next request may be for the same file.
         let removed = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, move |databases| {
             databases.remove(open, file)
         });
@@ -126,8 +126,8 @@ impl Capture {
         Ok(())
     }
 
-    /// Why no request can reclaim an open. `None` if one with the right share, ClientGuid and lease key can
-    /// (MS-SMB2 3.3.5.9.12).
+    /// The reason to close an open that no request can reclaim. `None` if a request with the right share,
+    /// ClientGuid and lease key could still reclaim it (MS-SMB2 3.3.5.9.12).
     async fn reason_to_close(
         &self,
         local: &LocalOpen,
@@ -163,8 +163,8 @@ impl Capture {
     }
 }
 
-/// Whether a store of an open, which was known as `before`, is that by which Samba grants a reclaim. Only the
-/// cookie of a disconnected open allows a reconnect.
+/// Whether the store that changes an open from `before` to `now` grants a reclaim. Only the cookie of a
+/// disconnected open allows a reconnect.
 pub(super) fn grants_reclaim(before: &OpenImage, now: &OpenImage) -> bool {
     before.cookie().allow_reconnect && !now.cookie().allow_reconnect
 }

@@ -16,7 +16,7 @@ impl LocalOpens {
         }
         let (is_dirty, request) = (report.is_dirty, Request::FileChanging(report));
         let (_, outcome) = match is_dirty {
-            // A power cut of all nodes loses the changes. It must not lose this entry, too.
+            // A power failure of all nodes loses the unsynced changes, so this entry must survive it.
             true => self.proposer.propose_synced(request).await?,
             false => self.proposer.propose(request).await?,
         };

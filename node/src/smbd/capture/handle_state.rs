@@ -1,10 +1,10 @@
-//! What a client sets on its handle. While the client is connected, no record contains it.
+//! State that a client sets on its handle. While the client is connected, no Samba record contains it.
 //!
-//! When a client is disconnected, Samba closes its opens that have marked their files
-//! (FileDispositionInformation). It deletes these files if they have no other opens. If another open has
+//! When a client is disconnected, Samba closes those of its opens that have marked their files for deletion
+//! (FileDispositionInformation), and deletes the files unless they have other opens. If a different open has
 //! marked the file, Samba keeps the open: a program on Linux can go on using a file that it has unlinked. The
-//! share modes contain only that a file is marked. `delete_on_close` is set in the description of the open
-//! that has set the mark.
+//! share modes do not say which open has set the mark, so `delete_on_close` is set in the description of that
+//! open.
 
 use frame::HandleState;
 use samba::OpenImage;
@@ -37,7 +37,7 @@ impl LocalOpens {
         Ok(local.description.deletes_its_file())
     }
 
-    /// Reports that an open has marked its file. Retries after a concurrent update by another node.
+    /// Reports that an open has marked its file for deletion. Retries after an update by another node.
     async fn report_mark(&self, id: DurableFileId) -> Result<(), Refused> {
         loop {
             let Some(local) = self.index().get(id).cloned() else { return Ok(()) };

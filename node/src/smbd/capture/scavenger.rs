@@ -1,9 +1,9 @@
 //! Keeps Samba's scavenger from closing opens too early.
 //!
 //! When a process disconnects an open, it asks the *scavenger*, another process of `smbd`, to close the open
-//! when its time is up. The scavenger does so even if the client has reclaimed the open since, here or at
-//! another node, and has just lost its connection again. The cluster knows when the time is up. Until then,
-//! the steps of the scavenger are skipped. After that, the sidecar removes the records itself.
+//! at its timeout. The scavenger does so even if the client has reclaimed the open since, here or at another
+//! node, and has just lost its connection again. The cluster knows the real deadline. Until then, the steps
+//! of the scavenger are skipped. After the deadline, the sidecar removes the records itself.
 
 use samba::records::{BrlockEntry, SharedRecord};
 use samba::{ImageChange, OpenImage};
@@ -39,7 +39,7 @@ impl LocalOpens {
         Ok(false)
     }
 
-    /// Whether a change of a record takes an open, its lease or its locks out of it.
+    /// Whether a request removes an open, its lease or its locks from a shared record.
     fn is_ended_by(&self, request: &ShimRequest, description: &OpenDescription) -> Result<bool, Refused> {
         let layout = self.smbd.layout;
         let has_locks = |locks: &[u8]| {

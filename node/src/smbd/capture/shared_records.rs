@@ -23,8 +23,8 @@ const UPDATE_BATCH_MAX: usize = 32;
 struct Effects {
     /// Opens that have changed, with the image that the cluster knows of each.
     changed: Vec<(ImageDigest, OpenDescription)>,
-    /// Opens that another process has now, or none. This is reported with the opens' own records, which smbd
-    /// stores next: a reclaim waits for one commit less, and so does a client whose opens are disconnected.
+    /// Opens whose process has changed or is gone. The change is reported with the opens' own records, which
+    /// smbd stores next. This saves one commit in each reclaim and each disconnect.
     moved: Vec<LocalOpen>,
     /// Disconnected opens that smbd has purged because another client wanted the file.
     purged: Vec<DurableFileId>,
@@ -130,10 +130,10 @@ impl LocalOpens {
             let mut image = before.clone();
             match self.update_share_modes(&mut image, share_modes)? {
                 ImageChange::Same => {}
-                // smbd starts a CLOSE this way, and the delete of the open's own record is what we report. An
-                // oplock, but not a lease, may also be lost to another client. That client's smbd stores an
-                // entry of its own before it responds, and the break is reported with that. Under CTDB, it
-                // may be on a node that does not know the open yet.
+                // smbd starts a CLOSE by dropping the caching; the CLOSE is reported when the open's own
+                // record is deleted. An oplock (not a lease) may also be lost to another client, whose smbd
+                // stores its own entry before it responds; the break is reported with that store. Under CTDB
+                // this is unreliable, because that smbd's node may not know the open yet.
                 ImageChange::Changed
                     if (is_only_ours || before.lease_record_key().is_some())
                         && local.process == Some(process)

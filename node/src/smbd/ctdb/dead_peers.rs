@@ -29,8 +29,8 @@ use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
 use crate::support::{os, tasks};
 
-/// How long another node's ctdbd may take to respond through the ctdbd of this node. It takes milliseconds. A
-/// mistake costs a recovery, but affects no client: no `smbd` serves there.
+/// How long another node's ctdbd may take to respond through the local ctdbd; normally milliseconds. A false
+/// positive costs a recovery, but affects no client, because no `smbd` serves on that node.
 const PEER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How many requests to a ctdbd must time out before it counts as dead.
@@ -78,7 +78,7 @@ pub(super) async fn watch(replica: Replica, socket: PathBuf, stop: CancellationT
                     tasks::spawn("ctdb-disconnect", os::run_blocking(disconnect));
                 }
             }
-            // Without this module CTDB notices the death later.
+            // Verdicts may have been missed. CTDB then detects the death itself, only later.
             Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return,
         }

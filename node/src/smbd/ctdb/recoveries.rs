@@ -28,8 +28,8 @@ use super::super::orphans::crashed_processes::CrashedProcesses;
 use super::{POLL_INTERVAL, RESPONSE_TIMEOUT, call};
 use crate::support::error_chain::chain;
 
-/// The other nodes recover without a hanging ctdbd after some time. Its `smbd`s are ended after this fraction
-/// (1/n) of it; the rest is for their processes to exit.
+/// The local `smbd`s are ended after this fraction (1/n) of the keepalive timeout, at which the other nodes
+/// recover without a hanging ctdbd. The remaining time lets the processes exit.
 const TIMEOUT_DIVISOR: u32 = 2;
 
 /// Why the databases of this node are no longer valid.

@@ -16,9 +16,9 @@
 //! closed in the cluster before the store goes on. Otherwise its client would reclaim a stale cache. If none
 //! does, the open stays, and an orphan is placed again.
 //!
-//! Before that decision, this node applies everything that is committed: an open that has moved has an entry
-//! that does not match the older image. And a recovery may have brought back an older record with entries of
-//! closed opens. Those contradict nothing (see [`samba::placing::LiveHolders`]).
+//! Before that decision, this node applies everything that is committed, because the entry of an open that
+//! has moved does not match its older image. Entries of closed opens, which a recovery may bring back with an
+//! older record, do not count as contradictions (see [`samba::placing::LiveHolders`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -94,7 +94,7 @@ fn effects(
     if opens.is_empty() {
         return Ok(effects);
     }
-    // Not for each open, because the file may have thousands.
+    // Decoded only once, because the file may have thousands of opens.
     let locking = match record {
         SharedRecord::ShareModes(_) => LockingRecord::decode(layout, value.unwrap_or_default())?,
         _ => LockingRecord::default(),
@@ -111,7 +111,7 @@ fn effects(
             SharedRecord::ShareModes(_) => local.update_share_modes(&mut image, locking.share_modes())?,
             SharedRecord::Lease(lease) => {
                 match image.update_lease(&lease_record_key(lease.client_guid, lease.key), value)? {
-                    // smbd deletes a lease with its last open, whose own record says so.
+                    // smbd deletes a lease with its last open, and that open's own record reports the close.
                     ImageChange::Gone => ImageChange::Same,
                     change => change,
                 }
@@ -126,7 +126,7 @@ fn effects(
         };
         match change {
             ImageChange::Gone => effects.missing.push(known),
-            // The open's own record says the same.
+            // The move is reported with the open's own record.
             ImageChange::Changed if image.has_only_moved_since(&known) => {}
             ImageChange::Changed if is_elsewhere => {
                 effects.changed.replaces.push(ImageDigest::of(&description.image));

@@ -47,8 +47,8 @@ pub(crate) struct OpenIndex {
     served: HashMap<(u32, ShareName), usize>,
     /// The opens of a share that no process serves.
     disconnected: HashMap<ShareName, BTreeSet<DurableFileId>>,
-    /// What the images of some opens say of their files' share modes. A file may have thousands of opens, and
-    /// each CREATE and each CLOSE is compared with all of them.
+    /// A cache of the share modes decoded from the images. A file may have thousands of opens, and each
+    /// CREATE and each CLOSE is compared with all of them.
     share_modes: HashMap<DurableFileId, (ShareModeEntry, ShareModeData)>,
 }
 
@@ -67,8 +67,8 @@ impl OpenIndex {
         ids.into_iter().flatten().filter_map(|id| self.by_id.get(id))
     }
 
-    /// The opens that a change of a shared record by `process` may concern, by id. Its client knows which
-    /// opens it has closed, although the commit of that may be in progress.
+    /// The opens that a change of a shared record by `process` may affect, by id. Excludes the opens that
+    /// this process has closed, even if the close is not committed yet.
     pub(crate) fn concerned(&self, record: SharedRecord, process: u32) -> impl Iterator<Item = &LocalOpen> {
         self.sharing(record).filter(move |local| !local.has_been_closed_by(process))
     }

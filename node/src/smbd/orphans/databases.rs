@@ -14,9 +14,9 @@ use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
 use crate::support::os;
 
-/// An orphan that cannot be placed for this long is closed before a client may enter its share here.
-/// Temporary causes end earlier: a record that `smbd` has locked, or a database that it is creating. A client
-/// waits longer than this ([`HELD_MAX`](super::super::HELD_MAX)).
+/// An orphan that cannot be placed for this long is closed, so that a client can enter its share here.
+/// Transient failures end sooner: a record that `smbd` has locked, or a database that it is creating. A
+/// client waits longer than this ([`HELD_MAX`](super::super::HELD_MAX)).
 pub(super) const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for a record that `smbd` has locked. `smbd` holds such a lock while it waits for the
@@ -34,13 +34,13 @@ pub(in crate::smbd) async fn with_databases<R: Send + 'static>(
     let work = move || {
         let _one_at_a_time = smbd.databases.lock().unwrap_or_else(PoisonError::into_inner);
         let (location, layout) = (&smbd.topology.0, smbd.layout);
-        // Closed after each use: as long as one is open, a new smbd cannot clear the databases of its
-        // predecessor.
+        // The databases are closed after each use: while one is open, a new smbd cannot clear the databases
+        // of its predecessor.
         let databases = LocalDatabases::open(&smbd.libtdb, location, layout, RECORD_LOCK_TIMEOUT)?;
         let is_known = move |id| replica.read(|state| state.open(id).is_some());
         let shares = Arc::clone(&smbd.shares);
-        // The key filter knows an open from before it is granted, and the state of a follower only after
-        // that.
+        // Uses the key filter, which knows an open before it is granted. The state of a follower learns of
+        // the open only later.
         let may_exist = move |id, path: &str| key_filter.has(id) || !shares.protect_path(path);
         let mut databases = databases.with_known_opens(is_known, may_exist);
         Ok::<_, StoreError>(work(&mut databases))
@@ -60,7 +60,7 @@ pub(super) enum Placed {
         /// How long to retry before the orphan is closed.
         closed_after: Duration,
     },
-    /// The databases failed for an earlier orphan, which has the reason.
+    /// The databases failed for an earlier orphan, whose result has the reason.
     NotTried,
 }
 
@@ -93,7 +93,7 @@ pub(super) fn place_all(
                 why: chain(&error).to_string(),
                 closed_after: match error {
                     PlaceError::Contradicted { .. } | PlaceError::NotPreserved { .. } => Duration::ZERO,
-                    // Until CTDB has recovered, no client can open any file.
+                    // Never closes the orphan: until CTDB has recovered, no client can open any file anyway.
                     PlaceError::Store(StoreError::Ctdb(_)) => Duration::MAX,
                     _ => PLACE_TIMEOUT,
                 },

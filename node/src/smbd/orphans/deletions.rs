@@ -34,8 +34,8 @@ use crate::cluster::raft::StateChange;
 use crate::support::error_chain::chain;
 use crate::support::tasks;
 
-/// A deleter that needs longer for one file hangs. Clients no longer wait for that file, and the others get
-/// another deleter.
+/// A deleter that takes longer than this for one file counts as hung. Clients no longer wait for that file,
+/// and the remaining files get another deleter.
 const DELETER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How many deleters may hang. Each is a process of `smbd`.
@@ -62,7 +62,7 @@ pub(crate) struct Deletions {
 struct Work {
     /// The deletions that are due here.
     jobs: BTreeMap<FileKey, Job>,
-    /// When a deleter was requested that has not come yet.
+    /// When a deleter was requested. `None` once it has asked for a file.
     requested_at: Option<Instant>,
     /// When a deleter has last asked for a file and got one.
     progress_at: Option<Instant>,
@@ -274,8 +274,8 @@ impl Deletions {
         Ok(())
     }
 
-    /// Whether a client may open a file that may have to be deleted, by this path. If it may write, the file
-    /// stays from then on.
+    /// Whether a client may open, by this path, a file with a pending deletion. If the client is admitted
+    /// with write access, the deletion is cancelled.
     pub(crate) async fn may_open(
         &self,
         file: FileKey,
@@ -284,7 +284,7 @@ impl Deletions {
     ) -> Result<bool, RequestError> {
         let name_of = |path: &[u8]| path.rsplit(|byte| *byte == b'/').next().map(<[u8]>::to_vec);
         let is_refused = self.opens.replica.read(|state| {
-            // The mark is for one name of the file. The share may be another one.
+            // The deletion applies to one name of the file. Directories are ignored: the share may differ.
             let pending = state
                 .delete_pending(file)
                 .filter(|pending| name_of(pending.path.as_bytes()) == name_of(path));

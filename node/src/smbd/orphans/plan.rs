@@ -136,8 +136,8 @@ impl Records {
                 (Target::Orphan { only_here }, Some(open), held) => {
                     plan.remove.extend(held.filter(|_| !only_here).map(|held| (*id, held.file)));
                     plan.place.push(open.description.clone());
-                    // As long as no client wants to enter the share here, another node may still place the
-                    // orphan, and this one may still have to mount the storage.
+                    // Until a client wants to enter the share here, the orphan is not closed: another node
+                    // may still place it, and this node may not have mounted the storage yet.
                     if only_here || awaited.contains(&open.description.share) {
                         plan.close_on_failure.insert(*id);
                     }
@@ -194,7 +194,7 @@ impl Records {
         }
     }
 
-    /// Notes a transition of an open. It may be an orphan again when it is compared, with newer records.
+    /// Notes a transition of an open. By the next comparison, it may be an orphan again with newer records.
     pub(super) fn note_transition(&mut self, id: DurableFileId, transition: TransitionKind) {
         let is_outdated = match transition {
             TransitionKind::Claimed | TransitionKind::Reclaimed { .. } => true,
@@ -294,7 +294,7 @@ impl Queue {
         batch
     }
 
-    /// Moves a queued orphan to a batch, with all others of its file: see
+    /// Moves a queued orphan to a batch, together with the other orphans of its file: see
     /// [`LocalDatabases::place`](samba::databases::LocalDatabases::place).
     fn take_with_file(
         &mut self,

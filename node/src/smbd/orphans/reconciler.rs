@@ -45,7 +45,7 @@ const SHARE_LISTED_MAX: usize = 10_000;
 /// the database.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The same while no client waits, and all failures are old.
+/// The retry interval while no client waits and all failures are older than [`PLACE_TIMEOUT`].
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The opens that the databases of a new incarnation already contain. There are some only if this sidecar was
@@ -80,7 +80,7 @@ pub(crate) struct Reconciler {
     current: PerIncarnation,
 }
 
-/// What concerns the databases of one incarnation. The next incarnation starts with empty ones.
+/// The state for the databases of one incarnation. The next incarnation starts with empty databases.
 struct PerIncarnation {
     records: Records,
     has_read_databases: bool,
@@ -88,7 +88,7 @@ struct PerIncarnation {
     queue: Queue,
     /// Opens whose records could not be stored or removed.
     to_retry: BTreeSet<DurableFileId>,
-    /// When the records of an open have first failed. Only the first failure is logged.
+    /// When storing or removing the records of an open first failed. Only the first failure is logged.
     failing_since: BTreeMap<DurableFileId, Instant>,
     stale_locks: StaleLocks,
 }
@@ -163,7 +163,7 @@ impl PerIncarnation {
         })
     }
 
-    /// Notes that the records of an open have failed. Returns since when, and whether for the first time.
+    /// Notes a failure for an open. Returns the time of its first failure, and whether this is the first.
     fn note_failure(&mut self, id: DurableFileId) -> (Instant, bool) {
         let is_first = !self.failing_since.contains_key(&id);
         (*self.failing_since.entry(id).or_insert_with(Instant::now), is_first)
@@ -273,7 +273,7 @@ impl Reconciler {
             tokio::task::yield_now().await;
             return false;
         }
-        // All orphans of a file are placed together. Those of a crashed process come one after the other.
+        // Waits for all orphans of a crashed process, because the orphans of a file are placed together.
         if self.current.queue.has_orphans()
             && let Some(disconnected) = self.crashed_processes.disconnecting()
             && timeout(RECORD_LOCK_TIMEOUT, disconnected).await.is_ok()
@@ -626,7 +626,7 @@ impl Reconciler {
         timeout(RECORD_LOCK_TIMEOUT, self.context.replica.caught_up()).await.is_ok()
     }
 
-    /// Catches up if the entries of unknown opens would be dropped. False after a timeout.
+    /// Catches up with the log if the topology drops the entries of unknown opens. False after a timeout.
     async fn knows_all_opens(&self) -> bool {
         !self.smbd.topology.drops_unknown_entries() || self.catch_up().await
     }

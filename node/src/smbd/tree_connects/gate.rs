@@ -13,9 +13,9 @@
 //! system is mounted twice. `smbd` reports where the files of a share are ([`Root`]). The cluster records
 //! these directories, and never lets two nodes serve shares with common files.
 //!
-//! The storage of a dead node may be mounted here after the first clients have come. `smbd` reports the
-//! device of a share's root, and each open has the one that it saw. So a tree connect waits a moment while
-//! they differ.
+//! The storage of a dead node may be mounted here only after the first clients have arrived. `smbd` reports
+//! the device of a share's root, and each open records the device that it saw. A tree connect waits a moment
+//! while the two differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,8 +42,8 @@ use crate::history::History;
 use crate::smbd::hooks::{HookEvent, Hooks};
 use crate::support::os;
 
-/// How long a client waits for a node that has got the share meanwhile. A client that only looks at the share
-/// there, such as a monitoring probe, has left by then.
+/// How long a client waits if another node has taken the share during its wait. A short-lived client of that
+/// node, such as a monitoring probe, has left by then.
 const PASSING_CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a drained node holds each tree connect at least.
@@ -52,10 +52,10 @@ const DRAINED_PAUSE: Duration = Duration::from_millis(200);
 /// How often a waiting tree connect checks whether it still has to wait for the serving node.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a client waits for the storage of a dead node, from when the first one could enter.
+/// How long clients wait for a dead node's storage to be mounted, counted from the first client's attempt.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many orphans are compared with the device of their share, while commands wait.
+/// How many orphans at most are compared with the device of their share. Commands wait meanwhile.
 const ORPHANS_CHECKED_MAX: usize = 1000;
 
 /// Pause before the hooks that take over the storage of a share are retried.
@@ -112,8 +112,8 @@ struct Held {
     since: Instant,
     /// The node that serves the share, and since when the client waits for that one.
     owner: Option<(Owner, Instant)>,
-    /// Whether another node has got the share while the client was waiting. The client has lost the node that
-    /// had the share before, not that one.
+    /// Whether the share has moved to another node while the client was waiting. The client was not connected
+    /// to the new node, so it does not wait for a verdict on that node.
     has_moved: bool,
 }
 
@@ -177,11 +177,11 @@ impl Gate {
     }
 
     /// Holds a tree connect while this node is drained, for a limited time. The address that the client has
-    /// used may be about to move to another node, which ends this connection. When another node serves the
-    /// share, its clients already find the way there.
+    /// used may be about to move to another node, which ends this connection. The wait ends when another node
+    /// serves the share, because clients can then reach that node.
     ///
-    /// Not under CTDB: the address has moved already. And no other node lets a client in while a process of
-    /// `smbd` here still serves the same client, and does not respond.
+    /// Does not wait under CTDB. There the address has moved already, and no other node admits a client while
+    /// a blocked `smbd` process here still serves that client.
     pub(crate) async fn wait_while_drained(&self, share: &ShareName) {
         if self.keeps_clients_out() && self.smbd.topology.has_serving_nodes() {
             let within = self.replica.timeouts().now().verdict_within().min(HELD_MAX);
@@ -197,8 +197,8 @@ impl Gate {
         }
     }
 
-    /// Has hooks bring the storage of a share to this node, before `smbd` looks for its directory. This node
-    /// serves the share then, so no other one uses the storage. Does nothing without hooks.
+    /// Runs the hooks that bring the storage of a share to this node, before `smbd` looks for its directory.
+    /// This node first becomes the serving node, so no other node uses the storage. No effect without hooks.
     pub(crate) async fn take_over(&self, share: &ShareName) -> Result<GateDecision, RequestError> {
         if !self.smbd.topology.has_serving_nodes() || !self.hooks.exist() {
             return Ok(GateDecision::Enter);
@@ -209,7 +209,7 @@ impl Gate {
             if share_gate.has_storage {
                 return Ok(GateDecision::Enter);
             }
-            // Others were waiting for the same hooks.
+            // The time may have run out while this client waited behind the hooks of other clients.
             if held.since.elapsed() >= HELD_MAX {
                 return Ok(GateDecision::Undecided);
             }
@@ -284,8 +284,8 @@ impl Gate {
         self.enter_served(connect, share, root, &directories).await
     }
 
-    /// Makes sure that this node serves the share of a tree connect through which `smbd` is about to grant a
-    /// durable handle. It does already, unless the share allowed no durable handles when the client entered.
+    /// Makes sure that this node serves the share of a tree connect, before `smbd` grants a durable handle
+    /// there. Only needed if the share allowed no durable handles when the client entered.
     pub(crate) async fn ensure_served(&self, connect: &TreeConnect) -> Result<GateDecision, RequestError> {
         let unserved_at = self.tree_connects().unserved_at(connect);
         let has_serving_nodes = self.smbd.topology.has_serving_nodes();
@@ -347,7 +347,7 @@ impl Gate {
         }
     }
 
-    /// What follows if the cluster did not let this node serve a share, in the entry at `index`. Returns the
+    /// Handles the cluster's refusal, in the entry at `index`, to let this node serve a share. Returns the
     /// decision for the client, or `None` if this node can retry.
     async fn not_served(
         &self,
@@ -407,11 +407,11 @@ impl Gate {
             if held.since.elapsed() >= HELD_MAX {
                 return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
             }
-            // A drained node releases the share soon, also if the drain is ended meanwhile.
+            // A drained node releases the share soon, even if the drain ends meanwhile, so keep waiting.
             if is_drained {
                 waits_since = Instant::now();
             }
-            // By then, a silent node would have been declared down. A client that comes here within that time
+            // Waits until a silent node would have been declared down. A client that arrives within that time
             // has more likely lost its node than used a wrong address.
             let verdict_within = self.replica.timeouts().now().verdict_within();
             let timeout = if held.has_moved { PASSING_CLIENT_TIMEOUT } else { verdict_within };
@@ -437,7 +437,7 @@ impl Gate {
         .ok()
     }
 
-    /// Whether a share has orphans or files to delete, and none of them has seen its root on this device.
+    /// Whether a share has orphans or files to delete, and all of them recorded another root device.
     fn was_on_other_device(&self, share: &ShareName, root: &Root) -> bool {
         let Some(device) = root.device else { return false };
         self.replica.read(|state| {
@@ -481,7 +481,7 @@ impl Gate {
         unserved_at: Option<&Directory>,
     ) -> GateDecision {
         let mut tree_connects = self.tree_connects();
-        // Under the lock, because the storage leaves this node when there are no tree connects any more.
+        // Checked under the lock, because a drain releases the storage once there are no tree connects.
         if tree_connects.share_of(&connect).is_none() && self.keeps_clients_out() {
             return GateDecision::Drained;
         }
@@ -565,8 +565,8 @@ impl Gate {
             if self.tree_connects().has(&share) {
                 continue;
             }
-            // The cluster refuses while the share has an open whose CLOSE is not committed. Changes in
-            // progress may need the lock of the share, so they come first.
+            // The cluster refuses the release while the share has an open whose CLOSE is not committed.
+            // Changes in progress may need the lock of the share, so they are awaited before it is taken.
             self.opens.settled().await;
             let share_gate = self.share_gate(&share);
             let mut share_gate = share_gate.lock().await;

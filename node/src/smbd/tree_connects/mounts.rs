@@ -1,7 +1,7 @@
 //! The mounts of this node: by which paths clients reach the same files.
 //!
-//! Reads only the kernel's list and accesses no file system: one that hangs would block all clients. The
-//! devices in the list only tell which mounts show the same file system. Files may have other ones (btrfs).
+//! Reads only the kernel's list, because accessing a hung file system would block all clients. The devices in
+//! the list only identify mounts of the same file system; files may report other devices (btrfs).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
