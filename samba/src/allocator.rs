@@ -12,9 +12,9 @@ use crate::version::Layout;
 /// How much longer a SID with fifteen sub-authorities (the maximum) is than one with five, in bytes.
 const LONGEST_SID_ADDS: u32 = 4 * 10;
 
-/// The least length of an `open_global` value that may belong to a durable open: one byte more than the
-/// longest value of an open that is not durable. The cookie of a durable open adds at least 270 bytes, which
-/// is more than a shorter SID saves.
+/// The minimum length of the `open_global` value of a durable open: one byte more than the longest value of a
+/// non-durable open. The cookie of a durable open adds at least 270 bytes, which is more than a shorter SID
+/// saves.
 #[must_use]
 pub fn open_global_durable_min_len(layout: Layout) -> u32 {
     let not_durable_len = match layout {

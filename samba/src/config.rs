@@ -25,13 +25,13 @@ const NEEDED: [(&str, bool); 4] = [
     ("durable handles", true),
 ];
 
-/// The options that a share needs so that clients follow the links in its directory in their order.
+/// The options that a share needs so that clients try the targets of its DFS links in the given order.
 const NEEDED_FOR_DFS: [(&str, bool); 2] = [("msdfs root", true), ("msdfs shuffle referrals", false)];
 
 /// Without this option, smbd answers no request for a referral.
 const HOST_MSDFS: &str = "host msdfs";
 
-/// With this option, smbd does not listen at addresses that its machine gets later.
+/// With this option, smbd does not listen on addresses that are added after its start.
 const BIND_INTERFACES_ONLY: &str = "bind interfaces only";
 
 /// With this option, smbd still grants durable handles, but loses those with byte-range locks.
@@ -54,7 +54,7 @@ pub struct SambaConfig {
     pub pid_directory: PathBuf,
     /// Set if this smbd belongs to a CTDB cluster.
     pub clustering: Option<Clustering>,
-    /// Why clients cannot connect to an address that comes to the machine later.
+    /// The option, if any, that keeps clients from connecting to an address added after smbd's start.
     pub address_problem: Option<Problem>,
     /// The file shares with a section of their own, in the order of the file. They include `[homes]` and the
     /// shares of the registry.
@@ -86,7 +86,6 @@ const FILE_ID_MODULES: [&str; 5] = ["fileid", "ceph", "ceph_new", "glusterfs", "
 /// A file share, or the template of several shares.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShareSection {
-    /// Its name.
     pub name: ShareName,
     /// Its root on this host as configured. It may contain variables. It is empty for usershares, and for
     /// `[homes]` if the home directories of the users apply.
@@ -98,7 +97,7 @@ pub struct ShareSection {
     pub problems: Vec<Problem>,
     /// The reasons why the share cannot be the root of a DFS namespace whose links keep their order.
     pub dfs_problems: Vec<Problem>,
-    /// Whether links may lead clients out of its directory.
+    /// Whether smbd follows symbolic links that lead out of the share (`wide links`).
     pub follows_wide_links: bool,
     /// Whether changes are acknowledged before they are on stable storage (`holdfast:durability = relaxed`).
     pub is_relaxed: bool,
@@ -280,8 +279,7 @@ impl TestparmOutput {
         })
     }
 
-    /// The value of a parameter in a section, perhaps by default. Empty if testparm does not know the
-    /// parameter.
+    /// The value of a parameter in a section, or its default. Empty if testparm does not know the parameter.
     fn parameter(&self, section: &str, parameter: &str) -> &str {
         let in_section = |wanted: &str| {
             let (_, parameters) = self.sections.iter().find(|(name, _)| name == wanted)?;
@@ -360,7 +358,7 @@ pub enum Problem {
         share: String,
         /// The option.
         option: &'static str,
-        /// Its value, perhaps by default.
+        /// The configured or default value.
         found: String,
         /// The value it needs.
         needed: bool,

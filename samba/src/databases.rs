@@ -6,10 +6,10 @@
 //!   orphan exist, too.
 //! - A share-mode entry with a lease is stored after the lease and deleted before it, because smbd panics if
 //!   the lease is missing.
-//! - An orphan is placed only if no other open contradicts it, and only in the records that were checked for
-//!   that.
-//! - At most one chain is locked at a time, so there is no order of locks to keep. Under a chain lock, no
-//!   other process is asked for anything.
+//! - An orphan is placed only if no other open contradicts it, and only if the file's records have not
+//!   changed since that check.
+//! - At most one chain is locked at a time, so no lock order is needed. No request is sent to another process
+//!   while a chain is locked.
 //! - [`crate::tdb`] says when the databases may be open at all.
 
 mod place;
@@ -72,7 +72,7 @@ pub struct NonDurableOpen {
     pub user: String,
     /// The file on this machine.
     pub path: PathBuf,
-    /// The process that has it, and when it was made. No two opens have the same.
+    /// The process that has the open, and the time of its CREATE. The pair identifies the open.
     pub made_by: (ServerId, UnixMicros),
 }
 
@@ -91,9 +91,9 @@ pub struct LocalDatabases {
     store: Box<dyn RecordStore>,
     /// The timeout for one record.
     lock_timeout: Duration,
-    /// Whether processes that records name were alive when that was last checked.
+    /// Caches whether the processes named in records are alive.
     alive: HashMap<ServerId, bool>,
-    /// The states of leases, while orphans are placed. `None` for a lease without a record.
+    /// Caches lease states while orphans are placed. `None` for a lease without a record.
     leases: HashMap<(ClientGuid, LeaseKey), Option<LeaseState>>,
     is_known: IsKnown,
     may_exist: MayExist,
@@ -102,7 +102,7 @@ pub struct LocalDatabases {
 /// Whether the cluster knows an open.
 type IsKnown = Arc<dyn Fn(DurableFileId) -> bool + Send + Sync>;
 
-/// Whether an open may exist that the cluster does not know, in the share with this path.
+/// Whether an open that is unknown to the cluster may still exist in the share with this path.
 type MayExist = Arc<dyn Fn(DurableFileId, &str) -> bool + Send + Sync>;
 
 impl LocalDatabases {
@@ -132,9 +132,9 @@ impl LocalDatabases {
         Ok(Self { layout, store, lock_timeout, alive, leases, is_known, may_exist })
     }
 
-    /// Sets which opens the cluster knows (`is_known`), and which others may exist, by id and the path of the
-    /// share (`may_exist`). The entries of all others are stale (see [`placing::LiveHolders`]). Without this
-    /// call, all entries count.
+    /// Sets how stale entries are recognised (see [`placing::LiveHolders`]). A disconnected open is stale
+    /// unless the cluster knows it (`is_known`) or it may exist anyway (`may_exist`, given its id and the
+    /// path of its share). Without this call, no disconnected open is stale.
     #[must_use]
     pub fn with_known_opens(
         self,
@@ -181,8 +181,8 @@ impl LocalDatabases {
         Ok(opens)
     }
 
-    /// The opens that are not durable, those of directories among them. Left out are those that only concern
-    /// the attributes of a file: clients open them again unnoticed.
+    /// The opens that are not durable, including opens of directories. Opens without access to the data of a
+    /// file are left out, because clients reopen them transparently.
     ///
     /// # Errors
     ///
@@ -265,9 +265,9 @@ impl LocalDatabases {
         })
     }
 
-    /// Returns a function that says whether a disconnected open still exists. The cluster closes some opens
-    /// when their clients are lost, while smbd keeps them. And a recovery of CTDB may have brought back opens
-    /// that have ended. Apart from the opens in `disconnected`, only those exist that the cluster knows.
+    /// Returns a function that says whether a disconnected open still exists: the cluster knows it, or it is
+    /// in `disconnected` and `may_exist` accepts it. A record alone is no proof: smbd keeps some opens that
+    /// the cluster closed when their clients were lost, and a CTDB recovery can bring back closed opens.
     fn existing_opens(
         &mut self,
         disconnected: Vec<DurableFileId>,
@@ -422,7 +422,7 @@ impl LocalDatabases {
         }
     }
 
-    /// Calls `decide` until it needs no process that was not checked yet.
+    /// Calls `decide` repeatedly, until every process that it asks about has been checked for liveness.
     fn decide<R>(&mut self, decide: impl Fn(IsAlive<'_>) -> R) -> Result<R, PlaceError> {
         loop {
             let unknown = Cell::new(None);
@@ -465,7 +465,7 @@ fn look_up(alive: &HashMap<ServerId, bool>, unknown: &Cell<Option<ServerId>>, pr
     })
 }
 
-/// The share modes of a file, without record locks that dead processes hold.
+/// Decodes a record of `locking.tdb`, and releases its lock if the holders are dead.
 fn locking_record(
     layout: Layout,
     value: Option<&[u8]>,

@@ -21,9 +21,9 @@
 //! # What cannot be known
 //!
 //! smbd keeps some state only in its memory. Before 4.25 that includes the CreateOptions: an open with
-//! FILE_DELETE_ON_CLOSE looks like any other until the file is marked for deletion. Also missing are a break
-//! of an oplock in progress (that of a lease is in its record), and the position after a READ and the lock
-//! sequence array since the last store of the open's own record.
+//! FILE_DELETE_ON_CLOSE looks like any other until the file is marked for deletion. An image also lacks an
+//! oplock break in progress (a lease break is in the lease's record). It lacks changes to the lock sequence
+//! array, and to the position by a READ, since the last store of the open's own record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -162,8 +162,8 @@ impl OpenImage {
         if !open_global.durable {
             return Ok(ImageChange::Gone);
         }
-        // smbd stores what the client has set when it disconnects the client. Until then, this image is
-        // newer.
+        // smbd stores the position, the allocation size and the sticky write time flag only at a disconnect.
+        // Until then, the values in this image are newer.
         if let (Holder::Process(_), Some(cookie)) = (open_global.holder(), &mut open_global.backend_cookie) {
             let DurableCookie { position, initial_allocation_size, write_time_forced, .. } = *self.cookie();
             *cookie =
@@ -215,8 +215,8 @@ impl OpenImage {
         self.replace(Self { entry, data: data.clone(), lease, ..self.clone() })
     }
 
-    /// Restores the name `known_as`, under which the open was known so far, if the share modes have another
-    /// name. `name_hash` is smbd's hash of a path below another one.
+    /// Resets the file name in the image to `known_as`, the open's previous name, if the share modes carry a
+    /// name that is not this open's. `name_hash` is smbd's hash of a share's root and a path below it.
     ///
     /// A file with two names has one record, with the name under which it was first opened. A new file can
     /// also have the record of a deleted file with the same inode for a moment: smbd unlinks a file before it
@@ -254,9 +254,9 @@ impl OpenImage {
         self.entry.op_type == ShareModeEntry::NO_OPLOCK && is_as_before && is_only_open
     }
 
-    /// Whether another process has the open since `before`, or none any more, and the share modes have not
-    /// changed otherwise. `smbd` stores this before the open's own record, which says the same, so no
-    /// surviving node needs it earlier. The same is true of the write times that `smbd` stores with it.
+    /// Whether the only change since `before` is that the open has moved to another process or was
+    /// disconnected. Write times are ignored. Such a change need not be replicated yet, because `smbd` stores
+    /// the same information in the open's own record next.
     #[must_use]
     pub fn has_only_moved_since(&self, before: &Self) -> bool {
         let ShareModeEntry { server_id, op_mid, share_file_id, .. } = self.entry;
@@ -267,8 +267,8 @@ impl OpenImage {
             && self.data.describes_same_file(&data)
     }
 
-    /// Updates the image with a new value of its lease; `None` if the record is deleted. Leases with other
-    /// keys are ignored.
+    /// Updates the image with a new value of its lease; `None` if the record is deleted. Ignores other
+    /// leases.
     ///
     /// # Errors
     ///
@@ -306,8 +306,7 @@ impl OpenImage {
         self.replace(Self { open_global, ..self.clone() })
     }
 
-    /// Updates the image with the state that its lease gets when its holder is told to break it to
-    /// `break_to`.
+    /// Updates the image with the state of its lease after a break to `break_to` has been sent.
     ///
     /// # Errors
     ///
@@ -439,15 +438,15 @@ impl OpenImage {
         self.entry.lease().map(|(client_guid, lease_key)| lease_record_key(client_guid, lease_key))
     }
 
-    /// Its path below the share's root. After a rename, this is current before the open's own record is
-    /// stored again.
+    /// The file's path below the share's root. It reflects a rename even before smbd stores the open's own
+    /// record again.
     #[must_use]
     pub fn path(&self) -> &str {
         self.data.base_name.as_deref().unwrap_or(&self.cookie().base_name)
     }
 
-    /// The facts that the cluster replicates. `share` is the share with the cookie's service path. Only the
-    /// configuration knows its name.
+    /// The description of the open that the cluster replicates. `share` is the name of the share at the
+    /// cookie's service path; no record contains that name.
     #[must_use]
     pub fn describe(&self, share: ShareName) -> OpenDescription {
         let open = &self.open_global;
@@ -492,7 +491,7 @@ impl OpenImage {
             delete_on_close: self.is_marked_for_deletion(),
             position: self.cookie().position,
             allocation_size: self.cookie().initial_allocation_size,
-            // In no record of the open.
+            // No record of the open contains the client's address.
             client_address: "".into(),
             file_state: None,
             image: Arc::from(self.encode()),
@@ -533,8 +532,7 @@ impl OpenImage {
         }
     }
 
-    /// The image as bytes: format version, layout, then each record behind its length. The byte-range locks
-    /// are not included.
+    /// Encodes the format version, the layout and the length-prefixed records, but not the byte-range locks.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let share_modes = ShareModes { data: Some(self.data.clone()), entries: vec![self.entry.clone()] };
@@ -595,8 +593,8 @@ fn durable_cookie(open_global: &OpenGlobal) -> Result<&DurableCookie, ImageError
 
 /// The entry of an open among the share modes of its file.
 ///
-/// While the open is connected, its record does not name the entry. It is found by the process and the time
-/// at which the open was made, which both records have to the microsecond.
+/// While the open is connected, its own record does not point to the entry. So the entry is matched by its
+/// process and its open time, which both records store to the microsecond.
 fn own_entry<'a>(
     share_modes: &'a ShareModes,
     open_global: &OpenGlobal,
@@ -701,9 +699,9 @@ pub enum ImageError {
     TwoFiles {
         /// The open.
         id: DurableFileId,
-        /// The one file.
+        /// The file that the cookie names.
         cookie: FileKey,
-        /// The other.
+        /// The file that the share modes name.
         other: FileKey,
     },
     /// An oplock that no client can have.

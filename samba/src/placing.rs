@@ -68,7 +68,7 @@ impl<T> Edit<T> {
 }
 
 impl<T> Edit<Vec<T>> {
-    /// The list after this edit, which was made for `before`.
+    /// Applies this edit to the list `before`, for which it was computed.
     pub(crate) fn applied_to(self, before: Vec<T>) -> Vec<T> {
         match self {
             Self::Keep => before,
@@ -77,7 +77,7 @@ impl<T> Edit<Vec<T>> {
         }
     }
 
-    /// The edit of a list from which elements were removed.
+    /// The edit that reduces the list `before` to the elements in `left`.
     fn of_removal(before: &[T], left: Vec<T>) -> Self {
         if left.len() == before.len() {
             Self::Keep
@@ -91,8 +91,8 @@ impl<T> Edit<Vec<T>> {
 
 /// Finds the entries and locks of an orphan in the records that it shares with other opens.
 ///
-/// A disconnected open has its id there. The remains of a dead process are recognised by the time at which
-/// the open was made.
+/// The entries and locks of a disconnected open carry its persistent id. The entries that a dead process left
+/// behind are recognised by the open time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Traces {
     id: DurableFileId,
@@ -106,15 +106,15 @@ impl Traces {
         Self { id, made_at: local.map(|open| open.open_time.to_unix_micros()) }
     }
 
-    /// The traces of an orphan whose record here is `local`, if it exists. When a client wants to reclaim an
-    /// open of a dead process, smbd deletes that record and leaves the others.
+    /// The traces of an orphan. `local` is its own record on this node, which may be missing: when a client
+    /// tries to reclaim an open of a dead process, smbd deletes that record and leaves the shared records.
     #[must_use]
     pub fn of_orphan(
         image: &OpenImage,
         local: Option<&OpenGlobal>,
         is_alive: impl Fn(ServerId) -> bool,
     ) -> Self {
-        // A disconnected record does not name the process that left the others.
+        // The record of a disconnected open does not name the process that wrote the shared records.
         let local = local.filter(|open| open.holder() != Holder::Disconnected);
         let known = local.or(Some(image.open_global())).filter(|open| !is_alive(open.server_id));
         Self::of_record(image.durable_file_id(), known)
@@ -138,7 +138,7 @@ pub fn keeps_open_with_locks(image: &OpenImage) -> bool {
     caches_writes || image.byte_range_locks().is_empty() || image.layout().keeps_locks_without_write_caching()
 }
 
-/// The open's own record on a surviving node. `local` is the current record under its key.
+/// The edit that places an orphan's own record. `local` is the current record under its key.
 ///
 /// # Errors
 ///
@@ -180,8 +180,8 @@ pub fn place_open_global(
 
 fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
     let cookie = image.cookie();
-    // smbd stores the metadata at the disconnection. Those of a connected open are outdated: the client may
-    // have written since.
+    // smbd updates the file's metadata in the cookie only at a disconnect. For an open that was still
+    // connected they are outdated, because the client may have written since.
     let stat = if cookie.allow_reconnect {
         cookie.stat.clone()
     } else {
@@ -211,8 +211,8 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
     let id = image.durable_file_id();
     let placed =
         ShareModeEntry { server_id: ServerId::DISCONNECTED, share_file_id: id.0, ..image.entry().clone() };
-    // After a recovery of CTDB, the record may be an older copy, with an earlier sticky write time or none.
-    // Only a connected open can have set a later one than the image has.
+    // After a CTDB recovery, the record may be an older copy, with an earlier sticky write time or none. So
+    // the image's time wins, unless a connected open exists, which may have set a later time.
     let is_connected =
         |entry: &ShareModeEntry| entry.server_id != ServerId::DISCONNECTED && !traces.has_entry(entry);
     let may_be_newer = record.share_modes().is_some_and(|modes| modes.entries.iter().any(is_connected));
@@ -234,7 +234,7 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
     let share_modes = lock.share_modes.get_or_insert_default();
     share_modes.entries.retain(|entry| !traces.has_entry(entry));
     let before = share_modes.data.take();
-    // Other processes may have cached this structure under its epoch.
+    // Increment the epoch, because other processes cache this structure by epoch.
     let epoch = |data: &ShareModeData| data.unique_content_epoch.wrapping_add(1);
     share_modes.data = Some(match before {
         Some(data) if !share_modes.entries.is_empty() => ShareModeData {
@@ -263,8 +263,7 @@ fn increment_epochs(lock: &mut ShareModeLock) {
     lock.data_epoch = lock.data_epoch.wrapping_add(1);
 }
 
-/// The lock of a new record. Its epochs continue a random number from the dead node, which is as good as a
-/// new one.
+/// The lock of a new record. Its epochs start at the content epoch from the dead node, which is random.
 fn new_lock(data: &ShareModeData) -> ShareModeLock {
     ShareModeLock {
         exclusive: ServerId::NONE,
@@ -290,7 +289,7 @@ fn combined_flags(one: u16, other: u16) -> u16 {
     (one & other & SHARE_BITS) | ((one | other) & !SHARE_BITS)
 }
 
-/// The flags of a file that only this open has open.
+/// The summary flags of a file if this open is its only open.
 fn flags_of(image: &OpenImage) -> u16 {
     // The values of MS-SMB2 2.2.13.1.1 and 2.2.13, which Samba summarises in the flags.
     const FILE_READ_DATA: u32 = 0x1;
@@ -326,9 +325,9 @@ fn flags_of(image: &OpenImage) -> u16 {
     set.fold(0, |flags, (_, _, flag)| flags | flag)
 }
 
-/// A lease on a surviving node. An existing record is kept, and only a missing file is added. If the record
-/// is older than the orphan's, it is replaced: it was placed with another open, and the lease may have been
-/// broken or upgraded since.
+/// The edit that places an orphan's lease. An existing record is kept, and missing files are added to it. If
+/// that record is older than the orphan's, it gets the orphan's state: the record was placed with another
+/// open, and the lease may have been broken or upgraded since.
 #[must_use]
 pub fn place_lease(local: Option<LeaseRecord>, orphan: &LeaseRecord) -> Edit<LeaseRecord> {
     let Some(mut lease) = local else {
@@ -347,7 +346,7 @@ pub fn place_lease(local: Option<LeaseRecord>, orphan: &LeaseRecord) -> Edit<Lea
     if lease.files.len() == known && !is_older { Edit::Keep } else { Edit::Store(lease) }
 }
 
-/// The byte-range locks of a file on a surviving node, with those of this orphan among them.
+/// The edit that adds an orphan's byte-range locks to those of its file.
 #[must_use]
 pub fn place_byte_range_locks(
     local: &[BrlockEntry],
@@ -443,7 +442,7 @@ fn remove_entries(
     Ok(EntryRemoval { edit, unused_leases })
 }
 
-/// A lease without a file whose opens do not have it any more.
+/// The edit that removes a file from a lease, once no open of the file uses that lease.
 #[must_use]
 pub fn remove_lease_file(local: Option<LeaseRecord>, file: FileKey) -> Edit<LeaseRecord> {
     let Some(mut lease) = local else {
@@ -460,7 +459,7 @@ pub fn remove_lease_file(local: Option<LeaseRecord>, file: FileKey) -> Edit<Leas
     }
 }
 
-/// The byte-range locks of a file without those of some orphans.
+/// The edit that removes the byte-range locks of some orphans from those of their file.
 #[must_use]
 pub fn remove_byte_range_locks(local: &[BrlockEntry], orphans: &[Traces]) -> Edit<Vec<BrlockEntry>> {
     let is_left = |lock: &BrlockEntry| !orphans.iter().any(|traces| traces.has_lock(lock));

@@ -12,8 +12,8 @@ use crate::process::{self, CommandError};
 /// The timeout for the loader, which looks at about a hundred libraries.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The functions of Samba that the shim replaces. Samba calls each from another library, so the loader has to
-/// look it up.
+/// The functions of Samba that the shim interposes. Samba calls each of them across libraries, so the dynamic
+/// loader resolves the call.
 const REPLACED: [&str; 7] = [
     "_tevent_req_done",
     "_tevent_req_nterror",

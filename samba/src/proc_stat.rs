@@ -72,7 +72,7 @@ pub(crate) fn is_gone(error: &io::Error) -> bool {
     error.kind() == ErrorKind::NotFound || Errno::from_io_error(error) == Some(Errno::SRCH)
 }
 
-/// Whether a process is alive. In doubt it is. A zombie is not, although signals can still be sent to it.
+/// Whether a process is alive; true if that cannot be determined. A zombie counts as dead.
 #[must_use]
 pub fn lives(pid: u64) -> bool {
     match ProcStat::of(pid) {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use thiserror::Error;
 
-/// The most output that is read, in bytes. The longest is 9 MB: the functions that the loader finds for smbd.
+/// The limit on a program's output, in bytes. The longest known is 9 MB: the loader's bindings for smbd.
 const OUTPUT_MAX: u64 = 64 << 20;
 
 /// How often to check whether the process has ended.
@@ -122,7 +122,7 @@ fn read_to_end(pipe: impl Read + Send + 'static) -> mpsc::Receiver<io::Result<Ve
     receiver
 }
 
-/// Whether the process was successful. An error without a cause means that it was killed at the deadline.
+/// Waits for the process, and returns whether it succeeded. `Err(None)`: it was killed at the deadline.
 fn wait_until(child: &mut Child, deadline: Instant) -> Result<bool, Option<io::Error>> {
     loop {
         match child.try_wait() {

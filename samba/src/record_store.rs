@@ -106,13 +106,13 @@ impl PlainStore {
         Ok(Self { files, lock_directory: lock_directory.to_owned(), lock_timeout })
     }
 
-    /// On a full disk, libtdb reports that the record does not exist.
+    /// Checks for free space, because on a full disk libtdb misleadingly reports a missing record.
     fn check_room(lock_directory: &Path) -> Result<(), StoreError> {
         match rustix::fs::statvfs(lock_directory) {
             Ok(found) if found.f_bavail.saturating_mul(found.f_frsize) < RESERVED_FOR_SMBD => {
                 Err(StoreError::Full { lock_directory: lock_directory.to_owned() })
             }
-            // If the space is unknown, the store itself shows whether it suffices.
+            // If the free space is unknown, attempt the store anyway.
             _ => Ok(()),
         }
     }
@@ -185,7 +185,7 @@ impl From<DatabaseError> for StoreError {
 }
 
 impl StoreError {
-    /// Whether the error concerns only one record. Otherwise all other records would fail now, too, each
+    /// Whether the error concerns only one record. Any other error would recur for every record, each time
     /// after the same delay.
     pub(crate) fn is_about_one_record(&self) -> bool {
         match self {

@@ -1,6 +1,6 @@
 //! Samba's records as checked types, independent of the stored layout.
 //!
-//! From the bottom up: the types; a `Codec` for each [`Layout`](crate::Layout); `values`, which picks one.
+//! The layers are the types, a `Codec` for each [`Layout`](crate::Layout), and `values`, which picks one.
 //! A value that can be decoded is encoded to the same bytes again; tests check this with records of a real
 //! smbd (`testdata/`).
 //!

@@ -1,5 +1,4 @@
-//! The running `smbd`, found by its process id file. The kernel shows how it was started, so it need not
-//! respond.
+//! The running `smbd`, found by its PID file. `/proc` shows how it was started, even if it is hung.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -37,8 +36,8 @@ pub struct RunningSmbd {
     pub run_dir: Option<PathBuf>,
 }
 
-/// How much is read of the list of a process's mappings, in bytes. That of an `smbd` has some 100 KB. Any
-/// user can call a program `smbd`, and give it a list without an end.
+/// The limit for reading `/proc/PID/maps`, in bytes. An `smbd` has about 100 KB there. The limit is needed
+/// because any user can name a program `smbd` and give it any number of mappings.
 const MAPS_LEN_MAX: u64 = 4 * 1024 * 1024;
 
 impl RunningSmbd {

@@ -278,7 +278,7 @@ impl TdbFile {
         Ok(Some(value))
     }
 
-    /// All records. Each has its value at some moment of the call.
+    /// All records. This is not a snapshot: each value is read at some moment during the call.
     ///
     /// # Errors
     ///

@@ -29,7 +29,7 @@ pub struct UserNames {
     tools: PathBuf,
     /// `None` for the configuration that Samba was built with.
     smb_conf: Option<PathBuf>,
-    /// Without an entry for a SID that was not looked up, and with an empty name for one without a name.
+    /// Names by SID. A SID that was not looked up has no entry. A SID without a name has an empty string.
     names: BTreeMap<String, String>,
     winbind_answers: bool,
     has_read_local: bool,
@@ -74,7 +74,7 @@ impl UserNames {
         self.names.get(sid).map(String::as_str).filter(|name| !name.is_empty()).unwrap_or(sid)
     }
 
-    /// The SID of a user: the text itself if it is one. `None` if the name is not known here.
+    /// The SID of `user`, which is a name or already a SID. `None` if the name is not known here.
     #[must_use]
     pub fn sid_of(&mut self, user: &str) -> Option<String> {
         if user.starts_with("S-1-") {
@@ -92,7 +92,7 @@ impl UserNames {
     }
 
     fn ask_winbind(&mut self, sids: &[String]) {
-        // Its arguments are SIDs from a node. Nothing else may become an option of `wbinfo`.
+        // The SIDs come from a node. Validate them, so that no option can be injected into `wbinfo`.
         let is_sid = |sid: &&String| {
             sid.starts_with("S-") && sid.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
         };

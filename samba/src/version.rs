@@ -72,7 +72,7 @@ pub enum Layout {
     V4_17,
     /// Samba 4.19. Checked on 4.19.5.
     V4_19,
-    /// Samba 4.20 and 4.21. Not run: compared with 4.19 and 4.22 in the source of all releases up to 4.21.10.
+    /// Samba 4.20 and 4.21. Not tested; the source up to 4.21.10 was compared with 4.19 and 4.22.
     V4_21,
     /// Samba 4.22. Checked on 4.22.11.
     V4_22,
@@ -114,8 +114,8 @@ impl Layout {
 
     /// Whether its `smbd` keeps an open after the loss of the connection if the open has byte-range locks
     /// under a lease without write caching. Newer versions close it, as Windows does (smbtorture's
-    /// durable-open.lock-noW-lease): 4.20 from 4.20.6 on, and 4.21 from 4.21.1 on. Older releases of these
-    /// two count as newer ones, so that the reply belongs to the layout.
+    /// durable-open.lock-noW-lease): 4.20 from 4.20.6 on, and 4.21 from 4.21.1 on. Earlier releases of 4.20
+    /// and 4.21 are treated like the later ones, so that the result depends only on the layout.
     pub(crate) fn keeps_locks_without_write_caching(self) -> bool {
         match self {
             Self::V4_17 | Self::V4_19 => true,
@@ -123,7 +123,7 @@ impl Layout {
         }
     }
 
-    /// Whether its `smbd` grants a reclaim while the file has other opens. That came with the same releases.
+    /// Whether its `smbd` grants a reclaim while the file has other opens: since 4.20.6 and 4.21.1.
     #[must_use]
     pub fn reclaims_beside_other_opens(self) -> bool {
         !self.keeps_locks_without_write_caching()

@@ -23,8 +23,8 @@ use crate::records::ServerId;
 /// The retry interval while ctdbd has too many connections to accept.
 const CONNECT_POLL: Duration = Duration::from_millis(10);
 
-/// How many requests are in flight at most. Their replies fit into the socket's buffers, so ctdbd need not
-/// queue them. More would not speed up a migration, because the other nodes' ctdbds are busy by then.
+/// The maximum number of requests in flight. Their replies fit into the socket's buffers, so ctdbd need not
+/// queue them. A higher limit would not speed up a migration: the other ctdbds are already busy.
 const IN_FLIGHT_MAX: usize = 64;
 
 /// How long to wait for a migration before the request is retried. During a recovery, ctdbd drops some
@@ -108,8 +108,8 @@ impl Connection {
         Ok(self.tunable("EnableBans")? != 0)
     }
 
-    /// How long this node's ctdbd may be silent, at least, before the other nodes recover without it: the
-    /// tunables `KeepaliveInterval` and `KeepaliveLimit`, less the interval in which the silence begins.
+    /// The minimum time that this node's ctdbd may be silent before the other nodes recover without it:
+    /// `KeepaliveInterval` × (`KeepaliveLimit` − 1), because the silence may begin anywhere in an interval.
     ///
     /// # Errors
     ///
@@ -127,9 +127,9 @@ impl Connection {
         Fields { rest: &reply.data, packet: "the tunable" }.u32("value").map_err(Into::into)
     }
 
-    /// The number of the recovery from which the records of a node come. It is the same on all nodes that
-    /// participated. `None` for a node that has participated in no recovery since it was started, banned or
-    /// stopped.
+    /// The generation of a node: the id of the last recovery in which it participated. All participants have
+    /// the same generation. `None` if the node has not participated in a recovery since it was started,
+    /// banned or stopped.
     ///
     /// # Errors
     ///
@@ -236,8 +236,8 @@ impl Connection {
 
     /// Whether a process that a record names still runs, on any node.
     ///
-    /// Processes of a node to which this ctdbd is not connected count as ended. If a node is hung, its
-    /// processes live as long as CTDB considers the node connected, and this call times out.
+    /// The processes of a node that is disconnected from this ctdbd count as dead. If a node is hung but CTDB
+    /// still considers it connected, this call times out.
     ///
     /// # Errors
     ///
@@ -270,8 +270,8 @@ impl Connection {
 
     /// The value of a record, wherever it is. Waits for the end of a recovery.
     ///
-    /// For CTDB, an empty record and a missing one are the same. The record moves to this node: CTDB can read
-    /// remotely only in databases that were created for that, and those of opens were not.
+    /// CTDB does not distinguish an empty record from a missing one. The record migrates to this node,
+    /// because the databases of opens were not created with support for remote reads.
     ///
     /// # Errors
     ///
@@ -289,8 +289,8 @@ impl Connection {
 
     /// Moves records to this node, many at a time. Waits for the end of a recovery.
     ///
-    /// They may move on at once. A process has a record only if it holds the lock of the record's chain and
-    /// then finds this node as the master.
+    /// The records may migrate away again at once. To be sure of a record, a process must lock its chain and
+    /// then check that this node is the master.
     ///
     /// # Errors
     ///
@@ -378,8 +378,8 @@ impl Connection {
         Ok(replies)
     }
 
-    /// Numbers grow, so that a late reply is not mistaken for that of a newer request. 0 is the number of
-    /// messages.
+    /// The next request id. Ids increase, so that a late reply is not mistaken for that of a newer request. 0
+    /// is reserved for messages.
     fn next_request(&mut self) -> u32 {
         self.last_request = self.last_request.wrapping_add(1).max(1);
         self.last_request
@@ -404,7 +404,7 @@ impl Connection {
             match written {
                 Ok(length) => rest = &rest[length..],
                 Err(error) => {
-                    // The rest of a packet that was sent in part cannot follow later.
+                    // A partly sent packet cannot be completed later, so the connection is unusable.
                     self.close();
                     return Err(error);
                 }

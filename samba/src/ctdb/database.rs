@@ -15,7 +15,7 @@ use crate::tdb::{LibtdbError, OpenFlags, RawRecord, Tdb, TdbFile};
 /// - A record is changed only under the lock of its chain, and only if its header names this node as master
 ///   under that lock. A migration a moment ago proves nothing: the record may have moved on, and a recovery
 ///   gives every record a new master.
-/// - The existing header is stored again.
+/// - A store keeps the record's existing header.
 /// - A record that Samba keeps on disk is not changed.
 /// - To delete a record, only its header is stored. ctdbd removes the record when no node needs it any more.
 pub struct ClusterDatabase {

@@ -18,8 +18,8 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(20);
 pub enum Membership {
     /// This node participated in the same recovery as the others.
     Member,
-    /// The other nodes have recovered without this one, and it has not noticed. Its records must not reach
-    /// them.
+    /// The other nodes have recovered without this node, which has not noticed yet. Its records are outdated
+    /// and must not reach the other nodes.
     Stale,
     /// A recovery has just begun, and some nodes know of it before others.
     Undecided,

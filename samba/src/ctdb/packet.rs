@@ -22,8 +22,8 @@ use thiserror::Error;
 /// Bytes before the body.
 pub(super) const HEADER_LEN: usize = 32;
 
-/// The longest packet that is accepted from ctdbd. A record of ours has at most [`MAX_FRAME`] bytes, and all
-/// other replies are much shorter.
+/// The longest packet that is accepted from ctdbd. A record of an open has at most [`MAX_FRAME`] bytes, and
+/// all other replies are much shorter.
 pub(super) const PACKET_MAX: usize = MAX_FRAME + (64 << 10);
 
 const MAGIC: u32 = 0x4354_4442;
@@ -199,7 +199,7 @@ pub(super) struct Reply {
 impl<'a> Packet<'a> {
     /// The first packet in `bytes`, and its length. `None` while the packet is incomplete.
     pub(super) fn parse(bytes: &'a [u8]) -> Result<Option<(Self, usize)>, PacketError> {
-        // The length is checked first. Otherwise the rest of a malformed packet would be awaited.
+        // Check the length first, so as not to wait for the rest of a malformed packet.
         let mut fields = Fields { rest: bytes, packet: "packet" };
         let Ok(length) = fields.u32("length") else { return Ok(None) };
         let length = length as usize;

@@ -6,9 +6,9 @@ use super::packet::Pnn;
 
 /// CTDB's part of a record: its master, and how often it has moved.
 ///
-/// Only ctdbd changes the header. A process that stores a value stores the existing header with it. The value
-/// still counts as newer than all other copies, because the record's count grew when the record moved to this
-/// node.
+/// Only ctdbd changes the header. A process stores a new value with the existing header. That value still
+/// counts as newer than all other copies, because ctdbd incremented the record's sequence number when the
+/// record migrated to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordHeader([u8; CTDB_HEADER_LEN]);
 
@@ -21,8 +21,8 @@ impl RecordHeader {
     /// record may change.
     const HAS_READ_ONLY_COPIES: u32 = 0x0100_0000;
 
-    /// Splits a stored value into the header and the value proper. The latter is `None` if the record only
-    /// marks a deleted one. The result is `None` if there is no header.
+    /// Splits a stored record into its header and its value. The value is `None` for a tombstone (a deleted
+    /// record). Returns `None` if there is no header.
     #[must_use]
     pub fn split(stored: &[u8]) -> Option<(Self, Option<&[u8]>)> {
         let (header, value) = stored.split_first_chunk()?;

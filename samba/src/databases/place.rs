@@ -1,5 +1,5 @@
 //! Placing orphans. All orphans of a file are placed together: the record of its share modes may have
-//! thousands of entries, and is stored once for [`PLACED_AT_ONCE`] of them.
+//! thousands of entries, and is stored once per batch of [`PLACED_AT_ONCE`] orphans.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,12 +16,12 @@ use crate::records::{
     lease_record_key, open_global_key,
 };
 
-/// For how many orphans the records are fetched in advance, and those of a file are stored at once. Other
-/// processes use them too. With more orphans, the first records would move to another node again before they
-/// are used, or change before they are stored. With fewer, there would be more waits for other nodes.
+/// The batch size, in orphans, for prefetching records and for storing the records of a file. With larger
+/// batches, other processes would migrate or change the first records before they are used. With smaller
+/// batches, there would be more waits for other nodes.
 const PLACED_AT_ONCE: usize = 64;
 
-/// An orphan of which a record is missing.
+/// An orphan whose records are missing or may be incomplete.
 struct Unplaced<'a> {
     orphan: &'a Orphan<'a>,
     traces: Traces,
@@ -34,7 +34,7 @@ impl Orphan<'_> {
         self.image.durable_file_id()
     }
 
-    /// The edit of its own record, which is `local` now.
+    /// The edit that places the orphan's own record. `local` is the current value of that record.
     fn own_record(
         &self,
         local: Option<&OpenGlobal>,
@@ -52,7 +52,7 @@ impl Orphan<'_> {
     }
 }
 
-/// The records that the opens of a file share, as they were when contradictions were looked for.
+/// The records that the opens of a file share, as read for the check for contradictions.
 struct FileRecords {
     locking: Option<Vec<u8>>,
     brlock: Option<Vec<u8>>,
@@ -100,7 +100,7 @@ impl LocalDatabases {
                 }
             }
             if has_failed && places.len() > PLACED_AT_ONCE {
-                // A client that gets its handle before the others are placed could contradict them.
+                // Fail the whole file: a client that reclaims early could contradict the unplaced orphans.
                 for at in places {
                     if results[*at].is_ok() {
                         results[*at] = Err(PlaceError::NotTried);
@@ -144,10 +144,10 @@ impl LocalDatabases {
             return Err(PlaceError::NotPreserved { id });
         }
         let local = self.open_global(id)?;
-        // Conflicts are looked for before anything is stored, and again under the record's lock. If the
-        // orphan's own record exists, nothing else is touched: smbd may have purged the open for another
-        // client, and then the entry must stay away. If a recovery may have lost the entry, it is placed
-        // again. That is safe because the cluster closes an open before smbd purges it.
+        // Check for conflicts before anything is stored, and again under the record's lock. If the orphan's
+        // own record exists, leave the other records alone: smbd may have purged the open for another client,
+        // and then its entry must not come back. The exception is CTDB, where a recovery may have lost the
+        // entry. Placing it again is safe because the cluster closes an open before smbd purges it.
         let is_there = self.decide(|is_alive| orphan.own_record(local.as_ref(), is_alive))?? == Edit::Keep;
         if is_there && !self.store.can_revert() {
             return Ok(None);
@@ -189,7 +189,7 @@ impl LocalDatabases {
         let file = first.orphan.image.file();
         let placed = self.retry_while_changed(|databases| databases.try_place_shared(file, unplaced));
         if placed.is_err() {
-            // The locks may be stored already. If this fails, too, the next attempt replaces them.
+            // Remove any locks that were already stored. If that fails, the next attempt replaces them.
             let new = unplaced.iter().filter(|unplaced| !unplaced.is_there);
             let traces: Vec<_> = new.map(|unplaced| unplaced.traces).collect();
             let _ =
@@ -247,8 +247,8 @@ impl LocalDatabases {
         })
     }
 
-    /// The orphans of a file that no open and no lock contradicts, and whose caches are not outdated. Their
-    /// leases are stored. `before` has the records that the file has now.
+    /// Returns the orphans of a file that no open or lock contradicts and whose caches are not outdated, and
+    /// stores their leases. `before` has the current records of the file.
     fn without_contradictions<'a, 'b>(
         &mut self,
         unplaced: &[&'a Unplaced<'b>],
@@ -333,7 +333,7 @@ impl LocalDatabases {
         }
     }
 
-    /// Reads the states of all leases of a file's opens that are not known.
+    /// Reads the leases of a file's opens, unless their states are already cached.
     fn read_leases(&mut self, record: &LockingRecord) -> Result<(), PlaceError> {
         entries_of(record)
             .iter()
@@ -367,7 +367,7 @@ impl LocalDatabases {
         files.retain(|_, results| results.iter().all(is_settled));
         let removed = for_each(files.keys(), |file| self.remove_stale_entries(*file));
         for (removed, mut results) in removed.into_iter().zip(files.into_values()) {
-            // smbd refuses a reclaim while there is a stale entry, so an orphan has to be retried.
+            // smbd refuses a reclaim beside a stale entry. Fail one orphan, so that the file is retried.
             if let (Err(error), Some(result)) = (removed, results.iter_mut().find(|result| result.is_ok())) {
                 **result = Err(error);
             }

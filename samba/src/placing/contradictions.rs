@@ -7,15 +7,15 @@
 //!
 //! # What must stay true
 //!
-//! - In doubt there is a contradiction. An orphan that is closed without need costs its client a handle. One
-//!   that is placed wrongly costs another client its data.
+//! - In case of doubt, report a contradiction. Closing an orphan needlessly costs its client a handle.
+//!   Placing an orphan wrongly costs another client its data.
 //! - Opens that existed together while all were in the records do not contradict each other. So all orphans
 //!   of a file can be placed one after the other.
 //!
 //! # What cannot be known
 //!
-//! An open with access only to attributes whose CREATE has overwritten the file looks like any other with
-//! such access, which contradicts no orphan.
+//! An open that has access only to attributes never contradicts an orphan. Its CREATE may have overwritten
+//! the file, but the records do not show that.
 
 use statedb::state::share_mode;
 use statedb::{AccessMask, ClientGuid, LeaseKey, LeaseState};
@@ -27,9 +27,9 @@ use crate::records::{BrlockEntry, LockingRecord, ServerId, ShareModeData, ShareM
 /// Whether an open in the share modes of an orphan's file contradicts the orphan: their share modes exclude
 /// each other, or one of them caches data that the other open would have broken.
 ///
-/// False while the orphan's own entry is there, disconnected or left by its dead process: smbd removes such
-/// an entry when it grants a conflicting open. So this can be called before an orphan is placed, whatever is
-/// left of it, and with a value that is about to be stored.
+/// Returns false while the orphan's own entry exists, disconnected or left by its dead process, because smbd
+/// would have removed that entry when it granted a conflicting open. So this function can be called before an
+/// orphan is placed, whatever is left of it, and on a value that is about to be stored.
 ///
 /// Entries of dead processes do not count. `lease_state` returns the state of other entries' leases. If it is
 /// unknown (`None`), the lease may allow everything.
@@ -47,9 +47,8 @@ pub fn has_contradicting_open(
     if share_modes.entries.iter().any(|entry| traces.has_entry(entry)) {
         return false;
     }
-    // A mark for deletion breaks the handle caching of all other opens, which every orphan depends on. A
-    // recovery of CTDB may also bring back marks of a deleted file that had the same inode. These are for
-    // another name.
+    // A new mark for deletion breaks the handle caching that every orphan depends on. Only marks for the
+    // orphan's name count: a CTDB recovery may bring back marks of a deleted file with the same inode.
     let own_marks = |data: &ShareModeData| {
         let marks = data.delete_tokens.marks.iter();
         marks.filter(|mark| mark.name_hash == image.entry().name_hash).count()
@@ -68,7 +67,7 @@ pub fn has_contradicting_open(
         })
 }
 
-/// The possible state of an unknown lease.
+/// The state that is assumed for an unknown lease.
 const ALL_CACHING: LeaseState = LeaseState(LeaseState::READ | LeaseState::HANDLE | LeaseState::WRITE);
 
 /// An open of a file, and its caching.
@@ -93,7 +92,7 @@ impl<'a> Caching<'a> {
         self.entry.access_mask.0 & access != 0
     }
 
-    /// Whether the client may have data of the file. A lease with handle caching alone allows none.
+    /// Whether the client may cache data of the file. Handle caching alone does not allow that.
     fn has_data(&self) -> bool {
         self.state.has_read_caching() || self.state.has_write_caching()
     }
@@ -105,8 +104,8 @@ impl<'a> Caching<'a> {
         !AccessMask(self.entry.access_mask.0 & !harmless).is_stat_only()
     }
 
-    /// Whether the open caches writes that the other one should see. An open that reaches only attributes may
-    /// have any oplock or lease beside others: its client has no data.
+    /// Whether this open caches writes that `other` should see. An open with access only to attributes may
+    /// hold any oplock or lease beside other opens, because its client caches no data.
     fn hides_writes_from(&self, other: &Self) -> bool {
         self.state.has_write_caching() && other.breaks_caching_of(self) && self.breaks_caching_of(other)
     }
@@ -120,8 +119,8 @@ fn contradicts(orphan: &Caching<'_>, other: &Caching<'_>, other_is_disconnected:
     if orphan.entry.lease().is_some() && orphan.entry.lease() == other.entry.lease() {
         return false;
     }
-    // A connected open with write access may have been used for writing. A disconnected one was not: it is
-    // older than the loss of the orphan, or was checked when it was made.
+    // A connected open with write access may have written to the file. A disconnected open has not: it either
+    // predates the loss of the orphan's records, or was checked when it was made.
     let may_have_written =
         !other_is_disconnected && other.may(AccessMask::WRITE_DATA | AccessMask::APPEND_DATA);
     orphan.hides_writes_from(other)

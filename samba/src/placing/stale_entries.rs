@@ -19,7 +19,7 @@ use statedb::{DurableFileId, FileKey};
 use super::{Edit, EditError, EntryRemoval, Traces, remove_entries};
 use crate::records::{BrlockEntry, LockingRecord, ServerId, ShareModeEntry};
 
-/// Tells live entries of a record from stale ones.
+/// Distinguishes the live entries of a record from the stale entries.
 pub struct LiveHolders<A, K> {
     /// Whether a process lives.
     pub is_alive: A,
@@ -43,7 +43,7 @@ impl<A: Fn(ServerId) -> bool, K: Fn(DurableFileId) -> bool> LiveHolders<A, K> {
         }
     }
 
-    /// The share modes of a file without stale entries. All traces of the opens to be placed are kept.
+    /// A copy of the share modes without stale entries. The entries of the orphans in `placed` are kept.
     #[must_use]
     pub fn entries_of(&self, record: &LockingRecord, placed: &[Traces]) -> LockingRecord {
         let mut record = record.clone();

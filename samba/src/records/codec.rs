@@ -295,7 +295,7 @@ pub(super) trait Codec {
         writer.pointer(mark.has_unix_token);
     }
 
-    /// Reads the marks for deletion. Their number precedes them twice.
+    /// Reads the marks for deletion. Their count is stored twice before them.
     fn read_delete_marks(&self, reader: &mut NdrReader<'_>) -> Result<Vec<DeleteMark>, RecordError> {
         let announced = reader.u32("num_delete_tokens")?;
         let position = reader.position();

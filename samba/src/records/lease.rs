@@ -31,7 +31,7 @@ pub struct LeaseFile {
     pub service_path: Option<String>,
     /// The file's path below `service_path`.
     pub base_name: Option<String>,
-    /// The name of the stream, if the open is of one.
+    /// The stream name, if the open is of a named stream.
     pub stream_name: Option<String>,
 }
 

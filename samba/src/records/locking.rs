@@ -59,7 +59,7 @@ pub struct ShareModeData {
     pub service_path: Option<String>,
     /// The file's path below `service_path`.
     pub base_name: Option<String>,
-    /// The name of the stream, if the open is of one.
+    /// The stream name, if the open is of a named stream.
     pub stream_name: Option<String>,
     /// How many of the opens are persistent handles. Since 4.25.
     pub num_persistent: u32,
@@ -93,8 +93,8 @@ impl ShareModeData {
     /// Every open allows others to delete.
     pub const SHARE_DELETE: u16 = 0x100;
 
-    /// Whether the file is the same as in `other`, with the same names, marks and times. The rest changes
-    /// with every open of the file.
+    /// Whether `other` has the same file, names, marks and times. The epoch and the flags are ignored,
+    /// because they change with every open of the file.
     #[must_use]
     pub fn describes_same_file(&self, other: &Self) -> bool {
         let Self {
@@ -224,7 +224,7 @@ impl ShareModes {
         self.find(ServerId::DISCONNECTED, id.0).is_some()
     }
 
-    /// Whether an open still has this entry, and its file this description.
+    /// Whether these share modes still contain `entry`, and still describe the same file as `data`.
     #[must_use]
     pub fn still_have(&self, entry: &ShareModeEntry, data: &ShareModeData) -> bool {
         // During another client's CREATE, the data may be missing between two stores.
@@ -233,7 +233,7 @@ impl ShareModes {
     }
 }
 
-/// Sorts the entries of a file.
+/// The sort key of a share-mode entry.
 fn place_of(server_id: ServerId, share_file_id: u64) -> impl Ord {
     Reverse((server_id.sort_key(), share_file_id))
 }

@@ -330,7 +330,7 @@ impl NdrWriter {
         self.u32(REFERENCE);
     }
 
-    /// A blob after its length, which is zero if there is no content.
+    /// Writes a length-prefixed blob. The length is zero if there is no content.
     pub(crate) fn blob<T>(&mut self, content: Option<&T>, write: impl FnOnce(&mut Self, &T)) {
         let mut writer = Self::default();
         if let Some(content) = content {

@@ -36,9 +36,9 @@ pub struct OpenGlobal {
     pub create_guid: CreateGuid,
     /// The client that made the open.
     pub client_guid: ClientGuid,
-    /// Zero if the client said none.
+    /// Zero if the client sent none.
     pub app_instance_id: [u8; 16],
-    /// Zero if the client said none. Since 4.25.
+    /// Zero if the client sent none. Since 4.25.
     pub app_instance_version: AppInstanceVersion,
     /// The CreateAction of the response (MS-SMB2 2.2.14). Since 4.25.
     pub create_action: u32,

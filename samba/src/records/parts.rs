@@ -9,7 +9,7 @@ use super::locking::{DeleteMark, DeleteTokens};
 use super::ndr::{NdrReader, NdrWriter};
 use super::open_global::CookieStat;
 
-/// A pointer that only has a meaning in smbd's memory. Its field is zero.
+/// Reads `db_rec`, a pointer that has a meaning only in smbd's memory and is stored as zero.
 pub(super) fn read_db_rec(reader: &mut NdrReader<'_>) -> Result<(), RecordError> {
     reader.constant("info.db_rec", 0, "null")
 }
@@ -94,7 +94,7 @@ pub(super) fn write_sid(writer: &mut NdrWriter, sid: &SecurityId) {
     }
 }
 
-/// An array after its length. The length is checked against the remaining bytes before memory is allocated.
+/// Reads a length-prefixed array. Checks the length against the remaining bytes before allocating.
 pub(super) fn read_counted<T>(
     reader: &mut NdrReader<'_>,
     field: &'static str,
