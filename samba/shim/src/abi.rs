@@ -102,8 +102,8 @@ impl Symbol {
     }
 }
 
-/// Defines a real function with its C signature, and the result if the function is missing. After `or`
-/// follows its name in older versions.
+/// Defines a wrapper for a real function from its C signature. `else` gives the result if the function is
+/// missing, and `or` gives its name in older versions.
 macro_rules! real {
     ($(fn $name:ident $(or $former:ident)? ($($argument:ident: $type:ty),*) -> $result:ty, else $missing:expr;)*) => {$(
         /// # Safety

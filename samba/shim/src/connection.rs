@@ -9,11 +9,11 @@
 //!
 //! # Timeouts
 //!
-//! A bound process waits without a timeout, because the fence will end it. Other processes wait for
-//! [`UNBOUND_WAIT_MAX_NS`] and then refuse the store, so that the client gets an error if there is no
-//! sidecar. After one such wait, they refuse at once until the sidecar is there: `smbd` makes several calls
-//! before it responds to a failed tree connect. They also refuse at once for [`REFUSAL_BACKOFF_NS`] after the
-//! sidecar has refused their hello.
+//! A bound process waits without a timeout, because the fence will end it. An unbound process waits for
+//! [`UNBOUND_WAIT_MAX_NS`] and then refuses the store, so that the client gets an error if there is no
+//! sidecar. After one timeout, it refuses stores at once until the sidecar is back, because `smbd` makes
+//! several calls before it responds to a failed tree connect. It also refuses them at once for
+//! [`REFUSAL_BACKOFF_NS`] after the sidecar has refused its hello.
 //!
 //! # Robustness
 //!
@@ -40,16 +40,16 @@ use crate::fence::event::Event;
 use crate::fence::exclusive::Exclusive;
 use crate::fence::instance::{self, Process};
 
-/// How long a process waits for a reply before it is bound. This is longer than the cluster needs to elect a
-/// leader and to declare a node down, and short enough that the client gets the refusal. Samba's own clients
-/// give up a tree connect after 20 s, Windows after 60 s.
+/// How long an unbound process waits for a reply. This is longer than the cluster needs to elect a leader and
+/// to declare a node down, and short enough that the client gets the refusal. Samba's own clients give up a
+/// tree connect after 20 s, Windows after 60 s.
 const UNBOUND_WAIT_MAX_NS: u64 = 15_000_000_000;
 
 /// How long to wait for a connection before the thread is woken again.
 const RECONNECT_INTERVAL_NS: u64 = 20_000_000;
 
-/// The backoff after a refused hello. The reason may disappear, and hundreds of processes must not retry all
-/// the time.
+/// The backoff after a refused hello. The refusal may be temporary, so processes retry, but hundreds of them
+/// must not do so constantly.
 const REFUSAL_BACKOFF_NS: u64 = 1_000_000_000;
 
 /// The longest sleep between two checks of the fence.
@@ -67,9 +67,8 @@ const DESCRIPTOR_MIN: c_int = 500;
 /// The request id of Hello. Other requests have higher ones.
 const HELLO_ID: u32 = 0;
 
-/// Sends a request and waits for the reply. It does not return if this process must end. `expected` are
-/// records that the sidecar will probably need. `None` if there was no reply in the time that an unbound
-/// process waits.
+/// Sends a request and waits for the reply. Does not return if this process is fenced. `expected` are records
+/// that the sidecar will probably need. Returns `None` if an unbound process times out.
 pub(crate) fn ask(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     // `smbd` should be protected, but the run directory is unusable, so there is no sidecar to ask.
     instance::current()?;
@@ -90,7 +89,7 @@ fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     let wait = Wait::begin();
     loop {
         let connections = CONNECTED.times();
-        // Released after each attempt, so that the thread can connect.
+        // The connection is released after each attempt, so that the fence thread can reconnect.
         let conversed = CONNECTION.with(|connection| connection.converse(request_id, &frame, &wait));
         let waits_on = match conversed {
             Ok(answer) => return Some(answer),
@@ -138,12 +137,11 @@ pub(crate) fn begin() {
         samba_version: process.samba_version.to_bytes().to_vec(),
         client: client::address(),
     };
-    // If there is not enough memory for these few bytes, the hello stays empty, and the sidecar will not
-    // welcome it.
+    // If the allocation fails, the hello stays empty, and the sidecar will not accept this process.
     let _ = hello.encode(HELLO_ID, &mut connection.hello);
 }
 
-/// The thread has connected.
+/// Signalled whenever the fence thread has connected.
 static CONNECTED: Event = Event::new();
 
 /// Whether the last wait has timed out.
@@ -167,8 +165,7 @@ struct Connection {
     file: (libc::dev_t, libc::ino_t),
     /// Whether the reply to Hello has been read.
     welcomed: bool,
-    /// The encoded Hello of this process. It is prepared because the thread that sends it must not allocate
-    /// memory.
+    /// The Hello of this process, encoded in advance because the fence thread must not allocate memory.
     hello: Vec<u8>,
     /// The id of the last request.
     request_id: u32,
@@ -260,8 +257,8 @@ impl Connection {
             encoded.map_err(|_| TdbError::Oom)
         });
         if let Err(tdb_error) = records {
-            // If there is not enough memory even for this, nothing is sent, and the next request cancels this
-            // one.
+            // If this allocation fails too, nothing is sent, and the next request cancels the current
+            // request.
             let _ = Request::Abandon { tdb_error }.encode(self.request_id, &mut frame);
         }
         self.send(&frame, wait)?;
@@ -338,7 +335,7 @@ impl Connection {
                 None => {}
             }
         }
-        // Reading would not show it: unread data comes before the end of the stream.
+        // Poll for the hangup. A read would return unread data first and miss the end of the stream.
         let mut entry = libc::pollfd { fd: self.fd, events: libc::POLLRDHUP, revents: 0 };
         // SAFETY: one entry, which is writable.
         let ready = unsafe { libc::poll(&mut entry, 1, 0) };
@@ -355,7 +352,7 @@ impl Connection {
         if !(HEADER_LEN..=HELLO_RESPONSE_LEN_MAX).contains(&len) {
             return Some(NONSENSE);
         }
-        // The reply is removed from the socket. Otherwise the end of this process would reset the connection.
+        // Consume the reply: a process that exits with unread data resets the connection.
         let answer = answer.get_mut(..len)?;
         self.receive_whole(answer, 0)?;
         // None of the replies of this length allocates memory when it is decoded.
@@ -496,8 +493,8 @@ impl Wait {
         self.check()
     }
 
-    /// Wakes the thread, and waits until it has connected once more than `connections`, or for
-    /// [`RECONNECT_INTERVAL_NS`].
+    /// Wakes the fence thread, and waits until its count of connections differs from `connections`, for at
+    /// most [`RECONNECT_INTERVAL_NS`].
     fn for_connection(&self, connections: u32) -> Result<(), Failure> {
         fence::wake_thread();
         CONNECTED.wait(connections, RECONNECT_INTERVAL_NS);

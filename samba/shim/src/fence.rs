@@ -20,7 +20,7 @@
 //!
 //! # The thread
 //!
-//! It also maintains the connection to the sidecar, by a function that it is given. All signals are blocked
+//! The thread also maintains the connection to the sidecar, through a callback. All signals are blocked
 //! in this thread, so `smbd`'s handlers run in the same threads as without it. The one exception is the
 //! signal with which the C library's `setuid` changes all threads of a process; it cannot be blocked. Samba
 //! does not use that function: it changes the user of one thread with system calls, so this thread keeps the
@@ -92,8 +92,8 @@ static PAGES: Pages = Pages {
     count: AtomicUsize::new(0),
 };
 
-/// The deadline of the timer; 0 if it is not set. This is locked while the timer is set, and while the page
-/// changes.
+/// The deadline of the timer; 0 if it is not set. Its lock also serialises setting the timer and switching to
+/// a new page.
 static DEADLINE_NS: Exclusive<u64> = Exclusive::new(0);
 /// The timer of this process, if there is one. Its id may be 0, like a null pointer.
 static TIMER: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
@@ -140,8 +140,8 @@ pub(crate) fn page() -> Option<&'static PageReader> {
     PAGES.newest()
 }
 
-/// Maps the present page, unless it is mapped already. Returns whether the valid page is the present one.
-/// Only for the thread of this module, whose user may read the page.
+/// Maps the page at `path`, unless it is mapped already. Returns whether that page is now the valid page.
+/// Only the fence thread may call this, because its user has permission to read the page.
 pub(crate) fn follow_page(path: &CStr) -> bool {
     if page().is_some_and(|page| page.is_current(path)) {
         return true;
@@ -182,8 +182,8 @@ pub(crate) fn end_process() -> ! {
     }
 }
 
-/// Sets the timer to the end of the lease, or ends this process if it has lost the lease. Returns the rest of
-/// the lease if this process is bound.
+/// Sets the timer to the end of the lease, or ends this process if it has lost the lease. Returns the
+/// remaining lease time if this process is bound.
 fn follow_lease() -> Option<u64> {
     DEADLINE_NS.with(|set_to| {
         // The page is read under the lock, so that the last thread to set the timer uses the newest deadline.
@@ -262,7 +262,7 @@ fn set_timer(deadline_ns: u64) {
     };
 }
 
-/// How long the thread may wait until its next check if the lease lasts this long.
+/// The time until the thread's next check, if `lease_ns` of the lease remain.
 fn tick_ns(lease_ns: u64) -> u64 {
     let told = match page().map(PageReader::fence_tick_ns) {
         None | Some(0) => FENCE_TICK_DEFAULT_NS,

@@ -1,10 +1,10 @@
 //! `libholdfast_tdb.so`: the library that `smbd` preloads. With it, no durable open is acknowledged before
 //! the cluster has committed it, and no change through such an open is lost without an error.
 //!
-//! It has two ways into Samba. It interposes libtdb, and so sees the *records* of opens. For the five
-//! databases of [`frame::Database`], it checks in the shared page whether a store or delete concerns the
-//! cluster. If so, it asks the sidecar, and makes the real call only after `Proceed`. And it is a *VFS
-//! module* above those of each share, and so sees the files.
+//! The library hooks into Samba in two ways. First, it interposes libtdb, and so sees the *records* of opens.
+//! For the five databases of [`frame::Database`], it checks in the shared page whether a store or delete
+//! concerns the cluster. If so, it asks the sidecar, and makes the real call only after `Proceed`. Second, it
+//! is a *VFS module* on top of each share's modules, and so sees the files.
 //!
 //! ```text
 //!   smbd ── tdb_store ──► records ── concerns the cluster? ── no ─────────────────► libtdb

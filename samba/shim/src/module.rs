@@ -1,7 +1,7 @@
 //! The VFS module, through which this library sees the files.
 //!
-//! It is above the modules of each share, without a line in `smb.conf`. So it sees what a client asks for,
-//! and whatever it does to a file goes through the modules of the share.
+//! The module is stacked on top of each share's modules, and needs no line in `smb.conf`. So it sees what a
+//! client asks for, and its own file operations go through the modules of the share.
 //!
 //! | module | contents |
 //! |---|---|
@@ -56,8 +56,8 @@ thread_local! {
     static MODULES: ManuallyDrop<RefCell<Vec<*const c_char>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
 }
 
-/// Prepares what the processes of an instance share. Only the first call has an effect, which is in the main
-/// process.
+/// Sets up the state that the processes of an instance share. Only the first call, in the main process, has
+/// an effect.
 pub(crate) fn start() {
     static START: Once = Once::new();
     START.call_once(|| {

@@ -22,8 +22,8 @@ use crate::abi::{databases, keeping_errno};
 use crate::fence::instance;
 use crate::{connection, fence, module};
 
-/// The number of hash chains of a new database for which Samba gives none. It is the number that Samba gives
-/// for `locking.tdb`.
+/// The number of hash chains of a new database if Samba specifies none. Samba uses the same number for
+/// `locking.tdb`.
 ///
 /// A process waits for the sidecar while it holds the lock of a record's chain. With libtdb's default of 131
 /// chains, which Samba 4.17 takes for three of the five databases, other clients would often wait for that
@@ -194,7 +194,7 @@ unsafe extern "C" fn tdb_error(tdb: *mut Context) -> c_int {
     }
 }
 
-/// Returns a record for an id that this node must not use.
+/// Returns a fake record for a persistent id that this node must not allocate.
 ///
 /// # Safety
 ///
@@ -230,7 +230,7 @@ unsafe extern "C" fn tdb_parse_record(
     result
 }
 
-/// Returns a record for an id that this node must not use.
+/// Returns a fake record for a persistent id that this node must not allocate.
 ///
 /// # Safety
 ///
@@ -350,9 +350,9 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     keeping_errno(|| {
         let database = file.database;
         let concerns_nobody = match database {
-            // The tree connect ends, or was admitted before.
+            // An existing record means that the tree connect is ending, or was already admitted.
             Database::TconGlobal => is_there(database, key),
-            // Without CTDB, a missing record belongs to no open, such as that of a newly drawn id.
+            // Without CTDB, a missing record means that no open has this id, as with a newly drawn id.
             _ => !file.is_clustered && !is_there(database, key),
         };
         if concerns_nobody {
@@ -432,19 +432,19 @@ fn is_part_of_close(database: Database, key: &[u8]) -> bool {
     }
     match database {
         Database::Locking | Database::Brlock => module::closes_only_open(key),
-        // The share modes change first.
+        // Samba stores the share modes before the lease, so the lease is that of the last file.
         Database::Leases => recent::is_of_last_file(module::closes_only_open),
         Database::OpenGlobal | Database::TconGlobal => false,
     }
 }
 
-/// The part of a change that the sidecar has to know; `None` if nothing in it concerns opens. The cluster
-/// knows the stored value, because every store is approved by it. The exception is a store during a CLOSE
-/// that concerns no other open.
+/// The part of a change that the sidecar has to know; `None` if nothing in it concerns opens. The new value
+/// is compared with the stored one, which the cluster knows because it approves every store (except during a
+/// CLOSE that concerns no other open).
 ///
-/// Two values of share modes often differ only in the processes that wait for the record or hold its lock. Of
-/// byte-range locks, only the added and removed ones matter, unless other nodes use the same record: then the
-/// stored value may not contain all locks that the cluster knows.
+/// Two values of share modes often differ only in the processes that wait for the record or hold its lock.
+/// For byte-range locks, only the added and removed locks are sent. Under CTDB the whole value is sent,
+/// because the stored value may lack locks that the cluster knows.
 fn relevant_change(request: Request) -> Result<Option<Request>, TdbError> {
     let (database, key, new) = match &request {
         Request::Store { database, key, value } => (*database, key, value.as_slice()),
@@ -500,7 +500,7 @@ fn copy_of(bytes: &[u8]) -> Option<Vec<u8>> {
     joined(&[], bytes)
 }
 
-/// A copy of both; `None` if there is not enough memory.
+/// Concatenates two slices; `None` if there is not enough memory.
 fn joined(beginning: &[u8], end: &[u8]) -> Option<Vec<u8>> {
     let mut copy = copied(beginning.len() + end.len())?;
     copy.extend_from_slice(beginning);

@@ -72,7 +72,7 @@ impl Cookie {
         unsafe { (*self.stat()).numbers[1] }
     }
 
-    /// Replaces the metadata with which Samba compares the file. They are converted as Samba does.
+    /// Replaces the metadata with which Samba compares the file, using Samba's own conversions.
     #[allow(clippy::useless_conversion, reason = "the widths depend on the architecture")]
     pub(crate) fn set_stat(self, stat: &Stat) {
         let Stat { device, inode, mode, nlink, uid, gid, rdev, size, .. } = *stat;

@@ -191,7 +191,7 @@ impl Conn {
         member(unsafe { self.0.as_ref() })
     }
 
-    /// Whether a client is connected to files by it.
+    /// Whether this is a client's tree connect to a file share.
     pub(crate) fn serves_files(self) -> bool {
         self.get(|conn| !conn.tcon.is_null() && !conn.ipc && !conn.printer)
     }
@@ -296,7 +296,7 @@ struct FspStart {
     flags: [u8; 4],
 }
 
-/// Bits of `fsp_flags`, by their numbers in the versions that delay the update of the write time.
+/// Bits of `fsp_flags`, numbered as in the versions of Samba that delay write time updates.
 #[derive(Clone, Copy)]
 pub(crate) enum Flag {
     /// The descriptor reaches only the metadata.
@@ -314,7 +314,7 @@ pub(crate) enum Flag {
 }
 
 impl Flag {
-    /// Its byte and its bit there.
+    /// The index of the flag's byte, and its mask in that byte.
     fn place(self) -> (usize, u8) {
         const WRITE_TIME_BITS: usize = 2;
         let is_moved = !matches!(self, Self::Pathref) && !Version::current().delays_write_time;
@@ -366,8 +366,8 @@ impl Fsp {
         unsafe { tevent::keep(self.0.as_ptr().cast(), value) };
     }
 
-    /// A copy of its descriptor. `None` if the kernel does not know the file, or if it is a named stream that
-    /// is no file of its own.
+    /// Duplicates the descriptor. `None` if the kernel does not know the file, or for a named stream that is
+    /// not stored as a separate file.
     pub(crate) fn duplicate(self) -> Option<fs::File> {
         // SAFETY: the handle exists.
         let fd = Some(unsafe { fsp_get_pathref_fd(self) }).filter(|fd| *fd >= 0)?;

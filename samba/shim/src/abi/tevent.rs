@@ -23,8 +23,8 @@ pub(crate) struct Events(NonNull<c_void>);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Request(NonNull<c_void>);
 
-/// A context of talloc that frees what was allocated in it when it is dropped. They are dropped in the
-/// reverse order of their creation.
+/// A talloc stack frame. Dropping it frees everything allocated in it. Frames must be dropped in the reverse
+/// order of their creation.
 pub(crate) struct Frame(Opaque);
 
 type TimerHandler = extern "C" fn(Opaque, Opaque, libc::timeval, Opaque);
@@ -143,8 +143,8 @@ impl Request {
         unsafe { keep(self.as_parent(), value) }
     }
 
-    /// Calls `action` when the request is done. It is dropped instead if the request is freed before. `None`
-    /// if there is not enough memory.
+    /// Calls `action` when the request is done. If the request is freed first, `action` is dropped. Returns
+    /// `None` if there is not enough memory.
     pub(crate) fn then<F: FnOnce(Self) + 'static>(self, action: F) -> Option<()> {
         extern "C" fn callback<F: FnOnce(Request)>(request: Request) {
             // SAFETY: the data were set below, and live as long as the request.

@@ -51,7 +51,7 @@ impl Version {
         CURRENT.get_or_init(|| Self::named(name())).as_ref()
     }
 
-    /// The same for code that only the VFS module reaches, which is not registered in other versions.
+    /// The running version, for code that only the VFS module calls. The module needs a known version.
     pub(crate) fn current() -> &'static Self {
         Self::known().unwrap_or(&V4_17)
     }

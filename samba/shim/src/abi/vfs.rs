@@ -107,7 +107,7 @@ thread_local! {
     static PARENT: Cell<Opaque> = const { Cell::new(ptr::null_mut()) };
 }
 
-/// Stands for every operation. The dispatchers of asynchronous ones expect a request.
+/// The stub in every slot during the search. It returns a request, as asynchronous operations must.
 extern "C" fn probe<const HITS: bool>() -> Option<Request> {
     IS_HIT.set(HITS);
     Request::new(PARENT.get(), 0_u8)
@@ -135,7 +135,7 @@ impl Table {
 
 /// The slot of an operation in the table, by a binary search with Samba's `smb_vfs_call_OPERATION`.
 fn place_of(operation: &str) -> Option<usize> {
-    /// As many as the operation with the most arguments has, after the handle.
+    /// Has as many arguments after the handle as the operation with the most arguments.
     type Dispatcher = unsafe extern "C" fn(
         *mut HandleStruct,
         Opaque,

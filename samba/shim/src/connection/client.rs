@@ -12,8 +12,8 @@ const DESCRIPTORS_MAX: c_int = 500;
 
 /// The address of the client: 4 or 16 bytes, or none if this process has no client.
 ///
-/// To be called directly after the fork. Then this process still has the listening sockets of its parent, and
-/// the client's socket has the port of one of them. A connection to a database of users (LDAP) has another.
+/// Call this directly after the fork, while the process still has its parent's listening sockets. The
+/// client's socket is recognised by having the local port of a listener, unlike a connection to LDAP.
 pub(crate) fn address() -> Vec<u8> {
     let port = |fd| Some(end_of(fd, libc::getsockname)?.port);
     let accepting: Vec<_> = (0..DESCRIPTORS_MAX).filter(|fd| accepts(*fd)).filter_map(port).collect();
@@ -39,8 +39,8 @@ struct End {
     port: u16,
 }
 
-/// The end of a descriptor that `name` returns: `getsockname` or `getpeername`. `None` if it is no internet
-/// socket, or has no such end.
+/// The local or remote end of a socket, depending on `name`: `getsockname` or `getpeername`. `None` if `fd`
+/// is not an internet socket, or has no such end.
 fn end_of(
     fd: c_int,
     name: unsafe extern "C" fn(c_int, *mut libc::sockaddr, *mut libc::socklen_t) -> c_int,

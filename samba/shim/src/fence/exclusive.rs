@@ -1,8 +1,8 @@
 //! A value that one thread of this process can use at a time.
 //!
-//! It does not use a lock of the C library or of Rust. A fork copies only the thread that calls it, so a lock
-//! that another thread held at that moment would never be released in the child. This one can be taken over
-//! there.
+//! This is not a mutex of the C library or of Rust. A fork copies only the calling thread, so a mutex that
+//! another thread held at that moment would never be released in the child. The child can take over this lock
+//! instead.
 
 use std::cell::UnsafeCell;
 use std::sync::atomic::{AtomicBool, Ordering};

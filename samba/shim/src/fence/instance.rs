@@ -43,9 +43,9 @@ pub(crate) fn pid() -> u32 {
     std::process::id()
 }
 
-/// Makes this process, and all that it will fork, an instance if there is a run directory. Only the first
-/// call has an effect. It happens when the first database was opened: `smbd` does that after it has become a
-/// daemon, and before it forks for clients. Returns whether `smbd` should be protected.
+/// Makes this process and its future children an instance, if a run directory is set. Only the first call has
+/// an effect. That call comes when `smbd` opens its first database, after it has daemonised and before it
+/// forks for clients. Returns whether `smbd` should be protected.
 ///
 /// `begin` initialises a process of the instance: the first one now, the others directly after the fork, when
 /// the descriptors are still the parent's and there is no timer.
@@ -106,8 +106,8 @@ impl Process {
         })
     }
 
-    /// Gives the calling thread, and no other, the user that started `smbd`. It has another one only if a
-    /// module of `smbd` has changed the user of all threads with the C library's `setuid`.
+    /// Switches only the calling thread back to the user that started `smbd`. This matters only if a module
+    /// of `smbd` has changed the user of all threads with the C library's `setuid`.
     pub(crate) fn regain_user(&self) {
         const UNCHANGED: libc::uid_t = libc::uid_t::MAX;
         // SAFETY: takes no memory. Unlike the C library's function, the system call changes only the calling

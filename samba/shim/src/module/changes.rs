@@ -1,8 +1,8 @@
 //! The operations that change a file. Each is passed on to the next module between
 //! [`durability::before_change`] and [`durability::after_change`].
 //!
-//! The modules below may call the first module again, for example to store a named stream or the DOS
-//! attributes in an extended attribute. Then one change counts twice, which costs nothing.
+//! The modules below may re-enter the top of the stack, for example to store a named stream or the DOS
+//! attributes in an extended attribute. Then one change is counted twice, which is harmless.
 
 use std::ffi::c_int;
 
@@ -15,7 +15,7 @@ use crate::abi::tevent::{Events, Request};
 use crate::abi::vfs::{self, AioState, Handle, Table, Word};
 use crate::abi::{Opaque, keeping_errno, real};
 
-/// Defines the operations that need nothing else, by their names and their arguments around the file.
+/// Defines the operations that need no special handling. `;` marks the place of the file argument.
 macro_rules! operations {
     ($($change:ident: $name:ident = $next:ident($($before:ident),* ; $($after:ident),*) -> $result:ty, else $missing:expr;)*) => {
         real! {
@@ -64,8 +64,8 @@ pub(super) fn add_to(table: &mut Table) -> Option<()> {
     add_simple_ones(table)
 }
 
-/// The file that changes through a handle, and how. A named stream is metadata of its file. `None` if no
-/// client is connected to the share.
+/// The file that a change through `fsp` affects, and the kind of change. A named stream counts as metadata of
+/// its base file. `None` if no client is connected to the share.
 fn subject(fsp: Fsp, change: Change) -> Option<(FileId, Change)> {
     if !tree_connect::serves_files(fsp.conn()) {
         return None;
@@ -89,7 +89,7 @@ fn change_file<R>(file: FileId, change: Change, operation: impl FnOnce() -> R) -
     result
 }
 
-/// Changes an entry of the file `name` in a directory. Samba has read the metadata of that file.
+/// Runs an operation that changes a directory entry of the file `name`, whose metadata Samba has read.
 fn change_entry(directory: Fsp, name: Name, operation: impl FnOnce() -> c_int) -> c_int {
     let (conn, stat) = (directory.conn(), name.stat());
     if !tree_connect::serves_files(conn) || stat.nlink == 0 {
@@ -104,7 +104,7 @@ fn change_entry(directory: Fsp, name: Name, operation: impl FnOnce() -> c_int) -
 }
 
 unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_int {
-    // A write time that a client sets is sticky by now. Samba sets it again when it loses that client.
+    // A client's own write time is already marked sticky here. Samba sets it again at a disconnect.
     let is_of_samba = (!fsp.has(Flag::WriteTimeForced) || files::is_disconnecting(fsp))
         && [times.atime, times.create_time].iter().all(|time| time.tv_nsec == TIME_OMITTED);
     let change = if is_of_samba { Change::WriteTime } else { Change::Metadata };

@@ -28,15 +28,14 @@ struct CreateContext {
     data: Data,
 }
 
-/// All of a CREATE: Samba's `struct smb2_create_blobs`.
+/// All create contexts of a CREATE: Samba's `struct smb2_create_blobs`.
 #[repr(C)]
 struct CreateContexts {
     count: u32,
     first: *mut CreateContext,
 }
 
-/// Decodes create contexts, without the one for which Samba would refuse a reclaim. Every reclaim begins
-/// here.
+/// Decodes create contexts, and removes `QFid` from those of a reclaim. Every reclaim begins here.
 ///
 /// # Safety
 ///

@@ -29,7 +29,7 @@ const KEEP_DATA: [u32; 2] = [1, 3];
 /// FILE_WRITE_DATA and FILE_APPEND_DATA (MS-SMB2 2.2.13.1.1).
 const MAY_WRITE: u32 = 0x2 | 0x4;
 
-/// What the cluster has to know of a new durable open, and no record contains.
+/// The facts about a new durable open that the cluster needs and that no record contains.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct NewOpen {
     /// The TreeId of its tree connect. Zero if this module has not seen the open.
@@ -50,7 +50,7 @@ thread_local! {
     static REFUSED: Cell<Option<Fsp>> = const { Cell::new(None) };
 }
 
-/// Notes that the record of an open is about to be stored. No structure that the module knows has its id.
+/// Notes the id of the open that is about to be stored. The VFS module has no other source for the id.
 pub(crate) fn open_is_stored(open: u32) {
     STORED.set(open);
 }
@@ -211,7 +211,7 @@ pub(super) unsafe extern "C" fn durable_disconnect(
     let status = unsafe {
         vfs::smb_vfs_call_durable_disconnect(handle.next(), fsp, cookie, cookie_len, parent, new_cookie)
     };
-    // If Samba does not keep the open, it closes it next.
+    // If Samba does not keep the open, an ordinary close follows.
     set_disconnecting(false);
     status
 }

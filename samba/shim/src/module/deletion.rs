@@ -5,8 +5,8 @@
 //! and closes it. So the rights of the user, the share modes, the recycle bin and the audit log apply. If a
 //! file hangs, only its deleter does, and the sidecar asks for another one.
 //!
-//! Until then no record has a mark for deletion. So a client that opens such a file causes a request to the
-//! sidecar.
+//! Until the deleter gets to a file, no record marks it for deletion. So when a client opens such a file, the
+//! shim asks the sidecar.
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString};
@@ -48,8 +48,8 @@ thread_local! {
     static FORKED_FOR: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Asks the sidecar whether a client may have a file open, if that may have to be deleted. With `may_write`,
-/// the reply cancels the deletion, so Samba must have granted that access.
+/// If the file may be due for deletion, asks the sidecar whether a client may open it. With `may_write`, the
+/// sidecar cancels the deletion, so pass it only after Samba has granted write access.
 pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), Status> {
     let stat = name.stat();
     let existing = (stat.nlink != 0).then(|| conn.file_id(&stat).key());
@@ -95,7 +95,7 @@ fn run_deleter() {
         libc::prctl(libc::PR_SET_NAME, PROCESS_NAME.as_ptr());
         smbd::smbd_reinit_after_fork(smbd::global_messaging_context(), events, true, ptr::null())
     };
-    // Not earlier: until now the event loop has used these sockets.
+    // The listeners cannot be closed earlier, because the event loop has used them until now.
     connection::client::close_listeners();
     while status == status::SUCCESS
         && let Some(Reply::Delete(deletion)) = connection::ask(&Request::NextDeletion, Vec::new())
@@ -147,7 +147,7 @@ fn as_user_in_share(
         };
         let Some(conn) = conn else { return Ok(Deleted::NotMounted) };
         checked(smbd::set_conn_force_user_group(conn, share))?;
-        // The owner of the open is the forced user then, whom the lists of the share need not admit.
+        // With `force user`, the open belongs to that user, whom the share's user lists need not admit.
         let forced = conn.forced_session();
         let is_user = match forced {
             Some(session) => smbd::smbd_become_authenticated_pipe_user(session),
@@ -192,7 +192,7 @@ fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
     let (frame, path, known) = (Frame::new(), c_string(&deletion.path)?, &deletion.state);
     let name = match conn.find(&frame, &path) {
         Ok((name, fsp)) if fsp.file_id() == FileId::of_key(deletion.file) => {
-            // An older state of the file is to be deleted, too.
+            // Keep the file only if it has changed since. A file in an older state is still deleted.
             if Found::of(fsp).ok_or(status::UNEXPECTED_IO_ERROR)?.compare(known) == Err(Refusal::FileChanged)
             {
                 return Ok(Deleted::Changed);
@@ -231,7 +231,7 @@ fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
         ))?;
         checked(smbd::close_file_free(ptr::null_mut(), &mut fsp, Close::Normal))?;
     }
-    // The cluster forgets the deletion next. This connection has no thread pool for the sync of a module.
+    // Sync before the cluster forgets the deletion. Bypass the VFS: this connection has no thread pool.
     if let Ok(directory) = sync::open(conn, &sync::split(&path).0, sync::CURRENT) {
         let _ = directory.duplicate().map(|directory| directory.sync_all());
         sync::close(directory);

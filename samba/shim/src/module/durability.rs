@@ -7,13 +7,13 @@
 //! ```
 //!
 //! An announcement covers the changes of the next [`ANNOUNCED_FOR_NS`], so a WRITE rarely waits for the
-//! cluster. A process without a durable open of the file announces its changes too, if the file is tracked.
-//! The cluster then knows which clients have stale caches, through whatever share or node the file is
+//! cluster. If the file is tracked, even a process without a durable open of it announces its changes. So the
+//! cluster knows which clients have stale caches, regardless of the share or node through which the file is
 //! changed.
 //!
 //! # What must stay true
 //!
-//! - No client is told of a change that is neither synced nor known to a quorum as dirty.
+//! - No change is acknowledged unless it is synced, or a quorum knows that its opens are dirty.
 //! - A state that is reported as synced was read before the sync began.
 //! - After a failed sync the opens of the file stay dirty, in both modes.
 
@@ -38,25 +38,24 @@ use crate::abi::syslog::Problem;
 use crate::abi::tevent::Events;
 use crate::{connection, fence};
 
-/// How long an announcement is valid. A program on the server that changes a file within this time after a
-/// client is not noticed. It is shorter than the time until a silent node is declared down.
+/// How long an announcement is valid; less than the time until a silent node is declared down. If a local
+/// program changes a file within this time after a client did, that change goes unnoticed.
 const ANNOUNCED_FOR_NS: i64 = 250_000_000;
 
-/// A change may take this long to reach the file system, so it needs an announcement that is valid for as
-/// long.
+/// The time that a change may take to reach the file system. Its announcement must stay valid that long.
 const CHANGE_DURATION_MAX_NS: i64 = ANNOUNCED_FOR_NS / 2;
 
 /// A file is synced and reported when it has not changed for this long.
 const IDLE_AFTER_NS: u64 = 1_000_000_000;
 
-/// The poll interval for idle files, as long as there are changed ones. Less than [`CHANGE_DURATION_MAX_NS`],
-/// so that the announcement of a slow write is renewed in time.
+/// How often changed files are checked for being idle. This is less than [`CHANGE_DURATION_MAX_NS`], so that
+/// the announcement of a slow write is renewed in time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many files are synced in the background at the same time. Each takes a thread.
 const BACKGROUND_SYNCS_MAX: usize = 64;
 
-/// At this number, expired announcements of files without durable opens are evicted.
+/// When `OTHERS` has this many entries, its expired announcements are evicted.
 const OTHERS_MAX: usize = 64;
 
 /// What an operation changes.
@@ -66,7 +65,7 @@ pub(super) enum Change {
     Data,
     /// Times, attributes, names or named streams.
     Metadata,
-    /// The write time, which Samba updates by itself. No client is told of that.
+    /// The write time, when Samba updates it by itself. No client gets a response for such a change.
     WriteTime,
 }
 
@@ -76,14 +75,14 @@ thread_local! {
     /// The announcements for files without durable opens in this process.
     static OTHERS: ManuallyDrop<RefCell<BTreeMap<FileId, Announced>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
-    /// The open named streams that have changed, with their files. Samba may have separated a stream from its
-    /// file when it closes the stream.
+    /// The open named streams that have changed, each with its base file. The base file is stored here
+    /// because Samba may already have detached a stream from it when the stream is closed.
     static STREAMS: ManuallyDrop<RefCell<Vec<(Fsp, FileId)>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Begins to protect the file of an open that has become durable. `is_new` if the open has just created the
-/// file. Returns the state that the cluster is to know with the open.
+/// Starts protecting the file of an open that has become durable. `is_new` says whether the open has just
+/// created the file. Returns the file state that the cluster records with the open.
 pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, is_new: bool) -> Result<FileState, libc::c_int> {
     let file = fsp.file_id();
     let synced = Found::of(fsp).ok_or(libc::EIO)?.stamp;
@@ -96,7 +95,7 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, is_new: bool) -> Resu
         sync_now(file).inspect_err(|_| forget(fsp, file))?;
     }
     let announced = files::with(file, |known| {
-        // Writes usually follow. No other client has a new file open, so this announces them.
+        // Announce the writes that usually follow. This is safe: no other client has a new file open.
         if is_new {
             known.announced =
                 Announced { until_ns: known.horizon_ns(), changes_data: true, ..known.announced };
@@ -111,7 +110,7 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, is_new: bool) -> Resu
     Ok(FileState { synced, changing_until_ns: until_ns, is_dirty, root_device: share.root_device })
 }
 
-/// Like [`protect`], for an open that its client has reclaimed. The cluster knows `known` of it.
+/// Like [`protect`], for a reclaimed open. `known` is the file state that the cluster has recorded.
 pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &FileState) {
     let file = fsp.file_id();
     add(fsp, id, share, known.synced);
@@ -124,13 +123,13 @@ pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &Fil
         announce(file, Change::Metadata, 0);
         poll_later();
         if is_strict(file) {
-            // After a failed sync the open is dirty.
+            // The error can be ignored, because a failed sync marks the open as dirty.
             let _ = sync_now(file);
         }
     }
 }
 
-/// Adds a durable open of a file that has this state. Changes of other processes count as those of this one.
+/// Adds a durable open of a file in state `stamp`. Unsynced changes of other processes count as our own.
 fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
     let file = fsp.file_id();
     let is_unsynced =
@@ -148,12 +147,12 @@ fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
     });
 }
 
-/// Ends the protection of a handle that Samba closes. The error is one that its client has to get.
+/// Stops protecting a handle that Samba closes. An error must be passed on to the client.
 pub(super) fn release(fsp: Fsp) -> Synced {
     let of_stream =
         STREAMS.with(|streams| streams.borrow().iter().find(|(stream, _)| *stream == fsp).copied());
     if let Some((_, file)) = of_stream {
-        // It cannot be synced later.
+        // Sync now: the stream cannot be synced after it is closed.
         let synced = if is_unsynced(file) { sync_now(file) } else { Ok(()) };
         forget(fsp, file);
         return synced;
@@ -194,7 +193,7 @@ impl Drop for Forgets {
 pub(super) fn before_change(file: FileId, change: Change) {
     unsynced::note(file, Part::Inode);
     announce(file, change, CHANGE_DURATION_MAX_NS);
-    // The first announcement has expired if it has waited for an election. Otherwise this does nothing.
+    // Renew the announcement if it expired while it waited for an election. Otherwise this is a no-op.
     announce(file, change, CHANGE_DURATION_MAX_NS);
 }
 
@@ -218,7 +217,7 @@ pub(super) fn after_change(file: FileId, change: Change) {
     }
 }
 
-/// Like [`after_change`], for an asynchronous write, which ends when it may be acknowledged.
+/// Like [`after_change`], for an asynchronous write. Completes `write` once it may be acknowledged.
 pub(super) fn after_write(file: FileId, change: Change, write: Waiter) {
     files::with(file, |known| known.writing = known.writing.saturating_sub(1));
     if !note_change(file, change) {
@@ -242,7 +241,7 @@ pub(super) fn stream_changes(file: FileId, stream: Fsp) {
     });
 }
 
-/// Notes that a directory has got or lost an entry of a file.
+/// Notes that an entry for `file` was added to or removed from a directory.
 pub(super) fn directory_changes(file: FileId, directory: CString) {
     unsynced::note(file, Part::Entry);
     files::with(file, |known| known.directories.push(directory));
@@ -251,7 +250,7 @@ pub(super) fn directory_changes(file: FileId, directory: CString) {
 /// Returns whether the change has to be synced before it is acknowledged.
 fn note_change(file: FileId, change: Change) -> bool {
     unsynced::note(file, Part::Inode);
-    // The change may have taken long, and a FLUSH may have made the opens clean meanwhile.
+    // Announce again: the change may have been slow, or a FLUSH may have made the opens clean meanwhile.
     announce(file, change, 0);
     if files::with(file, |known| known.note_change(change)).is_some() {
         poll_later();
@@ -268,7 +267,7 @@ fn is_strict(file: FileId) -> bool {
     files::with(file, |known| known.is_strict) == Some(true)
 }
 
-/// Tells the cluster of a change that takes up to `within_ns`, unless it knows already.
+/// Announces a change that takes up to `within_ns`, unless an earlier announcement covers it.
 fn announce(file: FileId, change: Change, within_ns: i64) {
     let own = files::with(file, |known| {
         let is_dirty = known.has_failed || (!known.is_strict && change != Change::WriteTime);
@@ -325,9 +324,9 @@ pub(super) fn sync_owed() -> Synced {
     owed.into_iter().filter(|file| is_unsynced(*file)).map(sync_now).fold(Ok(()), Result::and)
 }
 
-/// Plans a sync of a file, with a handle of it or of one of its streams if the caller has one. A handle that
-/// a client is closing is used only if the caller waits for the sync. Also returns the number of changes that
-/// the sync covers. `None` if the file is not protected.
+/// Plans a sync of a file. `through` is the caller's handle of the file or of one of its streams. Other
+/// handles that are being closed are used only if the caller `waits` for the sync. Returns the plan and the
+/// number of changes that it covers, or `None` if the file is not protected.
 fn begin_sync(file: FileId, through: Option<Fsp>, waits: bool) -> Option<(Plan, u64)> {
     let is_usable = |fsp: &Fsp| waits || Some(*fsp) == through || !fsp.has(Flag::Closing);
     let (fsp, changes, directories) = files::with(file, |known| {
@@ -345,7 +344,7 @@ fn begin_sync(file: FileId, through: Option<Fsp>, waits: bool) -> Option<(Plan, 
 
 /// Notes the result of a sync that covers this number of changes.
 fn end_sync(file: FileId, changes: u64, synced: Synced) -> Synced {
-    // The kernel reports an error to only one of two syncs.
+    // Collect the background sync first: the kernel reports an error to only one of two syncs.
     end_background_sync(file);
     files::with(file, |known| match synced {
         Ok(()) => {
@@ -373,7 +372,7 @@ fn any_open(file: FileId) -> Option<Fsp> {
 
 /// Starts one sync for all writes that wait, unless one is in progress.
 fn sync_waiting(file: FileId) {
-    /// Also dropped if Samba cancels the sync.
+    /// Clears `is_syncing` when dropped, which also happens if Samba cancels the sync.
     struct Syncing(FileId);
     impl Drop for Syncing {
         fn drop(&mut self) {
@@ -394,7 +393,7 @@ fn sync_waiting(file: FileId) {
     plan.start(ptr::null_mut(), events, move |synced| {
         drop(syncing);
         let synced = end_sync(file, changes, synced);
-        // Network file systems set the change time when they get the data.
+        // Announce again, because a network file system sets the change time when it receives the data.
         announce(file, Change::Data, 0);
         finish(synced);
         sync_waiting(file);
@@ -402,15 +401,15 @@ fn sync_waiting(file: FileId) {
     });
 }
 
-/// Starts the sync of a FLUSH below `parent`, after which the opens of the file are clean. Gives the request
-/// back if the file is not protected.
+/// Starts the sync for a FLUSH, as a talloc child of `parent`. After the sync, the opens of the file are
+/// clean. Returns `flush` to the caller if the file is not protected.
 pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Waiter> {
     let base = flush.fsp.base().unwrap_or(flush.fsp);
     let file = base.file_id();
     let is_dirty = files::with(file, |known| known.announced.is_dirty) == Some(true);
     let stamp = is_dirty.then(|| Found::of(base)).flatten().map(|found| found.stamp);
     let Some((mut plan, changes)) = begin_sync(file, Some(flush.fsp), false) else { return Some(flush) };
-    // There is always something to wait for, so the request does not end before Samba has got it.
+    // Never start an empty plan: the request must not complete before it has been returned to Samba.
     if !plan.handles.contains(&flush.fsp) {
         plan.handles.push(flush.fsp);
     }
@@ -424,14 +423,14 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
     None
 }
 
-/// The error of a sync in the background. The kernel reports it only once, so the client's own sync or CLOSE
-/// would succeed.
+/// Takes the error of a background sync, to pass it to the client. The kernel reports an error only once, so
+/// the client's own FLUSH or CLOSE would otherwise succeed.
 fn take_error(file: FileId) -> Synced {
     files::with(file, |known| known.unreported_error.take()).flatten().map_or(Ok(()), Err)
 }
 
-/// Reports that a file had this state after this number of changes, which are synced. Does nothing if a
-/// client has changed it since.
+/// Reports to the cluster that the first `changes` changes are synced, and left the file in state `synced`.
+/// Does nothing if a client has changed the file since.
 fn report(file: FileId, changes: u64, synced: FileStamp) {
     let request = files::with(file, |known| {
         known.note_clock(synced);
@@ -450,8 +449,8 @@ fn report(file: FileId, changes: u64, synced: FileStamp) {
     }
 }
 
-/// The number of changes of a file and its state now, and whether that state may not be on stable storage.
-/// `None` if the cluster knows that state.
+/// Returns the file's change count, its current state, and whether that state may be unsynced. `None` if the
+/// cluster already knows that state.
 fn unreported(fsp: Fsp) -> Option<(u64, FileStamp, bool)> {
     let file = fsp.file_id();
     let (changes, synced) =
@@ -460,7 +459,7 @@ fn unreported(fsp: Fsp) -> Option<(u64, FileStamp, bool)> {
     Some((changes, stamp, changes != synced || unsynced::changes(file, Part::Inode).is_some()))
 }
 
-/// Syncs and reports the file of a handle, and waits for that.
+/// Syncs the file of a handle and reports its state. Blocks until both are done.
 fn settle_now(fsp: Fsp) {
     let file = fsp.file_id();
     if let Some((changes, stamp, is_unsynced)) = unreported(fsp)
@@ -517,10 +516,10 @@ fn poll() {
     };
     let mut settling = changed.iter().filter(|file| is_settling(**file) == Some(Some(true))).count();
     for &file in &changed {
-        // Writes still wait if Samba has cancelled the sync before theirs.
+        // Restart the sync for waiting writes, in case Samba has cancelled the previous sync.
         sync_waiting(file);
         if files::with(file, |known| known.writing > 0) == Some(true) {
-            // A write in flight may reach the file at any time. No client knows of it yet.
+            // Renew the announcement: an unacknowledged write may reach the file at any time.
             announce(file, Change::WriteTime, CHANGE_DURATION_MAX_NS);
         }
         match is_settling(file).flatten() {

@@ -1,7 +1,7 @@
 //! The files that have durable opens of protected shares in this process.
 //!
-//! The unit is the file and not the open: a client writes what it has cached through any of its handles,
-//! durable or not. The table is never borrowed while Samba runs, because Samba calls the module again.
+//! State is kept per file and not per open, because a client writes back its cache through any of its
+//! handles, durable or not. The table is never borrowed while Samba runs, because Samba re-enters the module.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ pub(super) struct Open {
 /// What the cluster knows of the changes that this process makes to a file.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Announced {
-    /// They may go on until this time of the file system. 0 if all are reported as synced.
+    /// Changes are announced up to this time, by the file system's clock. 0 if all are reported as synced.
     pub(super) until_ns: i64,
     pub(super) changes_data: bool,
     /// Whether the opens are dirty.
@@ -43,17 +43,17 @@ pub(super) struct File {
     /// Whether changes are synced before they are acknowledged.
     pub(super) is_strict: bool,
     pub(super) announced: Announced,
-    /// How far the clock of the storage was seen to be ahead of that of this machine.
+    /// The largest observed lead of the storage's clock over this machine's clock.
     pub(super) clock_ahead_ns: i64,
     /// The number of changes so far.
     pub(super) changes: u64,
     /// `changes` after the last change by a client, as opposed to Samba itself.
     pub(super) of_clients: u64,
-    /// How many of them are synced.
+    /// How many of the changes are synced.
     pub(super) synced: u64,
-    /// When a client has made the last one, on the clock of [`frame::page::now_ns`].
+    /// The time of the last change by a client, on the clock of [`frame::page::now_ns`].
     pub(super) changed_at_ns: u64,
-    /// The directories in which its entries have changed since the last sync, except that of its name.
+    /// Directories, besides its current parent, in which the file's entries changed since the last sync.
     pub(super) directories: Vec<CString>,
     /// Whether a sync has failed. The page cache may then differ from the storage forever.
     pub(super) has_failed: bool,
@@ -80,7 +80,7 @@ pub(super) fn all<R>(action: impl FnOnce(&mut BTreeMap<FileId, File>) -> R) -> R
     FILES.with(|files| action(&mut files.borrow_mut()))
 }
 
-/// The same for one file. `None` if it has no durable open here.
+/// Like [`all`], for one file. `None` if the file has no durable open in this process.
 pub(super) fn with<R>(file: FileId, action: impl FnOnce(&mut File) -> R) -> Option<R> {
     all(|files| files.get_mut(&file).map(action))
 }
@@ -93,8 +93,8 @@ pub(super) fn forget_if_unused(file: FileId) {
     }
 }
 
-/// Whether a client is closing the only durable open that a file has in the cluster, and the file stays.
-/// `key` is that of the file in `locking.tdb`.
+/// Whether a client is closing the file's only durable open in the cluster, without deleting the file. `key`
+/// is the file's key in `locking.tdb`.
 pub(crate) fn closes_only_open(key: &[u8]) -> bool {
     let is_closed = |file: &mut File| match &file.opens[..] {
         [Open { fsp, is_disconnecting: false, .. }] => {

@@ -12,7 +12,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// The limit of a search. This many names take some ten milliseconds on a local disk, and the client waits.
+/// The most names that a search reads. This takes tens of milliseconds on a local disk; the client waits.
 const NAMES_MAX: usize = 10_000;
 
 /// The name of the file with this inode, if it is not `known_as`.

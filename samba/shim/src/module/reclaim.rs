@@ -43,9 +43,9 @@ struct Reclaim {
     /// Samba's `struct smbXsrv_open`.
     open: Opaque,
     known: FileState,
-    /// The decoded cookie, when its file was accepted.
+    /// The decoded cookie, once its file has been accepted.
     cookie: Option<Cookie>,
-    /// The new handle, when Samba has opened the file.
+    /// The new handle, once Samba has opened the file.
     fsp: Option<Fsp>,
     refusal: Option<Refusal>,
 }
@@ -56,8 +56,8 @@ thread_local! {
     static NEW_NAME: Cell<Option<CString>> = const { Cell::new(None) };
 }
 
-/// The other arguments are the two words of `old_cookie`, since 4.25 `lease`, `mem_ctx`, `fsp` and
-/// `new_cookie`.
+/// Wraps Samba's reconnect. `a4` to `a9` are `old_cookie` (two words), `lease` (only since 4.25), `mem_ctx`,
+/// `fsp` and `new_cookie`.
 pub(super) unsafe extern "C" fn durable_reconnect(
     handle: Handle,
     request: Word,
@@ -78,7 +78,7 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     {
         (Some(conn), Some(Reply::Compare { known })) => (conn, known),
         (Some(conn), _) if matches!(tree_connect::entered(conn), Ok(None)) => return reconnect(),
-        // The open would continue without write-through. The client reconnects.
+        // End the process, or the open would continue without write-through. The client reconnects.
         _ => fence::end_process(),
     };
     let begun = Reclaim { conn, open, known, cookie: None, fsp: None, refusal: None };
@@ -178,7 +178,7 @@ pub(super) unsafe extern "C" fn fstat(handle: Handle, fsp: Fsp, stat: *mut Stat)
     result
 }
 
-/// The DOS attributes contain the time of creation, which completes the metadata.
+/// Updates the cookie again, because the creation time comes with the DOS attributes.
 pub(super) unsafe extern "C" fn fget_dos_attributes(
     handle: Handle,
     fsp: Fsp,

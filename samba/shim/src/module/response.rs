@@ -24,7 +24,7 @@ const CHANGING: [&CStr; 3] =
     [c"struct smbd_smb2_write_state", c"struct smbd_smb2_ioctl_state", c"struct smbd_smb2_close_state"];
 
 thread_local! {
-    /// The handle of a client whose metadata Samba has read last. It does so at the start of a SET_INFO.
+    /// The client handle whose metadata Samba has read last. Samba reads them at the start of a SET_INFO.
     static EXAMINED: Cell<Option<Fsp>> = const { Cell::new(None) };
 }
 
@@ -35,8 +35,8 @@ pub(super) fn examines(fsp: Fsp) {
     }
 }
 
-/// Syncs what a request has changed, and reports what it has set on handles. A sync that fails is the
-/// result of the request.
+/// Syncs what a request has changed, and reports what it has set on handles. If the sync fails, so does the
+/// request, unless it is a CREATE.
 ///
 /// # Safety
 ///
@@ -46,7 +46,7 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     let is_protecting = create_file::is_in_progress() || files::all(|files| !files.is_empty());
     let kind = if is_protecting { request.kind() } else { c"" };
     if kind == CREATE {
-        // The open exists, so the client has to get it. After a failed sync it is dirty.
+        // The open exists, so the CREATE must succeed. A failed sync marks the open as dirty instead.
         let _ = durability::sync_owed();
         create_file::end_create();
     } else if kind == SET_INFO || (durability::is_sync_owed() && CHANGING.contains(&kind)) {
@@ -83,8 +83,8 @@ unsafe extern "C" fn _tevent_req_nterror(
     unsafe { tevent::_tevent_req_nterror(request, refusal.unwrap_or(status), location) }
 }
 
-/// Reports the handles that differ from what the cluster knows. A READ moves the position too, but a commit
-/// for each would take too long. So only the position of the handle of this SET_INFO counts.
+/// Reports the handles whose state differs from what the cluster knows. The position is reported only for the
+/// handle of this SET_INFO. A READ moves the position too, but a commit for each READ would be too slow.
 fn report_handles() {
     let examined = EXAMINED.take();
     let changed: Vec<_> = files::all(|files| {

@@ -1,10 +1,10 @@
-//! The state of a file, and whether the client of an open knows of it: the second defence against stale
+//! Checks that a file is in a state that the client of an open knows: the second defence against stale
 //! caches.
 //!
-//! It rests on the change time (`st_ctim`), which the file system sets at every change and no program can
-//! set. Every process announces its changes before it makes them, and reports the state of the file when it
-//! has synced them. So any other change time comes from somebody else, or from an older state. Neither the
-//! gate, nor the name of a share, nor a path has a part in this.
+//! The check relies on the change time (`st_ctim`), which the file system sets at every change and no program
+//! can set. Every process announces its changes before it makes them, and reports the state of the file when
+//! it has synced them. So any other change time means a foreign change or a rollback. The check does not
+//! depend on the gate, on share names or on paths.
 
 use frame::{FileStamp, FileState, Refusal};
 

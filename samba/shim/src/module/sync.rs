@@ -1,8 +1,8 @@
-//! Syncs of files and directories, through the modules of their share and whatever `strict sync` says.
+//! Syncs of files and directories. They go through the share's modules, and ignore `strict sync`.
 //!
-//! They run in Samba's thread pool, all parts of one sync at the same time. A sync that no request waits for
-//! cannot run there: Samba panics if a tree connect ends before it. It uses copies of the descriptors, in a
-//! thread of its own ([`Detached`]).
+//! All parts of a sync run concurrently in Samba's thread pool. A background sync, for which no request
+//! waits, cannot run there: Samba panics if the tree connect ends first. Such a sync uses duplicated
+//! descriptors and a thread of its own ([`Detached`]).
 
 use std::cell::{Cell, OnceCell};
 use std::ffi::{CStr, CString, c_int};
@@ -80,7 +80,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Covers the file of a handle, and the entries that lead to it as far as they have changed.
+    /// Plans a sync of a handle's file, and of the directories on its path whose entries have changed.
     pub(super) fn of_file(fsp: Fsp, other_directories: &[CString]) -> Self {
         let (conn, path, mut plan) = (fsp.conn(), fsp.name().path(), Self::default());
         plan.changes.extend(unsynced::changes(fsp.file_id(), Part::Inode));
@@ -112,10 +112,10 @@ impl Plan {
         plan
     }
 
-    /// Adds a named stream of the file. One that cannot be synced through the modules is synced at once if it
-    /// is a file of its own. Otherwise it is an extended attribute, which is synced with its file.
+    /// Adds a named stream of the file. If the stream cannot be synced through the modules, it is either a
+    /// separate file, which is synced at once, or an extended attribute, which is synced with its base file.
     pub(super) fn add_stream(&mut self, stream: Fsp) {
-        // `vfs_fruit` panics at a sync of it with `fruit:metadata = stream`.
+        // With `fruit:metadata = stream`, `vfs_fruit` panics if this stream is synced.
         const FINDER_INFO: &[u8] = b":AFP_AfpInfo";
         let start = stream.name().stream().and_then(|name| name.to_bytes().get(..FINDER_INFO.len()));
         if !start.is_some_and(|start| start.eq_ignore_ascii_case(FINDER_INFO)) && !needs_main_loop(stream) {
@@ -134,13 +134,13 @@ impl Plan {
         }
     }
 
-    /// Starts the sync as a request below `parent`, which Samba may free to cancel it. Otherwise `done` is
-    /// called from the loop, or at once if there is nothing to wait for.
+    /// Starts the sync as a talloc child of `parent`. Unless Samba cancels it by freeing `parent`, `done` is
+    /// called from the event loop, or at once if there is nothing to sync.
     pub(super) fn start(self, parent: Opaque, events: Events, done: impl FnOnce(Synced) + 'static) {
         let all: Vec<_> = self.handles.iter().chain(&self.opened).copied().collect();
         let request = Request::new(parent, 0_u8);
-        // A CLOSE waits for the sync. One that has begun waits for the operation that has caused the sync,
-        // and Samba panics if it finds more then.
+        // Make a CLOSE wait for the sync. Skip handles that are already closing: their CLOSE waits for the
+        // operation that caused this sync, and Samba panics if it finds another request afterwards.
         for (fsp, request) in
             self.handles.iter().filter(|fsp| !fsp.has(Flag::Closing)).zip(request.iter().cycle())
         {
@@ -161,7 +161,7 @@ impl Plan {
         job.finish_if_last();
     }
 
-    /// Starts the sync in a thread. Gives the plan back unless the kernel knows all its files.
+    /// Starts the sync in a thread. Returns the plan if that fails, as for a file unknown to the kernel.
     pub(super) fn detach(self) -> Result<Detached, Self> {
         let files: Option<Vec<_>> =
             self.handles.iter().chain(&self.opened).map(|fsp| fsp.duplicate()).collect();
@@ -238,8 +238,8 @@ fn without_signals<R>(spawn: impl FnOnce() -> R) -> R {
     }
 }
 
-/// A sync in progress. Each of its parts has a reference. If Samba cancels the sync, it is about to close all
-/// files, and so also those that were opened for it.
+/// A sync in progress. Each of its parts holds a reference. Samba cancels a sync only when it is about to
+/// close all files, so the handles that were opened for the sync do not leak.
 struct Job {
     plan: Plan,
     /// The parent of the parts.
@@ -273,13 +273,13 @@ impl Job {
     }
 }
 
-/// Whether a file system has no sync for such a file. Some have none for directories, whose changes are
-/// synchronous there.
+/// Whether the error means that the file system does not support this sync. Some file systems cannot sync
+/// directories, because their directory changes are synchronous anyway.
 fn is_unsupported(error: c_int) -> bool {
     [libc::EINVAL, libc::ENOTSUP].contains(&error)
 }
 
-/// The name of a directory in itself, and of the root of the share.
+/// The current directory, which is also the path of the share's root.
 pub(super) const CURRENT: &CStr = c".";
 
 /// The directory of a path below the root of a share, and the name in it.
@@ -297,7 +297,7 @@ fn id_of(conn: Conn, path: &CStr) -> Option<FileId> {
     conn.find(&frame, path).ok().map(|(_, fsp)| fsp.file_id())
 }
 
-/// Opens a name in a directory for a sync. A user may change what that user cannot read, so root tries next.
+/// Opens `name` for a sync. Retries as root on EACCES, because a user may have write but no read access.
 pub(super) fn open(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int> {
     open_as_user(conn, directory, name).or_else(|error| {
         if error != libc::EACCES {

@@ -49,19 +49,19 @@ pub(super) fn take_refusal() -> Option<Status> {
     REFUSAL.take()
 }
 
-/// `None` unless a client is connected to files by this connection.
+/// The gate of a connection. `None` unless it is a client's tree connect to a file share.
 fn gate_of<'a>(conn: Conn) -> Option<&'a Cell<Gate>> {
     // SAFETY: this module is the first one, and `connect` sets this type.
     unsafe { conn.top().data() }
 }
 
-/// Whether a client is connected to files by this connection, whether its share is protected or not.
+/// Whether this is a client's tree connect to a file share, protected or not.
 pub(super) fn serves_files(conn: Conn) -> bool {
     gate_of(conn).is_some()
 }
 
-/// The share of a connection, if it is protected. No file is opened without this call, so a client passes the
-/// gate here if Samba has not resolved the path as expected.
+/// The share of a connection, if it is protected. Every open calls this function, so it also enforces the
+/// gate if Samba has not resolved the path twice as expected.
 pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     match gate_of(conn) {
         None => Ok(None),
@@ -107,7 +107,7 @@ fn enter(conn: Conn, gate: &Cell<Gate>, directory: &CStr) -> Result<Option<Prote
             Request::EnterShare { tree_id: conn.tree_id(), directory: directory.to_bytes().into(), device };
         let error = match connection::ask(&request, Vec::new()) {
             Some(Reply::Proceed) => {
-                // Any other value is the safe one. `holdfast status` reports it.
+                // An unknown value counts as `strict`, which is safe. `holdfast status` reports such a value.
                 let is_relaxed = conn.option(c"durability").to_bytes().eq_ignore_ascii_case(b"relaxed");
                 break Some(Protected { is_relaxed, root_device: device });
             }

@@ -1,12 +1,12 @@
-//! Which files have changes that a process of this `smbd` has made and none has synced.
+//! Tracks the files that any process of this `smbd` has changed and that have not been synced since.
 //!
-//! A client may read such changes through a durable open of its own, and cache them. If a power cut undid
-//! them, its lease would come back over other data. So a file is synced when it gets a durable open, if it is
-//! listed here. Other files are not, and an open that only reads them pays nothing.
+//! A client may read such changes through its own durable open, and cache them. If a power cut undid the
+//! changes, the client would reclaim its lease with a stale cache. So a file that is listed here is synced
+//! when it gets a durable open. Other files are not synced, so merely reading them costs nothing.
 //!
-//! The list is a table in memory that all processes of the instance share. Each slot has the time of the last
-//! change, and a tag of its file. A slot that two files need counts for all files until it expires. So a file
-//! may wrongly count as unsynced, which costs one sync.
+//! The list is a hash table in memory that all processes of the instance share. Each slot has the time of the
+//! last change, and a tag of its file. After a collision, a slot matches every file until it expires. So a
+//! file may wrongly count as unsynced, which costs one sync.
 
 use std::ptr;
 use std::sync::OnceLock;
@@ -16,8 +16,8 @@ use frame::page::{key_hash, now_ns};
 
 use crate::abi::smbd::FileId;
 
-/// 2 MiB, of which only the used pages take memory. With 50 changed files a second, one other file in a
-/// thousand counts as unsynced.
+/// The table has 2 MiB, of which only the used pages take memory. With 50 changed files a second, the false
+/// positive rate is one in a thousand.
 const SLOTS: usize = 1 << 18;
 
 /// After this time the kernel has written a change by itself: ten times the default of

@@ -73,15 +73,15 @@ pub(crate) fn must_report_break(page: Option<&PageReader>, message: &[u8]) -> bo
     page.zip(message.get(..FILE_KEY_LEN)).is_some_and(|(page, file)| page.may_track_file(file))
 }
 
-/// Whether two values of `locking.tdb` describe the same opens. A missing record counts as an empty value. If
-/// there are only zeros after the prelude, they are empty lists.
+/// Whether two values of `locking.tdb` describe the same opens. A missing record counts as an empty value. So
+/// does a value with only zeros after the prelude, because the zeros encode empty lists.
 pub(crate) fn describes_same_opens(prelude: Prelude, stored: &[u8], new: &[u8]) -> bool {
     let [stored, new] = [stored, new].map(|value| prelude.rest_of(value));
     let is_nothing = |rest: &[u8]| rest.iter().all(|byte| *byte == 0);
     stored == new || (is_nothing(stored) && is_nothing(new))
 }
 
-/// The version with which a record of `brlock.tdb` begins since Samba 4.25, and its locks.
+/// Splits a record of `brlock.tdb` into its version prefix (empty before Samba 4.25) and its locks.
 pub(crate) fn version_and_locks(lock_len: usize, value: &[u8]) -> (&[u8], &[u8]) {
     value.split_at(value.len() % lock_len)
 }
@@ -108,8 +108,8 @@ pub(crate) fn may_track_locks(page: &PageReader, lock_len: usize, locks: &[u8]) 
     })
 }
 
-/// The record to return to Samba's allocator of persistent ids for a key without a record, if this node must
-/// not use that id: it belongs to another node's slot, or to a tracked open.
+/// The fake record that keeps Samba's allocator from using the persistent id `key`, because the id belongs to
+/// another node's slot or to a tracked open. `None` if this node may use the id.
 ///
 /// Samba 4.17 draws random 32-bit ids until it finds one without a record. With this record, two nodes never
 /// use the same id, although each sees only its own database.

@@ -1,8 +1,8 @@
 //! Returns the right status to a client whose claim was refused: the open does not exist.
 //!
-//! When a process claims an open, this store comes first, and the client gets the status to which Samba maps
-//! libtdb's error. No error of libtdb is mapped to STATUS_OBJECT_NAME_NOT_FOUND, which the client expects
-//! (MS-SMB2 3.3.5.9.7 and 3.3.5.9.12).
+//! A claim begins with a store of the open's record. If that store is refused, the client gets the status to
+//! which Samba maps libtdb's error. But Samba maps no such error to STATUS_OBJECT_NAME_NOT_FOUND, which the
+//! client expects (MS-SMB2 3.3.5.9.7 and 3.3.5.9.12).
 //!
 //! Samba maps all these errors with one function of another of its libraries. Its signature has not changed
 //! since 4.0.

@@ -1,9 +1,9 @@
 //! The opens that this process has made or reclaimed. It reads their records without asking the sidecar.
 //!
-//! This is a set of bits that several ids share, so it has a fixed size, and adding an id costs almost
-//! nothing. Bits are never cleared. An id may wrongly count as the process's own. Then the sidecar is not
-//! asked, and `smbd` responds to a client that reconnects too early in the same way as without this library.
-//! But a client that reconnects gets a newly forked process, whose set is empty.
+//! The set is a fixed-size bitmap of hashed ids, so adding an id costs almost nothing. Bits are never
+//! cleared, and false positives are possible. After a false positive the sidecar is not asked, and a client
+//! that reconnects too early gets the same response as without this library. However, a reconnecting client
+//! gets a newly forked process, whose set is empty.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
