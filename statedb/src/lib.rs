@@ -43,7 +43,7 @@
 //! Each line is a function in [`state::invariants`], run after every command in tests.
 //!
 //! - An open belongs to the SMB server of one incarnation that is up, or is an orphan. The opens of a dead
-//!   incarnation become orphans before anything is decided by them.
+//!   incarnation become orphans before they affect any decision.
 //! - An open of a share that has a serving node belongs to that node, or is an orphan.
 //! - A disconnected open has a deadline, which does not move. After it the open cannot be reclaimed.
 //! - Among the opens on which the cluster has decided, none excludes another one of its file, and an open
@@ -54,7 +54,7 @@
 //! - Before an open or a share moves to another node, it has no owner or serving node for a moment.
 //! - A node's incarnation never decreases. One that was superseded or declared down is never up again.
 //! - Cluster time never goes back.
-//! - Shorter timeouts apply alone only after every promise made with the longer ones has expired
+//! - Shortened timeouts take full effect only after every promise made with the longer ones has expired
 //!   (`state::settings`).
 //! - `sequence < first_outstanding + outstanding_max`, and a retry gets the same response.
 //!

@@ -130,13 +130,13 @@ impl Changes {
     }
 }
 
-/// The number of the first event. So a listener that has seen none can name 0 as the last one.
+/// The number of the first event. It is 1, so that a listener can use 0 for "none seen yet".
 const FIRST_EVENT: u64 = 1;
 
 /// Everything the cluster has agreed on: one field for each table, because a rule may read and write any.
 #[derive(Clone, Debug)]
 pub struct State {
-    /// The limits of the settings, once the cluster has some.
+    /// The limits in force: those of `settings`, or the initial limits until the cluster has settings.
     limits: Limits,
     settings: Option<Settings>,
     applied: Option<LogId>,
@@ -528,7 +528,7 @@ impl State {
         let (caching, has_lease) =
             (open.description.caching_after_reclaim(), open.description.oplock.lease().is_some());
         let Some(Open { description: before, .. }) = self.opens.insert(open) else { return };
-        // A break leaves the open its lease. Without it, Samba has begun a CLOSE.
+        // An open keeps its lease in a break. If the lease is gone, Samba has begun a CLOSE.
         if has_lease || before.oplock.lease().is_none() {
             self.note_caching(before.caching_after_reclaim(), caching);
         }

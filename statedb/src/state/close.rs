@@ -20,7 +20,7 @@ impl State {
         let reason = match open.holder() {
             Some(holder) if holder == owner => match open.state {
                 OpenState::Connected { .. } => None,
-                // Its client is disconnected, so its SMB server has a reason of its own.
+                // The client is disconnected, so the SMB server has closed the open on its own initiative.
                 OpenState::Disconnected { .. } if open.has_expired(self.now) => Some(CloseReason::Expired),
                 OpenState::Disconnected { .. } => Some(CloseReason::Purged),
             },
@@ -35,7 +35,7 @@ impl State {
         Ok(Outcome::Closed)
     }
 
-    /// Closes an open for an operator. A connected one stays: only its SMB server can close it.
+    /// Closes an open for an operator. Refuses a connected open, which only its SMB server can close.
     pub(super) fn close_by_operator(&mut self, id: DurableFileId) -> Result<Outcome, Rejection> {
         let open = |state: &Self| state.opens.get(id).cloned().ok_or(Rejection::OpenNotFound(id));
         // An open of a dead incarnation may not be an orphan yet.
@@ -58,7 +58,7 @@ impl State {
         let due = self.opens.due(self.now).take(max).collect();
         close_all(self, due);
         let breaks_ended = self.end_overdue_breaks(max);
-        // Waiting requests are decided at the end of this entry. No overdue open may affect them then.
+        // Waiting requests are decided at the end of this entry, so first close expired opens in their way.
         while let overdue = self.overdue_opens_before_recheck()
             && !overdue.is_empty()
         {
@@ -109,9 +109,9 @@ impl State {
     /// Disconnects an open. Returns until when its client can reclaim it; `None` if the protocol does not
     /// keep the open, which is closed then.
     ///
-    /// The client was promised a timeout after the disconnect (MS-SMB2 2.2.14.2.12). It counts from this
-    /// entry, or from the verdict on the open's SMB server: never from an earlier moment that a node may have
-    /// seen. An open that is disconnected already keeps its first deadline.
+    /// The client was promised a timeout after the disconnect (MS-SMB2 2.2.14.2.12). The timeout starts at
+    /// this entry or at the verdict on the open's SMB server, even if a node noticed the loss earlier. An
+    /// open that is already disconnected keeps its first deadline.
     pub(super) fn disconnect_open(&mut self, id: DurableFileId, keeper: Option<Owner>) -> Option<Timestamp> {
         let open = self.opens.get(id)?;
         if deletes_its_file(open) || !open.description.outlives_its_connection() || loses_its_locks(open) {
@@ -150,8 +150,8 @@ impl State {
         Some(until)
     }
 
-    /// Connects a disconnected open to its client, which has reclaimed it through `owner`. A break that was
-    /// saved for it begins now. A break of its lease that is in progress applies to it, too.
+    /// Reconnects an open that its client has reclaimed through `owner`. A break that was deferred during the
+    /// disconnection starts now. If its lease is being broken, the open joins that break.
     pub(super) fn connect_reclaimed_open(
         &mut self,
         id: DurableFileId,
@@ -181,7 +181,7 @@ impl State {
         }
     }
 
-    /// The open, if its client is connected through `owner`. For all others its FileId is not valid.
+    /// The open, if its client is connected through `owner`. Its FileId is invalid on any other server.
     pub(super) fn connected_open(&self, owner: Owner, id: DurableFileId) -> Result<&Open, Rejection> {
         self.opens
             .get(id)
@@ -219,9 +219,9 @@ impl State {
     }
 }
 
-/// Whether a durable open of an SMB server that decides for itself is closed with its connection because it
-/// deletes its file. Samba keeps no such open, whether it was opened with delete-on-close or marked later.
-/// After a clean loss Samba reports the close itself; after its death the cluster has to know.
+/// Whether a reported durable open is closed with its connection because it deletes its file. Samba keeps no
+/// such open, whether it was opened with delete-on-close or marked later. After a clean loss of the
+/// connection, Samba reports the close itself. If Samba dies, the cluster has to apply this rule.
 fn deletes_its_file(open: &Open) -> bool {
     let description = &open.description;
     open.arbiter != Arbiter::Cluster
@@ -230,8 +230,8 @@ fn deletes_its_file(open: &Open) -> bool {
 }
 
 /// Whether a durable open is closed with its connection because nothing would protect its byte-range locks.
-/// An open that is disconnected already was protected then, and is kept when its keeper dies, even if the
-/// other opens of its lease have given up write caching since.
+/// An open that is already disconnected passed this check at its disconnect. It is kept when its keeper dies,
+/// even if the other opens of its lease have given up write caching since.
 ///
 /// SMB servers that decide for themselves have their own rules for this. Those of Samba's versions are in
 /// `samba/src/placing.rs`.

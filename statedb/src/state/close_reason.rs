@@ -27,7 +27,7 @@ pub enum CloseReason {
     OtherDevice,
     /// Its share has another path on the node of the reclaim.
     OtherSharePath,
-    /// Its file has other opens, and this version of Samba reclaims none then.
+    /// Its file has other opens, in which case this version of Samba refuses a reclaim.
     SeveralOpens,
     /// Samba has refused the reclaim for another reason, which is in its log.
     SambaRefused,

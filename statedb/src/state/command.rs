@@ -15,9 +15,9 @@ use crate::state::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// The SMB service of `node`, or its sidecar, has started. The same instance keeps its incarnation. A new
-    /// instance supersedes the node's earlier incarnation, which is a `NodeDown` of that one if it was up:
-    /// the proposer has made sure that the earlier service has ended. An instance that was superseded or
-    /// declared down is always refused.
+    /// instance supersedes the node's earlier incarnation, and implies a `NodeDown` if that incarnation was
+    /// up. The proposer must have made sure that the earlier service has ended. An instance that was
+    /// superseded or declared down is always refused.
     RegisterNode {
         /// The node.
         node: NodeId,
@@ -33,19 +33,19 @@ pub enum Command {
         node: NodeId,
         /// The dead incarnation. Later ones are not affected.
         incarnation: Incarnation,
-        /// Why the leader has decided this. `None` if the sidecar of that node has reported the end of its
-        /// SMB service. No rule depends on it.
+        /// The missed heartbeats that led to this verdict. `None` if the node's own sidecar has reported the
+        /// end of its SMB service. No rule depends on this field.
         silence: Option<Silence>,
     },
     /// Closes the disconnected opens whose deadline has passed, and ends the breaks whose acknowledgement is
-    /// overdue: of each at most [`Limits::opens_per_entry_max`](super::Limits::opens_per_entry_max).
-    /// Cluster time decides which ones, not the proposer.
+    /// overdue. [`Limits::opens_per_entry_max`](super::Limits::opens_per_entry_max) limits both numbers. What
+    /// is overdue depends on cluster time, not on the proposer.
     ExpireOpens,
     /// Turns opens of dead incarnations into orphans, or closes them, as the protocol says. `NodeDown` does
     /// this itself if there are few. Otherwise the leader proposes this command until none is left. No effect
     /// on other opens.
     OrphanOpens {
-        /// Some of these opens.
+        /// A batch of the opens of dead incarnations.
         opens: Vec<DurableFileId>,
     },
     /// Changes the cluster's timeouts and limits.
@@ -122,10 +122,10 @@ pub struct Observation {
 pub enum ObservationKind {
     /// It has placed orphans in the databases of its SMB server.
     Placed {
-        /// Their number by now.
+        /// The number of orphans placed so far.
         orphans: u64,
     },
-    /// After that, it has admitted the first client.
+    /// It has admitted the first client after placing orphans.
     Admitted,
 }
 
@@ -136,8 +136,8 @@ pub struct Origin {
     pub owner: Owner,
     /// Numbers the requests of this incarnation. A retry has the number of the original.
     pub sequence: u64,
-    /// Every request below this sequence is complete, so its cached response can be evicted. The first
-    /// request of a restarted sidecar sets it above all that its earlier run can still have in flight.
+    /// Every request below this sequence is complete, so its cached response can be evicted. A restarted
+    /// sidecar sets this above every sequence that its previous run may still have in flight.
     pub first_outstanding: u64,
 }
 
@@ -209,8 +209,8 @@ pub enum Request {
     FileDeleted(FileKey),
     /// A client is about to be told that this open is granted.
     Grant(Box<OpenDescription>),
-    /// Opens of the proposer have changed, or opens whose records it has in common with other SMB servers.
-    /// Either all changes are made, or none if one is refused. The id, CreateGuid, owner's SID, share, file
+    /// Opens have changed that the proposer holds, or whose records it shares with other SMB servers. The
+    /// update is atomic: if one change is refused, none is made. The id, CreateGuid, owner's SID, share, file
     /// and state of an open do not change.
     Update(Update),
     /// The connection of this open is lost, and the SMB server of the proposer keeps the open. An open that
@@ -226,16 +226,16 @@ pub enum Request {
     ServeShare(ShareName),
     /// The proposer has no tree connect to the share any more.
     ReleaseShare(ShareName),
-    /// The same as [`Self::ServeShare`], if clients of the share find their files in these directories.
-    /// Refused while another node uses a share with the same files.
+    /// Like [`Self::ServeShare`], but also names the directories that hold the share's files. Refused while
+    /// another node uses a share with the same files.
     ServeShareAt {
         /// The share.
         share: ShareName,
-        /// Some of its directories: there can be others for each client.
+        /// Directories of the share. The set may be incomplete, because the path can depend on the client.
         directories: BTreeSet<Directory>,
     },
-    /// The same as [`Self::Reclaim`], if the proposer has further checks to make. The reclaim counts with
-    /// [`Self::GrantClaim`]. After [`Self::Disconnect`], the client can retry.
+    /// Like [`Self::Reclaim`], for a proposer that has further checks to make. The reclaim is complete only
+    /// after [`Self::GrantClaim`]. After a [`Self::Disconnect`] instead, the client can retry.
     Claim(Reclaim),
     /// The SMB server is about to grant a claimed reclaim.
     GrantClaim {
@@ -255,7 +255,7 @@ pub enum Request {
     FileChanging(FileChanging),
     /// Changes of a file are on stable storage.
     FileSynced(FileSynced),
-    /// A client wants to write to a file that a dead SMB server should have deleted. The file stays then.
+    /// Cancels the deletion that a dead SMB server left undone, because a client wants to write to the file.
     /// Refused if a client has the file open, or if it is being deleted.
     KeepFile(FileKey),
 }
@@ -265,9 +265,9 @@ pub enum Request {
 pub struct Update {
     /// Their new descriptions.
     pub opens: Vec<OpenDescription>,
-    /// The digest of the image on which each change is based, in the same order. If an open has another image
-    /// by now, another SMB server with the same records has changed it first, and nothing is changed. Empty
-    /// if no other server can have changed them.
+    /// For compare-and-swap: the digest of the image on which each of `opens` is based. If a digest no longer
+    /// matches, another SMB server with the same records was faster, and nothing is changed. Empty if no
+    /// other server can have changed these opens.
     pub replaces: Vec<ImageDigest>,
     /// Changed byte-range locks of opens that have not changed otherwise.
     pub locks: Vec<LocksChange>,
@@ -286,8 +286,8 @@ impl From<LocksChange> for Update {
     }
 }
 
-/// How the byte-range locks of one open have changed. A database may have thousands of them, so only the
-/// difference is sent.
+/// How the byte-range locks of one open have changed. Only the difference is sent, because an open of a
+/// database file may have thousands of locks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocksChange {
     /// The open.
@@ -317,8 +317,7 @@ impl LocksChange {
         change
     }
 
-    /// Leaves out new locks that are among `known`, the locks that the open has now: this change may have
-    /// been applied already.
+    /// Drops the taken locks that the open already has (`known`), in case this change was already applied.
     #[must_use]
     pub fn without_known(mut self, known: &[ByteRangeLock]) -> Self {
         self.taken.retain(|lock| !known.contains(lock));

@@ -28,7 +28,7 @@ pub struct Create {
     pub is_directory: bool,
     /// The directory that contains the file. `None` if leases on that directory do not matter.
     pub parent_directory: Option<FileKey>,
-    /// The access that the user gets. It decides what others have to give up caching.
+    /// The granted access. It determines which caching other opens have to give up.
     pub granted_access: AccessMask,
     /// What other opens may do at the same time.
     pub share_access: ShareAccess,
@@ -85,7 +85,7 @@ pub enum Dialect {
     Smb311,
 }
 
-/// What matters here of the share that a CREATE names.
+/// The relevant properties of the share that a CREATE names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
     /// Its name.

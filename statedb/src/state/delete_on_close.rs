@@ -5,10 +5,10 @@
 //! server is told to delete the file, and reports the deletion. Until then the file cannot be opened. If that
 //! server dies, another one is told.
 //!
-//! SMB servers that decide for themselves also delete for themselves. The exception is a server that dies
-//! with an open whose file it would have deleted when the client disconnected. That file is deleted by the
-//! next serving node of the share, or by any of the SMB servers that have common records. A client that saves
-//! the file before that keeps it.
+//! SMB servers that decide for themselves also delete files themselves, unless the server dies with an open
+//! whose file it would have deleted at the disconnect. That file is deleted by the next serving node of the
+//! share, or by any SMB server with the same records. If a client saves the file first, the deletion is
+//! cancelled.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ pub struct DeletePending {
     /// The image of the open that requested the deletion, by which another SMB server recognises the file.
     /// Empty if the cluster is the arbiter.
     pub image: Arc<[u8]>,
-    /// The states of the file that its client knew of. A file in another state was saved afterwards.
+    /// The file state that the deleting client knew. A file in another state was saved afterwards.
     pub file_state: Option<FileState>,
     /// Whether the deletion is due, and which SMB server has to do it.
     pub state: DeleteState,
@@ -49,8 +49,8 @@ pub enum DeleteState {
 }
 
 impl State {
-    /// Updates the deletion of a file after one of its opens is closed. `requested_by` is the SMB server that
-    /// wanted the file, if that was the reason.
+    /// Updates the deletion of a file after one of its opens is closed. If the open was closed because
+    /// another SMB server wanted the file, `requested_by` is that server.
     pub(super) fn delete_after_close(&mut self, closed: &Open, requested_by: Option<Owner>) {
         let description = &closed.description;
         if description.delete_on_close && closed.arbiter == Arbiter::Cluster {
@@ -112,9 +112,9 @@ impl State {
         Ok(Outcome::Updated)
     }
 
-    /// Whether a file that is to be deleted cannot be opened (STATUS_DELETE_PENDING, MS-FSA 2.1.5.1.2). Among
-    /// SMB servers that decide for themselves, it can while all its opens are disconnected: they do not
-    /// keep a file from other clients.
+    /// Whether a pending deletion prevents opening the file (STATUS_DELETE_PENDING, MS-FSA 2.1.5.1.2). If SMB
+    /// servers decide for themselves, the file can be opened while all its opens are disconnected and no
+    /// server has been told to delete it.
     #[must_use]
     pub fn is_delete_pending(&self, file: FileKey) -> bool {
         self.deletes.get(&file).is_some_and(|pending| {
@@ -196,7 +196,7 @@ impl State {
                 }
                 Ok(Outcome::Updated)
             }
-            // Another SMB server has to delete it by now, or it is deleted.
+            // The deletion has been reassigned to another SMB server, or is already done.
             _ => Err(Rejection::DeletionNotAssigned(file)),
         }
     }

@@ -12,8 +12,8 @@ impl State {
         self.node(node).is_some_and(|node| node.drained_at.is_some())
     }
 
-    /// Drains a node. No effect if it is drained already. Refused if all others are, because its clients
-    /// could go nowhere.
+    /// Drains a node. No effect if it is already drained. Refused if all other nodes are drained, because its
+    /// clients would have nowhere to go.
     pub(super) fn drain_node(&mut self, id: NodeId) -> Result<Outcome, Rejection> {
         let drained_at = self.applied().map(|log_id| log_id.index);
         if !self.is_drained(id) {

@@ -188,8 +188,8 @@ pub enum EventKind {
         /// The owner or keeper of that open.
         holder: Option<Owner>,
     },
-    /// An SMB server that decides for itself has reported an open that excludes another one. Both are
-    /// recorded, but beside an open of a separate SMB server an orphan is closed.
+    /// An SMB server that decides for itself has reported an open that excludes another open. Both are
+    /// recorded, except that an orphan is closed if the report comes from a separate SMB server.
     Contradiction {
         /// The open that was reported.
         open: DurableFileId,
@@ -216,7 +216,7 @@ impl State {
             | EventKind::Reclaimed { open, .. }
             | EventKind::ReclaimRefused { open, .. }
             | EventKind::OpenClosed { open, .. } => self.opens.get(*open)?,
-            // The other open may not exist, but both are of one file.
+            // Use `with`, because `open` may not exist. Both are opens of the same file.
             EventKind::ConflictRefused { with, .. } | EventKind::Contradiction { with, .. } => {
                 self.opens.get(*with)?
             }

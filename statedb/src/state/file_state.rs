@@ -2,8 +2,8 @@
 //!
 //! An SMB server announces that it is about to change a file ([`FileChanging`]), and reports when the changes
 //! are on stable storage ([`FileSynced`]). One announcement covers all changes until a time that it names, so
-//! a WRITE needs no log entry of its own. The SMB server that gets a reclaim compares the file with the
-//! result ([`FileState`]).
+//! a WRITE needs no log entry of its own. At a reclaim, the SMB server compares the file with the recorded
+//! [`FileState`].
 //!
 //! All times are those of the file system, in nanoseconds since 1970. They are never compared with cluster
 //! time.
@@ -21,7 +21,7 @@ pub struct FileStamp {
     pub change_time_ns: i64,
 }
 
-/// The states of its file that the client of an open knows of.
+/// The states of a file that the client of an open knows: the last synced state, and announced changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileState {
     /// The newest state that is known to be on stable storage.
@@ -30,7 +30,7 @@ pub struct FileState {
     pub changing_until_ns: i64,
     /// Whether the client was told of changes that are not on stable storage.
     pub is_dirty: bool,
-    /// Whether another client has changed the data, and this one still caches reads.
+    /// Whether another client has changed the data while this open's client still caches reads.
     pub is_stale: bool,
     /// The device number of the share's root, as the SMB server sees it. 0 if it is unknown.
     pub root_device: u64,
@@ -58,7 +58,7 @@ pub struct FileSynced {
     pub file: FileKey,
     /// The opens of the file that this process serves.
     pub opens: Vec<DurableFileId>,
-    /// The time in its last announcement. A later announcement of another process stays valid.
+    /// The `until_ns` of the process's last announcement. A later announcement by another process stays.
     pub until_ns: i64,
     /// The file as it is on stable storage.
     pub synced: FileStamp,

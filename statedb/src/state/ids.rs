@@ -103,14 +103,14 @@ impl Directory {
         &self.0
     }
 
-    /// Whether another one is this one, or is in it.
+    /// Whether `other` is this directory or lies below it.
     #[must_use]
     pub fn contains(&self, other: &Self) -> bool {
         let rest = other.0.strip_prefix(self.0.trim_end_matches('/'));
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// The smallest directory that contains this one and another one.
+    /// The closest common ancestor of this directory and `other`.
     pub(super) fn common(&self, other: &Self) -> Self {
         let above = |path: &str| path.rfind('/').map_or(0, |slash| slash.max(1));
         let mut common = self.clone();

@@ -100,7 +100,7 @@ fn id(open: &Open) -> DurableFileId {
     open.description.durable_file_id
 }
 
-/// Except for opens that still have to become orphans.
+/// Every holder is up, except for dead incarnations whose opens are not orphans yet.
 fn opens_are_held_by_a_live_incarnation(state: &State, found: &mut Vec<String>) {
     for open in state.opens() {
         if let Some(holder) = open.holder()
@@ -136,8 +136,8 @@ fn opens_of_a_served_share_are_held_by_its_serving_node(state: &State, found: &m
     }
 }
 
-/// A kept open may have lost its handle caching since; its SMB server is about to close it. The same is true
-/// of orphans among SMB servers with common records: one of the servers is about to close them.
+/// Every orphan is reclaimable. Kept opens are exempt, and so are orphans of SMB servers with common records:
+/// they may have lost their handle caching, and a server is then about to close them.
 fn orphans_outlive_their_connection(state: &State, found: &mut Vec<String>) {
     for open in state.opens().filter(|open| open.arbiter != Arbiter::SmbCluster) {
         if open.holder().is_none() && !open.description.outlives_its_connection() {
@@ -210,7 +210,7 @@ fn superseded_incarnations_are_older(state: &State, found: &mut Vec<String>) {
     }
 }
 
-/// A state that is rebuilt from its records has new indexes.
+/// Compares the state with a copy that is rebuilt from its records, and so has fresh indexes.
 fn indexes_agree_with_the_records(state: &State, found: &mut Vec<String>) {
     match State::from_records(state.limits(), state.records()) {
         Ok(rebuilt) if rebuilt == *state => {}
@@ -312,7 +312,7 @@ fn opens_of_a_lease_agree(state: &State, found: &mut Vec<String>) {
     }
 }
 
-/// Its client could not acknowledge the break, and would not be asked again after a reclaim.
+/// The client of such an open could not acknowledge the break, and would not be asked after a reclaim.
 fn disconnected_durable_opens_are_not_breaking(state: &State, found: &mut Vec<String>) {
     for open in state.opens().filter(|open| is_arbitrated_by_the_cluster(open)) {
         let is_durable = matches!(open.description.durability, Durability::DurableV1 | Durability::DurableV2);
@@ -344,7 +344,7 @@ fn waiting_requests_wait_for_a_break(state: &State, found: &mut Vec<String>) {
     }
 }
 
-/// An SMB server that decides for itself reports an open without asking first.
+/// Reported opens are exempt, because their SMB servers open files without asking first.
 fn files_that_are_due_for_deletion_are_closed(state: &State, found: &mut Vec<String>) {
     for (file, pending) in state.deletes_pending() {
         match pending.state {
@@ -389,8 +389,8 @@ fn share_modes_are_compatible(opens: &[&Open], found: &mut Vec<String>) {
     }
 }
 
-/// What MS-FSA 2.1.5.1.2.2 lets one share bit govern: FILE_SHARE_READ, FILE_SHARE_WRITE, FILE_SHARE_DELETE,
-/// and FILE_READ_DATA or FILE_EXECUTE, FILE_WRITE_DATA or FILE_APPEND_DATA, DELETE.
+/// Each share bit with the access that it governs (MS-FSA 2.1.5.1.2.2): FILE_SHARE_READ for FILE_READ_DATA
+/// and FILE_EXECUTE, FILE_SHARE_WRITE for FILE_WRITE_DATA and FILE_APPEND_DATA, FILE_SHARE_DELETE for DELETE.
 const SHARED_ACCESS: [(u32, u32); 3] = [(0x1, 0x21), (0x2, 0x06), (0x4, 0x1_0000)];
 
 /// Whether one open excludes the other. An open without access to data neither excludes nor is excluded.
@@ -440,7 +440,7 @@ fn locks_are_compatible(opens: &[&Open], found: &mut Vec<String>) {
     }
 }
 
-/// MS-FSA 2.1.4.10. A lock of length 0 lies between two bytes, and conflicts only with a lock of both.
+/// MS-FSA 2.1.4.10. A lock of length 0 lies between two bytes, and overlaps only a lock that covers both.
 fn overlap(one: &ByteRangeLock, other: &ByteRangeLock) -> bool {
     let end = |lock: &ByteRangeLock| u128::from(lock.offset) + u128::from(lock.length);
     u128::from(one.offset) < end(other) && u128::from(other.offset) < end(one)

@@ -13,8 +13,8 @@ pub struct Limits {
     pub durable_open_timeout_max: Millis,
     /// Shares that have a serving node.
     pub shares_max: u64,
-    /// How far a proposer's sequence may be ahead of its oldest outstanding request. A proposer that observes
-    /// this is never refused for it. At least 1.
+    /// How far a proposer's sequence may be ahead of its oldest outstanding request. A proposer that stays
+    /// within this window never gets `TooManyOutstanding`. At least 1.
     pub outstanding_max: u64,
     /// Requests that wait for breaks.
     pub waiting_max: u64,
@@ -27,9 +27,9 @@ pub struct Limits {
     pub opens_per_entry_max: u64,
     /// The timeout for the acknowledgement of a break (MS-SMB2 3.3.2.1, 3.3.2.5).
     pub break_timeout: Millis,
-    /// The same for the oplock of a persistent open.
+    /// The break timeout for the oplock of a persistent open.
     pub persistent_oplock_break_timeout: Millis,
-    /// The same for the lease of a persistent open.
+    /// The break timeout for the lease of a persistent open.
     pub persistent_lease_break_timeout: Millis,
 }
 

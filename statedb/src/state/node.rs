@@ -11,8 +11,8 @@ use crate::state::{
 /// How many nodes may ever register. A cluster has at most seven, but the ids of removed machines stay known.
 const NODES_MAX: usize = 256;
 
-/// How many superseded instances of a node are remembered. One of them can only register again by a delayed
-/// message, or if its SMB service was never ended. Neither lasts for this many restarts.
+/// How many superseded instances of a node are remembered. An old instance can register again only through a
+/// delayed message, or if its SMB service was never ended. Neither survives this many restarts.
 const SUPERSEDED_INSTANCES_MAX: usize = 16;
 
 /// Whether the SMB service of a node may act.
@@ -34,7 +34,7 @@ pub struct Node {
     pub incarnation: Incarnation,
     /// The random id of this start.
     pub instance: Instance,
-    /// The newest of the earlier starts. They may not register again, because other nodes may have their
+    /// The most recent superseded instances. They may not register again, because other nodes may have their
     /// opens by now.
     pub superseded: BTreeMap<Incarnation, Instance>,
     /// The arbiter of its opens.
@@ -98,7 +98,7 @@ impl Node {
         if sequence < self.first_outstanding {
             return Err(Rejection::ResponseEvicted { sequence });
         }
-        // The proposer cannot have the response to this request yet, whatever it says.
+        // Cap the window start at `sequence`: the proposer cannot have this request's response yet.
         let first_outstanding = origin.first_outstanding.min(sequence).max(self.first_outstanding);
         if sequence - first_outstanding >= outstanding_max {
             return Err(Rejection::TooManyOutstanding { limit: outstanding_max });
@@ -146,7 +146,7 @@ impl State {
             }
             None => Node::first(instance, arbiter, registered_at),
             Some(node) if node.instance == instance => {
-                // Other nodes may have its opens by now. It has to end; a new instance may register.
+                // Refuse an instance that was declared down: other nodes may have its opens by now.
                 if let NodeState::Down { .. } = node.state {
                     return Err(self.fenced(Owner { node: id, incarnation: node.incarnation }));
                 }
@@ -178,9 +178,9 @@ impl State {
     /// The response to a registration.
     ///
     /// Each completed request takes a log entry, and at most `outstanding_max` others are in flight. A run of
-    /// the sidecar that registers at entry *i* begins to count at *i* × `outstanding_max`. So it has not
+    /// the sidecar that registers at entry *i* starts its sequence at *i* × `outstanding_max`. So it has not
     /// reached *j* × `outstanding_max` when a later run registers at entry *j*: no two runs use the same
-    /// sequence. The first request of the later run moves the window past everything that the earlier one can
+    /// sequence. The first request of the later run moves the window past everything that the earlier run can
     /// still have in flight.
     fn registered(&self, incarnation: Incarnation) -> Outcome {
         let first_sequence = self.registration_index().saturating_mul(self.limits.outstanding_max);

@@ -177,8 +177,8 @@ impl OpenDescription {
         !self.byte_range_locks.is_empty() && !self.oplock.caching().has_write_caching()
     }
 
-    /// Whether the client of a disconnected persistent open can be asked for a break when it has reclaimed
-    /// the open. Until then, requests that need the break can wait.
+    /// Whether a break of a disconnected persistent open can be deferred until its client has reclaimed the
+    /// open. Requests that need the break wait until then.
     pub(super) fn can_break_after_reclaim(&self) -> bool {
         self.oplock.has_handle_caching() && !self.has_unprotected_locks()
     }
@@ -240,8 +240,7 @@ pub enum OpenState {
 pub struct Open {
     /// What its SMB server reported last.
     pub description: OpenDescription,
-    /// The arbiter that allowed it beside the other opens of its file: that of the SMB server that had it
-    /// last.
+    /// The arbiter that checked it against the other opens of its file: the arbiter of its latest holder.
     pub arbiter: Arbiter,
     /// Whether it is connected, and which SMB server has it.
     pub state: OpenState,

@@ -17,10 +17,10 @@ use unordered_map::UnorderedMap;
 
 /// The opens by id, with one field for each secondary index.
 ///
-/// Made for a million opens, where the time goes into memory accesses outside the processor's caches. So an
-/// index is not a tree: opens with the same key are linked in a chain, and a new one is put before the one
-/// that was added last. The order of a chain differs between a replica that has applied the log and one that
-/// has read a snapshot. So the results of a look-up are sorted.
+/// The table is designed for a million opens, where CPU cache misses dominate. So an index is not a tree:
+/// opens with the same key form a linked list (a chain), and a new open is inserted at its head. The order of
+/// a chain differs between a replica that has applied the log and one that has read a snapshot, so the
+/// results of a look-up are sorted.
 ///
 /// Invariants: each open is in the chain of each of its keys, and in no other; a chain is never empty.
 #[derive(Clone, Debug, Default)]
@@ -38,9 +38,9 @@ pub(super) struct OpenTable {
     by_deadline: BTreeSet<(Timestamp, DurableFileId)>,
     /// The opens for which [`deletes_in_smb_cluster`] holds.
     deleting: BTreeSet<DurableFileId>,
-    /// How many opens each SMB server has that has any.
+    /// The number of opens of each SMB server. Servers without opens have no entry.
     counts: BTreeMap<Owner, OpenCounts>,
-    /// The same for each share. Its orphans are counted under `None`.
+    /// The same counts for each share. Its orphans are counted under `None`.
     counts_in_share: UnorderedMap<ShareName, BTreeMap<Option<Owner>, OpenCounts>>,
 }
 
@@ -368,8 +368,8 @@ impl PartialEq for OpenTable {
 
 impl Eq for OpenTable {}
 
-/// Whether an open deletes its file and belongs to SMB servers that agree among themselves. (If the cluster
-/// is the arbiter, the description can change without an update of the indexes.)
+/// Whether an open deletes its file and belongs to SMB servers that agree among themselves. Opens that the
+/// cluster arbitrates are excluded, because their descriptions can change without an update of the indexes.
 fn deletes_in_smb_cluster(open: &Open) -> bool {
     open.arbiter == Arbiter::SmbCluster && open.description.deletes_its_file()
 }

@@ -62,8 +62,7 @@ impl LeaseState {
 pub struct LeaseEpoch(pub u16);
 
 impl LeaseEpoch {
-    /// Whether this is the epoch of an earlier state than `other`. Epochs begin again after the highest one
-    /// (MS-SMB2 3.2.5.19.2).
+    /// Whether this epoch is earlier than `other`, allowing for wrap-around (MS-SMB2 3.2.5.19.2).
     #[must_use]
     pub fn is_before(self, other: Self) -> bool {
         (1..=u16::MAX / 2).contains(&other.0.wrapping_sub(self.0))

@@ -8,9 +8,9 @@
 //!
 //! # What must stay true in between
 //!
-//! - Before a request about a file is decided, the opens of dead incarnations in that file become orphans. So
-//!   each response is the same as after all those entries.
-//! - Deadlines count from the verdict, whenever an open becomes an orphan.
+//! - Before a request about a file is decided, the file's opens of dead incarnations become orphans. So each
+//!   response is the same as if all `OrphanOpens` entries had been applied already.
+//! - Deadlines count from the verdict, no matter when an open becomes an orphan.
 //! - A share gets a serving node only after all its opens are orphans, or closed.
 
 use std::collections::BTreeSet;

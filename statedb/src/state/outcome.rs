@@ -9,7 +9,7 @@ use crate::state::{CreateAction, DurableFileId, FileKey, Incarnation, Millis, Op
 pub enum Outcome {
     /// The SMB service may act, as this incarnation.
     Registered {
-        /// A new one for a new instance; otherwise the one that the instance already has.
+        /// New for a new instance; otherwise the incarnation that the instance already has.
         incarnation: Incarnation,
         /// The sequence for the proposer's first request. It is above all that an earlier run of the sidecar
         /// can still have in flight, so their requests cannot be confused.
@@ -77,8 +77,8 @@ pub enum Outcome {
     Reclaimed,
     /// The open is closed.
     Closed,
-    /// The proposer serves the share. It has to place the orphans of the share before it admits a client. As
-    /// the response to a release: it still serves the share, because a client has an open there.
+    /// The proposer serves the share, and has to place its orphans before it admits a client. In response to
+    /// a release, this means that the proposer keeps the share because a client still has an open there.
     ShareServed,
     /// The proposer does not serve the share, or does so no longer.
     ShareReleased,

@@ -44,8 +44,8 @@ impl State {
         self.public_addresses.iter().map(|(address, owner)| (address, *owner))
     }
 
-    /// Gives an address of `from`, or a free one, to `to`, or frees it. No effect if the address belongs to
-    /// another incarnation by now, or if `to` is drained or not up.
+    /// Moves an address from `from` to `to`; `None` means free. No effect if the address does not belong to
+    /// `from` any more, or if `to` is drained or not up.
     pub(super) fn move_address(
         &mut self,
         address: &PublicAddress,

@@ -24,8 +24,8 @@ mod ntstatus {
     pub(super) const INVALID_DEVICE_STATE: u32 = 0xC000_0184;
     pub(super) const INVALID_LOCK_RANGE: u32 = 0xC000_01A1;
     pub(super) const DUPLICATE_OBJECTID: u32 = 0xC000_022A;
-    /// The client should retry or elsewhere, and must not conclude that its handle is lost: its own CREATE is
-    /// in progress, a persistent open has precedence, or the open is at another node.
+    /// The client should retry, here or at another node, and must not consider its handle lost: its own
+    /// CREATE is in progress, a persistent open has precedence, or the open is at another node.
     pub(super) const FILE_NOT_AVAILABLE: u32 = 0xC000_0467;
 }
 
@@ -234,8 +234,7 @@ with_ntstatus! {
             /// The limit.
             limit: u64,
         } => INSUFFICIENT_RESOURCES,
-        /// The cluster decides for this SMB server, which has reported its own decision; or the other way
-        /// round.
+        /// The request does not match the arbiter with which the SMB server has registered.
         #[error("the SMB server has registered with another arbiter")]
         WrongArbiter => INTERNAL_ERROR,
         /// An update may not change the CreateGuid, the owner's SID, the share or the file: these identify

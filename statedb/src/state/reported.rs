@@ -43,7 +43,7 @@ impl State {
                 return Err(Rejection::IdentityChanged(description.durable_file_id));
             }
             self.check_limits(description, open.description.byte_range_locks.len())?;
-            // Only the reports about the file change its state.
+            // Keep the file state: only announcements and sync reports change it.
             let file_state = open.description.file_state.map(|known| known.kept_for(description));
             let description = OpenDescription { file_state, ..description.clone() };
             updated.push(Open { description, ..open.clone() });
@@ -52,7 +52,7 @@ impl State {
         for change in &update.locks {
             let open = self.reported_open(owner, change.open)?;
             let locks = &open.description.byte_range_locks;
-            // The change may release locks that the open does not have. They are only counted near the limit.
+            // Count exactly only near the limit, because the change may release locks that do not exist.
             if (locks.len() + change.taken.len()) as u64 > limit {
                 let mut locks = locks.clone();
                 change.apply_to(&mut locks);
@@ -123,8 +123,8 @@ impl State {
             return Err(Rejection::WrongArbiter);
         }
         check_reclaimable(open, reclaim, self.now)?;
-        // Among SMB servers with common records, a client can reclaim its open through another one than the
-        // keeper.
+        // Among SMB servers with common records, a client can reclaim its open through any server, not only
+        // through the keeper.
         if let Some(keeper) = open.holder()
             && keeper != owner
             && !self.has_records_of(owner, open)
@@ -140,8 +140,8 @@ impl State {
         Ok(())
     }
 
-    /// Whether an SMB server has the records of an open that may belong to another one: both are among the
-    /// servers that agree among themselves. A change to those records is a change to the open.
+    /// Whether `owner` has the records of an open, even if another server holds it. That is so if both
+    /// servers agree among themselves (CTDB). A change to those records is a change to the open.
     pub(super) fn has_records_of(&self, owner: Owner, open: &Open) -> bool {
         open.arbiter == Arbiter::SmbCluster && self.arbiter_of(owner) == Arbiter::SmbCluster
     }
@@ -159,7 +159,7 @@ impl State {
     }
 }
 
-/// The checks of MS-SMB2 3.3.5.9.12 that only the cluster can do, in that order, and then its own.
+/// The checks of MS-SMB2 3.3.5.9.12 that only the cluster can do, in their order, then the expiry check.
 fn check_reclaimable(open: &Open, reclaim: &Reclaim, now: Timestamp) -> Result<(), Rejection> {
     let id = reclaim.durable_file_id;
     // The CreateGuid is compared before the state. So a client that tries out DurableFileIds cannot learn

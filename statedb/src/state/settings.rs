@@ -21,8 +21,8 @@
 //!
 //! # How they change
 //!
-//! Changed timeouts may apply alone only after every promise made with the earlier ones has expired. So a
-//! change takes two log entries:
+//! New timeouts may replace the earlier ones only after every promise made with the earlier ones has expired.
+//! So a change takes two log entries:
 //!
 //! ```text
 //!  change-settings   from here on the old and the new times apply together: the safer one of each
@@ -86,10 +86,11 @@ impl Timing {
         fenced.is_some_and(|fenced| fenced < self.node_down_after.0)
     }
 
-    /// How long the SMB services can be without a response when their leader dies: until its leader lease is
-    /// over, a new leader is elected, and its first entry is on the disks of a quorum. The five heartbeats
-    /// are the age of the last response, the heartbeats by which the nodes learn that there is no leader, the
-    /// election (two), and the next lease request. A sync may have to wait for the one before it.
+    /// The longest time that SMB services go without a response when their leader dies: until its leader
+    /// lease is over, a new leader is elected, and a quorum has synced the new leader's first entry. That
+    /// takes five heartbeats: the age of the last response, noticing that there is no leader, the election
+    /// (two), and the next lease request. It takes two syncs, because a sync may have to wait for the
+    /// previous one.
     #[must_use]
     pub fn leaderless_at_most(&self) -> Millis {
         let heartbeats = self.heartbeat_interval.0.saturating_mul(5);
@@ -97,8 +98,8 @@ impl Timing {
         Millis(self.leader_lease.0.saturating_add(heartbeats).saturating_add(syncs))
     }
 
-    /// Timeouts that keep the promises made with either of two: short service leases and long waits. With
-    /// rare heartbeats a short service lease could end too early, so the shorter interval applies.
+    /// Combines two sets of timeouts so that the promises of both hold: the shorter service lease and the
+    /// longer waits. It takes the shorter heartbeat interval, so that the short lease is renewed in time.
     #[must_use]
     pub fn safer(&self, other: &Self) -> Self {
         Self {
@@ -173,7 +174,7 @@ pub enum SettingsChange {
     /// From now on only the new timeouts apply, because every promise made with earlier ones has expired.
     /// Only the leader can know that: see the module's documentation.
     Settle,
-    /// Raises the cluster version, because every node supports the new one. The leader knows that.
+    /// Raises the cluster version. The leader proposes this once every node supports the new version.
     Upgrade(ClusterVersion),
 }
 

@@ -27,7 +27,7 @@ pub struct ServingNode {
 }
 
 impl State {
-    /// `directories` are those in which clients of the share find their files, as far as the proposer says.
+    /// Makes `owner` the serving node of a share. `directories` are where it says the share's files are.
     pub(super) fn serve_share(
         &mut self,
         owner: Owner,
@@ -62,8 +62,8 @@ impl State {
         Ok(Outcome::ShareServed)
     }
 
-    /// Opens that an earlier serving node still keeps become orphans in the entry by which another node gets
-    /// the files. So only the serving node ever keeps opens of a served share.
+    /// Orphans the opens that an earlier serving node still keeps, in the same log entry in which `owner`
+    /// gets the files. So only the serving node ever keeps opens of a served share.
     fn take_over_share(&mut self, owner: Owner, share: &ShareName) {
         if self.opens.holders_in_share(share).any(|(holder, _)| holder != owner) {
             let kept_elsewhere =
@@ -79,7 +79,7 @@ impl State {
         if !self.serves(owner, share) {
             return Outcome::ShareReleased;
         }
-        // A client with an open in the share has a tree connect, too, whatever the proposer has counted.
+        // Keep the share: a connected open implies a tree connect, even if the proposer has counted none.
         if self.opens.holders_in_share(share).any(|(_, held)| held.connected > 0) {
             return Outcome::ShareServed;
         }
@@ -142,9 +142,9 @@ impl State {
         self.serves(owner, share) || self.directories_of(share).is_some_and(serves_another)
     }
 
-    /// The incarnation that prevents `owner` from serving a share. It serves the share, or has connected
-    /// opens there, whose oplocks the SMB server of `owner` would not know. Or it is down, and its opens
-    /// there are not all orphans yet.
+    /// The incarnation, if any, that prevents `owner` from serving a share. That incarnation serves the
+    /// share, or has connected opens there (whose oplocks `owner` would not know), or is down and still has
+    /// opens there that are not orphans yet.
     #[must_use]
     pub fn used_elsewhere(&self, owner: Owner, share: &ShareName) -> Option<Owner> {
         let serving = self.shares.get(share).map(|serving| serving.owner);
@@ -170,7 +170,7 @@ impl State {
     }
 }
 
-/// All of these directories, without those that are in another one of them.
+/// The union of two sets of directories, without those that lie below another directory of the union.
 fn merged(known: &BTreeSet<Directory>, more: &BTreeSet<Directory>) -> BTreeSet<Directory> {
     let mut merged = known.clone();
     for directory in more {

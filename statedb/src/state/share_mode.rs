@@ -28,7 +28,7 @@ impl AccessMask {
     /// Access that does not reach the data, and so does not affect what others cache.
     const STAT: u32 = Self::READ_ATTRIBUTES | Self::WRITE_ATTRIBUTES | Self::SYNCHRONIZE;
 
-    /// Whether this is access to attributes only. Such an open conflicts with no other, whatever that caches.
+    /// Whether this is access to attributes only. Such an open never conflicts with another open's caching.
     #[must_use]
     pub fn is_stat_only(self) -> bool {
         self.0 & !Self::STAT == 0

@@ -1,18 +1,18 @@
 //! The stored copy of the applied state, in sled: records by table and key, and a meta record about all of
 //! them.
 //!
-//! A batch contains the changes of some log entries *and* how far they got. So the copy is always the state
-//! after some entry. It is written without waiting for the disk and may lag behind the log, which is replayed
-//! from there. Only committed entries are applied, but after a power loss the copy may be ahead of the synced
-//! part of the log. [`AppliedStore::sync`] protects everything written so far against a loss of power. It has
-//! to be called before the log is purged.
+//! A batch contains the changes of some log entries *and* the applied log position. So the copy is always the
+//! state after some entry. It is written without a sync and may lag behind the log, which is replayed from
+//! that position. Only committed entries are applied, but after a power loss the copy may be ahead of the
+//! synced part of the log. [`AppliedStore::sync`] protects everything written so far against a loss of power.
+//! It has to be called before the log is purged.
 //!
 //! # Damage
 //!
-//! sled notices a torn write and returns to what it had before, which is the correct state after an earlier
-//! entry. It may also return to an earlier version because an old byte is damaged, and then loses records
-//! that were stored long ago. So the meta record contains the number of records and a digest of all of them:
-//! a state is loaded completely or not at all. Every value has a frame whose checksum covers its key.
+//! After a torn write, sled rolls back to the correct state after an earlier entry. But it may also roll back
+//! because old data are damaged, and then loses records that were stored long ago. So the meta record
+//! contains the number of records and a digest of all of them: a state is loaded completely or not at all.
+//! Every value has a frame whose checksum covers its key.
 //!
 //! # Replacing everything
 //!
@@ -229,8 +229,8 @@ impl AppliedStore {
         })
     }
 
-    /// Writes the changes of some entries and how far they got, all or nothing. If a record is changed twice,
-    /// the later change counts. Not synced.
+    /// Atomically writes the changes of some entries together with `meta`, the applied position. If a record
+    /// is changed twice, the later change wins. Does not sync.
     ///
     /// # Errors
     ///
@@ -268,7 +268,7 @@ impl AppliedStore {
             let framed = value.map(|value| format::seal(Kind::AppliedRecord, &key, &value));
             before.iter().for_each(|before| summary.remove(before));
             framed.iter().for_each(|framed| summary.add(framed));
-            // Most opens are closed before they are stored.
+            // Skip the removal of a record that was never stored. Most opens are closed that early.
             if before.is_some() || framed.is_some() {
                 batch.push(Put { key, framed });
             }
@@ -428,9 +428,9 @@ fn check_space(dir: &Path, bytes: usize) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Keeps a database with a failed write open until the process ends. When the last reference to a database is
-/// dropped, sled flushes it. After some failed writes it would wait forever then, and with it every other
-/// database of this process.
+/// Keeps a database with a failed write open until the process ends. sled flushes a database when its last
+/// reference is dropped. After some failed writes that flush hangs forever, and blocks every other database
+/// of this process.
 fn leak(db: &Db) {
     std::mem::forget(db.clone());
 }
@@ -455,7 +455,7 @@ impl Summary {
         self.digest = self.digest.wrapping_sub(Self::term(framed));
     }
 
-    /// A frame that is too short to have a checksum is reported when it is read.
+    /// A frame's term in the digest. 0 if the frame is too short for a checksum; reading it reports that.
     fn term(framed: &[u8]) -> u64 {
         format::stored_checksum(framed).unwrap_or_default().into()
     }
@@ -475,7 +475,7 @@ impl Summary {
     }
 }
 
-/// sled panics on some damaged data. The node has to stop with a message then, and not lose a thread.
+/// Turns a panic of sled, which damaged data can cause, into an error, so the node stops with a message.
 fn guarded<T>(
     path: &Path,
     operation: &'static str,

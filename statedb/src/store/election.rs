@@ -6,14 +6,14 @@
 //! used. After such a crash the node may have voted in any term below the end of its reservation
 //! ([`Forgotten::Votes`]).
 //!
-//! A node may also acknowledge entries before they are synced, if it has recorded that it does. If the log
-//! then lacks what the last process has written, entries may be forgotten, too
+//! A node may also acknowledge entries before they are synced, once it has recorded that it does so. If its
+//! log cannot be fully restored after a restart, it may have forgotten entries, too
 //! ([`Forgotten::NewestEntries`]).
 //!
 //! A node also numbers its starts, and remembers the newest start of each peer. If a peer knows a [`Start`]
-//! of this node that the node itself does not know, then the node's disk is an old copy
-//! ([`Forgotten::Everything`]). A start of which no peer was told leaves its number to the next one.
-//! Otherwise an old copy that is started often enough would pass for a newer one.
+//! of this node that the node itself does not know, then the node's data directory is stale
+//! ([`Forgotten::Everything`]). The number of a start is reused unless a peer was told of it. Otherwise a
+//! stale directory that is started often enough would pass for a newer one.
 //!
 //! # What must stay true
 //!
@@ -37,11 +37,11 @@ const ELECTION_FILE: &str = "election";
 /// up.
 const TERMS_AHEAD: u64 = 1000;
 
-/// How often a node that was left behind can start until it is accepted as if nothing had happened. Even if
-/// it starts every second, that takes half a year.
+/// How far [`ElectionStore::leave_behind`] advances a peer's start number. The evicted peer needs this many
+/// starts to be accepted again unnoticed, which takes half a year at one start a second.
 const STARTS_AWAY: u64 = 1 << 24;
 
-/// Of how many peers the start can be stored. A cluster has at most 7 nodes.
+/// The maximum number of peers whose starts are stored. A cluster has at most 7 nodes.
 const PEERS_MAX: usize = 14;
 
 /// The length of a vote in its file: the term, the node voted for, and whether it is a leader's.
@@ -67,9 +67,9 @@ pub enum Forgotten {
     Everything,
 }
 
-/// One start of a node on its data directory: its number, and a random value. A node with an old copy of the
-/// directory continues from an old number, and so reaches one that another start has had. The random value
-/// differs.
+/// One start of a node on its data directory: a number and a random nonce. A node with a stale copy of the
+/// directory continues from an old number, and so repeats the number of another start. The nonce tells the
+/// two apart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Start(u64);
 
@@ -94,8 +94,8 @@ impl Start {
         self.0 as u32
     }
 
-    /// Whether `known` is another start with the same number or a greater one. If so, the directory of this
-    /// start is an old copy.
+    /// Whether `known` is a different start with the same or a greater number. If so, this start runs on a
+    /// stale data directory.
     #[must_use]
     pub fn is_superseded_by(self, known: Self) -> bool {
         known != self && known.count() >= self.count()
@@ -317,7 +317,7 @@ impl ElectionStore {
         self.change(|record| record.terms_end = record.terms_end.max(term.saturating_add(TERMS_AHEAD)))
     }
 
-    /// A vote for `node` that is newer than every one that this node can have given.
+    /// A vote for `node` that is newer than any vote that this node may have given.
     #[must_use]
     pub fn vote_beyond_forgotten(&self, node: u64) -> Vote {
         Vote { term: self.record().terms_end, committed: false, voted_for: node }
@@ -340,8 +340,8 @@ impl ElectionStore {
         })
     }
 
-    /// Records that this directory is an old copy: a peer knows the start `known`, or more of this node than
-    /// there is here. This start gets a number that no peer can know.
+    /// Records that this data directory is stale: a peer knows the start `known`, or other state of this node
+    /// that the directory lacks. This start gets a number that no peer can know.
     ///
     /// # Errors
     ///
@@ -355,8 +355,8 @@ impl ElectionStore {
         })
     }
 
-    /// Records whether this node may acknowledge entries that are not synced. Before that ends, all of them
-    /// must be synced.
+    /// Records whether this node may acknowledge entries that are not synced. Sync all acknowledged entries
+    /// before turning this off.
     ///
     /// # Errors
     ///
@@ -365,14 +365,14 @@ impl ElectionStore {
         self.change(|record| record.acknowledges_early = may_do_so)
     }
 
-    /// This node votes for no candidate with an older log ([`Self::elect_from`]).
+    /// The oldest log that a candidate may have to get this node's vote; see [`Self::elect_from`].
     #[must_use]
     pub fn oldest_log(&self) -> Option<Position> {
         self.record().oldest_log
     }
 
-    /// Records that this node votes for no candidate with an older log than this one. If it had only
-    /// forgotten the newest entries, it has recovered by that.
+    /// Records that this node votes only for candidates whose log is at least as new as `newest_log`. That
+    /// completes the recovery of a node that had forgotten only the newest entries.
     ///
     /// # Errors
     ///
@@ -395,7 +395,7 @@ impl ElectionStore {
         self.change(|record| record.oldest_log = None)
     }
 
-    /// Records that the cluster goes on without a peer. When it is back, it learns that it has to be rebuilt.
+    /// Records that a peer is evicted. When that peer returns, it learns that it has to be rebuilt.
     ///
     /// # Errors
     ///

@@ -90,7 +90,7 @@ impl StoreError {
         Self::Io { operation, path: path.to_owned(), source: Arc::new(source) }
     }
 
-    /// Damage.
+    /// A [`StoreError::Damaged`].
     pub(super) fn damaged(path: &Path, place: impl fmt::Display, found: impl fmt::Display) -> Self {
         Self::Damaged { path: path.to_owned(), place: place.to_string(), found: found.to_string() }
     }

@@ -7,9 +7,9 @@
 //! # Group commit
 //!
 //! Appending encodes entries into memory and returns at once; they can be read from then on. At most one sync
-//! is in progress. Everything that is appended meanwhile shares the next one. If nobody waits for that, it
-//! begins [`SYNC_PAUSE`] later, so that more entries share it. Callbacks run on the sync thread, after the
-//! sync, and must not block.
+//! is in progress. Everything that is appended meanwhile shares the next sync. If no caller waits for that
+//! sync, it is delayed by [`SYNC_PAUSE`], so that more entries share it. Callbacks run on the sync thread,
+//! after the sync, and must not block.
 //!
 //! # Torn tails and damaged bytes
 //!
@@ -175,8 +175,8 @@ impl LogStore {
     fn try_open(dir: &Path, chunk_size_max: usize) -> Result<Self, StoreError> {
         fs::create_dir_all(dir).map_err(|error| StoreError::io("create the log directory", dir, error))?;
         let config = config(dir, chunk_size_max)?;
-        // A killed process may not have synced its newest chunk. raft-log begins a new one, which must not be
-        // on disk without the end of the last.
+        // Sync first: a killed process may have left its newest chunk unsynced. raft-log begins a new chunk,
+        // which must not reach the disk before the end of the previous chunk does.
         sync_files(dir, &config.wal)?;
         let mut raft_log = RaftLog::open(Arc::new(config.clone()))
             .map_err(|error| explain_open_error(dir, &config, error))?;
@@ -256,7 +256,7 @@ impl LogStore {
         self.append_in(Hurry::Now, entries, on_synced)
     }
 
-    /// Like [`Self::append`], if no caller waits for the sync, which may begin [`SYNC_PAUSE`] later.
+    /// Like [`Self::append`], but the caller does not wait, so the sync may be delayed by [`SYNC_PAUSE`].
     ///
     /// # Errors
     ///
@@ -346,8 +346,8 @@ impl LogStore {
     /// fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn purge(&self, upto: Position, on_synced: OnSynced) -> Result<(), StoreError> {
         self.shared.write("purge the log", Some(on_synced), Hurry::Now, |raft_log| {
-            // Behind a purged position of a later term, no entry of an earlier term can be valid. raft-log
-            // would keep them.
+            // Entries of an earlier term cannot validly follow a purged position of a later term. raft-log
+            // would keep them, so truncate them here.
             let contradicts_last =
                 raft_log.log_state().last().is_some_and(|last| upto > *last && upto.index < last.index);
             if contradicts_last {
@@ -469,8 +469,8 @@ impl Shared {
         })
     }
 
-    /// Runs on the sync thread when a sync has ended. If somebody waits for the next one, it starts before
-    /// the callbacks of this one run.
+    /// Runs on the sync thread when a sync has ended. If a caller waits for the next sync, that sync starts
+    /// before the callbacks of the finished sync run.
     fn sync_ended(self: &Arc<Self>, mut callbacks: Vec<OnSynced>, result: &Result<Duration, StoreError>) {
         let mut inner = self.lock();
         if result.is_ok() && !inner.is_awaited {
@@ -485,7 +485,7 @@ impl Shared {
         let mut next_result = result.clone();
         match result {
             Ok(_) if inner.waiting.is_empty() => {}
-            // If this fails, the callbacks were part of the refused sync, and have been called.
+            // The error can be dropped: on failure, the waiting callbacks have already been called.
             Ok(_) if inner.raft_log.is_some() => drop(self.start_sync(&mut inner)),
             Ok(_) => {
                 next_result = Err(inner.why_stopped(&self.dir));
@@ -535,8 +535,8 @@ impl Callback for Sync {
 }
 
 impl Drop for Sync {
-    /// A sync thread that stops does not call the callbacks in its queue. Without this they would wait
-    /// forever.
+    /// Fails the remaining callbacks. A sync thread that stops does not call the callbacks in its queue, so
+    /// their callers would otherwise wait forever.
     fn drop(&mut self) {
         if self.callbacks.is_empty() {
             return;
@@ -651,7 +651,7 @@ fn sync_files(dir: &Path, config: &WalConfig) -> Result<(), StoreError> {
     let _lock = ChunkedWal::<RaftWalTypes<WalTypes>>::acquire_lock(config).map_err(failed)?;
     let paths = fs::read_dir(dir).map_err(failed)?.map(|file| file.map(|file| file.path()));
     let mut paths = paths.collect::<io::Result<Vec<_>>>().map_err(failed)?;
-    // The name of a chunk has its offset, with leading zeros. That of the lock file comes before them.
+    // Sort by age: chunks are named by their zero-padded offsets, and the lock file sorts first.
     paths.sort_unstable();
     for (age, path) in paths.iter().rev().enumerate() {
         File::open(path).and_then(|file| file.sync_all()).map_err(failed)?;
@@ -662,7 +662,7 @@ fn sync_files(dir: &Path, config: &WalConfig) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Writes a synced file again if the disk has not got what is in the page cache.
+/// Rewrites a synced file if its content on disk differs from the page cache.
 fn retry_failed_writes(path: &Path) -> io::Result<()> {
     let cached = fs::read(path)?;
     fadvise(File::open(path)?, 0, None, Advice::DontNeed)?;

@@ -79,8 +79,8 @@ impl<const LEN: usize> SlotFile<LEN> {
         Ok(Some((u64::from_le_bytes(*sequence), value)))
     }
 
-    /// Replaces the value. When this returns, the value survives the process; after [`Self::sync`], also the
-    /// machine.
+    /// Replaces the value. The new value survives a process crash at once, and a machine crash after
+    /// [`Self::sync`].
     pub(super) fn write(&mut self, value: &[u8; LEN]) -> Result<(), StoreError> {
         let sequence = self.sequence + 1;
         let slot = sequence % 2;

@@ -23,7 +23,7 @@ use super::format::{self, Kind};
 use super::log::{Entry, LogStore, Position};
 use super::open_unlocked;
 
-/// The length from which the next file is used if it is free.
+/// The file size at which the tail switches to the other file, if all changes in that file are synced.
 const FILE_LEN_MAX: u64 = 8 * 1024 * 1024;
 
 /// The names of the two files.
@@ -146,7 +146,7 @@ impl LeftTail {
     }
 
     /// Applies the changes that `log` lacks, and waits until they are on disk. Returns whether the log is now
-    /// as `writer` has left it. It is not if there is no complete tail of this writer.
+    /// as `writer` left it; false if there is no complete tail of this writer.
     ///
     /// # Errors
     ///
@@ -188,7 +188,7 @@ impl LeftTail {
             while let Some(change) = split_payload(&mut frames).and_then(Change::decode) {
                 changes.push(change);
             }
-            // The process may have been killed while it wrote its last change, which it has not acknowledged.
+            // Only the newest file may end in a torn change, which the killed process never acknowledged.
             if !frames.is_empty() && Some(place) != newest {
                 return Ok(None);
             }
@@ -235,7 +235,7 @@ impl LogEnd {
             Change::Purge(upto) => {
                 self.purged = self.purged.max(Some(upto));
                 let Some(last) = self.entries.last().map(|entry| entry.position) else { return };
-                // The same rule as in `LogStore::purge`: entries of an earlier term are not valid behind it.
+                // As in `LogStore::purge`: entries of an earlier term cannot follow the purged position.
                 if upto.index >= last.index || upto > last {
                     (self.first, self.entries) = (Some(upto.index + 1), Vec::new());
                 }
@@ -290,7 +290,7 @@ pub struct Tail {
 struct OpenTail {
     _lock: File,
     writer: Writer,
-    /// The current one is the last.
+    /// The two files. The current file is the last.
     files: Vec<TailFile>,
     /// The number of the current file.
     number: u64,

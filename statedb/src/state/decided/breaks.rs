@@ -21,7 +21,7 @@ pub enum BreakTarget {
 /// A break that has not been acknowledged yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Break {
-    /// What the client may cache afterwards, in the terms of leases: for an oplock, READ is level II.
+    /// What the client may cache after the break, as a lease state. For an oplock, READ means level II.
     pub to: LeaseState,
     /// The final target of the break. If this is less than `to`, another break follows the acknowledgement.
     pub required: LeaseState,
@@ -86,11 +86,11 @@ impl fmt::Display for BreakTarget {
 pub(crate) struct BreakRequest {
     /// The file, or directory.
     pub(crate) file: FileKey,
-    /// The lease of the requesting client. Neither it nor its opens are affected.
+    /// The lease of the requesting client. This lease and its opens are not broken.
     pub(crate) lease: Option<LeaseId>,
-    /// The open through which the request came, unless its own oplock is broken too.
+    /// The requester's own open, which is not broken. `None` if its oplock has to be broken too.
     pub(crate) open: Option<DurableFileId>,
-    /// The SMB server that asks. If a deletion becomes due by the breaks, it deletes the file.
+    /// The requesting SMB server. If the breaks make a deletion due, this server deletes the file.
     pub(crate) owner: Owner,
 }
 
@@ -134,23 +134,23 @@ impl State {
         self.break_for(request, |_| Some(cause))
     }
 
-    /// Breaks the leases on a directory in which something has changed. `except` is the lease that the cause
-    /// of the change has named as the parent's (MS-SMB2 3.3.4.20).
+    /// Breaks the leases on a directory whose contents have changed. `except` is the parent lease that the
+    /// open making the change has named; it is not broken (MS-SMB2 3.3.4.20).
     pub(crate) fn break_directory(&mut self, directory: FileKey, owner: Owner, except: Option<LeaseId>) {
         let request = BreakRequest { file: directory, lease: except, open: None, owner };
         let waits = self.break_for(request, |_| Some(BreakCause::ChangeInDirectory));
         debug_assert_eq!(waits, Ok(false), "a change in a directory waits for no acknowledgement");
     }
 
-    /// Breaks what others cache of a file. `cause` says why an open has to give up caching, or `None`. True
-    /// if the request must wait for an acknowledgement. Refused, without any change, if a disconnected
-    /// persistent open would have to give up caching, and its client could not even do so after a reclaim.
+    /// Breaks the caching of a file's other opens. `cause` says why an open has to give up caching, if it has
+    /// to. Returns true if the request must wait for an acknowledgement. Refuses, without any change, if a
+    /// disconnected persistent open needs a break that cannot be deferred until its reclaim.
     pub(crate) fn break_for(
         &mut self,
         request: BreakRequest,
         cause: impl Fn(&Open) -> Option<BreakCause>,
     ) -> Result<bool, Rejection> {
-        // A dead SMB server forwards no breaks.
+        // Orphan the opens of dead SMB servers first, because those servers cannot deliver breaks.
         self.orphan_opens_of_file(request.file);
         let mut actions = Vec::new();
         for holder in self.holders(request, cause) {
@@ -203,7 +203,7 @@ impl State {
             if caching::needs_ack(holder.held) { BreakAction::Ask } else { BreakAction::Lower }
         } else if let Some(open) = opens().find(|open| open.description.durability == Durability::Persistent)
         {
-            // It must stay reclaimable.
+            // A persistent open must stay reclaimable, so defer the break or refuse the request.
             if !open.description.can_break_after_reclaim() {
                 return Err(Rejection::HeldByPersistentOpen(open.description.durable_file_id));
             }
@@ -337,7 +337,7 @@ impl State {
         due.retain(|target| {
             let file = self.opens_of(*target).next().map(|open| open.description.file);
             file.into_iter().for_each(|file| self.orphan_opens_of_file(file));
-            // The break of a dead holder has ended with it.
+            // Skip a break that has just ended because its holder is dead.
             self.breaks.get(*target).is_some_and(|in_progress| in_progress.ack_until.is_some())
         });
         for target in &due {
@@ -352,8 +352,8 @@ impl State {
         due.len() as u64
     }
 
-    /// Handles the disconnect of an open with a break in progress. If no other client can acknowledge for its
-    /// lease, the break ends. The break of a persistent open is sent again when the client reclaims it.
+    /// Handles the disconnect of an open with a break in progress. The break ends unless another connected
+    /// open of the lease can acknowledge it. For a persistent open, it is sent again after the reclaim.
     pub(crate) fn holder_disconnected(&mut self, target: BreakTarget) {
         let Some(in_progress) = self.breaks.get(target) else { return };
         if self.opens_of(target).any(|open| open.connected_through().is_some()) {
@@ -375,7 +375,7 @@ impl State {
         }
     }
 
-    /// Ends an acknowledged break. If less than `acknowledged` is required by now, the next break begins.
+    /// Ends an acknowledged break. Starts another break if `acknowledged` is more than is now allowed.
     fn end_break(&mut self, target: BreakTarget, acknowledged: LeaseState) {
         let Some(in_progress) = self.breaks.get(target) else { return };
         self.remove_break(target);
@@ -392,7 +392,7 @@ impl State {
     }
 
     pub(crate) fn put_break(&mut self, target: BreakTarget, in_progress: Break) {
-        // This also covers a break that is made stricter, which changes no open.
+        // Note the revocation here, because tightening a break in progress changes no open.
         let can_be_reclaimed = self.opens_of(target).any(|open| open.description.outlives_its_connection());
         self.has_revoked |= can_be_reclaimed;
         self.breaks.insert(target, in_progress);
@@ -407,7 +407,7 @@ impl State {
         }
     }
 
-    /// Sets what the opens of a target may cache. A disconnected open that is not kept with that is closed.
+    /// Sets what the opens of a target may cache. Closes disconnected opens that are then not reclaimable.
     pub(crate) fn set_caching(&mut self, target: BreakTarget, state: LeaseState) {
         for id in self.ids_of(target) {
             self.edit_open(id, |open| {
@@ -438,8 +438,8 @@ impl State {
     }
 
     /// Marks the opens of a target as breaking, or not. A disconnected open is marked only if it is
-    /// persistent: a durable one would no longer be kept, although another client of its lease can still
-    /// acknowledge.
+    /// persistent. Marking a disconnected durable open would make it unreclaimable, although a connected open
+    /// of its lease can still acknowledge the break.
     fn set_oplock_state(&mut self, target: BreakTarget, state: OplockState) {
         for id in self.ids_of(target) {
             let can_break = self.opens.get(id).is_some_and(|open| {

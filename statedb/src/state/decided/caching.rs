@@ -13,7 +13,7 @@ use crate::state::{Lease, LeaseState, LeaseVersion, Oplock, OplockLevel};
 /// if a CREATE breaks a lease with several opens: the greatest cause applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum BreakCause {
-    /// A CREATE, if its [access](crate::state::AccessMask::breaks) matters to the other's cache.
+    /// A CREATE whose [access](crate::state::AccessMask::breaks) affects the other open's caching.
     Open {
         /// It empties the file: FILE_SUPERSEDE, FILE_OVERWRITE or FILE_OVERWRITE_IF of a file that exists.
         overwrites: bool,
@@ -42,8 +42,8 @@ pub(crate) struct RequiredBreak {
 
 /// What a holder has to give up; `None` if it can keep everything.
 ///
-/// If a break is in progress, `held` is what the client cached before it. So the result says whether to wait
-/// for that break.
+/// If a break is in progress, `held` is what the client cached before that break. The result then also says
+/// whether the request has to wait for that break.
 pub(crate) fn required_break(cause: BreakCause, held: LeaseState) -> Option<RequiredBreak> {
     let (to, waits) = match cause {
         BreakCause::Open { excludes: true, .. } | BreakCause::RenameOrDelete => {
@@ -52,8 +52,8 @@ pub(crate) fn required_break(cause: BreakCause, held: LeaseState) -> Option<Requ
         BreakCause::Open { overwrites: false, .. } => {
             (held.without(LeaseState::WRITE), held.has_write_caching())
         }
-        // Cached reads may be stale for the moment until their client is told. Cached writes have to be
-        // written back first.
+        // The request need not wait for a read cache, which may be stale until its client is told. It must
+        // wait for cached writes to be written back.
         BreakCause::Open { overwrites: true, .. } | BreakCause::Write | BreakCause::Lock => {
             (LeaseState::NONE, held.has_write_caching())
         }
@@ -120,9 +120,9 @@ pub(crate) fn grant(
     }
 }
 
-/// The lease after another CREATE that names it (MS-SMB2 3.3.5.9.8). It gets the requested state if that is
-/// more than the current one, all of it can be granted, and no break is in progress. Otherwise it stays as it
-/// is.
+/// Upgrades a lease when another CREATE names it (MS-SMB2 3.3.5.9.8). The lease gets the requested state if
+/// that is a superset of its current state, all of it can be granted, and no break is in progress. Otherwise
+/// the lease is unchanged.
 pub(crate) fn upgraded(
     current: Lease,
     requested: LeaseState,
@@ -144,8 +144,8 @@ pub(crate) fn accept_lease_ack(to: LeaseState, acknowledged: LeaseState) -> bool
     acknowledged.is_within(to)
 }
 
-/// What is left of an oplock whose break is acknowledged with `level` (MS-SMB2 3.3.5.22.1, MS-FSA 2.1.5.19);
-/// `None` if no break leads to that level. If `to` allows no caching, level II leaves nothing either.
+/// The oplock that remains when a break is acknowledged with `level` (MS-SMB2 3.3.5.22.1, MS-FSA 2.1.5.19).
+/// `None` if `level` is invalid after a break. If `to` allows no caching, level II counts as no oplock.
 pub(crate) fn accept_oplock_ack(to: LeaseState, level: OplockLevel) -> Option<Oplock> {
     match level {
         OplockLevel::None => Some(Oplock::None),

@@ -6,7 +6,7 @@
 //! ones.
 //!
 //! This is not part of the replicated state. An SMB server keeps a [`ChannelSequence`] beside each open, and
-//! counts the requests that are in flight on its node. After a failover none is, because the earlier node is
+//! counts the requests in flight on its node. After a failover there are none, because the earlier node is
 //! fenced. So an open that is reclaimed on another node starts with the channel sequence of the reconnect.
 
 /// `Open.ChannelSequence`, with the number of requests in flight that used it or an earlier one. Needed only
@@ -65,7 +65,7 @@ impl ChannelSequence {
             }
             _ => return Err(outdated),
         }
-        // The original may still be in flight. Processed twice, the request could undo what came in between.
+        // Refuse a replay while the original may be in flight: running it twice could undo later requests.
         if is_replay && self.outstanding_before > 0 {
             return Err(OutdatedRequest { newest: self.newest, ..outdated });
         }

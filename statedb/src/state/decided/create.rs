@@ -36,8 +36,8 @@ impl State {
         }
         let was_in_use = self.opens.get(id).is_some();
         self.close_earlier_app_instances(create)?;
-        // The SMB server that had this id is told that the open is closed. It could mistake that event for
-        // one about the new open.
+        // Do not reuse the id of an open that was just closed: its SMB server could mistake the close event
+        // for an event about the new open.
         if was_in_use && self.opens.get(id).is_none() {
             return Err(Rejection::DurableFileIdInUse(id));
         }
@@ -107,8 +107,8 @@ impl State {
         Ok(self.make_open(owner, id, create))
     }
 
-    /// Refuses a CREATE that conflicts with an open of an SMB server that decides for itself: that server
-    /// cannot handle a break. As between separate SMB servers, the files are reachable by a second path.
+    /// Refuses a CREATE that conflicts with an open of an SMB server that decides for itself, because that
+    /// server cannot handle a break. Such a conflict means that the files are reachable by a second path.
     fn refuse_conflict_with_reported(&mut self, id: DurableFileId, create: &Create) -> Result<(), Rejection> {
         let reported = self.opens.of_file(create.file).filter(|open| open.arbiter != Arbiter::Cluster);
         let conflicting =
@@ -211,13 +211,13 @@ impl State {
         caching::grant(requested, is_directory, is_stat_only, others, file_has_locks)
     }
 
-    /// The opens whose share modes and that of the CREATE exclude each other.
+    /// The opens whose share modes conflict with that of the CREATE.
     fn excluding(&self, create: &Create) -> impl Iterator<Item = &Open> {
         self.opens.of_file(create.file).filter(|open| create.excludes(open))
     }
 
-    /// Refuses a CREATE that conflicts with a disconnected persistent open whose client cannot be asked for a
-    /// break later. As in smbtorture, its share mode does not matter.
+    /// Refuses a CREATE that conflicts with a disconnected persistent open whose break cannot be deferred
+    /// until its reclaim. The share mode of that open does not matter, as smbtorture expects.
     fn check_persistent_opens(&self, create: &Create, lease: Option<LeaseId>) -> Result<(), Rejection> {
         let is_barrier = |open: &&Open| {
             let description = &open.description;

@@ -58,8 +58,8 @@ pub(crate) fn grant(create: &Create, granted: Oplock, limits: &Limits) -> Grante
     }
 }
 
-/// The durability context in the response to a client that is granted `answered`. A replay may be told less
-/// than the open has. Durability that depends on handle caching is then left out.
+/// The durability context for a response that grants `answered`. The response to a replay may grant less
+/// caching than the open has; durability that depends on handle caching is then left out.
 pub(crate) fn response(durability: Durability, timeout: Millis, answered: Oplock) -> Option<DurableResponse> {
     match durability {
         Durability::Persistent => Some(DurableResponse::V2 { timeout, persistent: true }),
@@ -126,7 +126,7 @@ fn timeout_v2(requested: Millis, ca_timeout: Option<Millis>) -> Millis {
     }
 }
 
-/// Without access to data, and without DELETE, an open that is created twice does no harm.
+/// Whether a CREATE is replay-eligible. Without data access or DELETE, a duplicate open does no harm.
 fn is_replay_eligible(create: &Create, durability: Durability) -> bool {
     let can_do_harm = !create.is_directory && create.granted_access.0 & DATA_OR_DELETE != 0;
     create.contexts.durable_request_v2.is_some() && (durability == Durability::Persistent || can_do_harm)

@@ -31,8 +31,8 @@ impl State {
         if is_replay {
             return Ok(Outcome::Locked { is_replay: true });
         }
-        // The new number shows that the client has the response to its earlier request, even if this one
-        // fails.
+        // Invalidate the entry even if this request fails: the new number shows that the client has the
+        // response to its earlier request.
         if let Some(entry) = entry {
             self.set_lock_sequence(id, entry, INVALID);
         }
@@ -73,8 +73,9 @@ impl State {
             }
             wanted.push(range);
         }
-        // Clients that cache reads would not notice the lock. A client that caches writes may have locked the
-        // range locally. Only a CREATE without access to data can succeed beside such a client.
+        // Break the caching of other opens. A client that caches reads would not notice the lock. A client
+        // that caches writes (possible only if this open has no data access) may have locked the range
+        // locally.
         if self.break_others(id, BreakCause::Lock)? {
             return Err(Rejection::LockNotGranted { with: self.other_writer(id).unwrap_or(id) });
         }

@@ -98,9 +98,9 @@ impl State {
     /// open knows the file by its old path, and would reclaim the open by that. Disconnected durable opens do
     /// not count.
     ///
-    /// If all clients of these files perhaps only cache their handles, they are asked to give that up, so
-    /// that they close what no application uses. The rename does not wait for that, but its client can retry
-    /// it.
+    /// If all those opens are connected and have handle caching, it is broken, so that their clients close
+    /// the handles that no application uses. The rename does not wait for these breaks, but its client can
+    /// retry.
     fn check_no_open_below(&mut self, id: DurableFileId, owner: Owner) -> Result<(), Rejection> {
         let files = self.files_below(id);
         let prevents = |open: &&Open| {
@@ -138,7 +138,7 @@ impl State {
         Ok(())
     }
 
-    /// The files with opens below a directory. None for a file that is no directory.
+    /// The files with opens below a directory. Empty if `id` is not an open of a directory.
     ///
     /// Directories are seldom renamed, so a search of all opens of the share is enough.
     pub(crate) fn files_below(&self, id: DurableFileId) -> BTreeSet<FileKey> {
@@ -152,7 +152,7 @@ impl State {
         opens.filter(|open| open.path.starts_with(&below)).map(|open| open.file).collect()
     }
 
-    /// Records what the client has to find again after a reclaim. A refused note changes nothing.
+    /// Records the position and image that a reclaim has to restore. A refused note changes nothing.
     pub(crate) fn note(&mut self, owner: Owner, note: &Note) -> Result<Outcome, Rejection> {
         let open = self.connected_open(owner, note.open)?;
         if let Some(image) = &note.image {

@@ -61,8 +61,8 @@ impl State {
             .ok_or(Rejection::OpenNotFound(id))
     }
 
-    /// Connects an open to the client that reclaims it, in a session of `owner`. The SMB server that has had
-    /// the open is told, unless that is `owner` and the open was disconnected.
+    /// Connects an open to the client that reclaims it, in a session of `owner`. The previous holder is
+    /// notified, unless it is `owner` itself and the open was disconnected.
     pub(crate) fn complete_reclaim(&mut self, id: DurableFileId, owner: Owner, session: SessionId) {
         let Some(open) = self.opens.get(id) else { return };
         let (holder, was_connected) = (open.holder(), open.connected_through().is_some());
@@ -92,9 +92,10 @@ pub(crate) fn check_cluster_decides(open: &Open) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// The checks of MS-SMB2 3.3.5.9.7 (`DHnC`) or 3.3.5.9.12 (`DH2C`) on the open that was found. First come all
-/// that end in OBJECT_NAME_NOT_FOUND, then the name, then the user: a client can observe no other order. For
-/// `DHnC` the specification compares the name earlier, but clients rely on the order here.
+/// The checks of MS-SMB2 3.3.5.9.7 (`DHnC`) or 3.3.5.9.12 (`DH2C`) on the open that was found. The checks
+/// that fail with OBJECT_NAME_NOT_FOUND come first, then the name, then the user; a client can observe only
+/// this much of the order. For `DHnC` the specification compares the name earlier, but clients rely on this
+/// order.
 fn check_reconnect(
     open: &Open,
     create: &Create,
@@ -129,7 +130,7 @@ fn check_reconnect(
     Ok(())
 }
 
-/// A lease belongs to its client, an oplock to the open.
+/// Checks the ClientGuid only for a lease: a lease belongs to its client, but an oplock to the open.
 fn check_client_guid(open: &OpenDescription, create: &Create) -> Result<(), Rejection> {
     if open.oplock.lease().is_some() && open.client_guid != create.client.client_guid {
         return Err(Rejection::ClientGuidMismatch(open.durable_file_id));
@@ -165,7 +166,7 @@ fn check_lease_context(open: &OpenDescription, create: &Create) -> Result<(), Re
     Ok(())
 }
 
-/// The requested lease state is ignored.
+/// Checks the key and version of the lease. The requested lease state is ignored.
 fn check_lease(open: &OpenDescription, create: &Create) -> Result<(), Rejection> {
     match (open.oplock.lease(), create.requested.lease()) {
         (Some(held), Some(named)) if (held.key, held.version) != (named.key, named.version) => {

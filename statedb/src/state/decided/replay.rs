@@ -1,8 +1,8 @@
 //! Replays of a CREATE: a client that has lost its connection before the response retries the request with
 //! SMB2_FLAGS_REPLAY_OPERATION (MS-SMB2 3.3.5.9 and 3.3.5.9.10).
 //!
-//! An open is recognised by ClientGuid and CreateGuid until its client uses it: by then the client has the
-//! response. After that, a CREATE with the same CreateGuid is a new one.
+//! A replay is matched to its open by ClientGuid and CreateGuid. Once the client has used the open, it must
+//! have received the response, so a later CREATE with the same CreateGuid counts as a new request.
 
 use super::durability::{response, wants_persistent};
 use super::reconnect::check_cluster_decides;

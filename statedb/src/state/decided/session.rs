@@ -28,7 +28,7 @@ impl State {
         for host in &hosts {
             self.cancel_waiting_of_session(*host, previous);
         }
-        // The opens on a dead node were lost with it.
+        // Skip the opens on a dead node: they were lost when the node died.
         let is_lost_now =
             |open: &Open| open.description.durable_owner == *user && self.declared_down_at(open).is_none();
         let outcome = self.disconnect_opens(owner, self.ids_of_session(previous, is_lost_now));
@@ -98,7 +98,7 @@ impl State {
             WaitingAction::Create { create, .. } => {
                 create.client.session == session && create.client.user == *user
             }
-            // The session has the open of this operation, too.
+            // An operation's SMB server is already found through the open of that operation.
             WaitingAction::Operation { .. } => false,
         });
         opens.filter_map(Open::holder).chain(waiting.map(|waiting| waiting.owner)).collect()

@@ -176,8 +176,8 @@ impl State {
         overdue.map(|open| open.description.durable_file_id).collect()
     }
 
-    /// Decides the requests for the marked files, in the order of the log. Each decision can mark further
-    /// files, or the same one again. This ends, because fewer requests wait after each of them.
+    /// Decides the waiting requests for the marked files, in log order. A decision can mark further files, or
+    /// the same file again. The loop terminates because each decision leaves fewer requests waiting.
     pub(crate) fn decide_rechecked(&mut self) {
         while let Some(file) = self.files_to_recheck.pop_first() {
             self.orphan_opens_of_file(file);

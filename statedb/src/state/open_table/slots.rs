@@ -1,6 +1,6 @@
 //! The memory of the opens: slots in chunks, and links between opens with a common key.
 //!
-//! Readers that need more time than commands can wait take a copy ([`CopiedOpens`]).
+//! Slow readers take a copy ([`CopiedOpens`]), so that they do not delay commands.
 
 use std::hash::Hash;
 use std::num::NonZeroU32;
@@ -22,7 +22,7 @@ pub(super) struct Slots {
     unused: Vec<Slot>,
 }
 
-/// All opens of a state at one moment, for readers that need more time than commands can wait.
+/// A copy-on-write snapshot of all opens, so that slow readers do not delay commands.
 ///
 /// Taking a copy of a million opens takes a millisecond, because the copy shares them with the state. While
 /// it exists, the state copies what it changes, `CHUNK_LEN` opens at a time. So do not keep a copy for a

@@ -11,7 +11,7 @@ use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::hash::Hash;
 
-/// See the module's documentation. Two are equal if they have the same entries.
+/// A hash map without iteration. Two maps are equal if they have the same entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct UnorderedMap<K: Eq + Hash, V>(HashMap<K, V>);
 

@@ -51,9 +51,9 @@ impl State {
         }
     }
 
-    /// Whether the only change is that the open caches less than before. That contradicts no other open. An
-    /// SMB server reports this first when it closes one open of a lease, while the lease's other opens keep
-    /// it.
+    /// Whether the only change is that the open caches less than before, which cannot cause a contradiction.
+    /// An SMB server reports such a change first when it closes one open of a lease whose other opens keep
+    /// the lease.
     fn only_reduces_caching(&self, reported: &OpenDescription) -> bool {
         self.opens.get(reported.durable_file_id).is_some_and(|Open { description: before, .. }| {
             let (cached, caches) = (before.oplock.caching(), reported.oplock.caching());
@@ -75,8 +75,8 @@ fn contradicts(reported: &OpenDescription, open: &Open) -> bool {
         (other.granted_access, other.share_access),
     );
     let is_own_lease = other.lease_id().is_some() && other.lease_id() == reported.lease_id();
-    // An open that reaches only attributes may have any oplock or lease beside others: its client has no
-    // data.
+    // An open with access only to attributes may hold any oplock or lease beside other opens, because its
+    // client caches no data.
     let both_reach_data =
         reported.granted_access.breaks(other.oplock) && other.granted_access.breaks(reported.oplock);
     let caches_writes = |open: &OpenDescription| open.oplock.caching().has_write_caching();

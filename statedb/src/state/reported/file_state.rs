@@ -6,7 +6,7 @@ use crate::state::{
 };
 
 impl FileState {
-    /// This state for an open that is described anew. A client without read caching has no stale cache.
+    /// Carries this state over to an updated description. Without read caching, no cache can be stale.
     pub(super) fn kept_for(self, open: &OpenDescription) -> Self {
         Self { is_stale: self.is_stale && open.oplock.caching().has_read_caching(), ..self }
     }

@@ -31,7 +31,7 @@ pub(super) fn write(dir: &Path, tree: &Tree, batch: Vec<Put>) -> Result<(), Stor
 
 /// Finishes the batch that an earlier process has begun, if there is one.
 pub(super) fn resume(dir: &Path, tree: &Tree) -> Result<(), StoreError> {
-    // A killed process may not have synced that it has made or removed the file.
+    // Sync the directory: a killed process may have created or removed the redo file without a sync.
     sync_file(dir)?;
     let path = dir.join(REDO);
     // An incomplete file only takes space. Usually it does not exist.
@@ -53,12 +53,12 @@ pub(super) fn resume(dir: &Path, tree: &Tree) -> Result<(), StoreError> {
 }
 
 fn begin(dir: &Path, tree: &Tree, batch: &[Put]) -> Result<(), StoreError> {
-    // The batch is only valid on top of all earlier ones.
+    // Sync first, because the batch is valid only on top of all earlier batches.
     sync(dir, tree)?;
     let path = dir.join(INCOMPLETE);
     let written = write_file(&path, batch).and_then(|()| fs::rename(&path, dir.join(REDO)));
     if let Err(error) = written {
-        // On a full disk, it would keep the next process from starting.
+        // Remove the partial file: on a full disk, it would keep the next process from starting.
         let _ = fs::remove_file(&path);
         return Err(StoreError::io("write", &path, error));
     }
@@ -71,7 +71,7 @@ fn finish(dir: &Path, tree: &Tree, batch: Vec<Put>) -> Result<(), StoreError> {
         apply(dir, tree, batch.by_ref().take(PART_RECORDS))?;
     }
     sync(dir, tree)?;
-    // If the file came back after a crash, it would undo later batches.
+    // Sync the removal: a redo file that came back after a crash would undo later batches.
     let path = dir.join(REDO);
     fs::remove_file(&path).map_err(|error| StoreError::io("remove", &path, error))?;
     sync_file(dir)

@@ -1,8 +1,8 @@
 //! The encodings of positions, votes and payloads in the write-ahead log.
 //!
-//! Every encoding begins with a letter of its own and contains a crc32, and no length is used before it is
-//! checked. So a changed byte fails a checksum or a letter before anything past the end of the file is read,
-//! even if it turns a record into another type of record. Only an incomplete record ends too early. `log.rs`
+//! Every encoding begins with its own tag letter and contains a crc32, and no length is used before it is
+//! checked. So a damaged byte fails a checksum or tag check before anything past the end of the file is read,
+//! even if the damage changes the type of a record. Only an incomplete record ends too early. `log.rs`
 //! explains why that matters.
 
 use std::io;
