@@ -125,7 +125,7 @@ mod tests {
         let (mut registry, mut text) = (Registry::default(), String::new());
         reclaims.register_metrics(&mut registry);
         prometheus_client::encoding::prometheus_text::encode(&mut text, &registry).unwrap();
-        for bucket in [r#"{le="55.0"} 0"#, r#"{le="60.0"} 1"#] {
+        for bucket in [r#"{le="55"} 0"#, r#"{le="60"} 1"#] {
             assert!(text.contains(bucket), "{text}");
         }
     }

@@ -158,7 +158,7 @@ fn messages_in_the_wrong_order_only_end_their_connection() {
         smbd.send(&encoded(&records, 0)).expect("the connection is open");
         assert_eq!(smbd.ask(&unasked).expect("an end of the connection"), None, "{unasked:?}");
     }
-    sidecar.wait_for_log("sent records where a question was expected");
+    sidecar.wait_for_log("sent records where a request was expected");
     assert_serves(&mut sidecar, &site);
 }
 

@@ -64,7 +64,7 @@ fn a_missing_smbd_is_reported() {
     let error = beside(&mut site, smbd.clone()).wait_for_end().stderr;
     assert_says(
         &error,
-        &[&smbd.display().to_string(), "No such file", "check that it is installed and where"],
+        &[&smbd.display().to_string(), "No such file", "check that it is installed, and its path"],
     );
 }
 
