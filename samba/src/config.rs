@@ -86,6 +86,7 @@ const FILE_ID_MODULES: [&str; 5] = ["fileid", "ceph", "ceph_new", "glusterfs", "
 /// A file share, or the template of several shares.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShareSection {
+    /// The name of its section.
     pub name: ShareName,
     /// Its root on this host as configured. It may contain variables. It is empty for usershares, and for
     /// `[homes]` if the home directories of the users apply.

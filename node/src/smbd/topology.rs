@@ -17,11 +17,11 @@ pub(crate) struct Topology(pub Location);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placer {
     /// This node, and no other.
-    OnlyThisNode,
+    OnlyHere,
     /// This node. Others may place copies in their own databases.
-    ThisNode,
+    Here,
     /// Another node.
-    OtherNode,
+    Elsewhere,
 }
 
 /// How a drain ends the processes of clients.
@@ -106,11 +106,11 @@ impl Topology {
     pub(crate) fn placer(&self, state: &State, share: &ShareName, here: Owner) -> Placer {
         if self.is_ctdb() {
             let is_keeper = keeper_of_orphans(state) == Some(here.node);
-            return if is_keeper { Placer::OnlyThisNode } else { Placer::OtherNode };
+            return if is_keeper { Placer::OnlyHere } else { Placer::Elsewhere };
         }
         match state.serving_node(share) {
-            Some(serving) if serving.owner != here => Placer::OtherNode,
-            _ => Placer::ThisNode,
+            Some(serving) if serving.owner != here => Placer::Elsewhere,
+            _ => Placer::Here,
         }
     }
 

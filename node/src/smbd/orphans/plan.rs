@@ -168,9 +168,9 @@ impl Records {
             }
             Some(_) => Target::Smbd(HeldKind::Disconnected),
             None => match self.topology.placer(state, &open.description.share, here) {
-                Placer::OnlyThisNode => Target::Orphan { only_here: true },
-                Placer::ThisNode => Target::Orphan { only_here: false },
-                Placer::OtherNode => Target::Elsewhere,
+                Placer::OnlyHere => Target::Orphan { only_here: true },
+                Placer::Here => Target::Orphan { only_here: false },
+                Placer::Elsewhere => Target::Elsewhere,
             },
         }
     }
