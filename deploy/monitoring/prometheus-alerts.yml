@@ -6,13 +6,13 @@
 groups:
   - name: holdfast
     rules:
-      - alert: HoldfastNoMajority
+      - alert: HoldfastNoQuorum
         expr: max(holdfast_has_quorum) == 0
         for: 10s
         labels: { severity: critical }
         annotations:
           summary: The Holdfast cluster has no quorum. Clients cannot open files durably.
-          runbook: docs/operating/runbook.md#holdfastnomajority
+          runbook: docs/operating/runbook.md#holdfastnoquorum
 
       - alert: HoldfastNotMeasured
         expr: absent(holdfast_build_info)
@@ -22,13 +22,13 @@ groups:
           summary: Prometheus gets no metrics from any Holdfast node.
           runbook: docs/operating/runbook.md#holdfastnotmeasured
 
-      - alert: HoldfastNodeSilent
+      - alert: HoldfastNodeUnreachable
         expr: max by (node) (holdfast_peer_up) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: Node {{ $labels.node }} is unreachable. One more failure may stop the cluster.
-          runbook: docs/operating/runbook.md#holdfastnodesilent
+          runbook: docs/operating/runbook.md#holdfastnodeunreachable
 
       - alert: HoldfastSmbServiceDown
         expr: max by (node) (holdfast_smb_service_up) == 0

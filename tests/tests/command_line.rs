@@ -296,7 +296,7 @@ async fn every_command_answers_its_question() {
     let status = printed(&operator.ask(&cluster, 0, "status", &[]), 3);
     assert_says(
         &status,
-        &["NOT EVERY DURABLE HANDLE IS PROTECTED: no more node may fail", "silent", "warning: "],
+        &["NOT EVERY DURABLE HANDLE IS PROTECTED: no more node may fail", "unreachable", "warning: "],
     );
     let doctor = operator.run("doctor", &["--config", &config]);
     assert_says(&printed(&doctor, 3), &["PROBLEM", "Next: holdfast status"]);

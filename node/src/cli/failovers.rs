@@ -237,7 +237,7 @@ fn cause_name(failover: &Failover) -> String {
 fn cause(failover: &Failover) -> String {
     let node = failover.died.unwrap_or_default().node_id;
     match failover.cause() {
-        FailoverCause::Silent => format!("node {node} was silent"),
+        FailoverCause::Silent => format!("node {node} was unreachable"),
         FailoverCause::Ended => format!("the SMB service of node {node} had ended"),
         FailoverCause::Replaced => format!("node {node} had started another SMB service"),
         FailoverCause::Drained => format!("node {node} was drained"),

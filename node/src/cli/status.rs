@@ -111,20 +111,20 @@ fn share_json(share: &ShareStatus) -> Value {
 /// The state of a node's sidecar, as the responding node sees it.
 fn sidecar_state(node: &NodeStatus) -> &'static str {
     match &node.report {
-        _ if node.refused_because.is_some() => "refuses",
-        _ if !node.is_reachable => "silent",
-        Some(report) if report.recovering.is_some() => "recovers",
-        Some(_) => "answers",
+        _ if node.refusal_reason.is_some() => "refusing",
+        _ if !node.is_reachable => "unreachable",
+        Some(report) if report.recovering.is_some() => "recovering",
+        Some(_) => "reachable",
         // Its heartbeats arrive, but its report timed out.
-        None => "hangs",
+        None => "unresponsive",
     }
 }
 
 /// The role of a node in Raft, or what is wrong with its sidecar.
 pub(super) fn sidecar(node: &NodeStatus) -> String {
     match (sidecar_state(node), node.silent_for_ms, &node.report) {
-        ("answers", _, Some(report)) => printable(&report.role),
-        ("silent", Some(ms), _) => format!("silent {}", length(ms)),
+        ("reachable", _, Some(report)) => printable(&report.role),
+        ("unreachable", Some(ms), _) => format!("unreachable {}", length(ms)),
         (state, _, _) => state.to_owned(),
     }
 }

@@ -129,7 +129,7 @@ pub struct PeerStatus {
     /// The newest cluster version that it supports.
     pub newest_version: ClusterVersion,
     /// Why it refuses this node, for example because their configurations differ. `None` if it does not.
-    pub refused_because: Option<String>,
+    pub refusal_reason: Option<String>,
 }
 
 /// The liveness thread. It ends when this is dropped.
@@ -333,7 +333,7 @@ impl Liveness {
             sync: peer.state.sync,
             state_digest: peer.state.state_digest,
             newest_version: peer.state.newest_version,
-            refused_because: peer.refused_because.clone(),
+            refusal_reason: peer.refusal_reason.clone(),
         };
         table.peers.iter().map(status).collect()
     }
@@ -474,14 +474,14 @@ impl Shared {
             Some(followed_at) if leading.caught_up && self.identity.timeouts.are_agreed() => self
                 .verdicts
                 .respond(&*raft, &leading, owner, now.since(followed_at), &self.identity.timeouts.now()),
-            _ => LeaseResponse::AskAgain,
+            _ => LeaseResponse::RetryLater,
         }
     }
 
     /// Applies a response to the SMB service beside this node.
     fn responded(&self, owner: Owner, asked_at: LeaseInstant, response: LeaseResponse) {
         match response {
-            LeaseResponse::GoOn { quorum_age, lease } => {
+            LeaseResponse::LeaseGranted { quorum_age, lease } => {
                 *self.responded_at() = Some(LeaseInstant::now());
                 self.lease.extend(owner, asked_at, quorum_age, lease);
             }
@@ -489,7 +489,7 @@ impl Shared {
                 *self.responded_at() = Some(LeaseInstant::now());
                 self.lease.fence(owner);
             }
-            LeaseResponse::AskAgain | LeaseResponse::NotLeader => {}
+            LeaseResponse::RetryLater | LeaseResponse::NotLeader => {}
         }
     }
 

@@ -63,7 +63,7 @@ impl Lonely {
         peer_stream.send(PREFACE);
         peer_stream.say(&pb::Hello { envelope: Some(self.envelope()), peer_stream: purpose.into() });
         let answer = peer_stream.hear::<pb::HelloResponse>().expect("an answer");
-        assert_eq!(answer.refused_because, None);
+        assert_eq!(answer.refusal_reason, None);
         peer_stream
     }
 
@@ -404,7 +404,7 @@ fn peer_streams_of_strangers_are_refused_with_the_reason() {
         stranger.send(PREFACE);
         stranger.say(&pb::Hello { envelope, peer_stream });
         let answer = stranger.hear::<pb::HelloResponse>().expect("an answer");
-        assert_says(&answer.refused_because.expect("it is refused"), expected);
+        assert_says(&answer.refusal_reason.expect("it is refused"), expected);
         assert_eq!(stranger.hear::<pb::HelloResponse>(), None, "the peer stream is closed");
     }
     node.assert_well();

@@ -4,15 +4,15 @@
 //! the page cache survives the process. After a crash of the machine the newest votes may be lost. Therefore
 //! the terms for votes are reserved in advance, in blocks, and a reservation is *synced* before its terms are
 //! used. After such a crash the node may have voted in any term below the end of its reservation
-//! ([`Forgotten::Votes`]).
+//! ([`LostState::Votes`]).
 //!
 //! A node may also acknowledge entries before they are synced, once it has recorded that it does so. If its
 //! log cannot be fully restored after a restart, it may have forgotten entries, too
-//! ([`Forgotten::NewestEntries`]).
+//! ([`LostState::NewestEntries`]).
 //!
 //! A node also numbers its starts, and remembers the newest start of each peer. If a peer knows a [`Start`]
 //! of this node that the node itself does not know, then the node's data directory is stale
-//! ([`Forgotten::Everything`]). The number of a start is reused unless a peer was told of it. Otherwise a
+//! ([`LostState::Everything`]). The number of a start is reused unless a peer was told of it. Otherwise a
 //! stale directory that is started often enough would pass for a newer one.
 //!
 //! # What must stay true
@@ -37,7 +37,7 @@ const ELECTION_FILE: &str = "election";
 /// up.
 const TERMS_AHEAD: u64 = 1000;
 
-/// How far [`ElectionStore::leave_behind`] advances a peer's start number. The evicted peer needs this many
+/// How far [`ElectionStore::evict`] advances a peer's start number. The evicted peer needs this many
 /// starts to be accepted again unnoticed, which takes half a year at one start a second.
 const STARTS_AWAY: u64 = 1 << 24;
 
@@ -56,7 +56,7 @@ const RECORD_LEN: usize = PEERS_END + 1 + 1 + 16 + 1 + 13;
 
 /// Which of its promises to peers a node may have forgotten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Forgotten {
+pub enum LostState {
     /// Nothing.
     Nothing,
     /// Votes in terms below the end of its reservation. Its log is complete.
@@ -156,7 +156,7 @@ struct Record {
     boot: u128,
     /// Whether the node has stopped since then, with all its votes on disk.
     is_stopped: bool,
-    forgotten: Forgotten,
+    forgotten: LostState,
     /// The newest start of each peer that this node knows.
     peers: BTreeMap<u64, Start>,
     /// Whether the node may have acknowledged entries that are not synced.
@@ -218,9 +218,9 @@ impl ElectionStore {
             slots.write(&encode_vote(newest))?;
         }
         let forgotten = match before.forgotten {
-            _ if newest.is_none() && log.last.is_none() => Forgotten::Everything,
-            Forgotten::Nothing if before.acknowledges_early && !log_is_restored => Forgotten::NewestEntries,
-            Forgotten::Nothing if !before.is_stopped && before.boot != boot => Forgotten::Votes,
+            _ if newest.is_none() && log.last.is_none() => LostState::Everything,
+            LostState::Nothing if before.acknowledges_early && !log_is_restored => LostState::NewestEntries,
+            LostState::Nothing if !before.is_stopped && before.boot != boot => LostState::Votes,
             forgotten => forgotten,
         };
         let peers =
@@ -248,7 +248,7 @@ impl ElectionStore {
 
     /// What this node may have forgotten.
     #[must_use]
-    pub fn forgotten(&self) -> Forgotten {
+    pub fn forgotten(&self) -> LostState {
         self.record().forgotten
     }
 
@@ -351,7 +351,7 @@ impl ElectionStore {
             if record.start.is_superseded_by(known) {
                 record.start = Start::new(known.count() + 1, record.start.nonce());
             }
-            record.forgotten = Forgotten::Everything;
+            record.forgotten = LostState::Everything;
         })
     }
 
@@ -380,8 +380,8 @@ impl ElectionStore {
     pub fn elect_from(&self, newest_log: Option<Position>) -> Result<(), StoreError> {
         self.change(|record| {
             record.oldest_log = record.oldest_log.max(newest_log);
-            if record.forgotten == Forgotten::NewestEntries {
-                record.forgotten = Forgotten::Nothing;
+            if record.forgotten == LostState::NewestEntries {
+                record.forgotten = LostState::Nothing;
             }
         })
     }
@@ -400,7 +400,7 @@ impl ElectionStore {
     /// # Errors
     ///
     /// If the file cannot be written or synced.
-    pub fn leave_behind(&self, peer: u64) -> Result<(), StoreError> {
+    pub fn evict(&self, peer: u64) -> Result<(), StoreError> {
         self.change(|record| {
             let nonce = record.start.nonce();
             if let Some(known) = record.peers.get_mut(&peer) {
@@ -415,10 +415,10 @@ impl ElectionStore {
     ///
     /// If the file cannot be written or synced.
     pub fn remember(&self) -> Result<(), StoreError> {
-        if self.forgotten() == Forgotten::Nothing {
+        if self.forgotten() == LostState::Nothing {
             return Ok(());
         }
-        self.change(|record| record.forgotten = Forgotten::Nothing)
+        self.change(|record| record.forgotten = LostState::Nothing)
     }
 
     /// Records that the node has stopped: it gives no more votes, and its log is synced.
@@ -488,7 +488,7 @@ impl Record {
             terms_end: 0,
             boot,
             is_stopped: true,
-            forgotten: Forgotten::Nothing,
+            forgotten: LostState::Nothing,
             peers: BTreeMap::new(),
             acknowledges_early: false,
             oldest_log: None,
@@ -497,10 +497,10 @@ impl Record {
 
     fn encode(&self) -> [u8; RECORD_LEN] {
         let forgotten = match self.forgotten {
-            Forgotten::Nothing => 0,
-            Forgotten::Votes => 1,
-            Forgotten::Everything => 2,
-            Forgotten::NewestEntries => 3,
+            LostState::Nothing => 0,
+            LostState::Votes => 1,
+            LostState::Everything => 2,
+            LostState::NewestEntries => 3,
         };
         let mut bytes = Vec::with_capacity(RECORD_LEN);
         bytes.extend(self.start.0.to_le_bytes());
@@ -526,10 +526,10 @@ impl Record {
         let boot = u128::from_le_bytes(fields.take());
         let is_stopped = fields.u8() != 0;
         let forgotten = match fields.u8() {
-            0 => Forgotten::Nothing,
-            1 => Forgotten::Votes,
-            2 => Forgotten::Everything,
-            3 => Forgotten::NewestEntries,
+            0 => LostState::Nothing,
+            1 => LostState::Votes,
+            2 => LostState::Everything,
+            3 => LostState::NewestEntries,
             other => return Err(format!("{other} is not a value for what the node may have forgotten")),
         };
         let peers = (0..PEERS_MAX).map(|_| (fields.u64(), Start(fields.u64())));

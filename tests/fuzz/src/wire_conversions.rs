@@ -242,7 +242,7 @@ fn add_others(seeds: &mut Seeds) {
     let entries = vec![raft::Entry { log_id, payload: payload.encode_to_vec() }];
     seeds.add("sample", &raft::AppendRequest { vote, prev_log_id: log_id, entries, leader_commit: log_id });
     seeds.add("sample", &raft::Hello { envelope, peer_stream: raft::PeerStream::Entries.into() });
-    seeds.add("sample", &raft::HelloResponse { refused_because: Some("a stranger".to_owned()) });
+    seeds.add("sample", &raft::HelloResponse { refusal_reason: Some("a stranger".to_owned()) });
     let appended = raft::append_response::Result::Appended(raft::Appended { upto: log_id });
     seeds.add("sample", &raft::AppendResponse { result: Some(appended) });
     seeds.add("sample", &raft::VoteRequest { envelope, vote, last_log_id: log_id });
@@ -267,7 +267,10 @@ fn add_others(seeds: &mut Seeds) {
     });
     let beat = raft::Heartbeat { id: 1, leads_in: Some(3), service: owner, is_forwarded: false, state };
     seeds.add("sample", &beat);
-    let service = Some(raft::heartbeat_response::Service::GoOn(raft::GoOn { quorum_age_us: 5, lease_us: 7 }));
+    let service = Some(raft::heartbeat_response::Service::LeaseGranted(raft::LeaseGranted {
+        quorum_age_us: 5,
+        lease_us: 7,
+    }));
     seeds.add("sample", &raft::HeartbeatResponse { id: 1, follows: true, service });
     seeds.add("sample", &raft::FormRequest { envelope, all_are_new: true });
     seeds.add("sample", &raft::FormResponse { is_new: true });

@@ -6,7 +6,7 @@ use stateright::{Model, Property};
 
 use crate::rule::{self, Decision, Response};
 use crate::state::{
-    Faults, Forgotten, Log, NODES_MAX, Node, Nodes, Position, Reports, Role, State, TERMS, Term,
+    Faults, Log, LostState, NODES_MAX, Node, Nodes, Position, Reports, Role, State, TERMS, Term,
 };
 
 /// A cluster for the model checker, with the bounds of what it tries.
@@ -234,7 +234,7 @@ impl Cluster {
     /// A node may have lost something.
     fn forget(&self, state: &mut State, at: usize, has_log: bool, is_unnoticed: bool) {
         state.nodes[at].term = state.nodes[at].voted_in;
-        let forgotten = if has_log { Forgotten::NewestEntries } else { Forgotten::Everything };
+        let forgotten = if has_log { LostState::NewestEntries } else { LostState::Everything };
         if is_unnoticed || rule::has_all_entries(forgotten) {
             state.nodes[at].role = Role::Follower;
             return;

@@ -73,4 +73,4 @@ mod tests;
 
 // For `rule`.
 #[cfg(test)]
-use self::state::{Forgotten, Position};
+use self::state::{LostState, Position};

@@ -24,7 +24,7 @@ pub(crate) struct Position {
 
 /// As the type of the sidecar's election store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Forgotten {
+pub(crate) enum LostState {
     Nothing,
     #[expect(dead_code, reason = "a crash in the model may always lose entries, too")]
     Votes,
@@ -193,9 +193,9 @@ impl Node {
     /// What the rule needs to know of this node. Its id matters only for an eviction.
     pub(crate) fn own(&self) -> Own {
         let forgotten = match self.role {
-            Role::Recovering { reports, .. } if reports.has_log => Forgotten::NewestEntries,
-            Role::Recovering { .. } => Forgotten::Everything,
-            _ => Forgotten::Nothing,
+            Role::Recovering { reports, .. } if reports.has_log => LostState::NewestEntries,
+            Role::Recovering { .. } => LostState::Everything,
+            _ => LostState::Nothing,
         };
         Own { id: 0, forgotten, last: self.log.last(), oldest_log: self.oldest_log }
     }

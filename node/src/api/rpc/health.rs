@@ -94,7 +94,7 @@ pub(super) fn can_serve(node: &pb::NodeStatus) -> bool {
 
 fn warn_of(node: &pb::NodeStatus, disk_sync_max: Duration, warnings: &mut Vec<String>) {
     let id = node.node_id;
-    if let Some(reason) = &node.refused_because {
+    if let Some(reason) = &node.refusal_reason {
         return warnings.push(format!("node {id} refuses this node: {reason}"));
     }
     if !node.is_reachable {
@@ -210,7 +210,7 @@ mod tests {
         let slow = pb::NodeStatus { sync_us: 70_000, ..node(2) };
         let other_addresses =
             report(pb::NodeReport { public_addresses: "192.0.2.10".to_owned(), ..Default::default() });
-        let refused = pb::NodeStatus { refused_because: Some("it differs".to_owned()), ..silent(2) };
+        let refused = pb::NodeStatus { refusal_reason: Some("it differs".to_owned()), ..silent(2) };
         for (second, is_protected, warning) in [
             (problem, false, "node 2: smbd runs alone"),
             (recovering, false, "node 2: it waits"),

@@ -98,7 +98,7 @@ impl OpsService {
                 silent_for_ms: peer
                     .map_or(Some(0), |peer| peer.silent_for.map(|silent| Millis::from(silent).0)),
                 sync_us: u64::try_from(sync.as_micros()).unwrap_or(u64::MAX),
-                refused_because: peer.and_then(|peer| peer.refused_because.clone()),
+                refusal_reason: peer.and_then(|peer| peer.refusal_reason.clone()),
                 report: reports.remove(&id),
                 reclaimed: self.parts.smbd.history.reclaims.reclaimed_through(id),
                 drain: node.and_then(|node| node.drained_at),

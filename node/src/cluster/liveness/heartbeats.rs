@@ -64,11 +64,11 @@ pub(super) async fn send(
             peer_stream: pb::PeerStream::Heartbeats.into(),
         };
         let opened = peer_stream::open(&transport, &address, hello, OPEN_TIMEOUT).await;
-        let refused_because = match &opened {
+        let refusal_reason = match &opened {
             Err(PeerStreamError::Refused(reason)) => Some(reason.clone()),
             _ => None,
         };
-        shared.table().note_refusal(peer, refused_because);
+        shared.table().note_refusal(peer, refusal_reason);
         let error = match opened {
             Ok(peer_stream) => {
                 if !std::mem::replace(&mut is_reached, true) {
@@ -178,11 +178,11 @@ async fn respond_to_heartbeats(
     let from = match shared.identity.check(caller, hello.envelope) {
         Ok(from) => from,
         Err(refused) => {
-            let refused_because = Some(refused.to_string());
-            return peer_stream.send(pb::HelloResponse { refused_because }).await;
+            let refusal_reason = Some(refused.to_string());
+            return peer_stream.send(pb::HelloResponse { refusal_reason }).await;
         }
     };
-    peer_stream.send(pb::HelloResponse { refused_because: None }).await?;
+    peer_stream.send(pb::HelloResponse { refusal_reason: None }).await?;
     let (mut outgoing, mut incoming) = peer_stream.map_codec(|_| Frames::<pb::Heartbeat>::default()).split();
     let mut passed_on = FuturesUnordered::new();
     loop {
@@ -272,15 +272,18 @@ fn lease(us: u64) -> Option<Duration> {
 impl From<Service> for LeaseResponse {
     fn from(service: Service) -> Self {
         match service {
-            Service::GoOn(pb::GoOn { quorum_age_us, lease_us }) => match lease(lease_us) {
-                Some(lease) => Self::GoOn { quorum_age: Duration::from_micros(quorum_age_us), lease },
+            Service::LeaseGranted(pb::LeaseGranted { quorum_age_us, lease_us }) => match lease(lease_us) {
+                Some(lease) => Self::LeaseGranted { quorum_age: Duration::from_micros(quorum_age_us), lease },
                 None => {
-                    warn!(lease_us, "GoOn.lease_us: longer than any service lease; ignoring the response");
-                    Self::AskAgain
+                    warn!(
+                        lease_us,
+                        "LeaseGranted.lease_us: longer than any service lease; ignoring the response"
+                    );
+                    Self::RetryLater
                 }
             },
             Service::Fenced(pb::IncarnationFenced {}) => Self::Fenced,
-            Service::AskAgain(pb::AskAgain {}) => Self::AskAgain,
+            Service::RetryLater(pb::RetryLater {}) => Self::RetryLater,
             Service::NotLeader(_) => Self::NotLeader,
         }
     }
@@ -289,11 +292,12 @@ impl From<Service> for LeaseResponse {
 impl From<LeaseResponse> for Service {
     fn from(response: LeaseResponse) -> Self {
         match response {
-            LeaseResponse::GoOn { quorum_age, lease } => {
-                Self::GoOn(pb::GoOn { quorum_age_us: micros(quorum_age), lease_us: micros(lease) })
-            }
+            LeaseResponse::LeaseGranted { quorum_age, lease } => Self::LeaseGranted(pb::LeaseGranted {
+                quorum_age_us: micros(quorum_age),
+                lease_us: micros(lease),
+            }),
             LeaseResponse::Fenced => Self::Fenced(pb::IncarnationFenced {}),
-            LeaseResponse::AskAgain => Self::AskAgain(pb::AskAgain {}),
+            LeaseResponse::RetryLater => Self::RetryLater(pb::RetryLater {}),
             LeaseResponse::NotLeader => Self::NotLeader(pb::NotLeader { leader: None }),
         }
     }

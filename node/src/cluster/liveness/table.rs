@@ -75,7 +75,7 @@ pub(super) struct Peer {
     /// From its last heartbeat.
     pub(super) state: PeerState,
     /// Why it refuses the heartbeats of this node. `None` if it does not.
-    pub(super) refused_because: Option<String>,
+    pub(super) refusal_reason: Option<String>,
 }
 
 /// The promise to vote for no node but `leader` until the leader lease that began at `since` is over.
@@ -153,9 +153,9 @@ impl Table {
     }
 
     /// Notes whether a peer accepts the heartbeats of this node.
-    pub(super) fn note_refusal(&mut self, peer: u64, refused_because: Option<String>) {
+    pub(super) fn note_refusal(&mut self, peer: u64, refusal_reason: Option<String>) {
         if let Some(peer) = self.peers.get_mut(&peer) {
-            peer.refused_because = refused_because;
+            peer.refusal_reason = refusal_reason;
         }
     }
 

@@ -14,7 +14,7 @@ use crate::cluster::settings::Timeouts;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaseResponse {
     /// It may continue. A quorum followed the leader this long ago.
-    GoOn {
+    LeaseGranted {
         quorum_age: Duration,
         /// The length of its lease, counted from that moment.
         lease: Duration,
@@ -22,7 +22,7 @@ pub(super) enum LeaseResponse {
     /// The incarnation is not up: it was declared down or superseded.
     Fenced,
     /// The leader does not know all committed entries yet, or is declaring the incarnation down.
-    AskAgain,
+    RetryLater,
     /// This node does not lead.
     NotLeader,
 }
@@ -51,8 +51,10 @@ impl Verdicts {
         // Read while the detector is locked. A verdict is only proposed after `overdue` has marked the
         // incarnation.
         match raft.is_up(owner) {
-            true if may_go_on => LeaseResponse::GoOn { quorum_age, lease: timeouts.self_fence_after() },
-            true => LeaseResponse::AskAgain,
+            true if may_go_on => {
+                LeaseResponse::LeaseGranted { quorum_age, lease: timeouts.self_fence_after() }
+            }
+            true => LeaseResponse::RetryLater,
             // Sent even if this leader made the verdict itself: a service that has had no lease yet waits for
             // this response.
             false => LeaseResponse::Fenced,

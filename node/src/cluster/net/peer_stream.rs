@@ -184,8 +184,8 @@ pub(crate) async fn open<In: Message + Default>(
         peer_stream.write_buffer_mut().put_slice(&preface);
         peer_stream.send(hello).await?;
         match peer_stream.next().await.ok_or(PeerStreamError::Closed)?? {
-            pb::HelloResponse { refused_because: None } => Ok(peer_stream.map_codec(|_| Frames::default())),
-            pb::HelloResponse { refused_because: Some(reason) } => Err(PeerStreamError::Refused(reason)),
+            pb::HelloResponse { refusal_reason: None } => Ok(peer_stream.map_codec(|_| Frames::default())),
+            pb::HelloResponse { refusal_reason: Some(reason) } => Err(PeerStreamError::Refused(reason)),
         }
     };
     tokio::time::timeout(timeout, opened).await.unwrap_or(Err(PeerStreamError::Silent(timeout)))
@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn a_message_that_is_too_long_is_not_sent() {
-        let answer = pb::HelloResponse { refused_because: Some("x".repeat(MESSAGE_LEN_MAX)) };
+        let answer = pb::HelloResponse { refusal_reason: Some("x".repeat(MESSAGE_LEN_MAX)) };
         let refused = Frames::<()>::default().encode(answer, &mut BytesMut::new());
         assert!(matches!(refused, Err(PeerStreamError::TooLong { .. })), "{refused:?}");
     }

@@ -703,7 +703,7 @@ mod tests {
                 if let Ok((_, mut peer_stream)) =
                     peer_stream::accept(stream.into(), peer_stream::PREFACE).await
                 {
-                    peer_stream.send(pb::HelloResponse { refused_because: None }).await.unwrap();
+                    peer_stream.send(pb::HelloResponse { refusal_reason: None }).await.unwrap();
                 }
             }
         });

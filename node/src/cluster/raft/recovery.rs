@@ -19,7 +19,7 @@ use futures::stream::FuturesUnordered;
 use openraft::type_config::alias::SnapshotOf;
 use proto::pb::raft::v1 as pb;
 use statedb::store::StoreError;
-use statedb::store::election::{ElectionStore, Forgotten};
+use statedb::store::election::{ElectionStore, LostState};
 use statedb::store::log::Position;
 use statedb::{Command, NodeId, State};
 use tokio::time::Instant;
@@ -101,7 +101,7 @@ fn waiting(round: &Round) -> RecoveryStatus {
 /// Makes sure, before Raft starts, that votes lost in a crash of the machine cannot count. Skipping the
 /// reserved terms is always safe, but would depose a leader, so it is done only if there is none.
 pub(super) async fn settle_votes(id: u64, voting: &Voting, peers: &Peers) -> Result<(), StoreError> {
-    if voting.store().forgotten() != Forgotten::Votes {
+    if voting.store().forgotten() != LostState::Votes {
         return Ok(());
     }
     let term = voting.store().vote().map_or(0, |vote| vote.term);
@@ -236,7 +236,7 @@ impl RaftNode {
     /// Carries out [`Decision::Resume`].
     async fn resume(&self, evicted: Vec<u64>, oldest_log: Option<Position>) -> Result<(), String> {
         for peer in evicted.iter().copied() {
-            let written = self.voting.write(move |store| store.leave_behind(peer)).await;
+            let written = self.voting.write(move |store| store.evict(peer)).await;
             written.map_err(|error| error.to_string())?;
         }
         // This node votes for itself in the new term, which rules out votes in earlier terms. Peers see this
@@ -278,7 +278,7 @@ impl RaftNode {
             last: last.map(Into::into),
             start: self.voting.store().start().into(),
             leads: self.leading().is_some() && self.liveness.has_quorum(),
-            needs_leader: self.voting.store().forgotten() == Forgotten::Everything,
+            needs_leader: self.voting.store().forgotten() == LostState::Everything,
         })
     }
 
@@ -299,7 +299,7 @@ impl RaftNode {
                 "no up-to-date candidate is electable; accepting older logs, unsynced entries may be lost"
             );
             let written = self.voting.write(move |store| {
-                evicted.into_iter().try_for_each(|peer| store.leave_behind(peer))?;
+                evicted.into_iter().try_for_each(|peer| store.evict(peer))?;
                 store.elect_any()
             });
             if let Err(error) = written.await {

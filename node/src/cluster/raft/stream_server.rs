@@ -81,15 +81,15 @@ async fn serve_peer_stream(
     let from = match node.check(caller, hello.envelope) {
         Ok(from) => from,
         Err(refused) => {
-            let refused_because = Some(refused.to_string());
-            return peer_stream.send(pb::HelloResponse { refused_because }).await;
+            let refusal_reason = Some(refused.to_string());
+            return peer_stream.send(pb::HelloResponse { refusal_reason }).await;
         }
     };
-    let welcome = pb::HelloResponse { refused_because: None };
+    let welcome = pb::HelloResponse { refusal_reason: None };
     match purpose {
         pb::PeerStream::Entries if !node.voting.state_is_intact() => {
-            let refused_because = Some(IS_RECOVERING.to_owned());
-            peer_stream.send(pb::HelloResponse { refused_because }).await
+            let refusal_reason = Some(IS_RECOVERING.to_owned());
+            peer_stream.send(pb::HelloResponse { refusal_reason }).await
         }
         pb::PeerStream::Entries => {
             peer_stream.send(welcome).await?;
@@ -101,7 +101,7 @@ async fn serve_peer_stream(
         }
         pb::PeerStream::Unspecified | pb::PeerStream::Heartbeats => {
             let error = WireError::invalid("Hello", "peer_stream", "is unknown");
-            peer_stream.send(pb::HelloResponse { refused_because: Some(error.to_string()) }).await
+            peer_stream.send(pb::HelloResponse { refusal_reason: Some(error.to_string()) }).await
         }
     }
 }

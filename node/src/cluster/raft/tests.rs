@@ -701,7 +701,7 @@ async fn a_node_that_has_recovered_from_a_power_failure_is_not_taken_for_an_old_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_was_left_behind_does_not_make_the_others_forget() {
     let mut cluster = Cluster::new().await;
-    let recover = |store: &ElectionStore, leader, _| store.leave_behind(leader).expect("written");
+    let recover = |store: &ElectionStore, leader, _| store.evict(leader).expect("written");
     let (leader, node) = lose_newest_entries(&mut cluster, recover).await;
     assert!(remembers_after_recall(cluster.node(node), leader).await);
     assert!(!remembers_after_recall(cluster.node(leader), node).await);
@@ -1144,7 +1144,7 @@ async fn a_node_with_an_older_release_does_not_take_part_in_an_upgraded_cluster(
     let why = within(async || {
         loop {
             let peers = cluster.node(old).liveness().peers();
-            match peers.into_iter().find_map(|peer| peer.refused_because) {
+            match peers.into_iter().find_map(|peer| peer.refusal_reason) {
                 Some(why) => return why,
                 None => tokio::time::sleep(Duration::from_millis(5)).await,
             }

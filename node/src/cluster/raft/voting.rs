@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use statedb::NodeId;
 use statedb::store::StoreError;
-use statedb::store::election::{ElectionStore, Forgotten, Start};
+use statedb::store::election::{ElectionStore, LostState, Start};
 use statedb::store::log::Position;
 use tokio::sync::watch;
 
@@ -151,7 +151,7 @@ impl Voting {
     pub(super) async fn elect_from(&self, newest_log: Option<Position>) -> Result<(), StoreError> {
         self.write(move |store| store.elect_from(newest_log)).await?;
         // A peer may have revealed meanwhile that the data directory is stale.
-        self.is_intact.send_replace(self.store.forgotten() == Forgotten::Nothing);
+        self.is_intact.send_replace(self.store.forgotten() == LostState::Nothing);
         Ok(())
     }
 

@@ -35,7 +35,7 @@ fn a_killed_process_has_forgotten_nothing() {
     drop(store);
     // It was killed before the vote was in the log.
     let store = open(dir.path(), BOOT, &log(4)).expect("opens");
-    assert_eq!((store.vote(), store.forgotten()), (Some(vote(7)), Forgotten::Nothing));
+    assert_eq!((store.vote(), store.forgotten()), (Some(vote(7)), LostState::Nothing));
     assert_eq!((store.start(), store.start_of(2), store.start_of(3)), (start(2), start(5), Start::default()));
 }
 
@@ -57,7 +57,7 @@ fn after_a_crash_of_the_machine_votes_are_given_beyond_every_lost_one() {
         let store = open(dir.path(), NEXT_BOOT, &log(4)).expect("opens");
         assert_eq!(
             (store.start(), store.forgotten()),
-            (start(count), Forgotten::Votes),
+            (start(count), LostState::Votes),
             "until that is settled"
         );
         assert!(store.vote_beyond_forgotten(1) > lost[lost.len() - 1]);
@@ -67,7 +67,7 @@ fn after_a_crash_of_the_machine_votes_are_given_beyond_every_lost_one() {
     store.save_vote(beyond).expect("written");
     store.remember().expect("written");
     let store = open(dir.path(), NEXT_BOOT, &log(4)).expect("opens");
-    assert_eq!((store.vote(), store.forgotten()), (Some(beyond), Forgotten::Nothing));
+    assert_eq!((store.vote(), store.forgotten()), (Some(beyond), LostState::Nothing));
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_clean_stop_forgets_no_votes() {
     store.save_vote(vote(7)).expect("written");
     store.stop().expect("written");
     let store = open(dir.path(), NEXT_BOOT, &log(7)).expect("opens");
-    assert_eq!((store.vote(), store.forgotten()), (Some(vote(7)), Forgotten::Nothing));
+    assert_eq!((store.vote(), store.forgotten()), (Some(vote(7)), LostState::Nothing));
 }
 
 #[test]
@@ -99,17 +99,17 @@ fn an_empty_or_outdated_node_has_forgotten_its_votes() {
     let dir = tempfile::tempdir().expect("a directory");
     for _ in 0..2 {
         let store = open(dir.path(), BOOT, &LogState::default()).expect("opens");
-        assert_eq!(store.forgotten(), Forgotten::Everything);
+        assert_eq!(store.forgotten(), LostState::Everything);
     }
     let store = open(dir.path(), BOOT, &LogState::default()).expect("opens");
     store.save_vote(vote(4)).expect("written");
     store.remember().expect("written");
     let store = open(dir.path(), BOOT, &log(4)).expect("opens");
-    assert_eq!((store.start(), store.forgotten()), (start(4), Forgotten::Nothing));
+    assert_eq!((store.start(), store.forgotten()), (start(4), LostState::Nothing));
     store.forget(start(9)).expect("written");
     assert_eq!(store.start(), start(10), "no peer has heard of this one");
     let store = open(dir.path(), NEXT_BOOT, &log(4)).expect("opens");
-    assert_eq!((store.start(), store.forgotten()), (start(11), Forgotten::Everything));
+    assert_eq!((store.start(), store.forgotten()), (start(11), LostState::Everything));
 }
 
 #[test]
@@ -153,26 +153,26 @@ fn entries_may_be_forgotten_if_the_log_lacks_what_was_acknowledged_early() {
     let open = |is_restored| ElectionStore::open(dir.path(), BOOT, NONCE, &log(4), is_restored, [2, 3]);
     open(false).expect("opens").acknowledge_early(true).expect("written");
     let store = open(true).expect("opens");
-    assert_eq!(store.forgotten(), Forgotten::Nothing);
+    assert_eq!(store.forgotten(), LostState::Nothing);
     store.acknowledge_early(true).expect("written");
     drop(store);
     for _ in 0..2 {
         assert_eq!(
             open(false).expect("opens").forgotten(),
-            Forgotten::NewestEntries,
+            LostState::NewestEntries,
             "until it has recovered"
         );
     }
     let [older, newest] = [8, 9].map(|index| Some(Position { term: 3, index }));
     open(false).expect("opens").elect_from(newest).expect("written");
     let store = open(false).expect("opens");
-    assert_eq!(store.forgotten(), Forgotten::Nothing);
+    assert_eq!(store.forgotten(), LostState::Nothing);
     store.elect_from(older).expect("written");
     assert_eq!(store.oldest_log(), newest);
 
     store.acknowledge_early(true).expect("written");
     store.stop().expect("written");
-    assert_eq!(open(false).expect("opens").forgotten(), Forgotten::Nothing, "all was synced");
+    assert_eq!(open(false).expect("opens").forgotten(), LostState::Nothing, "all was synced");
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn a_node_that_was_left_behind_has_an_old_start() {
     let dir = tempfile::tempdir().expect("a directory");
     let store = open(dir.path(), BOOT, &log(4)).expect("opens");
     store.peer_started(2, start(5)).expect("written");
-    store.leave_behind(2).expect("written");
+    store.evict(2).expect("written");
     for of_peer in [start(5), Start::new(6, 1)] {
         assert!(of_peer.is_superseded_by(store.start_of(2)), "also after its next start");
     }

@@ -30,7 +30,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Forgotten, Position};
+use super::{LostState, Position};
 
 /// How long a quorum waits for an unreachable peer, or for an up-to-date candidate. The default timeout of a
 /// durable open: most clients have stopped reconnecting by then.
@@ -40,7 +40,7 @@ pub(crate) const EVICT_AFTER: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Own {
     pub(crate) id: u64,
-    pub(crate) forgotten: Forgotten,
+    pub(crate) forgotten: LostState,
     /// The newest entry of its log.
     pub(crate) last: Option<Position>,
     /// It votes for no candidate with an older log.
@@ -120,7 +120,7 @@ impl Recovery {
                 }
             }
         }
-        if own.forgotten != Forgotten::NewestEntries {
+        if own.forgotten != LostState::NewestEntries {
             return Decision::Wait;
         }
         // An evicted peer needs a leader to rebuild it. So no peer is evicted unless a quorum can elect one.
@@ -154,8 +154,8 @@ fn may_evict(own: &Own, peer: u64, is_unreachable_by_all: bool) -> bool {
 }
 
 /// Whether a node needs no recovery of its log. Lost votes are settled before Raft starts.
-pub(crate) fn has_all_entries(forgotten: Forgotten) -> bool {
-    matches!(forgotten, Forgotten::Nothing | Forgotten::Votes)
+pub(crate) fn has_all_entries(forgotten: LostState) -> bool {
+    matches!(forgotten, LostState::Nothing | LostState::Votes)
 }
 
 /// Whether a node may vote for a candidate, or itself, whose newest entry is `last`.
@@ -232,7 +232,7 @@ pub(crate) fn is_stale(own: &Own, last_index: Option<u64>, recalled: &Recalled) 
     let acknowledged = recalled.acknowledged.filter(|_| !recalled.is_evicted);
     // Entries lost in a crash do not mean a stale directory. The loss is known until the log catches up.
     let is_known_loss = |index| {
-        own.forgotten == Forgotten::NewestEntries
+        own.forgotten == LostState::NewestEntries
             || (own.last < own.oldest_log && own.oldest_log.is_some_and(|oldest| index <= oldest.index))
     };
     recalled.knows_later_start

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use super::rule::Decision::{Confirm, Rebuild, Resume, Wait};
 use super::rule::{self, Decision, EVICT_AFTER, Own, Peer, Recalled, Recovery, Response, Unusable};
-use super::{Forgotten, Position};
+use super::{LostState, Position};
 
 /// After a crash, with a log up to entry 5.
-const CRASHED: Own = Own { id: 2, forgotten: Forgotten::NewestEntries, last: entry(5), oldest_log: None };
+const CRASHED: Own = Own { id: 2, forgotten: LostState::NewestEntries, last: entry(5), oldest_log: None };
 
 /// It has resumed without a leader, and knows that a peer had entry 9.
-const RESUMED: Own = Own { forgotten: Forgotten::Nothing, oldest_log: entry(9), ..CRASHED };
+const RESUMED: Own = Own { forgotten: LostState::Nothing, oldest_log: entry(9), ..CRASHED };
 
 const DEAD: Response = Response::Unreachable { by_all: true };
 const PARTITIONED: Response = Response::Unreachable { by_all: false };
@@ -48,7 +48,7 @@ fn check(own: Own, rounds: &[(u64, Response, Response, Decision)]) {
 #[test]
 fn a_barrier_after_the_applied_entries_rebuilds_a_node() {
     let [old, barrier] = [4, 5].map(|index| Position { term: 4, index });
-    for forgotten in [Forgotten::NewestEntries, Forgotten::Everything] {
+    for forgotten in [LostState::NewestEntries, LostState::Everything] {
         let rebuild = Rebuild { leader: 3, barrier };
         check(
             Own { forgotten, ..CRASHED },
@@ -80,7 +80,7 @@ fn without_a_leader_all_other_nodes_have_to_report_twice() {
 
 #[test]
 fn a_node_without_its_log_waits_for_a_leader() {
-    let own = Own { forgotten: Forgotten::Everything, ..CRASHED };
+    let own = Own { forgotten: LostState::Everything, ..CRASHED };
     check(own, &[(0, PEER, PEER, Wait), (LATE, PEER, PEER, Wait)]);
 }
 
