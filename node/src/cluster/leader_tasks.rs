@@ -146,7 +146,7 @@ fn overdue(raft: &RaftNode) -> Option<(Leading, Vec<Owner>)> {
 
 async fn declare_down(raft: &RaftNode, leading: &Leading, Owner { node, incarnation }: Owner) {
     let silence = silence(raft, leading, node);
-    warn!(node_id = %node, %incarnation, silent_for = %silence.lasted, "a node is unreachable; declaring it down");
+    warn!(node_id = %node, %incarnation, silent_for = %silence.lasted, "the SMB service of a node has not renewed its lease; declaring it down");
     let verdict = Command::NodeDown { node, incarnation, silence: Some(silence) };
     // After a pause, this leader finds all nodes silent. Its successor must not act on such a verdict.
     match raft.propose_in_term(leading.term, verdict).await {

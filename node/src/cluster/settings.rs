@@ -223,10 +223,10 @@ impl CurrentTimeouts {
         let version = settings.version;
         let before = self.0.send_replace(Newest { timeouts, version, is_agreed: true });
         if before.timeouts != timeouts || !before.is_agreed {
-            info!(timeouts = %settings.in_force(), is_settled = settings.earlier.is_none(), "applied new cluster timeouts");
+            info!(timeouts = %settings.in_force(), is_settled = settings.earlier.is_none(), "applied the cluster timeouts");
         }
         if before.version != version {
-            info!(%version, "upgraded the cluster version");
+            info!(%version, "applied the cluster version");
         }
     }
 }

@@ -57,7 +57,7 @@ pub async fn keep_running(mut demo: FailoverDemo) -> Result<(), DemoError> {
                     }
                     continue;
                 }
-                _ => println!("\nThe client has lost its connection: its SMB server was killed or fenced."),
+                _ => println!("\nThe client has lost its connection, so the demo kills its node and fails over."),
             },
         }
         fail_over(&mut demo).await?;

@@ -153,5 +153,5 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
         tokio::time::timeout(TIMEOUT, writing).await.expect("the old owner still writes").unwrap();
     assert!(written_at < reclaimed_at, "the old owner wrote {:?} later", written_at - reclaimed_at);
     let log = cluster.sidecar_log(2);
-    assert!(log.contains("smbd was ended by its fence: no majority was reached for"), "{log}");
+    assert!(log.contains("smbd was ended by its fence: no quorum for"), "{log}");
 }
