@@ -211,15 +211,11 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
     let id = image.durable_file_id();
     let placed =
         ShareModeEntry { server_id: ServerId::DISCONNECTED, share_file_id: id.0, ..image.entry().clone() };
-    // After a CTDB recovery, the record may be an older copy, with an earlier sticky write time or none. So
-    // the image's time wins, unless a connected open exists, which may have set a later time.
-    let is_connected =
-        |entry: &ShareModeEntry| entry.server_id != ServerId::DISCONNECTED && !traces.has_entry(entry);
-    let may_be_newer = record.share_modes().is_some_and(|modes| modes.entries.iter().any(is_connected));
-    let write_time = |data: &ShareModeData| match (data.changed_write_time, image.data().changed_write_time) {
-        (of_record, NtTime(0)) => of_record,
-        (of_record, _) if may_be_newer && of_record != NtTime(0) => of_record,
-        (_, of_image) => of_image,
+    // After a recovery of CTDB, the record may be an older copy, with an earlier sticky write time or that of
+    // a deleted file with the same inode. Its entries do not show that: they may be those of live processes.
+    let write_time = |data: &ShareModeData| match image.data().changed_write_time {
+        NtTime(0) => data.changed_write_time,
+        of_image => of_image,
     };
     let is_current = |data: &ShareModeData| write_time(data) == data.changed_write_time;
     if record
