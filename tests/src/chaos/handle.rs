@@ -514,6 +514,8 @@ impl Handle {
         let deleted = self.deletes || matches!(self.doubt, Some(Doubt::Delete));
         let presence = match deleted {
             false => Presence::Must,
+            // The open may have been refused as dirty, before the request in flight had marked its file.
+            true if !closed && !self.deletes && self.changes.is_relaxed() => Presence::May,
             true if closed || self.durable => Presence::MustNot,
             // The death of a node need not delete the file.
             true => Presence::May,

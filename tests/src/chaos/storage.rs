@@ -153,6 +153,11 @@ impl Changes {
         }
     }
 
+    /// Whether the share acknowledges changes before they are synced.
+    pub(super) fn is_relaxed(&self) -> bool {
+        self.storage.mode == DurabilityMode::Relaxed
+    }
+
     /// What is unsynced when the open has ended.
     pub(super) fn left(&self) -> Unsynced {
         let mut left = self.inherited.clone();
