@@ -358,6 +358,10 @@ fn an_older_copy_of_the_share_modes_gets_the_write_time_that_the_client_has_set(
     let situation = Situation::load(layout, "batch_v2");
     let (mut image, mut older) = (situation.image(), LockingRecord::decode(layout, &[]).unwrap());
     assert_eq!(place_entry(&mut older, &image, none(&image)), Ok(true));
+    // It may also have an entry that looks connected, of a deleted file with the same inode.
+    let mut stale = image.entry().clone();
+    stale.share_file_id += 1;
+    older.lock.as_mut().unwrap().share_modes.as_mut().unwrap().entries.push(stale);
     // The copy has no write time at first, and then an earlier one.
     for set in [NtTime(5), NtTime(3)] {
         let mut newer = locking(&situation);
