@@ -73,7 +73,7 @@ async fn commit_due_work(raft: &RaftNode) -> Option<Duration> {
         }
     };
     if disconnected + closed > 0 {
-        info!(disconnected, closed, "the remaining opens of a dead node can be reclaimed, too");
+        info!(disconnected, closed, "orphaned the remaining opens of a dead node");
     }
     idle_for
 }
@@ -155,7 +155,7 @@ async fn declare_down(raft: &RaftNode, leading: &Leading, Owner { node, incarnat
             "a node is down; its clients can reclaim their opens"
         ),
         Ok((_, outcome)) => debug!(%outcome, "unexpected outcome of a verdict"),
-        Err(error) => info!(%error, "the verdict is not committed yet"),
+        Err(error) => info!(%error, "failed to commit NodeDown; retrying"),
     }
 }
 
