@@ -1,6 +1,6 @@
 //! Samba's records as checked types, independent of the stored layout.
 //!
-//! The layers are the types, a `Codec` for each [`Layout`](crate::Layout), and `values`, which picks one.
+//! The layers are the types, `codec` for what differs between [layouts](crate::Layout), and `values`.
 //! A value that can be decoded is encoded to the same bytes again; tests check this with records of a real
 //! smbd (`testdata/`).
 //!
@@ -19,10 +19,6 @@ mod open_global;
 mod oplock_break;
 mod parts;
 mod tcon_global;
-mod v4_17;
-mod v4_19;
-mod v4_22;
-mod v4_25;
 mod values;
 
 pub use brlock::BrlockEntry;

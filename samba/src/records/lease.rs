@@ -77,14 +77,12 @@ impl LeaseRecord {
     #[must_use]
     pub fn is_older_than(&self, other: &Self) -> bool {
         let lost = |before: LeaseState, after: LeaseState| before != after && before.0 & after.0 == after.0;
-        match other.epoch.0.wrapping_sub(self.epoch.0) {
-            0 => {
-                lost(self.current_state, other.current_state)
-                    || (self.current_state == other.current_state
-                        && lost(self.breaking_to_required, other.breaking_to_required))
-            }
-            ahead => ahead <= u16::MAX / 2,
+        if self.epoch != other.epoch {
+            return self.epoch.is_before(other.epoch);
         }
+        lost(self.current_state, other.current_state)
+            || (self.current_state == other.current_state
+                && lost(self.breaking_to_required, other.breaking_to_required))
     }
 }
 

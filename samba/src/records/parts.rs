@@ -42,12 +42,7 @@ pub(super) fn read_packed_server_id(
     reader: &mut NdrReader<'_>,
     field: &'static str,
 ) -> Result<ServerId, RecordError> {
-    Ok(ServerId {
-        pid: u64::from_le_bytes(reader.array(field)?),
-        task_id: u32::from_le_bytes(reader.array(field)?),
-        vnn: u32::from_le_bytes(reader.array(field)?),
-        unique_id: u64::from_le_bytes(reader.array(field)?),
-    })
+    reader.array(field).map(ServerId::from_bytes)
 }
 
 pub(super) fn write_packed_server_id(writer: &mut NdrWriter, server_id: ServerId) {

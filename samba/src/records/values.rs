@@ -1,35 +1,21 @@
-//! Decodes and encodes the values of whole records, with the [`Codec`] of their layout.
+//! Decodes and encodes the values of whole records.
 
 use frame::Database;
-use statedb::{ByteRangeLock, DurableFileId};
+use statedb::{ByteRangeLock, DurableFileId, LeaseEpoch, LeaseState};
 
 use super::brlock::BrlockEntry;
-use super::codec::Codec;
 use super::error::RecordError;
 use super::identity::{NtTime, ServerId};
-use super::lease::LeaseRecord;
+use super::lease::{LeaseFile, LeaseRecord};
 use super::locking::{LockingRecord, ShareModeLock, ShareModes, Watcher};
 use super::ndr::{NdrReader, NdrWriter};
 use super::open_global::OpenGlobal;
 use super::parts::{
-    read_counted, read_db_rec, read_packed_server_id, read_server_id, write_db_rec, write_packed_server_id,
-    write_server_id,
+    read_counted, read_db_rec, read_file_key, read_packed_server_id, read_server_id, write_db_rec,
+    write_file_key, write_packed_server_id, write_server_id,
 };
 use super::tcon_global::TconGlobal;
-use super::{v4_17, v4_19, v4_22, v4_25};
 use crate::version::Layout;
-
-impl Layout {
-    /// The codec of this layout.
-    fn codec(self) -> &'static dyn Codec {
-        match self {
-            Self::V4_17 => &v4_17::V4_17,
-            Self::V4_19 | Self::V4_21 => &v4_19::V4_19,
-            Self::V4_22 => &v4_22::V4_22,
-            Self::V4_25 => &v4_25::V4_25,
-        }
-    }
-}
 
 impl OpenGlobal {
     /// Decodes a record's value.
@@ -39,8 +25,8 @@ impl OpenGlobal {
     /// [`RecordError`] if the value does not match `layout`.
     pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
         let mut reader = NdrReader::new(Database::OpenGlobal, value);
-        let seqnum = layout.codec().read_envelope(&mut reader)?;
-        let open = layout.codec().read_open(&mut reader, seqnum)?;
+        let seqnum = layout.read_envelope(&mut reader)?;
+        let open = layout.read_open(&mut reader, seqnum)?;
         reader.end("lock_sequence_array")?;
         Ok(open)
     }
@@ -49,8 +35,8 @@ impl OpenGlobal {
     #[must_use]
     pub fn encode(&self, layout: Layout) -> Vec<u8> {
         let mut writer = NdrWriter::default();
-        layout.codec().write_envelope(&mut writer, self.seqnum);
-        layout.codec().write_open(&mut writer, self);
+        layout.write_envelope(&mut writer, self.seqnum);
+        layout.write_open(&mut writer, self);
         writer.into_bytes()
     }
 }
@@ -63,7 +49,7 @@ impl TconGlobal {
     /// [`RecordError`] if the value does not match `layout`.
     pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
         let mut reader = NdrReader::new(Database::TconGlobal, value);
-        let seqnum = layout.codec().read_envelope(&mut reader)?;
+        let seqnum = layout.read_envelope(&mut reader)?;
         read_db_rec(&mut reader)?;
         let tcon = Self {
             seqnum,
@@ -84,7 +70,7 @@ impl TconGlobal {
     #[must_use]
     pub fn encode(&self, layout: Layout) -> Vec<u8> {
         let mut writer = NdrWriter::default();
-        layout.codec().write_envelope(&mut writer, self.seqnum);
+        layout.write_envelope(&mut writer, self.seqnum);
         write_db_rec(&mut writer);
         writer.u32(self.tcon_global_id);
         writer.u32(self.tcon_wire_id);
@@ -99,19 +85,75 @@ impl TconGlobal {
 }
 
 impl LeaseRecord {
-    /// Decodes a record's value.
+    /// Decodes a record's value, which is the same in all layouts so far.
     ///
     /// # Errors
     ///
     /// [`RecordError`] if the value does not match `layout`.
-    pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
-        layout.codec().decode_lease(value)
+    pub fn decode(_: Layout, value: &[u8]) -> Result<Self, RecordError> {
+        /// A file id and three pointers.
+        const LEASE_FILE_LEN: usize = 36;
+
+        let mut reader = NdrReader::new(Database::Leases, value);
+        let current_state = LeaseState(reader.u32("current_state")?);
+        let breaking = reader.bool8("breaking")?;
+        let breaking_to_requested = LeaseState(reader.u32("breaking_to_requested")?);
+        let breaking_to_required = LeaseState(reader.u32("breaking_to_required")?);
+        let lease_version = reader.u16("lease_version")?;
+        let epoch = LeaseEpoch(reader.u16("epoch")?);
+        let heads = read_counted(&mut reader, "files", LEASE_FILE_LEN, |reader| {
+            let file = read_file_key(reader, "files.id")?;
+            let strings = [
+                reader.pointer("files.servicepath")?,
+                reader.pointer("files.base_name")?,
+                reader.pointer("files.stream_name")?,
+            ];
+            Ok((file, strings))
+        })?;
+        let mut files = Vec::with_capacity(heads.len());
+        for (file, [has_service_path, has_base_name, has_stream_name]) in heads {
+            files.push(LeaseFile {
+                file,
+                service_path: reader.string_if(has_service_path, "files.servicepath")?,
+                base_name: reader.string_if(has_base_name, "files.base_name")?,
+                stream_name: reader.string_if(has_stream_name, "files.stream_name")?,
+            });
+        }
+        reader.end("files")?;
+        Ok(Self {
+            current_state,
+            breaking,
+            breaking_to_requested,
+            breaking_to_required,
+            lease_version,
+            epoch,
+            files,
+        })
     }
 
     /// The record's value, byte for byte what smbd would store.
     #[must_use]
-    pub fn encode(&self, layout: Layout) -> Vec<u8> {
-        layout.codec().encode_lease(self)
+    pub fn encode(&self, _: Layout) -> Vec<u8> {
+        let mut writer = NdrWriter::default();
+        writer.u32(self.current_state.0);
+        writer.bool8(self.breaking);
+        writer.u32(self.breaking_to_requested.0);
+        writer.u32(self.breaking_to_required.0);
+        writer.u16(self.lease_version);
+        writer.u16(self.epoch.0);
+        writer.count(self.files.len());
+        for file in &self.files {
+            write_file_key(&mut writer, file.file);
+            for string in [&file.service_path, &file.base_name, &file.stream_name] {
+                writer.pointer(string.is_some());
+            }
+        }
+        for file in &self.files {
+            for string in [&file.service_path, &file.base_name, &file.stream_name].into_iter().flatten() {
+                writer.string(string);
+            }
+        }
+        writer.into_bytes()
     }
 }
 
@@ -122,21 +164,6 @@ impl BrlockEntry {
         let range = ByteRangeLock { offset: 0, length: 0, exclusive: false };
         let any = Self::disconnected(DurableFileId(0), range, false);
         Self::encode_all(layout, &[any; 2]).len() - Self::encode_all(layout, &[any]).len()
-    }
-
-    /// Decodes the value of a record of `brlock.tdb`.
-    ///
-    /// # Errors
-    ///
-    /// [`RecordError`] if the value does not match `layout`.
-    pub fn decode_all(layout: Layout, value: &[u8]) -> Result<Vec<Self>, RecordError> {
-        layout.codec().decode_brlocks(value)
-    }
-
-    /// The value of a record of `brlock.tdb`, byte for byte what smbd would store.
-    #[must_use]
-    pub fn encode_all(layout: Layout, locks: &[Self]) -> Vec<u8> {
-        layout.codec().encode_brlocks(locks)
     }
 }
 
@@ -220,13 +247,12 @@ impl ShareModes {
 
     /// The part of a record that its lock protects, byte for byte as smbd would store it.
     pub(crate) fn encode(&self, layout: Layout) -> Vec<u8> {
-        let codec = layout.codec();
         let mut writer = NdrWriter::default();
-        writer.blob(self.data.as_ref(), |writer, data| codec.write_share_mode_data(writer, data));
+        writer.blob(self.data.as_ref(), |writer, data| layout.write_share_mode_data(writer, data));
         for share_mode_entry in &self.entries {
             // Each entry is marshalled separately: alignment counts from its beginning.
             let mut entry = NdrWriter::default();
-            codec.write_share_mode_entry(&mut entry, share_mode_entry);
+            layout.write_share_mode_entry(&mut entry, share_mode_entry);
             writer.raw(&entry.into_bytes());
         }
         writer.into_bytes()
@@ -234,9 +260,8 @@ impl ShareModes {
 }
 
 fn read_share_modes(layout: Layout, reader: &mut NdrReader<'_>) -> Result<ShareModes, RecordError> {
-    let codec = layout.codec();
-    let data = reader.blob("share_mode_data", |reader| codec.read_share_mode_data(reader))?;
-    let entry_len = codec.share_mode_entry_len();
-    let entries = reader.items("share_modes", entry_len, |reader| codec.read_share_mode_entry(reader))?;
+    let data = reader.blob("share_mode_data", |reader| layout.read_share_mode_data(reader))?;
+    let entry_len = layout.share_mode_entry_len();
+    let entries = reader.items("share_modes", entry_len, |reader| layout.read_share_mode_entry(reader))?;
     Ok(ShareModes { data, entries })
 }
