@@ -157,10 +157,8 @@ unsafe extern "C" fn pwrite_send(
     offset: Word,
 ) -> Option<Request> {
     let request = Request::new(parent, Outcome::default())?;
-    let (waiter, subject) = (Waiter::new(request, fsp)?, subject(fsp, Change::Data));
-    if let Some((file, change)) = subject {
-        durability::before_write(file, change);
-    }
+    let waiter = Waiter::new(request, fsp)?;
+    let writing = subject(fsp, Change::Data).map(|(file, change)| durability::before_write(file, change));
     // SAFETY: passed through.
     let write = unsafe {
         vfs::smb_vfs_call_pwrite_send(handle.next(), request.as_parent(), events, fsp, data, len, offset)
@@ -170,8 +168,8 @@ unsafe extern "C" fn pwrite_send(
         // SAFETY: the request has ended.
         let result = unsafe { vfs::smb_vfs_call_pwrite_recv(write, &mut aio) };
         waiter.set_outcome(Outcome { result, aio });
-        match subject {
-            Some((file, change)) => durability::after_write(file, change, waiter),
+        match writing {
+            Some(writing) => durability::after_write(writing, waiter),
             None => waiter.finish(Ok(())),
         }
     })?;

@@ -48,6 +48,9 @@ const CHANGE_DURATION_MAX_NS: i64 = ANNOUNCED_FOR_NS / 2;
 /// A file is synced and reported when it has not changed for this long.
 const IDLE_AFTER_NS: u64 = 1_000_000_000;
 
+/// How long a cancelled write still counts as in flight. Its thread goes on, and nothing reports its end.
+const CANCELLED_WRITE_NS: u64 = 1_000_000_000;
+
 /// How often changed files are checked for being idle. This is less than [`CHANGE_DURATION_MAX_NS`], so that
 /// the announcement of a slow write is renewed in time.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -97,8 +100,8 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, is_new: bool) -> Resu
     let announced = files::with(file, |known| {
         // Announce the writes that usually follow. This is safe: no other client has a new file open.
         if is_new {
-            known.announced =
-                Announced { until_ns: known.horizon_ns(), changes_data: true, ..known.announced };
+            let until_ns = known.storage_time_ns().saturating_add(ANNOUNCED_FOR_NS);
+            known.announced = Announced { until_ns, changes_data: true, ..known.announced };
         }
         known.announced.is_dirty |= known.is_dirty();
         known.announced
@@ -192,17 +195,34 @@ impl Drop for Forgets {
 /// Announces a change that is about to be made.
 pub(super) fn before_change(file: FileId, change: Change) {
     unsynced::note(file, Part::Inode);
-    announce(file, change, CHANGE_DURATION_MAX_NS);
-    // Renew the announcement if it expired while it waited for an election. Otherwise this is a no-op.
-    announce(file, change, CHANGE_DURATION_MAX_NS);
+    // An announcement may expire while it waits for the cluster, as during an election. Each retry covers a
+    // longer time, so that the loop also ends if all commits are slow.
+    let mut valid_for_ns = ANNOUNCED_FOR_NS;
+    while announce_for(file, change, CHANGE_DURATION_MAX_NS, valid_for_ns) {
+        valid_for_ns += valid_for_ns / 2;
+    }
+}
+
+/// An asynchronous write in flight. Samba cancels a write by freeing its request, which drops this.
+pub(super) struct Writing(FileId, Change);
+
+impl Drop for Writing {
+    fn drop(&mut self) {
+        files::with(self.0, |known| {
+            known.writing = known.writing.saturating_sub(1);
+            known.cancelled_until_ns = now_ns() + CANCELLED_WRITE_NS;
+            known.note_change(self.1);
+        });
+    }
 }
 
 /// Like [`before_change`], for an asynchronous write.
-pub(super) fn before_write(file: FileId, change: Change) {
+pub(super) fn before_write(file: FileId, change: Change) -> Writing {
     before_change(file, change);
     if files::with(file, |known| known.writing += 1).is_some() {
         poll_later();
     }
+    Writing(file, change)
 }
 
 /// Notes a change that was made, or has failed halfway. The next response waits for its sync.
@@ -218,7 +238,8 @@ pub(super) fn after_change(file: FileId, change: Change) {
 }
 
 /// Like [`after_change`], for an asynchronous write. Completes `write` once it may be acknowledged.
-pub(super) fn after_write(file: FileId, change: Change, write: Waiter) {
+pub(super) fn after_write(writing: Writing, write: Waiter) {
+    let Writing(file, change) = *ManuallyDrop::new(writing);
     files::with(file, |known| known.writing = known.writing.saturating_sub(1));
     if !note_change(file, change) {
         return write.finish(Ok(()));
@@ -269,24 +290,29 @@ fn is_strict(file: FileId) -> bool {
 
 /// Announces a change that takes up to `within_ns`, unless an earlier announcement covers it.
 fn announce(file: FileId, change: Change, within_ns: i64) {
+    announce_for(file, change, within_ns, ANNOUNCED_FOR_NS);
+}
+
+/// Like [`announce`]. Returns whether the cluster has recorded a new announcement.
+fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64) -> bool {
     let own = files::with(file, |known| {
         let is_dirty = known.has_failed || (!known.is_strict && change != Change::WriteTime);
-        (known.announced, known.horizon_ns(), is_dirty)
+        (known.announced, known.storage_time_ns(), is_dirty)
     });
     let key = file.key();
     if own.is_none() && !fence::page().is_some_and(|page| page.may_track_file(&key)) {
-        return;
+        return false;
     }
     let of_other = || OTHERS.with(|others| others.borrow().get(&file).copied()).unwrap_or_default();
-    let (before, until_ns, is_dirty) =
-        own.unwrap_or_else(|| (of_other(), time_of_day_ns().saturating_add(ANNOUNCED_FOR_NS), false));
+    let (before, time_ns, is_dirty) = own.unwrap_or_else(|| (of_other(), time_of_day_ns(), false));
     let changes_data = change == Change::Data;
-    let is_covered = before.until_ns >= until_ns - ANNOUNCED_FOR_NS + within_ns
+    let is_covered = before.until_ns >= time_ns.saturating_add(within_ns)
         && (before.changes_data || !changes_data)
         && (before.is_dirty || !is_dirty);
     if is_covered || (!changes_data && files::closes_only_open(&key)) {
-        return;
+        return false;
     }
+    let until_ns = time_ns.saturating_add(valid_for_ns);
     let opens = files::with(file, |known| known.open_ids()).unwrap_or_default();
     // Only the first announcement of dirty opens waits for the disks of the cluster.
     let request = Request::Changing {
@@ -306,11 +332,12 @@ fn announce(file: FileId, change: Change, within_ns: i64) {
         OTHERS.with(|others| {
             let mut others = others.borrow_mut();
             if others.len() >= OTHERS_MAX {
-                others.retain(|_, other| other.until_ns > until_ns - ANNOUNCED_FOR_NS);
+                others.retain(|_, other| other.until_ns > time_ns);
             }
             others.insert(file, announced);
         });
     }
+    is_known
 }
 
 /// Whether the next response has to wait for a sync.
@@ -438,7 +465,7 @@ fn report(file: FileId, changes: u64, synced: FileStamp) {
             known.announced.is_dirty = false;
             // The announcement stays valid for a write in flight, and for a write time that Samba has set
             // since.
-            let is_at_rest = known.changes == changes && known.writing == 0;
+            let is_at_rest = known.changes == changes && !known.is_writing();
             let until_ns = if is_at_rest { mem::take(&mut known.announced).until_ns } else { 0 };
             Request::Synced { file: file.key(), opens: known.open_ids(), until_ns, synced }
         })
@@ -512,13 +539,13 @@ fn poll() {
     let is_settling =
         |file| files::with(file, |known| known.background.as_ref().map(|(sync, ..)| !sync.has_ended()));
     let is_idle = |known: &mut File| {
-        known.writing == 0 && !known.is_syncing && now_ns() - known.changed_at_ns >= IDLE_AFTER_NS
+        !known.is_writing() && !known.is_syncing && now_ns() - known.changed_at_ns >= IDLE_AFTER_NS
     };
     let mut settling = changed.iter().filter(|file| is_settling(**file) == Some(Some(true))).count();
     for &file in &changed {
         // Restart the sync for waiting writes, in case Samba has cancelled the previous sync.
         sync_waiting(file);
-        if files::with(file, |known| known.writing > 0) == Some(true) {
+        if files::with(file, |known| known.is_writing()) == Some(true) {
             // Renew the announcement: an unacknowledged write may reach the file at any time.
             announce(file, Change::WriteTime, CHANGE_DURATION_MAX_NS);
         }
@@ -548,9 +575,13 @@ impl File {
         self.clock_ahead_ns = self.clock_ahead_ns.max(stamp.change_time_ns.saturating_sub(time_of_day_ns()));
     }
 
-    /// The end of an announcement that is made now.
-    fn horizon_ns(&self) -> i64 {
-        time_of_day_ns().saturating_add(self.clock_ahead_ns).saturating_add(ANNOUNCED_FOR_NS)
+    /// The time by the storage's clock, as far as it is known to be ahead.
+    fn storage_time_ns(&self) -> i64 {
+        time_of_day_ns().saturating_add(self.clock_ahead_ns)
+    }
+
+    fn is_writing(&self) -> bool {
+        self.writing > 0 || now_ns() < self.cancelled_until_ns
     }
 
     fn is_dirty(&self) -> bool {

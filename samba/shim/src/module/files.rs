@@ -59,8 +59,10 @@ pub(super) struct File {
     pub(super) has_failed: bool,
     /// The `errno` of a failed sync in the background, until a client gets it.
     pub(super) unreported_error: Option<c_int>,
-    /// The asynchronous writes that have not ended. Those that Samba has cancelled count forever.
+    /// The asynchronous writes that have not ended.
     pub(super) writing: usize,
+    /// Until this time, a write that Samba has cancelled may still reach the file.
+    pub(super) cancelled_until_ns: u64,
     /// Whether a sync is in progress that the next writes wait for.
     pub(super) is_syncing: bool,
     /// The writes that share the next sync.
