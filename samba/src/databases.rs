@@ -30,16 +30,13 @@ pub use crate::record_store::StoreError;
 use crate::record_store::{ClusterStore, PlainStore, RecordStore, Table};
 use crate::records::{
     BrlockEntry, Holder, LeaseRecord, LockingRecord, OpenGlobal, RecordError, ServerId, ShareModes,
-    UnixMicros, file_key, lease_record_key, open_global_key,
+    UnixMicros, file_key, lease_record_key, open_global_key, open_of_key,
 };
 use crate::tdb::{RawRecord, Tdb};
 use crate::version::Layout;
 
 /// The retry interval for a share-mode record that a process is changing.
 const LOCKED_POLL: Duration = Duration::from_millis(2);
-
-/// The length of an open's key: [`open_global_key`].
-const OPEN_GLOBAL_KEY_LEN: usize = 4;
 
 /// Where the databases of an smbd are.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -167,22 +164,20 @@ impl LocalDatabases {
     ///
     /// [`PlaceError::Store`] if a database cannot be read, [`PlaceError::Record`] if a record is damaged.
     pub fn disconnected_opens(&mut self) -> Result<Vec<OpenGlobal>, PlaceError> {
-        let mut opens = Vec::new();
-        for RawRecord { key, value } in self.store.records(Table::OpenGlobal)? {
-            // Some versions keep their replay cache under longer keys.
-            if key.len() != OPEN_GLOBAL_KEY_LEN {
-                continue;
-            }
-            let open = OpenGlobal::decode(self.layout, &value)?;
-            if open.durable && open.holder() == Holder::Disconnected {
-                opens.push(open);
-            }
-        }
+        let mut opens = self.opens()?;
+        opens.retain(|open| open.durable && open.holder() == Holder::Disconnected);
         Ok(opens)
     }
 
-    /// The opens that are not durable, including opens of directories. Opens without access to the data of a
-    /// file are left out, because clients reopen them transparently.
+    /// The opens whose records are on this node.
+    fn opens(&mut self) -> Result<Vec<OpenGlobal>, PlaceError> {
+        let records = self.store.records(Table::OpenGlobal)?;
+        let of_opens = records.iter().filter(|record| open_of_key(&record.key).is_some());
+        of_opens.map(|record| Ok(OpenGlobal::decode(self.layout, &record.value)?)).collect()
+    }
+
+    /// The opens that are not durable. Left out are those that clients reopen transparently: opens without
+    /// access to the data of a file, and opens of directories as far as the records show them.
     ///
     /// # Errors
     ///
@@ -191,26 +186,25 @@ impl LocalDatabases {
         /// FILE_READ_DATA, FILE_WRITE_DATA, FILE_APPEND_DATA and FILE_EXECUTE.
         const CONTENT: u32 = 0x27;
 
-        let mut users = HashMap::new();
-        for RawRecord { key, value } in self.store.records(Table::OpenGlobal)? {
-            if key.len() == OPEN_GLOBAL_KEY_LEN {
-                let open = OpenGlobal::decode(self.layout, &value)?;
-                let made_by = (open.server_id, open.open_time.to_unix_micros());
-                users.extend((!open.durable).then(|| (made_by, open.open_owner.to_string())));
-            }
-        }
+        let opens = self.opens()?.into_iter().filter(|open| !open.durable);
+        let users: HashMap<_, _> =
+            opens.map(|open| ((open.server_id, open.open_time.to_unix_micros()), open.open_owner)).collect();
         let mut found = Vec::new();
         for RawRecord { value, .. } in self.store.records(Table::Locking)? {
             let record = LockingRecord::decode(self.layout, &value)?;
             let Some(ShareModes { data: Some(data), entries }) = record.share_modes() else { continue };
-            let path = Path::new(data.service_path.as_deref().unwrap_or_default())
-                .join(data.base_name.as_deref().unwrap_or_default());
+            let name = data.base_name.as_deref().unwrap_or_default();
+            // smbd records no write time for a directory. Version 1 has none for files either.
+            if name == "." || (!self.layout.has_version_1() && data.old_write_time.0 == 0) {
+                continue;
+            }
+            let path = Path::new(data.service_path.as_deref().unwrap_or_default()).join(name);
             for entry in entries.iter().filter(|entry| entry.access_mask.0 & CONTENT != 0) {
                 let made_by = (entry.server_id, entry.time);
                 if let Some(user) = users.get(&made_by)
                     && self.store.is_alive(entry.server_id)?
                 {
-                    found.push(NonDurableOpen { user: user.clone(), path: path.clone(), made_by });
+                    found.push(NonDurableOpen { user: user.to_string(), path: path.clone(), made_by });
                 }
             }
         }

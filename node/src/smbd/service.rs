@@ -184,10 +184,7 @@ impl SmbService {
             with_databases(smbd, &context.replica, key_filter, LocalDatabases::non_durable_opens).await?;
         let failed =
             |error: &PlaceError| warn!(error = %chain(error), "cannot list the non-durable opens of smbd");
-        let opens = opens.inspect_err(failed).ok()?;
-        // Samba's records do not say which opens are of directories, so this is the sidecar's only stat of a
-        // user's path. The databases are closed by now: the storage may hang, and orphans have to be placed.
-        Some(os::run_blocking(move || opens.into_iter().filter(|open| !open.path.is_dir()).collect()).await)
+        opens.inspect_err(failed).ok()
     }
 
     /// The protected shares that acknowledge changes before they are on stable storage.
