@@ -13,9 +13,8 @@ use statedb::{Millis, State, Timestamp};
 
 use super::types::Vote;
 
-/// How far a term may be ahead of the newest known term. With an election every 10 ms, so many terms take
-/// more than a year. To use up all terms, a peer would need 2³² votes, and each one is stored before the
-/// next.
+/// How far a term may be ahead of the newest known term: more than a year of elections, at one every 10 ms.
+/// The bound keeps a faulty peer from overflowing the term. That would take 2³² stored votes in a row.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
 /// How far the log may be ahead of the newest applied entry: 34 years at 1,000 entries a second, four months

@@ -80,8 +80,8 @@ impl Capture {
         last_disconnected.iter().any(|(process, last)| *last == id && is_ending_or_killed(*process))
     }
 
-    /// A lower bound on the log index at which this sidecar last had to rewrite or remove the record of an
-    /// open.
+    /// The log index up to which the reconciler must have worked before an open's record is final: the
+    /// applied index if the open is closed, otherwise [`Self::dead_process_index`].
     fn record_changed_at(&self, id: DurableFileId) -> u64 {
         let applied = self.opens.replica.read(|state| match state.open(id) {
             Some(_) => None,
