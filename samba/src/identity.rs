@@ -3,10 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use derive_more::Display;
 
 use crate::config::ShareSection;
 use crate::process::{self, CommandError};
@@ -117,9 +118,10 @@ pub(crate) fn users_in(printed: &str) -> BTreeMap<String, String> {
 }
 
 /// A difference between two nodes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Display)]
 pub enum Difference {
     /// The machine's SID.
+    #[display("the machine's SID is {here} here and {there} there")]
     MachineSid {
         /// On this node.
         here: String,
@@ -127,6 +129,7 @@ pub enum Difference {
         there: String,
     },
     /// The SID of a user. The user may be missing on one of the nodes.
+    #[display("user {user} has the SID {} here and {} there", here.as_deref().unwrap_or("none"), there.as_deref().unwrap_or("none"))]
     User {
         /// The user.
         user: String,
@@ -136,11 +139,13 @@ pub enum Difference {
         there: Option<String>,
     },
     /// A share is missing on the other node.
+    #[display("share {share} is not there")]
     NoShare {
         /// The share.
         share: String,
     },
     /// The root of a share.
+    #[display("share {share} is at {} here and at {} there", here.display(), there.display())]
     Path {
         /// The share.
         share: String,
@@ -150,6 +155,7 @@ pub enum Difference {
         there: PathBuf,
     },
     /// The device number of a share's file system.
+    #[display("the storage of share {share} is device {here} here and {there} there")]
     Device {
         /// The share.
         share: String,
@@ -174,27 +180,6 @@ impl Difference {
             Self::NoShare { .. } | Self::Path { .. } => "give all nodes one configuration",
             Self::Device { .. } => {
                 "give the storage one device number on all nodes, or add \"vfs objects = fileid\" with \"fileid:algorithm = fsname\""
-            }
-        }
-    }
-}
-
-impl fmt::Display for Difference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let or_none = |sid: &Option<String>| sid.clone().unwrap_or_else(|| "none".to_owned());
-        match self {
-            Self::MachineSid { here, there } => {
-                write!(f, "the machine's SID is {here} here and {there} there")
-            }
-            Self::User { user, here, there } => {
-                write!(f, "user {user} has the SID {} here and {} there", or_none(here), or_none(there))
-            }
-            Self::NoShare { share } => write!(f, "share {share} is not there"),
-            Self::Path { share, here, there } => {
-                write!(f, "share {share} is at {} here and at {} there", here.display(), there.display())
-            }
-            Self::Device { share, here, there } => {
-                write!(f, "the storage of share {share} is device {here} here and {there} there")
             }
         }
     }

@@ -1,9 +1,9 @@
 //! The version of Samba, which determines the layout of its records.
 
 use std::ffi::OsStr;
-use std::fmt;
 use std::time::Duration;
 
+use derive_more::Display;
 use thiserror::Error;
 
 use crate::process::{self, CommandError};
@@ -12,7 +12,8 @@ use crate::process::{self, CommandError};
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A version of Samba.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Display)]
+#[display("{major}.{minor}.{patch}{vendor}")]
 pub struct SambaVersion {
     /// Always 4 so far.
     pub major: u32,
@@ -55,18 +56,12 @@ impl SambaVersion {
     }
 }
 
-impl fmt::Display for SambaVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { major, minor, patch, vendor } = self;
-        write!(f, "{major}.{minor}.{patch}{vendor}")
-    }
-}
-
 /// The layout of the records of a version of Samba.
 ///
 /// A layout belongs to a minor version and is never guessed. A record with a wrong layout costs at least a
 /// handle, and may make smbd fail.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+#[display("4.{}", self.number() % 100)]
 pub enum Layout {
     /// Samba 4.17. Checked on 4.17.12; patch releases of a stable series do not change stored structures.
     V4_17,
@@ -143,18 +138,6 @@ impl Layout {
     /// The layout with this number.
     pub(crate) fn from_number(number: u16) -> Option<Self> {
         Self::ALL.into_iter().find(|layout| layout.number() == number)
-    }
-}
-
-impl fmt::Display for Layout {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::V4_17 => "4.17",
-            Self::V4_19 => "4.19",
-            Self::V4_21 => "4.21",
-            Self::V4_22 => "4.22",
-            Self::V4_25 => "4.25",
-        })
     }
 }
 

@@ -1,12 +1,9 @@
 //! The replicated state as the other parts of the sidecar see it.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use statedb::{
-    Arbiter, Command, Instance, LogId, NodeId, Open, OpenDescription, Outcome, Owner, ShareName, State,
-};
+use statedb::{Arbiter, Command, Instance, LogId, NodeId, Open, Outcome, Owner, State};
 use tokio::sync::broadcast;
 
 use super::events::Subscription;
@@ -15,9 +12,6 @@ use super::registration::{self, Registered};
 use super::service_lease::LeaseInstant;
 use super::settings::CurrentTimeouts;
 use crate::support::os;
-
-/// More opens are listed from a copy of the state, so that no command waits for the list.
-const LISTED_MAX: usize = 10_000;
 
 /// [`Replica::changed`] reads the state at most this often, so that it costs a busy node nothing.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -58,32 +52,6 @@ impl Replica {
                 opens.iter().filter(|open| open.holder() == Some(owner)).cloned().collect();
             opens.sort_unstable_by_key(|open| open.description.durable_file_id);
             opens
-        };
-        os::run_blocking(list).await
-    }
-
-    /// The orphans of these shares for which `is_wanted` returns true. Commands do not wait for the list.
-    pub async fn orphans_of(
-        &self,
-        shares: BTreeSet<ShareName>,
-        is_wanted: impl Fn(&OpenDescription) -> bool + Send + 'static,
-    ) -> Vec<Open> {
-        let is_wanted = move |open: &&Open| open.holder().is_none() && is_wanted(&open.description);
-        let listed = self.read(|state| {
-            let number: usize = shares.iter().map(|share| state.opens_in_share(share)).sum();
-            if number > LISTED_MAX {
-                return Err(state.copy_opens());
-            }
-            let ids = shares.iter().flat_map(|share| state.ids_in_share(share));
-            Ok(ids.filter_map(|id| state.open(id)).filter(&is_wanted).cloned().collect())
-        });
-        let opens = match listed {
-            Ok(listed) => return listed,
-            Err(opens) => opens,
-        };
-        let list = move || {
-            let of_shares = opens.iter().filter(|open| shares.contains(&open.description.share));
-            of_shares.filter(&is_wanted).cloned().collect()
         };
         os::run_blocking(list).await
     }

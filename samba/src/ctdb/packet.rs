@@ -16,6 +16,7 @@
 //! Numbers have the byte order of the machine, since both ends are on the same one. In a body, lengths come
 //! last, and the bytes that they count follow.
 
+use derive_more::Display;
 use frame::frame::MAX_FRAME;
 use thiserror::Error;
 
@@ -43,14 +44,8 @@ const REPLY_CONTROL: u32 = 8;
 const CONTROL_FLAG_NO_REPLY: u32 = 1;
 
 /// A node of a CTDB cluster, by its position in the `nodes` file. Server ids call it vnn.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct Pnn(pub u32);
-
-impl std::fmt::Display for Pnn {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 /// A database of the cluster; the same on all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use derive_more::Display;
+
 /// A process: Samba's `server_id`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ServerId {
@@ -53,21 +55,14 @@ impl fmt::Display for ServerId {
 }
 
 /// The holder of an open, according to the open's own record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 pub enum Holder {
     /// This smbd process, which may have died since.
+    #[display("process {_0}")]
     Process(ServerId),
     /// The open is disconnected, after a clean loss of the connection or because it was placed.
+    #[display("none, disconnected")]
     Disconnected,
-}
-
-impl fmt::Display for Holder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Process(server_id) => write!(f, "process {server_id}"),
-            Self::Disconnected => f.write_str("none, disconnected"),
-        }
-    }
 }
 
 /// A security identifier (MS-DTYP 2.4.2).

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use derive_more::Display;
+
 use crate::state::{
     Arbiter, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion, Create, CreateGuid, Dialect,
     Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport, ImageDigest, Incarnation,
@@ -130,7 +132,8 @@ pub enum ObservationKind {
 }
 
 /// The origin of a request, and the number that makes retries idempotent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+#[display("{owner}#{sequence}")]
 pub struct Origin {
     /// The node, and the incarnation that it believes to have.
     pub owner: Owner,
@@ -440,12 +443,6 @@ impl Command {
             },
             _ => None,
         }
-    }
-}
-
-impl fmt::Display for Origin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}#{}", self.owner, self.sequence)
     }
 }
 

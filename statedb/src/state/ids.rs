@@ -5,10 +5,13 @@ use std::num::ParseIntError;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use derive_more::Display;
+
 use crate::state::display::display_inner;
 
 /// The position of an entry in the Raft log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
+#[display("{term}/{index}")]
 pub struct LogId {
     /// The term of the leader that proposed the entry.
     pub term: u64,
@@ -31,7 +34,8 @@ pub struct Incarnation(pub u64);
 pub struct Instance(pub [u8; 16]);
 
 /// The owner of a connected open: a node, in one of its incarnations.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
+#[display("{node}.{incarnation}")]
 pub struct Owner {
     /// The node.
     pub node: NodeId,
@@ -57,7 +61,8 @@ pub struct ClientGuid(pub [u8; 16]);
 pub struct LeaseKey(pub [u8; 16]);
 
 /// A file, as the file system identifies it. The key must be the same on every node that can serve the file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
+#[display("{device:x}:{inode}:{extid}")]
 pub struct FileKey {
     /// The device the file is on.
     pub device: u64,
@@ -158,24 +163,6 @@ pub struct LeaseId {
     pub client_guid: ClientGuid,
     /// The lease key.
     pub key: LeaseKey,
-}
-
-impl fmt::Display for LogId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.term, self.index)
-    }
-}
-
-impl fmt::Display for FileKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}:{}:{}", self.device, self.inode, self.extid)
-    }
-}
-
-impl fmt::Display for Owner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.node, self.incarnation)
-    }
 }
 
 display_inner!(NodeId, Incarnation, SessionId, ShareName, Directory, Sid);

@@ -2,7 +2,8 @@
 //! requests idempotent.
 
 use std::collections::BTreeMap;
-use std::fmt;
+
+use derive_more::Display;
 
 use crate::state::{
     Arbiter, EventKind, Incarnation, Instance, NodeId, Origin, Outcome, Owner, Rejection, State, Timestamp,
@@ -16,11 +17,13 @@ const NODES_MAX: usize = 256;
 const SUPERSEDED_INSTANCES_MAX: usize = 16;
 
 /// Whether the SMB service of a node may act.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 pub enum NodeState {
     /// Its current incarnation serves.
+    #[display("up")]
     Up,
     /// Its current incarnation was declared down, and is fenced. A new one may register.
+    #[display("down since={since}")]
     Down {
         /// When that was decided.
         since: Timestamp,
@@ -227,15 +230,6 @@ impl State {
         let (waiting, gone) = (disconnected.len() as u64, closed.len() as u64);
         self.emit(None, EventKind::NodeDown { owner, disconnected: waiting, closed: gone, left });
         Outcome::NodeDown { disconnected, closed }
-    }
-}
-
-impl fmt::Display for NodeState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Up => f.write_str("up"),
-            Self::Down { since } => write!(f, "down since={since}"),
-        }
     }
 }
 

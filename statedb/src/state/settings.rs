@@ -58,11 +58,17 @@
 
 use std::fmt;
 
+use derive_more::Display;
+
 use crate::state::{ClusterVersion, Limits, Millis, Outcome, Rejection, State};
 
 /// The timeouts for heartbeats, leases and verdicts. The sample configuration explains what each of them
 /// costs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+#[display(
+    "heartbeat={heartbeat_interval} leader-lease={leader_lease} disk={disk_sync_max} \
+     fence={self_fence_after} skew={clock_skew_max} down={node_down_after}"
+)]
 pub struct Timing {
     /// How often every node sends a heartbeat to every other one.
     pub heartbeat_interval: Millis,
@@ -218,24 +224,6 @@ impl State {
     pub(super) fn set_settings(&mut self, settings: Settings) {
         self.limits = settings.limits;
         self.settings = Some(settings);
-    }
-}
-
-impl fmt::Display for Timing {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            heartbeat_interval,
-            leader_lease,
-            disk_sync_max,
-            self_fence_after,
-            clock_skew_max,
-            node_down_after,
-        } = self;
-        write!(
-            f,
-            "heartbeat={heartbeat_interval} leader-lease={leader_lease} disk={disk_sync_max} \
-             fence={self_fence_after} skew={clock_skew_max} down={node_down_after}"
-        )
     }
 }
 

@@ -21,9 +21,10 @@
 //! - A start that a peer knows is on disk.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use derive_more::{Display, From};
 
 use super::error::StoreError;
 use super::format::Kind;
@@ -70,7 +71,8 @@ pub enum LostState {
 /// One start of a node on its data directory: a number and a random nonce. A node with a stale copy of the
 /// directory continues from an old number, and so repeats the number of another start. The nonce tells the
 /// two apart.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Display, From)]
+#[display("{}", self.count())]
 pub struct Start(u64);
 
 impl Start {
@@ -109,20 +111,8 @@ impl From<Start> for u64 {
     }
 }
 
-/// From a message.
-impl From<u64> for Start {
-    fn from(start: u64) -> Self {
-        Self(start)
-    }
-}
-
-impl fmt::Display for Start {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.count())
-    }
-}
-
 /// What a node remembers for elections. The methods that write wait for the disk, those that read do not.
+#[derive(Debug)]
 pub struct ElectionStore {
     dir: PathBuf,
     vote: Mutex<VoteFile>,
@@ -132,11 +122,13 @@ pub struct ElectionStore {
     record: Mutex<Record>,
 }
 
+#[derive(Debug)]
 struct VoteFile {
     slots: SlotFile<VOTE_LEN>,
     newest: Option<Vote>,
 }
 
+#[derive(Debug)]
 struct RecordFile {
     slots: SlotFile<RECORD_LEN>,
     /// The first failure of a write. After it the content of the disk is unknown, and nothing more is
@@ -457,12 +449,6 @@ impl ElectionStore {
 
     fn vote_file(&self) -> MutexGuard<'_, VoteFile> {
         self.vote.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl fmt::Debug for ElectionStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ElectionStore").field("dir", &self.dir).finish_non_exhaustive()
     }
 }
 

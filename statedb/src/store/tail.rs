@@ -11,7 +11,6 @@
 //! After a restart, [`LeftTail::restore`] applies the changes that the log lacks. If the machine has crashed,
 //! the files are gone, and the node may have lost unsynced entries ([`election`](super::election)).
 
-use std::fmt;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
@@ -281,12 +280,14 @@ impl LogEnd {
 }
 
 /// The tail of the log of a running process.
+#[derive(Debug)]
 pub struct Tail {
     dir: PathBuf,
     /// `None` after a failed write.
     open: Mutex<Option<OpenTail>>,
 }
 
+#[derive(Debug)]
 struct OpenTail {
     _lock: File,
     writer: Writer,
@@ -300,6 +301,7 @@ struct OpenTail {
     synced: u64,
 }
 
+#[derive(Debug)]
 struct TailFile {
     path: PathBuf,
     file: File,
@@ -333,12 +335,6 @@ impl Tail {
         if let Some(tail) = &mut *self.open.lock().unwrap_or_else(PoisonError::into_inner) {
             tail.synced = tail.synced.max(change);
         }
-    }
-}
-
-impl fmt::Debug for Tail {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tail").field("dir", &self.dir).finish_non_exhaustive()
     }
 }
 

@@ -16,11 +16,13 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use derive_more::Display;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 /// The role of a caller in the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
+#[display(rename_all = "kebab-case")]
 pub enum Role {
     /// Another node of the cluster.
     Node,
@@ -35,17 +37,6 @@ pub enum Role {
 impl Role {
     /// All roles.
     pub const ALL: [Self; 4] = [Self::Node, Self::SmbServer, Self::Operator, Self::Viewer];
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Node => "node",
-            Self::SmbServer => "smb-server",
-            Self::Operator => "operator",
-            Self::Viewer => "viewer",
-        })
-    }
 }
 
 /// The roles that may call each method. A method without an entry is refused for all.
@@ -91,7 +82,8 @@ pub fn changes(method: &str) -> bool {
 
 /// The name in a certificate: a role and an identifier. `node-2` is the node with the id 2, and
 /// `operator-anna` is an operator.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Display)]
+#[display("{role}-{which}")]
 pub struct CertificateName {
     /// The role.
     pub role: Role,
@@ -107,12 +99,6 @@ impl CertificateName {
     #[must_use]
     pub fn node(&self) -> Option<u64> {
         self.which.parse().ok().filter(|_| self.role == Role::Node)
-    }
-}
-
-impl fmt::Display for CertificateName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.role, self.which)
     }
 }
 

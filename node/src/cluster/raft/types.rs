@@ -1,8 +1,8 @@
 //! The type parameters of openraft, and short names for its types.
 
-use std::fmt;
 use std::sync::Arc;
 
+use derive_more::Display;
 use openraft::BasicNode;
 use openraft::impls::leader_id_std;
 use openraft::raft::VoteRequest;
@@ -33,7 +33,8 @@ pub(super) fn vote_request(vote: Vote, last_log_id: Option<LogId>) -> VoteReques
 }
 
 /// The content of a log entry: a command, and when the leader proposed it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Display)]
+#[display("{command} at={at}")]
 pub(crate) struct Proposed {
     /// Cluster time at the leader.
     pub(crate) at: Timestamp,
@@ -44,10 +45,4 @@ pub(crate) struct Proposed {
     pub(crate) command: Command,
     /// All of these, encoded as in the log and on the wire. Encoded once, by the leader.
     pub(crate) encoded: Arc<[u8]>,
-}
-
-impl fmt::Display for Proposed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at={}", self.command, self.at)
-    }
 }

@@ -8,8 +8,8 @@
 //! time the dead node may return and the other one fail.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
+use derive_more::Display;
 use statedb::ShareName;
 
 use super::config::{DfsConfig, DfsLink, DfsServer, Priority, SiteLink};
@@ -40,8 +40,9 @@ pub(crate) enum Rank {
     Last,
 }
 
-/// A target of a link.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A target of a link. Displayed as in a link: `host\share`.
+#[derive(Clone, Debug, PartialEq, Eq, Display)]
+#[display("{}", server.target(share))]
 pub(crate) struct Target<'a> {
     /// Its node.
     pub(crate) server: &'a DfsServer,
@@ -67,13 +68,6 @@ impl Target<'_> {
             Rank::NotLinked => format!("site {site}, to which no site link leads"),
             Rank::Last => "last among all targets".to_owned(),
         }
-    }
-}
-
-/// As in a link: `host\share`.
-impl fmt::Display for Target<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.server.target(self.share))
     }
 }
 

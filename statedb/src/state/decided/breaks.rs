@@ -1,7 +1,8 @@
 //! Breaks in progress: what the holder of an oplock or a lease has to give up, and until when.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+
+use derive_more::Display;
 
 use super::caching::{self, BreakCause, RequiredBreak};
 use crate::state::{
@@ -10,11 +11,13 @@ use crate::state::{
 };
 
 /// The oplock or lease that is broken.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub enum BreakTarget {
     /// The oplock of an open.
+    #[display("open {_0}")]
     Oplock(DurableFileId),
     /// A lease, and with it what all its opens may cache.
+    #[display("lease {}", _0.key)]
     Lease(LeaseId),
 }
 
@@ -69,15 +72,6 @@ impl BreakTable {
 
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
         self.by_deadline.first().map(|(until, _)| *until)
-    }
-}
-
-impl fmt::Display for BreakTarget {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Oplock(open) => write!(f, "open {open}"),
-            Self::Lease(lease) => write!(f, "lease {}", lease.key),
-        }
     }
 }
 
