@@ -2,7 +2,8 @@
 //!
 //! The timeout starts at the loss of the connection or later, so a client that is back earlier has to get its
 //! opens. They have to be gone one second after the timeout, counted from the moment when all other clients
-//! were connected again: the death was known by then.
+//! were connected again: the death was known by then. If their return does not show that, the count starts
+//! [`LEAD`] after the fault.
 
 use std::{
     sync::Arc,
@@ -16,6 +17,7 @@ use super::{
     excuse::Excuse,
     files::{KnownFile, Presence},
     oracle::{History, ViolationKind, is_gone},
+    schedule::Fault,
     shared_state::{Connected, Interrupted, Known, Phase, ReconnectingClient, SharedState, answer},
     storage::{Changes, Unsynced},
 };
@@ -137,8 +139,19 @@ impl LateClient {
                 time::sleep(PAUSE).await;
             }
         };
-        // If no other client lost its connection, there was no death to wait for.
         let _ = time::timeout(OTHERS_TIMEOUT, others).await;
+        // The others do not show that the death is known if none of them was at that node, or if a drain has
+        // moved them before it.
+        let has_witness = shared.client_states(|states| {
+            let others = states.iter().filter(|state| !state.comes_late);
+            others.filter_map(|state| state.connected.as_ref()).any(|connected| connected.at > lost)
+        });
+        let injected = shared.oracle.count(|account| account.fault_at(node, lost).cloned());
+        if let Some(injected) = injected.filter(|_| !lives)
+            && (!has_witness || injected.fault == Fault::DrainThenNode)
+        {
+            time::sleep_until((injected.at + LEAD).into()).await;
+        }
         // Any node death makes cluster time stand still for a moment.
         let lead = match (lives, shared.clustered) {
             (false, _) => Duration::ZERO,
