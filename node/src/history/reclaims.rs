@@ -100,7 +100,9 @@ impl Reclaims {
 
 #[cfg(test)]
 mod tests {
-    use statedb::{DurableFileId, Incarnation, Owner, Subject, fixtures};
+    use statedb::{
+        DurableFileId, Incarnation, Origin, Owner, Reclaim, Rejection, Request, Subject, fixtures,
+    };
 
     use super::*;
 
@@ -127,6 +129,23 @@ mod tests {
         prometheus_client::encoding::prometheus_text::encode(&mut text, &registry).unwrap();
         for bucket in [r#"{le="55"} 0"#, r#"{le="60"} 1"#] {
             assert!(text.contains(bucket), "{text}");
+        }
+    }
+
+    #[test]
+    fn refused_claims_and_reclaims_are_counted_and_no_other_refusal() {
+        let reclaim = Reclaim { durable_file_id: fixtures::ID, create_guid: fixtures::CREATE_GUID };
+        let refusal = Outcome::Rejected(Rejection::OpenNotFound(fixtures::ID));
+        for (request, outcome, count) in [
+            (Request::Claim(reclaim), &refusal, 1),
+            (Request::Reclaim(reclaim), &refusal, 1),
+            (Request::Claim(reclaim), &Outcome::Updated, 0),
+            (Request::Close(fixtures::ID), &refusal, 0),
+        ] {
+            let origin = Origin { owner: fixtures::OWNER, sequence: 0, first_outstanding: 0 };
+            let (reclaims, command) = (Reclaims::default(), Command::FromSmbServer { origin, request });
+            reclaims.add_refused(&command, outcome);
+            assert_eq!(reclaims.refused.get(), count, "{command}: {outcome}");
         }
     }
 }

@@ -213,14 +213,7 @@ impl Hooks {
     /// failed.
     pub(crate) async fn run_like_hook(&self, program: &str, argument: &str) -> bool {
         let (program, arguments) = (Path::new(program), [argument.to_owned()]);
-        let attempt =
-            || run(program, &arguments, Instant::now() + HOOK_TIMEOUT / ATTEMPTS, self.replica.id());
-        let mut result = attempt().await;
-        for _ in 1..ATTEMPTS {
-            if result.is_err() {
-                result = attempt().await;
-            }
-        }
+        let result = run_with_retries(program, &arguments, HOOK_TIMEOUT / ATTEMPTS, self.replica.id()).await;
         self.report(program, &arguments, result).await
     }
 
@@ -358,6 +351,21 @@ async fn run(
     }
 }
 
+/// Like [`run`], with up to [`ATTEMPTS`] attempts. The timeout applies to each.
+async fn run_with_retries(
+    program: &Path,
+    arguments: &[String],
+    timeout: Duration,
+    node: NodeId,
+) -> Result<String, (String, String)> {
+    for _ in 1..ATTEMPTS {
+        if let Ok(output) = run(program, arguments, Instant::now() + timeout, node).await {
+            return Ok(output);
+        }
+    }
+    run(program, arguments, Instant::now() + timeout, node).await
+}
+
 /// The end of an output, as text.
 fn end_of(output: &[u8]) -> String {
     let end = &output[output.len().saturating_sub(OUTPUT_MAX)..];
@@ -400,6 +408,18 @@ mod tests {
         while !crate::smbd::processes::is_ending(started) {
             sleep(Duration::from_millis(5)).await;
         }
+    }
+
+    /// As `ctdb disable` does if another node dies meanwhile.
+    #[tokio::test]
+    async fn an_idempotent_program_that_hangs_is_retried_a_few_times() {
+        let (_dir, path) = hook("test -e $0.ran || { touch $0.ran; sleep 60; }; echo done", 0o755);
+        let timeout = Duration::from_secs(2);
+        assert_eq!(run_with_retries(&path, &[], timeout, NodeId(1)).await, Ok("done".to_owned()));
+
+        let (_dir, path) = hook("echo >>$0.runs; wc -l <$0.runs; false", 0o755);
+        let (_, runs) = run_with_retries(&path, &[], HOOK_TIMEOUT, NodeId(1)).await.unwrap_err();
+        assert_eq!(runs, ATTEMPTS.to_string());
     }
 
     #[test]

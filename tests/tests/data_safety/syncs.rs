@@ -2,10 +2,16 @@
 
 use std::{fs, os::unix::fs::MetadataExt, time::Duration};
 
-use harness::{cluster::ClusterOptions, preload::Preload, samba::SHARE, volume::FileSystem};
+use harness::{
+    cluster::{ClusterOptions, Disks},
+    preload::Preload,
+    samba::SHARE,
+    smb_client::Opened,
+    volume::FileSystem,
+};
 
 use crate::{
-    data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, eventually, reading, set_mode},
+    data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, eventually, reading, set_mode},
     samba,
 };
 
@@ -79,7 +85,8 @@ fn slow_syncs(delay: Duration) -> Preload {
 }
 
 /// ext4 and XFS commit the directory of a file with the file, so no power cut here shows a missing sync of a
-/// directory. The audit log of the share does.
+/// directory. The audit log of the share does. It also tells a sync before the response from one in the
+/// background, which does not go through the modules.
 #[test(Samba, VfsModules, Long)]
 async fn syncs_of_files_and_directories_go_through_the_modules_of_the_share() {
     const WRITES: usize = 32;
@@ -116,6 +123,10 @@ async fn syncs_of_files_and_directories_go_through_the_modules_of_the_share() {
     open.write_pipelined(0, &[1; WRITES * 4096], 4096, 8).await.unwrap();
     let [of_file, ..] = syncs();
     assert!((WRITES / 8..=WRITES / 2).contains(&(of_file - 2)), "writes share syncs: {of_file}");
+    open.set_end_of_file(4096).await.unwrap();
+    assert_eq!(syncs(), [of_file + 1, 2, 1], "truncation");
+    open.set_end_of_file(1 << 20).await.unwrap();
+    assert_eq!(syncs(), [of_file + 2, 2, 1], "extension");
 }
 
 /// Samba panics if a tree connect ends while one of its files has an operation in progress.
@@ -182,31 +193,25 @@ async fn finder_info_can_be_written_beside_a_durable_open() {
     }
 }
 
-/// A library that lets a write of [`NEW`] reach its file after a second, and never end.
-const LATE_WRITE: &str = r#"
-    #include <string.h>
-    #include <sys/syscall.h>
-    #include <unistd.h>
-    ssize_t pwrite64(int fd, const void *data, size_t len, long offset) {
-        int is_late = len == 12 && memcmp(data, "new contents", len) == 0;
-        if (is_late) sleep(1);
-        ssize_t written = syscall(SYS_pwrite64, fd, data, len, offset);
-        if (is_late) sleep(60);
-        return written;
-    }
-    ssize_t pwrite(int fd, const void *data, size_t len, long offset) __attribute__((alias("pwrite64")));"#;
+/// A library that lets a write of [`NEW`] reach its file after a delay, and never end.
+fn endless_write(delay: Duration) -> Preload {
+    let source = r#"
+        #include <string.h>
+        #include <sys/syscall.h>
+        #include <unistd.h>
+        ssize_t pwrite64(int fd, const void *data, size_t len, long offset) {
+            int is_late = len == 12 && memcmp(data, "new contents", len) == 0;
+            if (is_late) usleep(DELAY);
+            ssize_t written = syscall(SYS_pwrite64, fd, data, len, offset);
+            if (is_late) sleep(60);
+            return written;
+        }
+        ssize_t pwrite(int fd, const void *data, size_t len, long offset) __attribute__((alias("pwrite64")));"#;
+    Preload::compile(&source.replace("DELAY", &delay.as_micros().to_string())).unwrap()
+}
 
-/// The write takes longer than one announcement reaches.
-#[test(Samba, Long)]
-async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
-    let tools = samba();
-    let late = Preload::compile(LATE_WRITE).unwrap();
-    let mut scene = Scene::start_with(Mode::Strict, &tools, |mut options| {
-        options.smbd.env.push(late.variable());
-        options
-    })
-    .await;
-    let client = scene.client().await;
+/// Opens a file, and begins an [`endless_write`]. Returns when the write has reached the file.
+async fn open_with_write_in_flight(scene: &Scene, client: &Visitor) -> Opened {
     client.write("file", OLD).await;
     let open = client.open("file").await;
     let is_written = async || fs::read(scene.path("file")).unwrap() == NEW;
@@ -214,10 +219,63 @@ async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
         answer = open.write(0, NEW) => panic!("the write has ended: {answer:?}"),
         () = eventually("the write", is_written) => {}
     }
+    open
+}
+
+/// The write takes longer than one announcement reaches.
+#[test(Samba, Long)]
+async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
+    let late = endless_write(Duration::from_secs(1));
+    let mut scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
+        options.smbd.env.push(late.variable());
+        options
+    })
+    .await;
+    let client = scene.client().await;
+    let open = open_with_write_in_flight(&scene, &client).await;
 
     scene.fail([&client]).await;
 
     scene.again(&client).await.reclaim(&open).await.unwrap();
+}
+
+/// Each commit takes longer than an ordinary announcement reaches. The write blocks `smbd`, so nothing renews
+/// the announcement afterwards.
+#[test(Samba, Long)]
+async fn a_write_waits_for_a_valid_announcement_even_if_all_commits_are_slow() {
+    let endless = endless_write(Duration::ZERO);
+    let mut scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
+        options.smbd.env.push(endless.variable());
+        options.disks = Disks::awaited(Duration::from_millis(280));
+        options.with_share_option("aio write size", "0")
+    })
+    .await;
+    let client = scene.client().await;
+    let open = open_with_write_in_flight(&scene, &client).await;
+
+    scene.fail([&client]).await;
+
+    scene.again(&client).await.reclaim(&open).await.unwrap();
+}
+
+/// Samba cancels the writes in flight when it loses their client.
+#[test(Samba, Ext4)]
+async fn a_cancelled_write_is_synced_and_costs_no_handle() {
+    let endless = endless_write(Duration::ZERO);
+    let mut scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
+        options.smbd.env.push(endless.variable());
+        options.with_volume(SHARE, FileSystem::Ext4)
+    })
+    .await;
+    let client = scene.client().await;
+    let open = open_with_write_in_flight(&scene, &client).await;
+    client.tree.session().drop_connection().await;
+    eventually("a disconnected open", async || scene.ask(&["handles"])[0]["state"] != "connected").await;
+
+    scene.cut_power([&client]).await;
+
+    let open = scene.again(&client).await.reclaim(&open).await.unwrap();
+    assert_eq!(open.read(0, 100).await.unwrap(), NEW);
 }
 
 /// Samba sets a sticky write time once more when it loses the client. No client is told of that.

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use harness::{
     cluster::{Cluster, node_id},
     samba::SHARE,
-    smb_client::{Client, CreateRequest, LockElement, NtStatus, Opened, SmbError},
+    smb_client::{Client, CreateOptions, CreateRequest, LockElement, NtStatus, Opened, SmbError},
     workload::{ClientWithOpens, reclaim},
 };
 use node::smbd::HELD_MAX;
@@ -175,6 +175,9 @@ async fn a_drain_waits_for_handles_that_are_not_durable_and_ends_if_a_hook_fails
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     let draft = share.create(CreateRequest::new("draft")).await.unwrap();
+    // Clients reopen a directory transparently, so it does not count.
+    let folder = CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new("folder") };
+    let _folder = share.create(folder).await.unwrap();
 
     let refused = nodes(&cluster, 1, "drain", 0).output().unwrap();
     let report: Value = serde_json::from_slice(&refused.stdout).unwrap();

@@ -1407,6 +1407,16 @@ async fn the_log_is_purged_at_its_limit_although_a_peer_never_stores_its_snapsho
     commit_until(&leader, |_| purged(&leader) > sent).await;
 }
 
+/// The panic is in a task of openraft, which `support::tasks` does not supervise.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_inside_openraft_is_a_failure_of_the_node() {
+    let cluster = Cluster::of(1).await;
+    let node = cluster.node(cluster.leader().await);
+    node.raft.external_request(|_| panic!("a planted panic")).await.expect("Raft still runs");
+    let failure = within(async || node.failed().await).await;
+    assert!(failure.to_string().contains("panicked"), "{failure}");
+}
+
 /// A hook could end a server that works again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hooks_do_not_run_for_what_a_node_has_missed() {
