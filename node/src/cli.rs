@@ -36,6 +36,7 @@ use statedb::ClusterVersion;
 
 use self::findings::NeedsAttention;
 use crate::support::error_chain::chain;
+use crate::support::log_queue::LOG;
 use crate::{daemon, telemetry};
 
 /// The exit codes, after the help of every command.
@@ -143,7 +144,7 @@ pub fn command() -> clap::Command {
 pub fn main(newest_version: ClusterVersion) -> ExitCode {
     let result = match Cli::parse().verb {
         Verb::Init(init) => init::run(&init),
-        Verb::Run { config } => run(&config, newest_version),
+        Verb::Run { config } => return run(&config, newest_version),
         Verb::Status(query) => status::status(&query),
         Verb::Nodes(nodes) => nodes::run(&nodes),
         Verb::Shares(query) => status::shares(&query),
@@ -167,7 +168,6 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
             .with_context(|| format!("cannot write manual pages to {}", directory.display())),
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
-    // The log goes to standard error, too. A failed command prints only its error there.
     match error.downcast_ref::<NeedsAttention>() {
         Some(attention) => {
             attention.message().into_iter().for_each(|message| eprintln!("holdfast: {message}"));
@@ -180,18 +180,27 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
     }
 }
 
-fn run(path: &Path, newest_version: ClusterVersion) -> anyhow::Result<()> {
+/// Runs the sidecar. Its error goes through the log's queue, because standard error may be blocked.
+fn run(path: &Path, newest_version: ClusterVersion) -> ExitCode {
     let started_at = Instant::now();
-    let result = run_sidecar(path, newest_version);
-    if result.is_err() && env::var_os(SET_BY_SYSTEMD).is_some() {
+    if let Err(error) = telemetry::start_writer() {
+        eprintln!("holdfast: cannot start the thread that writes the log: {error}");
+        return ExitCode::FAILURE;
+    }
+    let error = run_sidecar(path, newest_version).err();
+    LOG.finish(error.as_ref().map(|error| format!("holdfast: {}\n", chain(error.as_ref()))));
+    if error.is_none() {
+        return ExitCode::SUCCESS;
+    }
+    if env::var_os(SET_BY_SYSTEMD).is_some() {
         thread::sleep(FAILS_AFTER.saturating_sub(started_at.elapsed()));
     }
-    result
+    ExitCode::FAILURE
 }
 
 fn run_sidecar(path: &Path, newest_version: ClusterVersion) -> anyhow::Result<()> {
     let config = crate::config::Config::load(path)?;
-    telemetry::init(&config.node.log, config.node.log_format)?;
+    telemetry::init(&config.node.log, config.node.log_format, || &LOG)?;
     daemon::run(config, newest_version)
 }
 

@@ -160,7 +160,7 @@ fn one_seed() {
     let Ok(seed) = env::var(SEED_VARIABLE) else { return };
     let seed = seed.parse().expect("the other tests set a number");
     if let Ok(filter) = env::var(LOG_VARIABLE) {
-        telemetry::init(&filter, LogFormat::Text).expect("a filter of the log");
+        telemetry::init(&filter, LogFormat::Text, std::io::stderr).expect("a filter of the log");
     }
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {

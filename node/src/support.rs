@@ -3,6 +3,7 @@
 pub mod config;
 pub(crate) mod error_chain;
 pub(crate) mod health_warning;
+pub(crate) mod log_queue;
 pub(crate) mod metrics;
 pub(crate) mod os;
 pub mod tasks;

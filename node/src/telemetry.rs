@@ -3,14 +3,20 @@
 //! Fields have one name everywhere: `node_id`, `term`, `log_index`, `incarnation`, and for opens
 //! `durable_file_id`, `create_guid`, `client_guid`, `lease_key`, `share`.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
+use std::{panic, thread};
 
 use serde::{Deserialize, Serialize};
+use tracing::error;
+use tracing::field::display;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 
 use crate::cluster::net::audit;
 use crate::cluster::raft::NOISY_TARGETS_FILTER;
+use crate::support::log_queue::LOG;
+use crate::support::tasks;
 
 pub use crate::support::error_chain::chain;
 
@@ -25,15 +31,27 @@ pub enum LogFormat {
     Json,
 }
 
-/// Starts logging to standard error, as systemd and containers expect. `filter` has the syntax of `tracing`.
-///
-/// # Errors
-///
-/// If the filter is invalid.
-pub fn init(filter: &str, format: LogFormat) -> Result<(), ParseError> {
+/// Starts the thread that writes to standard error, as systemd and containers expect. From now on panics go
+/// through its queue, too.
+pub(crate) fn start_writer() -> io::Result<()> {
+    tasks::spawn_thread("log", || LOG.write_to(io::stderr()))?;
+    panic::set_hook(Box::new(|panic| {
+        let backtrace = Backtrace::capture();
+        let backtrace = (backtrace.status() == BacktraceStatus::Captured).then(|| display(backtrace));
+        error!(thread = thread::current().name(), backtrace, "{panic}");
+    }));
+    Ok(())
+}
+
+/// Starts logging. Each message is one write to a result of `writer`. `filter` has the syntax of `tracing`.
+pub(crate) fn init<W: Write + 'static>(
+    filter: &str,
+    format: LogFormat,
+    writer: fn() -> W,
+) -> Result<(), ParseError> {
     let log = tracing_subscriber::fmt()
         .with_env_filter(self::filter(filter)?)
-        .with_writer(|| OneLine(io::stderr()))
+        .with_writer(move || OneLine(writer()))
         .with_ansi(false);
     // Fails on a second call, as in tests. The first subscriber stays.
     let _ = match format {

@@ -20,6 +20,7 @@ use crate::smbd::service::{self, SmbService};
 use crate::steering::idle_clients::IdleClients;
 use crate::steering::public_addresses::OwnAddresses;
 use crate::support::health_warning::HealthWarning;
+use crate::support::log_queue::LOG;
 use crate::support::metrics::gauges;
 use crate::support::os;
 
@@ -56,6 +57,7 @@ impl Parts {
                 ConstGauge::new(tls.valid_for().as_secs_f64()),
             );
         }
+        LOG.register_metrics(registry);
         self.raft.register_metrics(registry);
         self.smbd.lease.register_metrics(registry);
         self.smbd.history.register_metrics(registry);

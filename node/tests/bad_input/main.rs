@@ -14,6 +14,7 @@ mod damage;
 mod full_disk;
 mod hostile_frames;
 mod hostile_peers;
+mod log;
 mod samba;
 mod samba_check;
 mod sidecar;

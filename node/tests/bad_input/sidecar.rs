@@ -258,11 +258,16 @@ pub(crate) struct Sidecar {
 }
 
 impl Sidecar {
-    pub(crate) fn spawn(mut command: Command) -> Self {
+    pub(crate) fn spawn(command: Command) -> Self {
+        Self::spawn_logging_to(command, None)
+    }
+
+    /// With a `log`, [`Self::log`] stays empty.
+    pub(crate) fn spawn_logging_to(mut command: Command, log: Option<Stdio>) -> Self {
         let output = tempfile::tempdir().expect("a directory");
         // Files instead of pipes, so that the command never blocks on its output.
         let file = |name: &str| File::create(output.path().join(name)).expect("a file");
-        command.stdin(Stdio::null()).stdout(file("stdout")).stderr(file("stderr"));
+        command.stdin(Stdio::null()).stdout(file("stdout")).stderr(log.unwrap_or(file("stderr").into()));
         let child = command.spawn().unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
         Self { child, output }
     }

@@ -1,6 +1,11 @@
 //! Writes a line to syslog if the library cannot work, or if a sync has failed. It has no other output.
+//!
+//! The C library's `syslog` waits while the reader hangs, and takes a lock that a fork may leave locked. So
+//! the line is sent as one datagram that never waits, and is lost if the reader has no room.
 
 use std::ffi::CStr;
+use std::io;
+use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The problems. Each process reports each of them once.
@@ -59,10 +64,16 @@ impl Problem {
     pub(crate) fn log_once(self) {
         let bit = 1 << (self as u32);
         if LOGGED.fetch_or(bit, Ordering::Relaxed) & bit == 0 {
-            // SAFETY: the format takes one C string and gets one.
-            unsafe {
-                libc::syslog(libc::LOG_DAEMON | libc::LOG_ERR, c"%s".as_ptr(), self.message().as_ptr())
-            };
+            let _ = super::keeping_errno(|| send(self.message()));
         }
     }
+}
+
+/// Sends a message in the format of RFC 3164. The reader adds the time.
+fn send(message: &CStr) -> io::Result<usize> {
+    let priority = libc::LOG_DAEMON | libc::LOG_ERR;
+    let line = format!("<{priority}>smbd[{}]: {}", std::process::id(), message.to_string_lossy());
+    let socket = UnixDatagram::unbound()?;
+    socket.set_nonblocking(true)?;
+    socket.send_to(line.as_bytes(), "/dev/log")
 }
