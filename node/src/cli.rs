@@ -18,6 +18,7 @@ mod nodes;
 mod output;
 mod pki;
 mod query;
+mod quorum;
 mod samba_check;
 mod settings;
 mod status;
@@ -102,6 +103,9 @@ enum Verb {
     /// Transfers the leadership of the cluster.
     #[command(subcommand)]
     Leader(leader::Leader),
+    /// Lets this node serve alone after the loss of a majority, and makes the nodes a cluster again.
+    #[command(subcommand)]
+    Quorum(quorum::Quorum),
     /// Checks the Samba of this node.
     #[command(subcommand)]
     Samba(samba_check::Samba),
@@ -157,6 +161,7 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
         Verb::Dfs(dfs) => dfs::run(&dfs),
         Verb::Config(config) => config::run(&config),
         Verb::Leader(leader) => leader::run(&leader),
+        Verb::Quorum(quorum) => quorum::run(&quorum),
         Verb::Samba(samba_check::Samba::Check(check)) => samba_check::run(&check),
         Verb::Pki(pki) => pki::run(&pki),
         Verb::Doctor(doctor) => doctor::run(&doctor),

@@ -2,6 +2,7 @@
 
 pub mod config;
 pub mod events;
+pub(crate) mod generation;
 pub mod identity;
 pub mod leader_tasks;
 pub mod liveness;
@@ -13,3 +14,4 @@ pub mod replica;
 pub mod service_lease;
 pub mod settings;
 pub mod state_digest;
+pub(crate) mod voters;

@@ -1,6 +1,8 @@
 //! `holdfast run`: starts the parts of the sidecar, and stops them in order.
 
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -72,7 +74,22 @@ pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()>
     let result = runtime.block_on(runtime.spawn(run_until_stopped(Arc::new(config), newest_version)));
     // A thread that is still blocked must not delay the end of this process.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    result?
+    match result?? {
+        Ended::BySignal(_) => Ok(()),
+        // The same process, so that no service manager is needed. Nothing of the old state survives it.
+        Ended::ForNextGeneration => {
+            let error = Command::new(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec();
+            Err(error).context("cannot restart this sidecar after a node was forced to serve alone; start it")
+        }
+    }
+}
+
+/// Why a sidecar that works has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ended {
+    BySignal(&'static str),
+    /// See [`RaftNode::next_generation`].
+    ForNextGeneration,
 }
 
 /// Gives this process a higher priority than the processes of `smbd`, which wait for it. After the death of a
@@ -97,7 +114,7 @@ fn allow_all_descriptors() {
     }
 }
 
-async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) -> anyhow::Result<()> {
+async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) -> anyhow::Result<Ended> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     spawn_lasting("sighup", ignore_hang_ups(signal(SignalKind::hangup())?));
@@ -131,15 +148,19 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
         // Checked first, because a Raft failure also ends some tasks.
         failure = parts.raft.failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
         failure = tasks::failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
-        _ = terminate.recv() => Ok("SIGTERM"),
-        _ = interrupt.recv() => Ok("SIGINT"),
+        _ = terminate.recv() => Ok(Ended::BySignal("SIGTERM")),
+        _ = interrupt.recv() => Ok(Ended::BySignal("SIGINT")),
+        saved = parts.raft.next_generation() => {
+            saved.map(|()| Ended::ForNextGeneration).context("cannot record the new generation of the cluster")
+        }
         error = serve_smb(&parts, &point, &stop) => Err(error),
     };
-    stop.cancel();
     // The caller reports an error.
-    if let Ok(reason) = &ended {
+    if let Ok(Ended::BySignal(reason)) = &ended {
         info!(reason, "shutting down");
+        parts.raft.leave().await;
     }
+    stop.cancel();
     if let Some(service) = parts.smb_service.get() {
         service.settle().await;
     }
@@ -147,7 +168,7 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, futures::future::join_all(servers)).await.is_err() {
         warn!("closing connections that are still open");
     }
-    ended.map(drop)
+    ended
 }
 
 /// Resumes the lease of an SMB service that has outlived the previous sidecar, and returns its incarnation.
@@ -174,7 +195,7 @@ async fn start_parts(
     let history = Arc::new(History::default());
     let raft = RaftNode::start(RaftNodeConfig {
         id: NodeId(config.node.id),
-        voters: config.cluster.nodes.iter().map(|node| (NodeId(node.id), node.address.clone())).collect(),
+        nodes: config.cluster.nodes.iter().map(|node| (NodeId(node.id), node.address.clone())).collect(),
         transport: transport.clone(),
         data_dir: config.node.data_dir.clone(),
         memory_dir: config.node.memory_dir.clone(),

@@ -876,10 +876,16 @@ impl Cluster {
     /// until it has ended, start. Does not wait until it is ready.
     pub async fn install(&mut self, node: usize, release: Release) -> Result<(), ClusterError> {
         self.nodes[node].release = release;
+        self.stop_sidecar(node).await?;
+        self.start_sidecar(node)
+    }
+
+    /// Stops a node's sidecar with SIGTERM, and waits until it has ended.
+    pub async fn stop_sidecar(&mut self, node: usize) -> Result<(), ClusterError> {
         if let Some(mut sidecar) = self.nodes[node].sidecar.take() {
             sidecar.terminate(SIDECAR_EXIT_TIMEOUT).await?;
         }
-        self.start_sidecar(node)
+        Ok(())
     }
 
     /// The Holdfast that a node has.

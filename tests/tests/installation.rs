@@ -354,7 +354,7 @@ async fn install_and_use(samba: SambaTools) {
     assert_eq!(files1.run(readable), "");
 
     // All machines can begin again without data.
-    let again = steps("operating.md", "Start again after the loss of a majority");
+    let again = steps("operating.md", "Add a node");
     again.iter().for_each(|step| follow(step, &machines));
 
     // An open file survives its machine, and DFS links lead to it.

@@ -26,6 +26,7 @@ mod linux_client;
 mod many_clients;
 mod many_opens;
 mod moved_addresses;
+mod quorum;
 mod rebuilt_node;
 mod slow_disks_and_cut_links;
 mod vfs_modules;

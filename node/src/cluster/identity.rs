@@ -7,6 +7,7 @@ use proto::convert::required;
 use proto::pb::raft::v1 as pb;
 use statedb::ClusterVersion;
 
+use crate::cluster::generation::Generation;
 use crate::cluster::net::access::Caller;
 use crate::cluster::net::audit;
 use crate::cluster::settings::CurrentTimeouts;
@@ -18,6 +19,8 @@ pub(crate) struct Identity {
     pub(crate) id: u64,
     /// The fingerprint of the cluster's configuration.
     pub(crate) fingerprint: u64,
+    /// The generation of the cluster to which the state of this node belongs.
+    pub(crate) generation: Generation,
     /// The other nodes.
     pub(crate) peers: BTreeSet<u64>,
     /// The newest cluster version that this node supports.
@@ -74,6 +77,14 @@ pub(crate) enum RefusedSender {
         /// The sender.
         caller: Caller,
     },
+    /// Its sender or this node has not learnt yet that a node was forced to serve alone.
+    #[error("node {} was forced to serve alone, and one of the two nodes has yet to discard its state", theirs.max(own).forced_node)]
+    OtherGeneration {
+        /// The generation of the sender.
+        theirs: Generation,
+        /// The generation of this node.
+        own: Generation,
+    },
     /// Its sender or this node has a release that is too old.
     #[error(transparent)]
     TooOld(#[from] TooOld),
@@ -86,6 +97,11 @@ pub(crate) enum RefusedSender {
 }
 
 impl Identity {
+    /// All nodes of the cluster.
+    pub(crate) fn nodes(&self) -> BTreeSet<u64> {
+        self.peers.iter().copied().chain([self.id]).collect()
+    }
+
     /// The envelope of a message from this node to a peer.
     pub(crate) fn envelope(&self, to: u64) -> pb::Envelope {
         pb::Envelope {
@@ -94,6 +110,7 @@ impl Identity {
             to,
             cluster_version: self.timeouts.version().0,
             newest_version: self.newest_version.0,
+            generation: (self.generation != Generation::default()).then(|| self.generation.into()),
             ..pb::Envelope::default()
         }
     }
@@ -111,7 +128,7 @@ impl Identity {
         caller: &Caller,
         envelope: Option<pb::Envelope>,
     ) -> Result<u64, RefusedSender> {
-        let pb::Envelope { cluster, from, to, cluster_version, newest_version, .. } =
+        let pb::Envelope { cluster, from, to, cluster_version, newest_version, generation, .. } =
             required("request", "envelope", envelope)?;
         let here = self.id;
         if cluster != self.fingerprint {
@@ -124,6 +141,10 @@ impl Identity {
             let forged = RefusedSender::Forged { from, caller: caller.clone() };
             audit::refused(caller, "a message between nodes", &forged);
             return Err(forged);
+        }
+        let (theirs, own) = (Generation::from(generation), self.generation);
+        if theirs != own {
+            return Err(RefusedSender::OtherGeneration { theirs, own });
         }
         self.supports(ClusterVersion(cluster_version))?;
         let (newest, cluster) = (ClusterVersion(newest_version), self.timeouts.version());

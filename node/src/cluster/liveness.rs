@@ -32,6 +32,7 @@
 
 mod detector;
 mod heartbeats;
+mod listening;
 mod table;
 mod verdicts;
 
@@ -51,13 +52,16 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
+use self::listening::LISTEN_MAX;
 use self::table::{PeerState, StepAside, Table};
 use self::verdicts::{LeaseResponse, Verdicts};
+use crate::cluster::generation::{Entry, Generation};
 use crate::cluster::identity::Identity;
 use crate::cluster::net::transport::{Arrival, Transport};
 use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
 use crate::cluster::settings::Timeouts;
 use crate::cluster::state_digest::StateDigest;
+use crate::cluster::voters::Voters;
 use crate::support::metrics::{Series, gauge, gauges, latencies};
 use crate::support::os;
 use crate::support::tasks;
@@ -95,6 +99,10 @@ pub(crate) trait Consensus: Send + Sync {
     /// expired.
     fn votes(&self) -> bool;
 
+    /// The voters, by the newest membership in the log.
+    fn voters(&self) -> Voters;
+    /// Whether the membership lets this node campaign.
+    fn may_campaign(&self) -> bool;
     /// The newest entry in the log.
     fn last_position(&self) -> Option<Position>;
 
@@ -120,6 +128,10 @@ pub struct PeerStatus {
     pub is_reachable: bool,
     /// Whether it is non-voting, by its last heartbeat.
     pub is_recovering: bool,
+    /// Whether its sidecar is being stopped, by its last heartbeat.
+    pub is_leaving: bool,
+    /// Whether not all nodes are voters, by its last heartbeat.
+    pub has_fewer_voters: bool,
     /// The time since its last message. `None` if there was none since this process started.
     pub silent_for: Option<Duration>,
     /// The longest recent sync of the log on its disk.
@@ -166,6 +178,11 @@ struct Shared {
     /// When the other threads of this process last made progress, in nanoseconds of [`LeaseInstant`].
     progress_at: AtomicU64,
     is_stuck: AtomicBool,
+    /// Whether this node may campaign, propose, and ask for a service lease: see [`listening`].
+    has_listened: AtomicBool,
+    is_leaving: AtomicBool,
+    /// The generation that this node must enter. From then on it acts no more.
+    next_generation: watch::Sender<Option<(Generation, Entry)>>,
     /// Until when this node has stepped down as the leader, in nanoseconds of [`LeaseInstant`].
     aside_until: AtomicU64,
     /// Starts the next round at once.
@@ -202,7 +219,9 @@ impl Liveness {
             links.push((transport.clone(), *peer, address.clone(), forwarded));
         }
         let peers = identity.peers.iter().copied();
-        let table = Table::new(identity.id, peers, identity.timeouts.now());
+        let mut table = Table::new(identity.id, peers, identity.timeouts.now());
+        let is_resumed = lease.owner().borrow().is_some();
+        table.listening.is_done = is_resumed;
         let round_trips = Series::<Histogram>::new_with_constructor(latencies);
         let shared = Arc::new(Shared {
             identity,
@@ -212,6 +231,9 @@ impl Liveness {
             raft: OnceLock::new(),
             progress_at: AtomicU64::new(0),
             is_stuck: AtomicBool::new(false),
+            has_listened: AtomicBool::new(is_resumed),
+            is_leaving: AtomicBool::new(false),
+            next_generation: watch::Sender::new(None),
             aside_until: AtomicU64::new(0),
             wake: Notify::new(),
             beat: watch::Sender::new(()),
@@ -302,15 +324,51 @@ impl Liveness {
     /// Whether a quorum follows this node or, on a follower, whether a leader lease is running.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
-        let now = LeaseInstant::now();
-        match self.shared.leads_in() {
-            Some(term) => {
-                let followed_at = self.quorum_followed_at(term);
-                followed_at
-                    .is_some_and(|at| now.since(at) < self.shared.identity.timeouts.now().leader_lease())
-            }
-            None => self.shared.table().leader(now).is_some(),
-        }
+        self.shared.has_quorum()
+    }
+
+    /// Whether this node, or one that it reaches, has a quorum.
+    pub(crate) fn sees_quorum(&self) -> bool {
+        self.shared.sees_quorum()
+    }
+
+    /// Whether [`Self::sees_quorum`] has been false for longer than a service lease and an election.
+    pub(crate) fn is_quorum_lost(&self) -> bool {
+        let table = self.shared.table();
+        table.quorum_seen_at.is_some_and(|at| at.elapsed() >= table.timeouts.node_down_after() + LISTEN_MAX)
+    }
+
+    /// Whether the reachable peers are a quorum without this node.
+    pub(crate) fn others_form_quorum(&self) -> bool {
+        self.shared.table().others_form_quorum(LeaseInstant::now())
+    }
+
+    /// Whether this node may propose: it has made sure that no peer serves alone.
+    pub(crate) fn has_listened(&self) -> bool {
+        self.shared.has_listened()
+    }
+
+    /// Tells the peers from now on that this sidecar is being stopped.
+    pub(crate) fn leave(&self) {
+        self.shared.is_leaving.store(true, Ordering::Relaxed);
+        self.look();
+    }
+
+    /// Whether [`Self::leave`] was called.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.shared.is_leaving.load(Ordering::Relaxed)
+    }
+
+    /// Fences the SMB service, because this node must enter another generation. No effect for an earlier one.
+    pub(crate) fn end_generation(&self, next: Generation, entry: Entry) {
+        self.shared.end_generation(next, entry);
+    }
+
+    /// Waits until this node must enter another generation.
+    pub(crate) async fn next_generation(&self) -> (Generation, Entry) {
+        let mut next = self.shared.next_generation.subscribe();
+        let next = next.wait_for(Option::is_some).await.ok().and_then(|next| *next);
+        next.expect("the sender lives as long as `self`")
     }
 
     /// Lets this leader step down after the next heartbeat, so that another node is elected: `to`, if it is
@@ -329,6 +387,8 @@ impl Liveness {
             node: NodeId(*id),
             is_reachable: table.hears(peer, now),
             is_recovering: peer.state.is_recovering,
+            is_leaving: peer.state.is_leaving,
+            has_fewer_voters: peer.state.has_fewer_voters,
             silent_for: peer.heard_at.map(|heard_at| now.since(heard_at)),
             sync: peer.state.sync,
             state_digest: peer.state.state_digest,
@@ -401,6 +461,7 @@ impl Shared {
         if raft.state_is_intact() {
             self.table().note_term(raft.term());
         }
+        self.listen(now);
         if let Some(leading) = raft.leading() {
             let mut table = self.table();
             if table.may_lead(leading.term, now) {
@@ -422,16 +483,67 @@ impl Shared {
             drop(table);
             // Copied, because `responded` may change it.
             let owner = *self.lease.owner().borrow();
-            if let Some(owner) = owner {
+            if let Some(owner) = owner.filter(|_| self.has_listened()) {
                 self.responded(owner, now, self.respond_to_service(owner));
             }
-        } else if raft.votes() && self.table().leader(now).is_none() {
+        } else if raft.votes() && self.campaigns(&*raft) && self.table().leader(now).is_none() {
             let last = raft.last_position();
             if self.table().should_campaign(last, now) {
                 info!("leader lease expired and a quorum would vote; starting a campaign");
                 raft.campaign();
             }
         }
+    }
+
+    /// Notes whether a quorum is seen, and whether this node has listened to its peers.
+    fn listen(&self, now: LeaseInstant) {
+        let sees_quorum = self.sees_quorum();
+        let mut table = self.table();
+        if sees_quorum || table.quorum_seen_at.is_none() {
+            table.quorum_seen_at = Some(now);
+        }
+        self.has_listened.store(table.listen(now), Ordering::Relaxed);
+    }
+
+    fn has_listened(&self) -> bool {
+        self.has_listened.load(Ordering::Relaxed) && self.next_generation.borrow().is_none()
+    }
+
+    fn campaigns(&self, raft: &dyn Consensus) -> bool {
+        raft.may_campaign() && self.has_listened()
+    }
+
+    fn has_quorum(&self) -> bool {
+        let (now, leads_in) = (LeaseInstant::now(), self.leads_in());
+        let table = self.table();
+        match leads_in {
+            Some(term) => table
+                .quorum_followed_at(term, now)
+                .is_some_and(|at| now.since(at) < table.timeouts.leader_lease()),
+            None => table.leader(now).is_some(),
+        }
+    }
+
+    fn sees_quorum(&self) -> bool {
+        let (has_quorum, now) = (self.has_quorum(), LeaseInstant::now());
+        let table = self.table();
+        has_quorum || table.peers.values().any(|peer| peer.state.has_quorum && table.hears(peer, now))
+    }
+
+    fn end_generation(&self, next: Generation, entry: Entry) {
+        if next <= self.identity.generation {
+            return;
+        }
+        self.next_generation.send_if_modified(|known| {
+            let is_later = known.is_none_or(|(known, _)| known < next);
+            if is_later {
+                *known = Some((next, entry));
+            }
+            is_later
+        });
+        // Copied, because `fence` changes it.
+        let owner = *self.lease.owner().borrow();
+        owner.into_iter().for_each(|owner| self.lease.fence(owner));
     }
 
     /// Whether the rest of this process hangs.
@@ -496,7 +608,7 @@ impl Shared {
     /// The SMB service whose request goes into the next heartbeat to `peer`. Only the leader is asked, as
     /// long as it responds. Otherwise all peers are asked, and forward the request.
     fn service_for(&self, peer: u64, now: LeaseInstant) -> Option<Owner> {
-        let owner = (*self.lease.owner().borrow())?;
+        let owner = (*self.lease.owner().borrow()).filter(|_| self.has_listened())?;
         let is_answered = self.responded_at().is_some_and(|responded_at| {
             now.since(responded_at)
                 < heartbeats::FORWARD_AFTER_HEARTBEATS * self.identity.timeouts.now().heartbeat_interval()
@@ -509,6 +621,8 @@ impl Shared {
         let now = LeaseInstant::now();
         let raft = self.raft();
         let is_led = raft.as_ref().is_some_and(|raft| raft.leading().is_some());
+        let has_quorum = self.has_quorum();
+        let is_passive = raft.as_ref().is_none_or(|raft| !self.campaigns(&**raft));
         let table = self.table();
         let is_recovering = raft.as_ref().is_none_or(|raft| !raft.state_is_intact());
         let votes = !is_led && table.leader(now).is_none() && raft.as_ref().is_some_and(|raft| raft.votes());
@@ -525,6 +639,10 @@ impl Shared {
                 .map(|StateDigest { index, sum }| pb::StateDigest { index, sum }),
             newest_version: self.identity.newest_version.0,
             is_recovering,
+            is_leaving: self.is_leaving.load(Ordering::Relaxed),
+            is_passive,
+            has_fewer_voters: table.voters != Voters::of(self.identity.nodes()),
+            has_quorum,
         }
     }
 
@@ -538,6 +656,10 @@ impl Shared {
             state_digest: state.state_digest.map(|pb::StateDigest { index, sum }| StateDigest { index, sum }),
             newest_version: ClusterVersion(state.newest_version),
             is_recovering: state.is_recovering,
+            is_leaving: state.is_leaving,
+            is_passive: state.is_passive,
+            has_fewer_voters: state.has_fewer_voters,
+            has_quorum: state.has_quorum,
         };
         let has_changed = {
             let (mut table, now) = (self.table(), LeaseInstant::now());
@@ -559,10 +681,14 @@ impl Shared {
         self.raft.get()?.upgrade()
     }
 
-    /// The table, with the newest timeouts.
+    /// The table, with the newest timeouts and voters.
     fn table(&self) -> MutexGuard<'_, Table> {
+        let voters = self.raft().map(|raft| raft.voters());
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         table.timeouts = self.identity.timeouts.now();
+        if let Some(voters) = voters {
+            table.voters = voters;
+        }
         table
     }
 

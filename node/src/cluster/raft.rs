@@ -18,7 +18,7 @@
 //!
 //! # What is left out
 //!
-//! Changing the membership: a cluster has the nodes of its configuration file.
+//! Adding and removing nodes. Only the voters among them change (`membership.rs`).
 
 // The parts of a node. None of them knows `RaftNode`.
 mod acknowledge;
@@ -46,6 +46,7 @@ mod node;
 mod hand_over;
 mod health;
 mod lifecycle;
+mod membership;
 mod propose;
 mod purge;
 mod recovery;
@@ -61,6 +62,7 @@ mod tests;
 pub use self::hand_over::HandOverError;
 pub use self::health::RaftFailed;
 pub use self::lifecycle::{RaftNodeConfig, StartError};
+pub use self::membership::QuorumError;
 pub use self::network::InvalidAddress;
 pub use self::node::{RaftNode, RaftStatus};
 pub use self::peer_client::{PeerClient, report_within};

@@ -55,6 +55,10 @@ struct Shared {
     raft: OnceLock<Arc<RaftNode>>,
     /// Why the process has ended by itself.
     failure: OnceLock<String>,
+    /// Stands for SIGTERM.
+    terminate: CancellationToken,
+    /// Set when the process has shut down after that.
+    has_shut_down: OnceLock<()>,
     smb_server: Arc<smb_server::Shared>,
 }
 
@@ -71,7 +75,7 @@ impl Process {
         let (asks, asked) = mpsc::unbounded_channel();
         let config = RaftNodeConfig {
             id: NodeId(machine.id),
-            voters: voters(setup.nodes),
+            nodes: nodes(setup.nodes),
             transport: Transport::PlainText,
             data_dir: data_dir.to_owned(),
             memory_dir: setup.has_memory_dirs.then(|| memory_dir.to_owned()),
@@ -124,6 +128,21 @@ impl Process {
         self.shared.failure.get().map(String::as_str)
     }
 
+    /// Asks the process to shut down.
+    pub(super) fn terminate(&self) {
+        self.machine.run(self.ran_until_ms, || self.shared.terminate.cancel());
+    }
+
+    /// Whether [`Self::terminate`] was called.
+    pub(super) fn is_terminated(&self) -> bool {
+        self.shared.terminate.is_cancelled()
+    }
+
+    /// Whether the process has shut down.
+    pub(super) fn has_shut_down(&self) -> bool {
+        self.shared.has_shut_down.get().is_some()
+    }
+
     /// The SMB server, if its lease lasts at `now_ms`.
     pub(super) fn serving(&self, now_ms: u64) -> Option<Serving> {
         let serving = *self.shared.smb_server.serving.lock().expect("no holder of this lock can panic");
@@ -151,7 +170,7 @@ impl Drop for Process {
     }
 }
 
-fn voters(nodes: u64) -> BTreeMap<NodeId, String> {
+fn nodes(nodes: u64) -> BTreeMap<NodeId, String> {
     (1..=nodes).map(|id| (NodeId(id), network::address(id).to_string())).collect()
 }
 
@@ -182,6 +201,11 @@ async fn run(
     tokio::spawn(leader_tasks::declare_nodes_down(Arc::clone(&raft), stop));
     tokio::spawn(smb_server::run(Arc::clone(&raft), lease, Arc::clone(&shared.smb_server), asked));
     let _ = shared.raft.set(Arc::clone(&raft));
-    let failure = raft.failed().await;
-    let _ = shared.failure.set(failure.to_string());
+    if let Some(failure) = shared.terminate.run_until_cancelled(raft.failed()).await {
+        let _ = shared.failure.set(failure.to_string());
+        return;
+    }
+    raft.leave().await;
+    raft.shutdown().await;
+    let _ = shared.has_shut_down.set(());
 }

@@ -33,6 +33,9 @@ const LOST_ENTRIES_AWAITED_MS: u64 = 65_000;
 /// After this time, the service manager starts a process again that has ended by itself.
 const RESTART_AFTER_MS: u64 = 500;
 
+/// How long a node stays away after a clean shutdown.
+const SHUT_DOWN_FOR_MS: Range<u64> = 1..5000;
+
 /// What an operator has to do when the data directory of a node is damaged, as its last message says.
 const START_EMPTY: &str = "move the node's data directory away";
 
@@ -107,6 +110,8 @@ pub(super) struct World {
     digests: BTreeMap<u64, u64>,
     /// Whether a quorum may have lost entries that another node still has.
     majority_has_forgotten: bool,
+    /// Whether one disk may be the only one with committed entries, because nodes were shut down.
+    pub(super) may_have_fewer_voters: bool,
     /// How long the cluster may take to recover from the faults so far.
     settled_within_ms: u64,
     /// What has happened, for the report of a violation.
@@ -236,6 +241,7 @@ impl World {
             repairs: BTreeMap::new(),
             digests: BTreeMap::new(),
             majority_has_forgotten: false,
+            may_have_fewer_voters: false,
             settled_within_ms: SETTLE_TIMEOUT_MS,
             events: Vec::new(),
             trace: 0,
@@ -319,6 +325,9 @@ impl World {
             if let Some(recovery) = raft.recovery() {
                 return Some(format!("node {id}: {recovery}"));
             }
+            if !raft.all_nodes_vote() {
+                return Some(format!("node {id}: not all nodes vote"));
+            }
             if process.serving(self.now_ms).is_none() {
                 return Some(format!("the SMB service of node {id} has no lease"));
             }
@@ -338,6 +347,7 @@ impl World {
                 repair.happen(self);
             }
         }
+        self.note_shutdowns();
         self.network.advance(now_ms);
         let running = self.nodes.values_mut().filter(|node| node.stopped_until_ms <= now_ms);
         running.filter_map(|node| node.process.as_mut()).for_each(|process| process.run(now_ms + 1));
@@ -409,6 +419,22 @@ impl World {
             self.majority_has_forgotten = false;
         }
         Ok(())
+    }
+
+    /// Ends the processes that have shut down, and plans their next start.
+    fn note_shutdowns(&mut self) {
+        let mut all_vote = true;
+        for (id, node) in &mut self.nodes {
+            if node.process.as_ref().is_some_and(Process::has_shut_down) {
+                node.kill();
+                let at_ms = self.now_ms + self.random.random_range(SHUT_DOWN_FOR_MS);
+                self.repairs.entry(at_ms).or_default().push(Later::Start(*id));
+            }
+            let staying = node.process.as_ref().filter(|process| !process.is_terminated());
+            all_vote &= staying.and_then(Process::raft).is_some_and(|raft| raft.all_nodes_vote());
+        }
+        let is_planned = || self.repairs.values().flatten().any(|later| matches!(later, Later::ShutDown(_)));
+        self.may_have_fewer_voters = self.may_have_fewer_voters && (!all_vote || is_planned());
     }
 
     /// Notes a violation if no quorum of the nodes serves.

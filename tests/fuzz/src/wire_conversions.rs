@@ -222,6 +222,7 @@ fn add_sample_log(seeds: &mut Seeds, name: &str, log: &sample_logs::Log) {
 fn add_others(seeds: &mut Seeds) {
     let envelope = Some(raft::Envelope {
         cluster: 7,
+        generation: None,
         from: 1,
         to: 2,
         start: 1 << 32,
@@ -242,7 +243,10 @@ fn add_others(seeds: &mut Seeds) {
     let entries = vec![raft::Entry { log_id, payload: payload.encode_to_vec() }];
     seeds.add("sample", &raft::AppendRequest { vote, prev_log_id: log_id, entries, leader_commit: log_id });
     seeds.add("sample", &raft::Hello { envelope, peer_stream: raft::PeerStream::Entries.into() });
-    seeds.add("sample", &raft::HelloResponse { refusal_reason: Some("a stranger".to_owned()) });
+    seeds.add(
+        "sample",
+        &raft::HelloResponse { refusal_reason: Some("a stranger".to_owned()), generation: None },
+    );
     let appended = raft::append_response::Result::Appended(raft::Appended { upto: log_id });
     seeds.add("sample", &raft::AppendResponse { result: Some(appended) });
     seeds.add("sample", &raft::VoteRequest { envelope, vote, last_log_id: log_id });
@@ -263,7 +267,7 @@ fn add_others(seeds: &mut Seeds) {
         successor: Some(2),
         state_digest: Some(raft::StateDigest { index: 99, sum: 5 }),
         newest_version: 2,
-        is_recovering: false,
+        ..raft::PeerState::default()
     });
     let beat = raft::Heartbeat { id: 1, leads_in: Some(3), service: owner, is_forwarded: false, state };
     seeds.add("sample", &beat);

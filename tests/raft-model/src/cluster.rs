@@ -8,6 +8,7 @@ use crate::rule::{self, Decision, Response};
 use crate::state::{
     Faults, Log, LostState, NODES_MAX, Node, Nodes, Position, Reports, Role, State, TERMS, Term,
 };
+use crate::voters::{Presence, Voters};
 
 /// A cluster for the model checker, with the bounds of what it tries.
 #[derive(Clone, Copy, Debug)]
@@ -55,6 +56,12 @@ pub(crate) enum Flaw {
     ContinuesWithoutOneNode,
     /// No terms are reserved, so a node can vote again in a term after a crash of its machine.
     VotesAgain,
+    /// The only voter acknowledges entries before they are synced, as it does while all nodes vote.
+    SoleVoterAcknowledgesEarly,
+    /// The remaining nodes become the voters without a commit by the old voters.
+    SkipsJointConsensus,
+    /// A node that is shut down has not synced the membership that it has acknowledged.
+    ForgetsMembership,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +78,12 @@ pub(crate) enum Action {
     Accept {
         node: usize,
         term: Term,
+    },
+    /// A leader commits the next step of a change of the voters, if these nodes stay and this one leaves.
+    ChangeVoters {
+        leader: usize,
+        staying: Nodes,
+        leaving: Option<usize>,
     },
     /// A process is killed, and starts again.
     Kill(usize),
@@ -106,12 +119,74 @@ impl Cluster {
     fn campaign(&self, state: &mut State, at: usize) -> Option<()> {
         let node = &mut state.nodes[at];
         let is_old = !rule::may_elect(&node.own(), node.log.last());
+        // A voter may campaign until its removal is committed. The model tries more.
         if !node.is_voting() || node.leads() || node.voted_in >= self.term_max || is_old {
             return None;
         }
         node.voted_in += 1;
         node.term = node.voted_in;
         node.role = Role::Candidate { votes: Nodes::default().with(at) };
+        self.count_votes(state, at, Nodes::default().with(at));
+        Some(())
+    }
+
+    fn count_votes(&self, state: &mut State, candidate: usize, votes: Nodes) {
+        let Node { term, log, .. } = state.nodes[candidate];
+        if log.voters(self.nodes).is_quorum(|node| votes.contains(node as usize)) {
+            state.has_two_leaders_in_a_term |= state.sent[usize::from(term)].len() > 0;
+            state.nodes[candidate].role = Role::Leader { acknowledged: [0; NODES_MAX] };
+            self.extend(state, candidate, None);
+        }
+    }
+
+    /// A leader appends an entry, which may be a membership.
+    fn extend(&self, state: &mut State, leader: usize, voters: Option<&Voters>) {
+        let node = &mut state.nodes[leader];
+        node.log.push(node.term);
+        voters.into_iter().for_each(|voters| node.log.set_voters(voters));
+        state.sent[usize::from(node.term)] = node.log;
+        self.sync_if_required(node);
+        self.commit(state, leader);
+    }
+
+    fn has_fewer_voters(&self, log: &Log) -> bool {
+        log.membership_len() > 0 && log.voters(self.nodes) != Voters::of(0..self.nodes as u64)
+    }
+
+    /// Syncs what a node must not acknowledge early.
+    fn sync_if_required(&self, node: &mut Node) {
+        let syncs_all = self.has_fewer_voters(&node.log) && !self.has(Flaw::SoleVoterAcknowledgesEarly);
+        if !self.has(Flaw::ForgetsMembership) || node.leads() {
+            node.synced = node.synced.max(if syncs_all { node.log.len() } else { node.log.membership_len() });
+        }
+    }
+
+    fn change_voters(
+        &self,
+        state: &mut State,
+        at: usize,
+        staying: Nodes,
+        leaving: Option<usize>,
+    ) -> Option<()> {
+        let Node { term, log, .. } = state.nodes[at];
+        // openraft's conditions: the leader has committed an entry of its term, and the newest membership.
+        if state.committed[usize::from(term)] < log.membership_len().max(1) {
+            return None;
+        }
+        let presence = |node| match staying.contains(node) {
+            _ if leaving == Some(node) => Presence::Leaving,
+            true => Presence::Staying { serves: true, is_steady: true },
+            false => Presence::Absent,
+        };
+        let voters = log.voters(self.nodes);
+        let mut next = voters.next(&(0..self.nodes).map(|node| (node as u64, presence(node))).collect())?;
+        if !voters.is_joint() {
+            state.faults.changes = state.faults.changes.checked_sub(1)?;
+        }
+        if self.has(Flaw::SkipsJointConsensus) {
+            next = Voters::of(next.0.pop()?);
+        }
+        self.extend(state, at, Some(&next));
         Some(())
     }
 
@@ -127,17 +202,13 @@ impl Cluster {
         node.follow(term, node.log);
         let votes = votes.with(at);
         state.nodes[candidate].role = Role::Candidate { votes };
-        if votes.len() >= self.majority() {
-            state.has_two_leaders_in_a_term |= state.sent[usize::from(term)].len() > 0;
-            state.nodes[candidate].role = Role::Leader { acknowledged: [0; NODES_MAX] };
-            append(state, candidate);
-        }
+        self.count_votes(state, candidate, votes);
         Some(())
     }
 
     fn append(&self, state: &mut State, at: usize) -> Option<()> {
         let node = &state.nodes[at];
-        (node.leads() && node.log.len() < self.entries_max).then(|| append(state, at))
+        (node.leads() && node.log.len() < self.entries_max).then(|| self.extend(state, at, None))
     }
 
     fn accept(&self, state: &mut State, at: usize, term: Term) -> Option<()> {
@@ -158,6 +229,7 @@ impl Cluster {
         let role = if node.is_voting() { Role::Follower } else { node.role };
         node.follow(term, sent);
         node.role = role;
+        self.sync_if_required(node);
         let leader = state.nodes.iter().position(|node| node.leads() && node.term == term);
         if let Some(leader) = leader
             && let Role::Leader { acknowledged } = &mut state.nodes[leader].role
@@ -174,8 +246,8 @@ impl Cluster {
             return;
         };
         acknowledged[leader] = log.len();
-        acknowledged.sort_unstable_by(|a, b| b.cmp(a));
-        let len = acknowledged[self.majority() - 1];
+        let len = log.voters(self.nodes).reached_by_quorum(|node| Some(acknowledged[node as usize]));
+        let len = len.unwrap_or_default().max(state.committed[usize::from(term)]);
         if log.first(len).last_term() != term {
             return;
         }
@@ -190,6 +262,7 @@ impl Cluster {
                 // Its old votes elect no leader any more: see the documentation of the crate.
                 node.voted_in = 0;
                 node.follow(term, log);
+                self.sync_if_required(node);
             }
         }
     }
@@ -212,11 +285,13 @@ impl Cluster {
             return None;
         }
         state.faults.crashes = state.faults.crashes.checked_sub(1)?;
+        // It does not acknowledge early, so it knows that its log is complete.
+        let trusts_its_log = self.has_fewer_voters(&node.log) || self.has(Flaw::TrustsItsDisk);
         node.log = node.log.first(synced);
         if self.has(Flaw::VotesAgain) {
             node.voted_in = node.log.last_term();
         }
-        self.forget(state, at, true, self.has(Flaw::TrustsItsDisk));
+        self.forget(state, at, true, trusts_its_log);
         Some(())
     }
 
@@ -272,7 +347,7 @@ impl Cluster {
     fn report(&self, state: &mut State, from: usize, to: usize) -> Option<()> {
         let Role::Recovering { asked, mut reports } = state.nodes[to].role else { return None };
         // Without a power cut, a leader can always help, and reports would only add states.
-        let Faults { crashes, lost_disks } = self.faults;
+        let Faults { crashes, lost_disks, .. } = self.faults;
         let majority_can_forget = usize::from(crashes + lost_disks) > self.nodes - self.majority();
         let all = Reports {
             before: Nodes::default(),
@@ -310,6 +385,16 @@ impl Cluster {
             }
         };
         Some(())
+    }
+
+    /// All that a leader may see: the nodes that stay, and one that leaves.
+    fn views(&self) -> impl Iterator<Item = (Nodes, Option<usize>)> + use<> {
+        let nodes = self.nodes;
+        (0..1_usize << nodes).flat_map(move |bits| {
+            let staying = (0..nodes).filter(|node| bits >> node & 1 == 1).fold(Nodes::default(), Nodes::with);
+            let leaving = (0..nodes).filter(move |node| !staying.contains(*node));
+            leaving.map(Some).chain([None]).map(move |leaving| (staying, leaving))
+        })
     }
 
     fn others(&self, at: usize) -> impl Iterator<Item = usize> + Clone + use<> {
@@ -410,12 +495,6 @@ fn restart_reports(state: &mut State) {
     }
 }
 
-fn append(state: &mut State, leader: usize) {
-    let node = &mut state.nodes[leader];
-    node.log.push(node.term);
-    state.sent[usize::from(node.term)] = node.log;
-}
-
 impl Model for Cluster {
     type State = State;
     type Action = Action;
@@ -436,7 +515,7 @@ impl Model for Cluster {
     /// Leaves out most actions that are not possible, because each costs a copy of the state.
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let terms = (1..=self.term_max).filter(|term| state.sent[usize::from(*term)].len() > 0);
-        let Faults { crashes, lost_disks } = state.faults;
+        let Faults { crashes, lost_disks, changes } = state.faults;
         for (at, node) in state.nodes.iter().enumerate() {
             let others = self.others(at);
             actions.extend(terms.clone().map(|term| Action::Accept { node: at, term }));
@@ -445,7 +524,15 @@ impl Model for Cluster {
                 Role::Candidate { .. } => {
                     actions.extend(others.map(|voter| Action::Vote { voter, candidate: at }));
                 }
-                Role::Leader { .. } => actions.push(Action::Append(at)),
+                Role::Leader { .. } => {
+                    actions.push(Action::Append(at));
+                    let change = |(staying, leaving)| Action::ChangeVoters { leader: at, staying, leaving };
+                    if node.log.voters(self.nodes).is_joint() {
+                        actions.push(change((Nodes::default(), None)));
+                    } else if changes > 0 {
+                        actions.extend(self.views().map(change));
+                    }
+                }
                 Role::Recovering { .. } => {
                     actions.extend(others.clone().map(|leader| Action::Ask { node: at, leader }));
                     actions.extend(others.map(|from| Action::Report { from, to: at }));
@@ -469,6 +556,9 @@ impl Model for Cluster {
             Action::Vote { voter, candidate } => self.vote(&mut state, voter, candidate),
             Action::Append(leader) => self.append(&mut state, leader),
             Action::Accept { node, term } => self.accept(&mut state, node, term),
+            Action::ChangeVoters { leader, staying, leaving } => {
+                self.change_voters(&mut state, leader, staying, leaving)
+            }
             Action::Kill(node) => self.kill(&mut state, node),
             Action::Crash { node, synced } => self.crash(&mut state, node, synced),
             Action::LoseDisk(node) => self.replace_disk(&mut state, node, false),

@@ -44,6 +44,13 @@
 //! not participate while another one is down. It notices an old copy at its first contact with a peer that
 //! knows a later start (`docs/operating/limits.md`).
 //!
+//! # Fewer voters
+//!
+//! A leader may at any time see any node leave, and any of the others absent. `Voters::next`, also the
+//! sidecar's own code, then decides on the voters, and `Voters::is_quorum` counts votes and acknowledgements.
+//! A node syncs its log when it gets a membership, and from then on while not all nodes vote. So the only
+//! voter needs no recovery after a crash of its machine, and must lose nothing in it.
+//!
 //! # What the model simplifies
 //!
 //! - A message has the whole log of its leader. The requests of clients are entries without content.
@@ -57,8 +64,8 @@
 //! # What it does not show
 //!
 //! The model has no clock. So it has no leases, and a cluster cannot continue without a node that never comes
-//! back. The first start of a cluster, snapshots, and changes of the membership are left out. Only a few
-//! terms, entries and faults are tried.
+//! back. The first start of a cluster, snapshots, and a node that is forced to serve alone are left out. Only
+//! a few terms, entries and faults are tried.
 
 #[cfg(test)]
 mod cluster;
@@ -70,6 +77,9 @@ mod rule;
 mod state;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+#[path = "../../../node/src/cluster/voters.rs"]
+mod voters;
 
 // For `rule`.
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use crate::rule::Own;
+use crate::voters::Voters;
 
 /// The most nodes of a cluster.
 pub(crate) const NODES_MAX: usize = 5;
@@ -38,6 +39,8 @@ pub(crate) enum LostState {
 pub(crate) struct Log {
     len: u8,
     terms: [Term; ENTRIES_MAX],
+    /// The sets of voters in each entry that is a membership. Empty sets do not count.
+    memberships: [[Nodes; 2]; ENTRIES_MAX],
 }
 
 impl Log {
@@ -58,7 +61,28 @@ impl Log {
     pub(crate) fn first(&self, len: usize) -> Self {
         let mut log = Self::default();
         self.terms().iter().take(len).for_each(|term| log.push(*term));
+        let len = log.len();
+        log.memberships[..len].copy_from_slice(&self.memberships[..len]);
         log
+    }
+
+    /// Makes the newest entry a membership.
+    pub(crate) fn set_voters(&mut self, voters: &Voters) {
+        for (nodes, set) in self.memberships[usize::from(self.len) - 1].iter_mut().zip(&voters.0) {
+            *nodes = set.iter().fold(Nodes::default(), |nodes, id| nodes.with(*id as usize));
+        }
+    }
+
+    /// The length of the log up to its newest membership. 0 if there is none.
+    pub(crate) fn membership_len(&self) -> usize {
+        self.memberships.iter().rposition(|[first, _]| first.len() > 0).map_or(0, |index| index + 1)
+    }
+
+    /// The voters in effect, in a cluster of so many nodes.
+    pub(crate) fn voters(&self, nodes: usize) -> Voters {
+        let Some(index) = self.membership_len().checked_sub(1) else { return Voters::of(0..nodes as u64) };
+        let ids = |set: Nodes| (0..nodes as u64).filter(|id| set.contains(*id as usize)).collect();
+        Voters(self.memberships[index].into_iter().filter(|set| set.len() > 0).map(ids).collect())
     }
 
     pub(crate) fn starts_with(&self, other: &Self) -> bool {
@@ -87,7 +111,7 @@ impl fmt::Debug for Log {
 }
 
 /// A set of nodes.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Nodes(u8);
 
 impl Nodes {
@@ -134,6 +158,8 @@ pub(crate) struct Faults {
     pub(crate) crashes: u8,
     /// A disk is replaced by an empty one or by an old copy.
     pub(crate) lost_disks: u8,
+    /// The voters begin to change, because a node is shut down or nodes have returned.
+    pub(crate) changes: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -190,14 +216,20 @@ impl Node {
         !matches!(self.role, Role::Recovering { .. })
     }
 
-    /// What the rule needs to know of this node. Its id matters only for an eviction.
+    /// What the rule needs to know of this node. Its id and the voters matter only for an eviction.
     pub(crate) fn own(&self) -> Own {
         let forgotten = match self.role {
             Role::Recovering { reports, .. } if reports.has_log => LostState::NewestEntries,
             Role::Recovering { .. } => LostState::Everything,
             _ => LostState::Nothing,
         };
-        Own { id: 0, forgotten, last: self.log.last(), oldest_log: self.oldest_log }
+        Own {
+            id: 0,
+            forgotten,
+            last: self.log.last(),
+            oldest_log: self.oldest_log,
+            knows_fewer_voters: false,
+        }
     }
 
     pub(crate) fn leads(&self) -> bool {
@@ -232,6 +264,10 @@ impl State {
     /// The same state with the nodes in another order. Most states that differ only in the numbers of the
     /// nodes become equal.
     pub(crate) fn representative(&self) -> Self {
+        // Memberships name nodes.
+        if self.sent.iter().any(|log| log.membership_len() > 0) {
+            return self.clone();
+        }
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
         order.sort_by_key(|node| self.nodes[*node].key());
         let moved = |nodes: Nodes| {

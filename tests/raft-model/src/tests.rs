@@ -11,10 +11,11 @@ const RANDOM_STATES: usize = 1_000_000;
 
 const SAFETY: [&str; 2] = ["no acknowledged entry is lost", "a term has one leader"];
 
-const ONE_CRASH: Faults = Faults { crashes: 1, lost_disks: 0 };
-const TWO_CRASHES: Faults = Faults { crashes: 2, lost_disks: 0 };
-const LOST_DISK: Faults = Faults { crashes: 0, lost_disks: 1 };
-const MANY: Faults = Faults { crashes: 3, lost_disks: 1 };
+const ONE_CRASH: Faults = Faults { crashes: 1, lost_disks: 0, changes: 0 };
+const TWO_CRASHES: Faults = Faults { crashes: 2, lost_disks: 0, changes: 0 };
+const LOST_DISK: Faults = Faults { crashes: 0, lost_disks: 1, changes: 0 };
+const SHUTDOWN: Faults = Faults { changes: 1, ..ONE_CRASH };
+const MANY: Faults = Faults { crashes: 3, lost_disks: 1, changes: 0 };
 
 const THREE_NODES: Cluster = Cluster {
     nodes: 3,
@@ -67,6 +68,11 @@ fn a_power_cut_loses_only_what_no_node_has_any_more() {
 }
 
 #[test]
+fn nothing_acknowledged_is_lost_when_nodes_shut_down_and_a_machine_crashes() {
+    check_all(Cluster { faults: SHUTDOWN, entries_max: 4, ..THREE_NODES });
+}
+
+#[test]
 fn every_mistake_is_found() {
     use Recovery::{ByCommit, ByReports};
     for (flaw, recovery, faults) in [
@@ -79,10 +85,15 @@ fn every_mistake_is_found() {
         (Flaw::AsksDuringElections, ByReports, ONE_CRASH),
         (Flaw::ContinuesWithoutOneNode, ByCommit, TWO_CRASHES),
         (Flaw::VotesAgain, ByCommit, TWO_CRASHES),
+        (Flaw::SoleVoterAcknowledgesEarly, ByCommit, SHUTDOWN),
+        (Flaw::SkipsJointConsensus, ByCommit, SHUTDOWN),
+        (Flaw::ForgetsMembership, ByCommit, SHUTDOWN),
     ] {
         // With three nodes, a recovering one needs the report of every candidate.
         let cluster = if flaw == Flaw::AsksDuringElections { FIVE_NODES } else { THREE_NODES };
-        let cluster = Cluster { flaw: Some(flaw), recovery, faults, ..cluster };
+        // A change of the voters takes two entries.
+        let entries_max = cluster.entries_max + usize::from(faults.changes);
+        let cluster = Cluster { flaw: Some(flaw), recovery, faults, entries_max, ..cluster };
         let harm = HasDiscoveries::AnyOf(BTreeSet::from(SAFETY));
         let checker = cluster.checker().threads(2).symmetry_fn(State::representative).finish_when(harm);
         let checker = checker.spawn_dfs().join();
@@ -99,6 +110,7 @@ fn five_nodes_and_larger_bounds() {
     check_all(Cluster { recovery: Recovery::ByReports, ..FIVE_NODES });
     check_all(Cluster { term_max: 3, entries_max: 4, ..THREE_NODES });
     check_all(Cluster { faults: TWO_CRASHES, checks_healing: true, ..THREE_NODES });
+    check_all(Cluster { faults: Faults { changes: 2, ..SHUTDOWN }, checks_healing: true, ..THREE_NODES });
 }
 
 #[test]
@@ -106,5 +118,7 @@ fn five_nodes_and_larger_bounds() {
 fn random_histories_with_many_faults() {
     for cluster in [FIVE_NODES, THREE_NODES] {
         check_some(Cluster { faults: MANY, term_max: 4, entries_max: 8, ..cluster });
+        let faults = Faults { crashes: 2, lost_disks: 0, changes: 3 };
+        check_some(Cluster { faults, term_max: 4, entries_max: 4, ..cluster });
     }
 }

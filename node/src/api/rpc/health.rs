@@ -54,7 +54,14 @@ impl Health {
                 node.node_id
             ));
         }
-        let healthy: Vec<_> = nodes.iter().filter(|node| participates(node) && !is_behind(node)).collect();
+        let healthy: Vec<_> = nodes
+            .iter()
+            .filter(|node| {
+                participates(node)
+                    && !is_behind(node)
+                    && !node.report.as_ref().is_some_and(|report| report.is_learner)
+            })
+            .collect();
         let majority = nodes.len() / 2 + 1;
         let failure_tolerance = match (has_quorum, healthy.len().saturating_sub(majority)) {
             (false, _) | (_, 0) => 0,

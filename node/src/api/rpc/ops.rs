@@ -27,7 +27,7 @@ use crate::api::parts::Parts;
 use crate::cluster::liveness::PeerStatus;
 use crate::cluster::net::access::Caller;
 use crate::cluster::net::audit::Changed;
-use crate::cluster::raft::{HandOverError, RaftNode, report_within};
+use crate::cluster::raft::{HandOverError, QuorumError, RaftNode, report_within};
 use crate::cluster::settings::Values;
 use crate::config::Config;
 use crate::steering::public_addresses::config::key;
@@ -223,6 +223,13 @@ fn audited<T>(message: T, changed: String) -> Response<T> {
     response
 }
 
+fn quorum_refusal(error: QuorumError) -> Status {
+    match error {
+        QuorumError::TooEarly | QuorumError::NotCommitted => Status::unavailable(error.to_string()),
+        error => Status::failed_precondition(error.to_string()),
+    }
+}
+
 fn settings_response(settings: &Settings) -> pb::SettingsResponse {
     let named = Values::of_cluster(settings).named().into_iter();
     let settings_of_cluster = named.map(|(name, value)| pb::Setting { name: name.to_owned(), value });
@@ -343,6 +350,31 @@ impl Ops for OpsService {
         })?;
         let response = pb::TransferLeadershipResponse { before: before.0, leader: leader.0 };
         Ok(audited(response, format!("leader={leader}")))
+    }
+
+    async fn force_quorum(
+        &self,
+        request: Request<pb::ForceQuorumRequest>,
+    ) -> Result<Response<pb::ForceQuorumResponse>, Status> {
+        if !request.extensions().get().is_some_and(Caller::is_local) {
+            return Err(Status::permission_denied(
+                "a node is forced only on its own machine, without --address",
+            ));
+        }
+        if request.into_inner().dry_run {
+            self.raft.check_force().map_err(quorum_refusal)?;
+            return Ok(Response::new(pb::ForceQuorumResponse {}));
+        }
+        self.raft.force().map_err(quorum_refusal)?;
+        Ok(audited(pb::ForceQuorumResponse {}, "forced=true".to_owned()))
+    }
+
+    async fn restore_quorum(
+        &self,
+        _: Request<pb::RestoreQuorumRequest>,
+    ) -> Result<Response<pb::RestoreQuorumResponse>, Status> {
+        self.raft.restore_quorum().await.map_err(quorum_refusal)?;
+        Ok(audited(pb::RestoreQuorumResponse {}, "forced=false".to_owned()))
     }
 
     async fn drain_node(

@@ -37,7 +37,14 @@ impl Parts {
             has_samba: self.config.samba.is_some(),
             disk_bytes: 0,
             disk_free_bytes: 0,
-            problems: self.smbd.problems.list().into_iter().chain(self.raft.contradicting_states()).collect(),
+            problems: self
+                .smbd
+                .problems
+                .list()
+                .into_iter()
+                .chain(self.raft.contradicting_states())
+                .chain(self.raft.reduced_quorum())
+                .collect(),
             warnings: self.warnings(),
             relaxed_shares: self
                 .smb_service
@@ -47,6 +54,7 @@ impl Parts {
             recovering: self.raft.recovery().map(|recovery| recovery.to_string()),
             commit: Some(durations(self.raft.commit_times())),
             non_durable_opens: None,
+            is_learner: self.raft.is_learner(),
             public_addresses: public_addresses::config::text(&self.config.cluster.public_addresses),
             emptied_for: self.smb_service.get().map(|service| service.emptied_for()),
         }

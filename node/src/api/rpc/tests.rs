@@ -69,7 +69,7 @@ impl Sidecar {
         let raft = RaftNode::start(RaftNodeConfig {
             id: NODE,
             // Not used, because there are no peers.
-            voters: [(NODE, "127.0.0.1:1".to_owned())].into(),
+            nodes: [(NODE, "127.0.0.1:1".to_owned())].into(),
             transport: Transport::PlainText,
             data_dir: dir.path().join("data"),
             memory_dir: None,

@@ -12,9 +12,12 @@ use statedb::Owner;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, info, warn};
 
+use super::listening::OPEN_TIMEOUT;
 use super::verdicts::LeaseResponse;
 use super::{Forwarded, Shared};
 use crate::cluster::config::NODE_DOWN_AFTER_MAX;
+use crate::cluster::generation::Entry;
+use crate::cluster::identity::RefusedSender;
 use crate::cluster::net::access::Caller;
 use crate::cluster::net::peer_stream::{self, Frames, PeerStream, PeerStreamError};
 use crate::cluster::net::transport::{Stream, Transport};
@@ -31,10 +34,6 @@ pub(super) const FORWARD_AFTER_HEARTBEATS: u32 = 3;
 /// How many heartbeats of one peer stream may be unanswered. A response to an older one would come too late
 /// to extend a lease.
 const UNANSWERED_MAX: usize = 64;
-
-/// How long a peer may take to open a peer stream, or to acknowledge data on it. With a shorter limit, a busy
-/// machine would reconnect again and again without ever sending a heartbeat.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause after a failed attempt to open a peer stream. An attempt fails at once if no process listens
 /// there.
@@ -63,9 +62,19 @@ pub(super) async fn send(
             envelope: Some(shared.identity.envelope(peer)),
             peer_stream: pb::PeerStream::Heartbeats.into(),
         };
+        let began_at = LeaseInstant::now();
         let opened = peer_stream::open(&transport, &address, hello, OPEN_TIMEOUT).await;
+        match &opened {
+            Ok(_) => {}
+            Err(PeerStreamError::OtherGeneration(_, theirs)) => {
+                shared.end_generation(Some(*theirs).into(), Entry::Follows);
+            }
+            Err(_) => shared.table().listening.note_failed_attempt(peer, began_at),
+        }
         let refusal_reason = match &opened {
-            Err(PeerStreamError::Refused(reason)) => Some(reason.clone()),
+            Err(PeerStreamError::Refused(reason) | PeerStreamError::OtherGeneration(reason, _)) => {
+                Some(reason.clone())
+            }
             _ => None,
         };
         shared.table().note_refusal(peer, refusal_reason);
@@ -179,10 +188,20 @@ async fn respond_to_heartbeats(
         Ok(from) => from,
         Err(refused) => {
             let refusal_reason = Some(refused.to_string());
-            return peer_stream.send(pb::HelloResponse { refusal_reason }).await;
+            let generation = match refused {
+                RefusedSender::OtherGeneration { theirs, own } => {
+                    // In plain text the envelope could be forged. This node learns by its own connection.
+                    if caller.is_node() {
+                        shared.end_generation(theirs, Entry::Follows);
+                    }
+                    Some(own.into())
+                }
+                _ => None,
+            };
+            return peer_stream.send(pb::HelloResponse { refusal_reason, generation }).await;
         }
     };
-    peer_stream.send(pb::HelloResponse { refusal_reason: None }).await?;
+    peer_stream.send(pb::HelloResponse { refusal_reason: None, generation: None }).await?;
     let (mut outgoing, mut incoming) = peer_stream.map_codec(|_| Frames::<pb::Heartbeat>::default()).split();
     let mut passed_on = FuturesUnordered::new();
     loop {

@@ -8,9 +8,11 @@ use std::time::Duration;
 use statedb::ClusterVersion;
 use statedb::store::log::Position;
 
+use super::listening::Listening;
 use crate::cluster::service_lease::LeaseInstant;
 use crate::cluster::settings::Timeouts;
 use crate::cluster::state_digest::StateDigest;
+use crate::cluster::voters::Voters;
 
 /// After this many missing heartbeats a node counts as silent. On a busy machine, two may be late.
 const SILENT_AFTER_HEARTBEATS: u32 = 5;
@@ -62,6 +64,14 @@ pub(super) struct PeerState {
     pub(super) newest_version: ClusterVersion,
     /// Whether it is non-voting, because it may have lost votes or entries.
     pub(super) is_recovering: bool,
+    /// Whether its sidecar is being stopped.
+    pub(super) is_leaving: bool,
+    /// Whether it does not campaign.
+    pub(super) is_passive: bool,
+    /// Whether not all nodes are voters, by its log.
+    pub(super) has_fewer_voters: bool,
+    /// Whether it follows a leader, or leads a quorum.
+    pub(super) has_quorum: bool,
 }
 
 /// A peer of this node.
@@ -92,7 +102,12 @@ pub(super) struct Table {
     id: u64,
     /// The timeouts in effect.
     pub(super) timeouts: Timeouts,
+    /// The voters in effect.
+    pub(super) voters: Voters,
     pub(super) peers: BTreeMap<u64, Peer>,
+    pub(super) listening: Listening,
+    /// When this node or a peer last had a quorum, or when this node began to look for one.
+    pub(super) quorum_seen_at: Option<LeaseInstant>,
     promise: Option<Promise>,
     /// The newest term in which this node has followed a leader or may have voted. It follows no leader of an
     /// earlier term. `None` until it has loaded its vote.
@@ -118,10 +133,14 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn new(id: u64, peers: impl IntoIterator<Item = u64>, timeouts: Timeouts) -> Self {
+        let peers: BTreeMap<_, _> = peers.into_iter().map(|peer| (peer, Peer::default())).collect();
         Self {
             id,
             timeouts,
-            peers: peers.into_iter().map(|peer| (peer, Peer::default())).collect(),
+            voters: Voters::of(peers.keys().copied().chain([id])),
+            peers,
+            listening: Listening::default(),
+            quorum_seen_at: None,
             promise: None,
             term_min: None,
             electable_since: None,
@@ -135,9 +154,18 @@ impl Table {
         }
     }
 
-    /// The number of nodes in a quorum.
-    fn majority(&self) -> usize {
-        self.peers.len().div_ceil(2) + 1
+    /// Whether the reachable peers are a quorum without this node. Otherwise it cannot step down.
+    pub(super) fn others_form_quorum(&self, now: LeaseInstant) -> bool {
+        self.voters.is_quorum(|node| self.peers.get(&node).is_some_and(|peer| self.hears(peer, now)))
+    }
+
+    /// Updates [`Self::listening`], and returns whether this node has listened.
+    pub(super) fn listen(&mut self, now: LeaseInstant) -> bool {
+        let silent = self.peers.iter().filter(|(_, peer)| !self.hears(peer, now));
+        let silent: Vec<_> = silent.map(|(id, _)| *id).collect();
+        let reaches_quorum = self.voters.is_quorum(|node| !silent.contains(&node));
+        self.listening.update(reaches_quorum, &silent, self.timeouts.node_down_after(), now);
+        self.listening.is_done
     }
 
     /// Notes the term of this node's vote. It may follow leaders of this term and later ones.
@@ -182,7 +210,9 @@ impl Table {
     /// Follows a leader whose heartbeat has arrived. Returns false if this node must not follow it. After
     /// true, this node votes for no other node until the leader lease is over.
     pub(super) fn follow(&mut self, leader: u64, term: u64, now: LeaseInstant) -> bool {
-        if self.term_min.is_none_or(|term_min| term < term_min) {
+        // The only voter is elected without a call of `may_vote`.
+        let elects_itself = self.campaigns && self.voters.is_quorum(|node| node == self.id);
+        if elects_itself || self.term_min.is_none_or(|term_min| term < term_min) {
             return false;
         }
         self.term_min = Some(term);
@@ -263,18 +293,11 @@ impl Table {
 
     /// When this node sent the newest heartbeat of this term that a quorum has accepted.
     pub(super) fn quorum_followed_at(&self, term: u64, now: LeaseInstant) -> Option<LeaseInstant> {
-        let mut followed: Vec<_> = self
-            .peers
-            .values()
-            .filter_map(|peer| peer.followed.filter(|(of_term, _)| *of_term == term))
-            .map(|(_, sent_at)| sent_at)
-            .collect();
-        followed.sort_unstable();
-        // This node counts as its own follower.
-        match self.majority() - 1 {
-            0 => Some(now),
-            others => followed.len().checked_sub(others).map(|oldest| followed[oldest]),
-        }
+        self.voters.reached_by_quorum(|node| match self.peers.get(&node) {
+            Some(peer) => peer.followed.filter(|(of_term, _)| *of_term == term).map(|(_, sent_at)| sent_at),
+            // This node counts as its own follower.
+            None => (node == self.id).then_some(now),
+        })
     }
 
     /// Whether this node should campaign now, with `last` as its newest entry. A quorum must be
@@ -287,10 +310,19 @@ impl Table {
         let preferred = self.preferred.filter(|(_, until)| now < *until).map(|(successor, _)| successor);
         let rank = |last, hears: usize, id| (last, preferred == Some(id), hears, Reverse(id));
         let own_rank = rank(last, self.reachable_nodes(now).len(), self.id);
-        let voters = self.peers.iter().filter(|(_, peer)| peer.state.votes && self.hears(peer, now));
-        let ranks = voters.map(|(id, Peer { state, .. })| rank(state.last, state.hears.len(), *id));
+        // A peer with a newer log and fewer voters would never vote for this node, nor be elected in its
+        // place.
+        let is_ready = |peer: &Peer| {
+            peer.state.votes
+                && self.hears(peer, now)
+                && !(peer.state.has_fewer_voters && peer.state.last > last)
+        };
+        let is_electable =
+            self.voters.is_quorum(|node| self.peers.get(&node).map_or(node == self.id, is_ready));
+        let rivals = self.peers.iter().filter(|(_, peer)| is_ready(peer) && !peer.state.is_passive);
+        let ranks = rivals.map(|(id, Peer { state, .. })| rank(state.last, state.hears.len(), *id));
         let ranks: Vec<_> = ranks.collect();
-        if ranks.len() + 1 < self.majority() || self.aside_until.is_some_and(|until| now < until) {
+        if !is_electable || self.aside_until.is_some_and(|until| now < until) {
             self.electable_since = None;
             return false;
         }
@@ -358,7 +390,7 @@ impl Table {
             theirs.insert(*id);
             theirs.len() > reached.len() && theirs.is_superset(&reached)
         });
-        if !is_surpassed {
+        if !is_surpassed || !self.others_form_quorum(now) {
             self.surpassed_since = None;
             return false;
         }
@@ -429,6 +461,33 @@ mod tests {
         table.note_term(6);
         assert!(!table.follow(1, 5, now));
         assert!(table.follow(1, 6, now));
+    }
+
+    #[test]
+    fn only_voters_confirm_a_leader_and_a_change_needs_both_sets() {
+        let (mut table, now) = table(1, 5);
+        table.followed(2, 5, now);
+        table.followed(3, 5, now + ms(10));
+        for (sets, expected) in [
+            (vec![vec![1]], Some(now + ms(20))),
+            (vec![vec![3]], Some(now + ms(10))),
+            (vec![vec![1, 4]], None),
+            (vec![vec![1], vec![1, 2, 3, 4, 5]], Some(now)),
+            (vec![vec![1, 2, 3, 4, 5], vec![4]], None),
+        ] {
+            table.voters = Voters(sets.into_iter().map(BTreeSet::from_iter).collect());
+            assert_eq!(table.quorum_followed_at(5, now + ms(20)), expected, "{:?}", table.voters);
+        }
+    }
+
+    #[test]
+    fn a_node_that_has_missed_a_change_of_the_voters_does_not_campaign() {
+        let (mut table, now) = table(2, 3);
+        receives(&mut table, 3, PeerState { has_fewer_voters: true, is_passive: true, ..voter(8) }, now);
+        assert!(!table.should_campaign(entry(7), now));
+        table.voters = Voters::of([2]);
+        assert!(table.should_campaign(entry(8), now), "the only voter waits for nobody");
+        assert!(!table.follow(1, 5, now), "it may lead already");
     }
 
     #[test]

@@ -40,7 +40,7 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for all.
-pub const METHODS: [(&str, &[Role]); 26] = {
+pub const METHODS: [(&str, &[Role]); 28] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // A starting node asks its own address for the status.
@@ -54,6 +54,8 @@ pub const METHODS: [(&str, &[Role]); 26] = {
         ("/holdfast.ops.v1.Ops/ChangeSettings", &[Operator]),
         ("/holdfast.ops.v1.Ops/DrainNode", &[Operator]),
         ("/holdfast.ops.v1.Ops/UndrainNode", &[Operator]),
+        ("/holdfast.ops.v1.Ops/ForceQuorum", &[Operator]),
+        ("/holdfast.ops.v1.Ops/RestoreQuorum", &[Operator]),
         ("/holdfast.events.v1.EventService/Watch", &[SmbServer, Operator, Viewer]),
         ("/holdfast.handles.v1.HandleService/Attach", &[SmbServer]),
         ("/holdfast.handles.v1.HandleService/Handle", &[SmbServer]),
@@ -194,6 +196,12 @@ impl Caller {
     #[must_use]
     pub fn is_node(&self) -> bool {
         matches!(&self.who, Who::Certificate(name) if name.role == Role::Node)
+    }
+
+    /// Whether this caller has no certificate, and so has been admitted by this machine.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        !matches!(self.who, Who::Certificate(_))
     }
 
     /// The role of this caller. `None` in plain text.

@@ -76,6 +76,9 @@ pub(crate) enum PeerStreamError {
     /// The other end refuses, with this reason.
     #[error("refused: {0}")]
     Refused(String),
+    /// The other end is of another generation of the cluster.
+    #[error("refused: {0}")]
+    OtherGeneration(String, pb::Generation),
     /// The connection does not begin with the right bytes.
     #[error("unexpected first bytes; is the other end a Holdfast of this version?")]
     NoPeerStream,
@@ -184,8 +187,13 @@ pub(crate) async fn open<In: Message + Default>(
         peer_stream.write_buffer_mut().put_slice(&preface);
         peer_stream.send(hello).await?;
         match peer_stream.next().await.ok_or(PeerStreamError::Closed)?? {
-            pb::HelloResponse { refusal_reason: None } => Ok(peer_stream.map_codec(|_| Frames::default())),
-            pb::HelloResponse { refusal_reason: Some(reason) } => Err(PeerStreamError::Refused(reason)),
+            pb::HelloResponse { refusal_reason: None, .. } => {
+                Ok(peer_stream.map_codec(|_| Frames::default()))
+            }
+            pb::HelloResponse { refusal_reason: Some(reason), generation } => Err(match generation {
+                Some(generation) => PeerStreamError::OtherGeneration(reason, generation),
+                None => PeerStreamError::Refused(reason),
+            }),
         }
     };
     tokio::time::timeout(timeout, opened).await.unwrap_or(Err(PeerStreamError::Silent(timeout)))
@@ -266,7 +274,8 @@ mod tests {
 
     #[test]
     fn a_message_that_is_too_long_is_not_sent() {
-        let answer = pb::HelloResponse { refusal_reason: Some("x".repeat(MESSAGE_LEN_MAX)) };
+        let answer =
+            pb::HelloResponse { refusal_reason: Some("x".repeat(MESSAGE_LEN_MAX)), generation: None };
         let refused = Frames::<()>::default().encode(answer, &mut BytesMut::new());
         assert!(matches!(refused, Err(PeerStreamError::TooLong { .. })), "{refused:?}");
     }

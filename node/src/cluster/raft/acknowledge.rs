@@ -8,6 +8,7 @@
 //!
 //! - if a node is missing, so that the crash of a second machine loses nothing that a quorum has
 //!   acknowledged.
+//! - if not all nodes are voters, because one machine may then be the whole quorum.
 //! - if there are persistent opens, which have to survive the loss of all nodes.
 //! - if it does not come from an SMB server. These are rare, and some must never be lost: the number of
 //!   an incarnation, for example, must not be used again.

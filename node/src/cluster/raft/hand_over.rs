@@ -35,7 +35,7 @@ pub enum HandOverError {
     #[error("node {0} leads already")]
     LeadsAlready(NodeId),
     /// The named node cannot be elected now.
-    #[error("node {0} does not answer, or is no node of this cluster")]
+    #[error("node {0} does not answer, or is no voter of this cluster")]
     CannotLead(NodeId),
     /// The other nodes cannot elect a leader.
     #[error("the other nodes have no majority without this leader: start the nodes that do not answer first")]
@@ -66,12 +66,14 @@ impl RaftNode {
         let heard: Vec<_> = heard.map(|peer| peer.node).collect();
         match to {
             Some(to) if to.0 == self.identity.id => return Err(HandOverError::LeadsAlready(to)),
-            Some(to) if !heard.contains(&to) => return Err(HandOverError::CannotLead(to)),
+            Some(to) if !heard.contains(&to) || !self.voters().ids().contains(&to.0) => {
+                return Err(HandOverError::CannotLead(to));
+            }
             _ => {}
         }
         let to = to.or_else(|| self.successor());
         // This node does not vote until the next leader is elected.
-        if heard.len() < self.nodes() / 2 + 1 {
+        if !self.liveness.others_form_quorum() {
             return Err(HandOverError::NoMajority);
         }
         self.liveness.hand_over(to);

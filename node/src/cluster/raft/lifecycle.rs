@@ -1,41 +1,46 @@
 //! Starts and stops a node: its stores, openraft, the liveness thread, and its tasks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use openraft::SnapshotPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
+use openraft::{BasicNode, SnapshotPolicy};
 use prometheus_client::metrics::counter::Counter;
 use statedb::store::StoreError;
 use statedb::store::applied::AppliedStore;
 use statedb::store::election::{self, ElectionStore};
-use statedb::store::log::Position;
+use statedb::store::log::{self, Position};
 use statedb::store::tail::{LeftTail, Tail, Writer};
 use statedb::{ClusterVersion, Limits, Millis, NodeId, Owner, SettingsChange};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use super::applied_writer::AppliedWriter;
 use super::bounds::Known;
+use super::convert::encode_payload;
 use super::log_storage::LogStorage;
+use super::membership::list;
 use super::network::{InvalidAddress, Peers};
 use super::node::{Proposals, RaftNode, Storage, Watched};
 use super::purge::LogLimits;
 use super::recovery;
 use super::state_machine::{LoadError, Observer, Raft, StateMachine};
+use super::types::{Membership, Payload};
 use super::voting::Voting;
 use crate::cluster::config::TimingConfig;
+use crate::cluster::generation::{Entry, Generation, StoredGeneration};
 use crate::cluster::identity::{Identity, TooOld};
 use crate::cluster::liveness::{Consensus, Leading, Liveness};
 use crate::cluster::net::transport::Transport;
 use crate::cluster::service_lease::ServiceLease;
 use crate::cluster::settings::{CurrentTimeouts, Timeouts};
 use crate::cluster::state_digest::{self, StateDigest};
+use crate::cluster::voters::Voters;
 use crate::support::metrics::latencies;
 use crate::support::os::{self, LogStore};
 use crate::support::tasks;
@@ -57,10 +62,10 @@ const REPLICATE_ENTRIES_MAX: u64 = 512;
 /// The parameters of a node.
 #[derive(Clone, Debug)]
 pub struct RaftNodeConfig {
-    /// The id of this node, one of the voters.
+    /// The id of this node, one of `nodes`.
     pub id: NodeId,
-    /// All voters and their addresses, `host:port`.
-    pub voters: BTreeMap<NodeId, String>,
+    /// All nodes and their addresses, `host:port`.
+    pub nodes: BTreeMap<NodeId, String>,
     /// How the connections to the other nodes are protected.
     pub transport: Transport,
     /// The directory for the log and the stored state.
@@ -106,6 +111,16 @@ pub enum StartError {
     /// The release of this node is too old for its cluster.
     #[error(transparent)]
     TooOld(#[from] TooOld),
+    /// The configuration has other nodes than the cluster.
+    #[error(
+        "[cluster] nodes has the ids {configured}, but the cluster was formed with {stored}, and its nodes cannot be changed: restore the list, or form a new cluster (\"Add a node\" in operating.md)"
+    )]
+    OtherNodes {
+        /// The ids in the configuration.
+        configured: String,
+        /// The ids in Raft's membership.
+        stored: String,
+    },
     /// The address of a peer is invalid.
     #[error(transparent)]
     Address(#[from] InvalidAddress),
@@ -118,18 +133,59 @@ pub enum StartError {
 }
 
 impl RaftNodeConfig {
-    fn identity(&self) -> Identity {
+    fn identity(&self, generation: Generation) -> Identity {
         Identity {
             id: self.id.0,
             fingerprint: self.fingerprint,
-            peers: self.voters.keys().filter(|voter| **voter != self.id).map(|peer| peer.0).collect(),
+            generation,
+            peers: self.nodes.keys().filter(|node| **node != self.id).map(|peer| peer.0).collect(),
             newest_version: self.newest_version,
             timeouts: CurrentTimeouts::of_file(self.timing.into()),
         }
     }
 
     fn addresses(&self) -> BTreeMap<u64, String> {
-        self.voters.iter().map(|(id, address)| (id.0, address.clone())).collect()
+        self.nodes.iter().map(|(id, address)| (id.0, address.clone())).collect()
+    }
+
+    /// Reads the generation of the data directory, and takes over the settings with which it begins.
+    async fn open_generation(&mut self) -> Result<StoredGeneration, StartError> {
+        let data_dir = self.data_dir.clone();
+        let stored = os::run_blocking(move || StoredGeneration::open(&data_dir)).await;
+        let stored = stored.map_err(|source| self.failed("read the generation of the cluster in", source))?;
+        self.timing = stored.timing.unwrap_or(self.timing);
+        self.limits = stored.limits.map_or(self.limits, Into::into);
+        Ok(stored)
+    }
+
+    /// Completes the entry into a new generation, whose stores are empty. A forced node writes the first
+    /// entry of the log: all nodes are members, and it is the only voter.
+    async fn enter(
+        &self,
+        stored: StoredGeneration,
+        log: &LogStore,
+        voting: &Voting,
+    ) -> Result<(), StartError> {
+        let Some(entry) = stored.pending else { return Ok(()) };
+        if entry == Entry::Forced {
+            let nodes: BTreeMap<_, _> =
+                self.nodes.iter().map(|(id, address)| (id.0, BasicNode::new(address))).collect();
+            let membership = Membership::new(vec![[self.id.0].into()], nodes).expect("the voter is a node");
+            let payload = encode_payload(&Payload::Membership(membership));
+            let (done, synced) = oneshot::channel();
+            let first = log::Entry { position: Position { term: 0, index: 0 }, payload };
+            log.append(vec![first], Box::new(move |result| drop(done.send(result))))?;
+            synced.await.expect("the log calls each callback")?;
+            voting.remember().await?;
+        }
+        let data_dir = self.data_dir.clone();
+        let saved =
+            os::run_blocking(move || StoredGeneration { pending: None, ..stored }.save(&data_dir)).await;
+        saved.map_err(|source| self.failed("write the generation of the cluster in", source))
+    }
+
+    fn failed(&self, operation: &'static str, source: io::Error) -> StartError {
+        StartError::DataDir { operation, path: self.data_dir.clone(), source }
     }
 }
 
@@ -140,8 +196,9 @@ impl RaftNode {
     /// # Errors
     ///
     /// If the data directory is in use, damaged, or cannot be written.
-    pub async fn start(config: RaftNodeConfig) -> Result<Arc<Self>, StartError> {
-        let (identity, addresses) = (config.identity(), config.addresses());
+    pub async fn start(mut config: RaftNodeConfig) -> Result<Arc<Self>, StartError> {
+        let stored = config.open_generation().await?;
+        let (identity, addresses) = (config.identity(stored.generation), config.addresses());
         // Started before the state is loaded, which may take as long as a lease. So an SMB service that is
         // still running after a restart of this process keeps its lease.
         let liveness =
@@ -152,6 +209,7 @@ impl RaftNode {
                 (config.clone(), identity.clone());
             os::run_blocking(move || open(data_dir, memory_dir, limits, &identity, observers)).await?
         };
+        config.enter(stored, &log, &voting).await?;
         let election = || Arc::clone(voting.store());
         let peers = Peers::new(
             &identity,
@@ -175,11 +233,7 @@ impl RaftNode {
             sync_times: log_storage.sync_times(),
             acknowledgements: log_storage.acknowledgements(),
         };
-        let raft_config = openraft_config(&identity.timeouts.now()).validate();
-        let raft_config = raft_config.map_err(|error| StartError::Raft(error.to_string()))?;
-        let raft =
-            Raft::new(identity.id, Arc::new(raft_config), peers.clone(), log_storage, state_machine).await;
-        let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
+        let raft = start_openraft(&identity, peers.clone(), log_storage, state_machine).await?;
 
         let watched = watch_metrics(&raft, Arc::clone(&liveness));
         let proposals = Proposals { clock: Mutex::default(), newest_barrier: 0.into(), commits: latencies() };
@@ -213,7 +267,10 @@ impl RaftNode {
         self.spawn_lasting("early-acknowledgement", node().acknowledge_early());
         self.spawn_lasting("stalled-elections", node().end_stalled_elections());
         self.spawn_lasting("purge-log", node().keep_log_short(config.log_limits, writer));
-        if config.voters.keys().next() == Some(&config.id) && self.is_new() {
+        self.spawn_lasting("voters", node().adjust_voters());
+        // A later generation is begun by the forced node.
+        let is_first = self.identity.generation == Generation::default();
+        if is_first && config.nodes.keys().next() == Some(&config.id) && self.is_new() {
             let form = node().form_cluster(config.addresses());
             tasks::spawn("form-cluster", self.stop.clone().run_until_cancelled_owned(form));
         }
@@ -264,6 +321,14 @@ impl Consensus for RaftNode {
         self.voting.is_allowed()
     }
 
+    fn voters(&self) -> Voters {
+        Self::voters(self)
+    }
+
+    fn may_campaign(&self) -> bool {
+        Self::may_campaign(self)
+    }
+
     fn last_position(&self) -> Option<Position> {
         self.storage.last_position.get()
     }
@@ -289,6 +354,28 @@ impl Consensus for RaftNode {
             }
         });
     }
+}
+
+/// Starts openraft, unless the configuration has other nodes than the log. Quorums are counted by the log.
+async fn start_openraft(
+    identity: &Identity,
+    peers: Peers,
+    log_storage: LogStorage,
+    state_machine: StateMachine,
+) -> Result<Raft, StartError> {
+    let config = openraft_config(&identity.timeouts.now()).validate();
+    let config = config.map_err(|error| StartError::Raft(error.to_string()))?;
+    let failed = |error: Fatal<_>| StartError::Raft(error.to_string());
+    let raft =
+        Raft::new(identity.id, Arc::new(config), peers, log_storage, state_machine).await.map_err(failed)?;
+    let stored =
+        raft.with_raft_state(|state| state.membership_state.effective().nodes().map(|(id, _)| *id).collect());
+    let stored: BTreeSet<u64> = stored.await.map_err(failed)?;
+    if stored.is_empty() || stored == identity.nodes() {
+        return Ok(raft);
+    }
+    let _ = raft.shutdown().await;
+    Err(StartError::OtherNodes { configured: list(identity.nodes()), stored: list(stored) })
 }
 
 /// Starts a task that publishes the leader, and the reason if Raft fails. The metrics change several times

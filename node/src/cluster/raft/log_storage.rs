@@ -285,6 +285,10 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             payload: encode_payload(&entry.payload),
         });
         let stored: Vec<_> = stored.collect();
+        // With fewer voters, the memory of one machine may be the whole quorum.
+        if entries.iter().any(|entry| matches!(entry.payload, Payload::Membership(_))) {
+            self.acknowledgements.set_early(false);
+        }
         let kept = self.keep(stored.iter().cloned().map(Change::Append));
         let may_be_early = kept.is_some() && self.may_be_early(&entries);
         let len = stored.iter().map(|entry| entry.payload.len()).sum();

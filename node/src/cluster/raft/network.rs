@@ -584,6 +584,7 @@ mod tests {
         let identity = Identity {
             id: 1,
             fingerprint: 0,
+            generation: <_>::default(),
             peers: voters.keys().copied().collect(),
             newest_version: ClusterVersion::NEWEST,
             timeouts,
@@ -703,7 +704,10 @@ mod tests {
                 if let Ok((_, mut peer_stream)) =
                     peer_stream::accept(stream.into(), peer_stream::PREFACE).await
                 {
-                    peer_stream.send(pb::HelloResponse { refusal_reason: None }).await.unwrap();
+                    peer_stream
+                        .send(pb::HelloResponse { refusal_reason: None, generation: None })
+                        .await
+                        .unwrap();
                 }
             }
         });

@@ -95,6 +95,7 @@ impl RaftNode {
             _ if self.watched.metrics.borrow_watched().running_state.is_err() => {
                 Err(ProposeError::ShuttingDown)
             }
+            _ if self.holds_back(&command) => Err(ProposeError::NotLeader { leader: None }),
             Some(leader) if leader.0 == self.identity.id => self.propose_local(command).await,
             Some(leader) => tokio::select! {
                 biased;
@@ -106,6 +107,13 @@ impl RaftNode {
             },
             None => Err(ProposeError::NotLeader { leader: None }),
         }
+    }
+
+    /// Whether a command must wait, so that this node does not serve beside one that was forced to serve
+    /// alone.
+    fn holds_back(&self, command: &Command) -> bool {
+        !self.liveness.has_listened()
+            || (matches!(command, Command::RegisterNode { .. }) && self.is_forced() && self.is_learner())
     }
 
     /// Retries a proposal until it has an outcome. `None` if this node is shutting down.
@@ -152,7 +160,7 @@ impl RaftNode {
         if !self.identity.timeouts.are_agreed() && !matches!(command, Command::ChangeSettings(_)) {
             return Err(not_leader());
         }
-        let leads = self.leading().filter(|_| !self.liveness.is_aside());
+        let leads = self.leading().filter(|_| !self.liveness.is_aside() && self.liveness.has_listened());
         let leading = leads.filter(is_wanted).ok_or_else(not_leader)?;
         let proposed = convert::proposed(self.stamp(leading), unix_ms(), command);
         let len = proposed.encoded.len();

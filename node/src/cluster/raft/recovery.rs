@@ -139,6 +139,8 @@ impl RaftNode {
             forgotten: store.forgotten(),
             last: self.last_position(),
             oldest_log: store.oldest_log(),
+            knows_fewer_voters: !self.all_nodes_vote()
+                || self.liveness.peers().iter().any(|peer| peer.has_fewer_voters),
         }
     }
 

@@ -99,6 +99,7 @@ impl From<RefusedSender> for Status {
             RefusedSender::Unnamed(error) => invalid(error),
             RefusedSender::OfAnotherCluster { .. }
             | RefusedSender::Misdirected { .. }
+            | RefusedSender::OtherGeneration { .. }
             | RefusedSender::TooOld(_)
             | RefusedSender::Outdated { .. } => Self::failed_precondition(refused.to_string()),
             RefusedSender::Forged { .. } => Self::permission_denied(refused.to_string()),

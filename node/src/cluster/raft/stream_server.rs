@@ -82,14 +82,14 @@ async fn serve_peer_stream(
         Ok(from) => from,
         Err(refused) => {
             let refusal_reason = Some(refused.to_string());
-            return peer_stream.send(pb::HelloResponse { refusal_reason }).await;
+            return peer_stream.send(pb::HelloResponse { refusal_reason, generation: None }).await;
         }
     };
-    let welcome = pb::HelloResponse { refusal_reason: None };
+    let welcome = pb::HelloResponse { refusal_reason: None, generation: None };
     match purpose {
         pb::PeerStream::Entries if !node.voting.state_is_intact() => {
             let refusal_reason = Some(IS_RECOVERING.to_owned());
-            peer_stream.send(pb::HelloResponse { refusal_reason }).await
+            peer_stream.send(pb::HelloResponse { refusal_reason, generation: None }).await
         }
         pb::PeerStream::Entries => {
             peer_stream.send(welcome).await?;
@@ -101,7 +101,9 @@ async fn serve_peer_stream(
         }
         pb::PeerStream::Unspecified | pb::PeerStream::Heartbeats => {
             let error = WireError::invalid("Hello", "peer_stream", "is unknown");
-            peer_stream.send(pb::HelloResponse { refusal_reason: Some(error.to_string()) }).await
+            peer_stream
+                .send(pb::HelloResponse { refusal_reason: Some(error.to_string()), generation: None })
+                .await
         }
     }
 }

@@ -85,6 +85,7 @@ fn identity() -> Identity {
     Identity {
         id: 1,
         fingerprint: 7,
+        generation: <_>::default(),
         peers: BTreeSet::from([2, 3]),
         newest_version: ClusterVersion::NEWEST,
         timeouts: CurrentTimeouts::of_file(TIMING.into()),
@@ -110,7 +111,7 @@ pub(super) struct Cluster {
     /// Dropped before their directories.
     running: BTreeMap<u64, Running>,
     dirs: BTreeMap<u64, TempDir>,
-    voters: BTreeMap<NodeId, String>,
+    nodes: BTreeMap<NodeId, String>,
     /// The newest cluster version that nodes support which are started from now on.
     newest_version: ClusterVersion,
     log_limits: LogLimits,
@@ -165,7 +166,7 @@ impl Cluster {
         let mut cluster = Self {
             running: BTreeMap::new(),
             dirs: BTreeMap::new(),
-            voters: BTreeMap::new(),
+            nodes: BTreeMap::new(),
             newest_version: ClusterVersion::NEWEST,
             log_limits,
             snapshots: Arc::default(),
@@ -174,7 +175,7 @@ impl Cluster {
         for id in 1..=nodes {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
             let address = listener.local_addr().expect("an address").to_string();
-            cluster.voters.insert(NodeId(id), address);
+            cluster.nodes.insert(NodeId(id), address);
             cluster.dirs.insert(id, tempfile::tempdir().expect("a directory"));
             listeners.push((id, listener.into_std().expect("a listener")));
         }
@@ -187,7 +188,7 @@ impl Cluster {
     fn config(&self, id: u64, data_dir: &Path) -> RaftNodeConfig {
         RaftNodeConfig {
             id: NodeId(id),
-            voters: self.voters.clone(),
+            nodes: self.nodes.clone(),
             transport: Transport::PlainText,
             data_dir: data_dir.to_owned(),
             memory_dir: Some(data_dir.join("memory")),
@@ -232,7 +233,7 @@ impl Cluster {
     }
 
     async fn restart(&mut self, id: u64) {
-        let address: SocketAddr = self.voters[&NodeId(id)].parse().expect("an address");
+        let address: SocketAddr = self.nodes[&NodeId(id)].parse().expect("an address");
         // The listener thread of the previous run may take a moment to end.
         let listener = within(async || {
             loop {
@@ -990,7 +991,7 @@ async fn cluster_time_stands_still_while_all_nodes_are_down() {
 async fn strangers_are_refused() {
     let cluster = Cluster::new().await;
     let leader = cluster.leader().await;
-    let address = &cluster.voters[&NodeId(leader)];
+    let address = &cluster.nodes[&NodeId(leader)];
     let peer = cluster.node(cluster.follower().await).peers.control(leader).expect("a peer");
     let good = peer.envelope;
     let peer_streams = [pb::PeerStream::Entries, pb::PeerStream::Proposals, pb::PeerStream::Heartbeats];

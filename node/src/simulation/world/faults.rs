@@ -3,11 +3,12 @@
 use std::sync::atomic::Ordering;
 
 use rand::RngExt;
-use rand::seq::IteratorRandom;
+use rand::seq::{IteratorRandom, SliceRandom};
 
 use super::World;
 use crate::simulation::network::Link;
 use crate::simulation::os::DiskFailure;
+use crate::simulation::process::Process;
 
 /// A fault.
 #[derive(Clone, Debug)]
@@ -18,6 +19,9 @@ pub(super) enum Fault {
     Flap { links: Vec<(u64, u64)>, times: u64, every_ms: u64 },
     /// Processes are killed, and start again later.
     Kill { nodes: Vec<u64>, data: Data, for_ms: u64 },
+    /// Processes are stopped cleanly, one after the other, and start again later in any order. Perhaps the
+    /// machine of another node loses power then, which may be the only voter.
+    ShutDown { nodes: Vec<u64>, every_ms: u64, loses_power: Option<u64> },
     /// Machines lose power, and with it what they have not synced.
     LosePower { nodes: Vec<u64>, for_ms: u64 },
     /// All machines lose power, and one of them stays away until the others have gone on without it.
@@ -56,6 +60,9 @@ pub(super) enum Later {
     Links(Vec<(u64, u64)>),
     Cut(Vec<(u64, u64)>),
     Start(u64),
+    ShutDown(u64),
+    /// A machine loses power, and starts again at once.
+    Reset(u64),
     /// The operator starts a node with an empty directory, as its last message says.
     StartEmpty(u64),
     /// A lost machine is back. Until then, the others must have gone on.
@@ -69,6 +76,9 @@ impl Fault {
 
     /// How long any other fault lasts at most.
     const FOR_MAX_MS: u64 = 4000;
+
+    /// One of so many faults is [`Self::ShutDown`].
+    const SHUT_DOWN_EVERY: u32 = 10;
 
     /// How long there are no other faults.
     pub(super) fn lasts_alone_ms(&self) -> u64 {
@@ -101,6 +111,15 @@ impl Fault {
         let for_ms = random.random_range(1..Self::FOR_MAX_MS);
         // Raft allows a minority to forget. The promise to clients needs the others.
         let has_forgotten = world.nodes.values().any(|node| node.forgot_at_ms.is_some());
+        if !has_forgotten && random.random_ratio(1, Self::SHUT_DOWN_EVERY) {
+            let number = random.random_range(nodes.len() / 2 + 1..=nodes.len());
+            let mut stopped: Vec<_> = others().chain([node]).take(number).collect();
+            stopped.shuffle(random);
+            let loses_power = random.random::<bool>().then_some(node);
+            return Self::ShutDown { nodes: stopped, every_ms: random.random_range(0..600), loses_power };
+        }
+        // The disk of the only voter is a majority.
+        let has_forgotten = has_forgotten || world.may_have_fewer_voters;
         match random.random_range(if is_crash { 50..70 } else { 0..100 }) {
             0..20 => Self::Links { links, link: Link { is_cut: true, ..Link::SOUND }, for_ms },
             20..30 => {
@@ -166,6 +185,13 @@ impl Fault {
                     }
                 }
             }
+            Self::ShutDown { nodes, every_ms, loses_power } => {
+                (0..).zip(&nodes).for_each(|(number, id)| later(number * every_ms, Later::ShutDown(*id)));
+                loses_power
+                    .into_iter()
+                    .for_each(|id| later(nodes.len() as u64 * every_ms + 500, Later::Reset(id)));
+                world.may_have_fewer_voters = true;
+            }
             Self::LosePower { nodes, for_ms } => {
                 start_later(&mut later, &nodes, for_ms);
                 nodes.into_iter().for_each(|id| world.lose_power(id));
@@ -230,6 +256,11 @@ impl Later {
                 links.iter().for_each(|(from, to)| world.network.set_link(*from, *to, cut));
             }
             Self::Start(node) => world.start(node),
+            Self::ShutDown(node) => world.nodes[&node].process.iter().for_each(Process::terminate),
+            Self::Reset(node) => {
+                world.lose_power(node);
+                world.start(node);
+            }
             Self::StartEmpty(node) => {
                 // If several starts have failed, the directory was replaced after the first one.
                 if world.nodes[&node].is_damaged {

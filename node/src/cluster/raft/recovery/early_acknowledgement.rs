@@ -24,8 +24,9 @@ impl RaftNode {
             if let Err(error) = self.voting.write(|store| store.acknowledge_early(true)).await {
                 break warn!(%error, "failed to enable early acknowledgement; entries wait for the disk");
             }
-            self.storage.acknowledgements.set_early(true);
             while self.can_be_early() {
+                // Repeated, because the log switches it off at each membership entry.
+                self.storage.acknowledgements.set_early(true);
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             debug!("disabling early acknowledgement");
@@ -53,6 +54,7 @@ impl RaftNode {
         self.storage.acknowledgements.has_tail()
             && !self.storage.status.has_persistent()
             && self.voting.state_is_intact()
+            && self.all_nodes_vote()
             && self.liveness.all_peers_participate()
     }
 

@@ -45,6 +45,8 @@ pub(crate) struct Own {
     pub(crate) last: Option<Position>,
     /// It votes for no candidate with an older log.
     pub(crate) oldest_log: Option<Position>,
+    /// Whether its log, or that of a peer, has a membership in which not all nodes vote.
+    pub(crate) knows_fewer_voters: bool,
 }
 
 /// The response of a peer to the request for a barrier.
@@ -148,9 +150,10 @@ fn form_quorum(voters: usize, peers: usize) -> bool {
     voters >= peers.div_ceil(2)
 }
 
-/// If two nodes cannot reach each other but a third reaches both, only the lower id may evict the other.
+/// If two nodes cannot reach each other but a third reaches both, only the lower id may evict the other. With
+/// fewer voters nobody is evicted: the peer may have been a quorum by itself, and have synced its commits.
 fn may_evict(own: &Own, peer: u64, is_unreachable_by_all: bool) -> bool {
-    is_unreachable_by_all || own.id < peer
+    !own.knows_fewer_voters && (is_unreachable_by_all || own.id < peer)
 }
 
 /// Whether a node needs no recovery of its log. Lost votes are settled before Raft starts.

@@ -7,7 +7,13 @@ use super::rule::{self, Decision, EVICT_AFTER, Own, Peer, Recalled, Recovery, Re
 use super::{LostState, Position};
 
 /// After a crash, with a log up to entry 5.
-const CRASHED: Own = Own { id: 2, forgotten: LostState::NewestEntries, last: entry(5), oldest_log: None };
+const CRASHED: Own = Own {
+    id: 2,
+    forgotten: LostState::NewestEntries,
+    last: entry(5),
+    oldest_log: None,
+    knows_fewer_voters: false,
+};
 
 /// It has resumed without a leader, and knows that a peer had entry 9.
 const RESUMED: Own = Own { forgotten: LostState::Nothing, oldest_log: entry(9), ..CRASHED };
@@ -107,6 +113,14 @@ fn of_two_partitioned_nodes_only_the_lower_id_evicts() {
         CRASHED,
         &[(0, PARTITIONED, PEER, Wait), (LATE, PARTITIONED, PEER, Wait), (LATE, DEAD, PEER, Confirm)],
     );
+}
+
+/// Node 3 may have gone on as the only voter, so only it has the newest commits.
+#[test]
+fn no_peer_is_evicted_after_the_voters_have_changed() {
+    check(Own { knows_fewer_voters: true, ..CRASHED }, &[(0, PEER, DEAD, Wait), (LATE, PEER, DEAD, Wait)]);
+    let peers = [(1, Peer::Voting), (3, Peer::Unreachable { by_all: true })].into();
+    assert_eq!(rule::stalled_election(&Own { knows_fewer_voters: true, ..RESUMED }, &peers), None);
 }
 
 /// Node 3 would have to be rebuilt, too, and no quorum would ever vote again.

@@ -1,0 +1,118 @@
+//! `holdfast quorum`: service without a majority, and the way back.
+
+use std::io;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, ensure};
+use clap::{Args, Subcommand};
+use proto::pb::ops::v1::{ForceQuorumRequest, RestoreQuorumRequest, StatusRequest, StatusResponse};
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status};
+
+use super::connect::{Connection, ask};
+use super::query::Query;
+
+/// How long the loss of the quorum, and then the restart, may take. Longer than any service lease.
+const WAIT_MAX: Duration = Duration::from_secs(90);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What the administrator takes the responsibility for.
+const CONDITIONS: &str = "\
+Before this node serves alone, make sure of this. Otherwise two nodes may write to the same files.
+  - Every other node is powered off, or is cut off from the storage and from the clients. A node that
+    does not answer may still be serving.
+  - They stay so, unless they can reach the running sidecar of this node.
+  - No other node is forced.
+This is lost, because this node may have missed changes:
+  - Every handle of the cluster. Clients get errors for their open files, and must open them again.
+  - Pending deletions of files, drains, and the history of events.
+Until `holdfast quorum restore`, no other node serves, and none can take over from this one.";
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Quorum {
+    /// Makes this node serve alone, without a majority. Closes all handles of the cluster. First says what
+    /// you must make sure of, and asks for a confirmation.
+    Force(Force),
+    /// On the node that was forced: lets the nodes that are back vote and serve again.
+    Restore(Query),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Force {
+    #[command(flatten)]
+    query: Query,
+    /// Confirms that all other nodes are off or fenced, instead of asking.
+    #[arg(long)]
+    others_are_off: bool,
+}
+
+pub(super) fn run(quorum: &Quorum) -> anyhow::Result<()> {
+    match quorum {
+        Quorum::Force(arguments) => force(arguments),
+        Quorum::Restore(query) => {
+            query.ask(async |connection| {
+                let restored = connection.ops().restore_quorum(RestoreQuorumRequest {}).await;
+                restored.map_err(|status| failure(connection, &status))
+            })?;
+            query.print([json!({ "forced": false })], "all nodes vote and may serve again")
+        }
+    }
+}
+
+fn force(Force { query, others_are_off }: &Force) -> anyhow::Result<()> {
+    let before = query.ask(async |connection| {
+        request_force(connection, true).await?;
+        status(connection).await
+    })?;
+    eprintln!("{CONDITIONS}");
+    if !others_are_off {
+        eprint!("Type \"force\" to let node {} serve alone: ", before.node_id);
+        let mut answer = String::new();
+        io::stdin().read_line(&mut answer)?;
+        ensure!(answer.trim() == "force", "not confirmed, so nothing was changed");
+    }
+    query.ask(async |connection| request_force(connection, false).await)?;
+    let leads = async {
+        loop {
+            let now = async { status(&query.target.connect().await?).await };
+            if now.await.is_ok_and(|now| now.process_nonce != before.process_nonce && now.has_quorum) {
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    ask(async { timeout(WAIT_MAX, leads).await.context("the sidecar has not come back: see its log") })?;
+    let text = format!(
+        "node {} serves alone as soon as its smbd runs; when the others are back, run `holdfast quorum restore` here",
+        before.node_id
+    );
+    query.print([json!({ "forced": true, "node_id": before.node_id })], &text)
+}
+
+/// Retries while the node cannot tell yet whether the quorum is lost.
+async fn request_force(connection: &Connection, dry_run: bool) -> anyhow::Result<()> {
+    let deadline = Instant::now() + WAIT_MAX;
+    loop {
+        match connection.ops().force_quorum(ForceQuorumRequest { dry_run }).await {
+            Ok(_) => return Ok(()),
+            Err(status) if dry_run && status.code() == Code::Unavailable && Instant::now() < deadline => {
+                sleep(POLL_INTERVAL).await;
+            }
+            Err(status) => return Err(failure(connection, &status)),
+        }
+    }
+}
+
+async fn status(connection: &Connection) -> anyhow::Result<StatusResponse> {
+    let status = connection.ops().status(StatusRequest::default()).await;
+    Ok(status.map_err(|status| connection.failure(&status))?.into_inner())
+}
+
+fn failure(connection: &Connection, status: &Status) -> anyhow::Error {
+    match status.code() {
+        Code::FailedPrecondition => anyhow!("{}", status.message()),
+        _ => connection.failure(status),
+    }
+}

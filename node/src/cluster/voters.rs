@@ -1,0 +1,133 @@
+//! Which nodes vote, what a quorum is, and when the voters change. See `docs/internals/consensus.md`.
+//!
+//! The voters are part of Raft's membership. The other nodes are learners: they have the log and may serve.
+//! This file has no clock and no I/O, and names only `std`, because `tests/raft-model` compiles it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One set of voters or, during a change, the old and the new set (joint consensus). A quorum is a majority
+/// of each set.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Voters(pub(crate) Vec<BTreeSet<u64>>);
+
+/// What the heartbeats show of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Presence {
+    /// It is unreachable, recovers, or catches up.
+    Absent,
+    /// Its sidecar is being stopped, and still acknowledges entries.
+    Leaving,
+    /// It participates.
+    Staying {
+        /// Whether its SMB service is up, and may have clients.
+        serves: bool,
+        /// Whether it has participated for a while. A node in a crash loop must not become a voter again.
+        is_steady: bool,
+    },
+}
+
+impl Voters {
+    /// These voters, without a change in progress.
+    pub(crate) fn of(voters: impl IntoIterator<Item = u64>) -> Self {
+        Self(vec![voters.into_iter().collect()])
+    }
+
+    /// The nodes of all sets.
+    pub(crate) fn ids(&self) -> BTreeSet<u64> {
+        self.0.iter().flatten().copied().collect()
+    }
+
+    /// Whether a change is in progress.
+    pub(crate) fn is_joint(&self) -> bool {
+        self.0.len() > 1
+    }
+
+    /// Whether the nodes for which `counts` returns true are a quorum.
+    pub(crate) fn is_quorum(&self, counts: impl Fn(u64) -> bool) -> bool {
+        self.reached_by_quorum(|node| counts(node).then_some(())).is_some()
+    }
+
+    /// The greatest value that a quorum has reached. `value_of` returns `None` for a node without a value.
+    pub(crate) fn reached_by_quorum<T: Ord + Copy>(&self, value_of: impl Fn(u64) -> Option<T>) -> Option<T> {
+        let reached_by_majority = |set: &BTreeSet<u64>| {
+            let mut values: Vec<_> = set.iter().map(|node| value_of(*node)).collect();
+            values.sort_unstable_by(|a, b| b.cmp(a));
+            values.get(set.len() / 2).copied().flatten()
+        };
+        self.0.iter().map(reached_by_majority).min().flatten()
+    }
+
+    /// The first step of a change to the voters `to`.
+    pub(crate) fn joint_with(&self, to: BTreeSet<u64>) -> Self {
+        Self(self.0.last().cloned().into_iter().chain([to]).collect())
+    }
+
+    /// What the leader commits next. `None` if the voters stay. `nodes` has all nodes of the cluster.
+    pub(crate) fn next(&self, nodes: &BTreeMap<u64, Presence>) -> Option<Self> {
+        if self.is_joint() {
+            return self.0.last().cloned().map(Self::of);
+        }
+        let those = |is_wanted: fn(Presence) -> bool| -> BTreeSet<u64> {
+            nodes.iter().filter(|(_, presence)| is_wanted(**presence)).map(|(node, _)| *node).collect()
+        };
+        let all = those(|_| true);
+        let steady = those(|node| matches!(node, Presence::Staying { is_steady: true, .. }));
+        if self.ids() != all && steady.len() > all.len() / 2 {
+            return Some(self.joint_with(all));
+        }
+        let staying = those(|node| matches!(node, Presence::Staying { .. }));
+        let present = those(|node| node != Presence::Absent);
+        let loses_quorum =
+            self.is_quorum(|node| present.contains(&node)) && !self.is_quorum(|node| staying.contains(&node));
+        // Fewer voters have a price: the cluster cannot start again without them. That is worth it only if
+        // they keep a service running.
+        let keeps_service = nodes.values().any(|node| matches!(node, Presence::Staying { serves: true, .. }));
+        (loses_quorum && keeps_service).then(|| self.joint_with(staying))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A letter for each node: `s` serves, `v` only votes, `n` is newly back, `l` leaves, `-` is absent.
+    fn nodes(letters: &str) -> BTreeMap<u64, Presence> {
+        let presence = |letter| match letter {
+            '-' => Presence::Absent,
+            'l' => Presence::Leaving,
+            _ => Presence::Staying { serves: letter != 'v', is_steady: letter != 'n' },
+        };
+        (1..).zip(letters.chars().map(presence)).collect()
+    }
+
+    /// The ids of each set, with a blank between the sets.
+    fn voters(sets: &str) -> Voters {
+        Voters(sets.split(' ').map(|set| set.bytes().map(|id| u64::from(id - b'0')).collect()).collect())
+    }
+
+    #[test]
+    fn the_voters_shrink_only_to_keep_a_service_and_grow_with_a_steady_majority() {
+        for (before, presences, after) in [
+            ("123", "ssv", None),
+            ("123", "slv", None),
+            ("123", "s--", None),
+            ("123", "sl-", Some("123 1")),
+            ("123", "sll", Some("123 1")),
+            ("123", "l-v", None),
+            ("123", "ll-", None),
+            ("123 1", "s--", Some("1")),
+            ("1", "s--", None),
+            ("1", "l--", None),
+            ("1", "sn-", None),
+            ("1", "ln-", Some("1 2")),
+            ("1", "s-v", Some("1 123")),
+            ("12345", "ssl--", Some("12345 12")),
+            ("12345", "sl---", None),
+            ("12", "sl---", Some("12 1")),
+            ("1", "ss---", None),
+            ("1", "ss-v-", Some("1 12345")),
+        ] {
+            assert_eq!(voters(before).next(&nodes(presences)), after.map(voters), "{before}: {presences}");
+        }
+    }
+}

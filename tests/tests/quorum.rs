@@ -1,0 +1,219 @@
+//! Service without a majority of the nodes: after clean shutdowns, and by an administrator's command.
+
+use std::{fs, process::Stdio, time::Duration};
+
+use harness::{
+    cluster::{Cluster, ClusterError, ClusterOptions, node_id},
+    smb_client::{Client, CreateRequest, NtStatus, Opened, ShareAccess, Tree},
+    workload::reclaim,
+};
+use proto::pb::ops::v1::StatusResponse;
+use tokio::time;
+
+use crate::{PROGRAM, samba};
+
+/// Longer than the service lease of a [`ClusterOptions::patient`] cluster, and than an election.
+const LEASE_IS_OVER: Duration = Duration::from_millis(3500);
+
+const FORCE: [&str; 3] = ["quorum", "force", "--others-are-off"];
+
+fn options() -> ClusterOptions {
+    ClusterOptions::with_samba(PROGRAM, samba()).patient()
+}
+
+/// A durable open that shares its file with nobody.
+fn exclusive(path: &str) -> CreateRequest {
+    CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::durable_v2_with_lease(path) }
+}
+
+async fn open(share: &Tree, path: &str) -> Opened {
+    let open = share.create(exclusive(path)).await.unwrap();
+    assert!(open.is_durable());
+    open
+}
+
+/// Stops a node as a reboot does.
+async fn shut_down(cluster: &mut Cluster, node: usize) {
+    cluster.smbd_mut(node).stop().await.unwrap();
+    cluster.stop_sidecar(node).await.unwrap();
+}
+
+async fn wait_for_warning(cluster: &mut Cluster, node: usize, text: &str) -> StatusResponse {
+    cluster.wait_until(text, node, |status| status.warnings.concat().contains(text)).await.unwrap()
+}
+
+/// Runs a command of `holdfast` without input. `Err` has its standard error.
+async fn holdfast(cluster: &Cluster, node: usize, verb: &[&str]) -> Result<(), String> {
+    let mut command = cluster.holdfast(node, verb);
+    let output = tokio::task::spawn_blocking(move || command.stdin(Stdio::null()).output());
+    let output = output.await.unwrap().unwrap();
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+}
+
+/// Asserts that a client gets no open of "file" through a node, whose `smbd` may be running or not.
+async fn assert_serves_nothing(cluster: &Cluster, node: usize) {
+    let client = Client::new(cluster.credentials());
+    let open = async {
+        loop {
+            if let Ok((_session, share)) = cluster.connect(&client, node).await
+                && share.create(exclusive("file")).await.is_ok()
+            {
+                return;
+            }
+            time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    assert!(time::timeout(LEASE_IS_OVER, open).await.is_err(), "node {node} has granted the open again");
+}
+
+#[test(Samba, Long)]
+async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    let client = Client::new(cluster.credentials());
+    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let mut opens = vec![open(&share, "before").await];
+
+    // The node that shuts down is a follower, then the leader.
+    for leader in [0, 1] {
+        cluster.lead(leader).await.unwrap();
+        cluster.kill(2).unwrap();
+        let is_missed = |status: &StatusResponse| !status.nodes[2].is_reachable;
+        for node in [0, 1] {
+            cluster.wait_until("the loss of a node", node, is_missed).await.unwrap();
+        }
+        shut_down(&mut cluster, 1).await;
+        time::sleep(LEASE_IS_OVER).await;
+
+        opens[0].write(0, b"still mine").await.unwrap();
+        opens.push(open(&share, &format!("alone {leader}")).await);
+        let status = wait_for_warning(&mut cluster, 0, &format!("only node {} votes", node_id(0))).await;
+        assert!(!status.is_protected && status.failure_tolerance == 0, "{status:?}");
+
+        cluster.start_all().await.unwrap();
+        cluster.wait_until("protection", 0, |status| status.is_protected).await.unwrap();
+    }
+    session.echo().await.unwrap();
+
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    for open in &opens {
+        reclaim(&share, open).await.unwrap();
+    }
+}
+
+/// The two others are a majority of the nodes, but lack what the last one has committed alone.
+#[test(Samba, Long)]
+async fn after_a_shutdown_of_all_nodes_the_others_wait_for_the_last_one() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    shut_down(&mut cluster, 2).await;
+    shut_down(&mut cluster, 1).await;
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let open = open(&share, "file").await;
+    cluster.kill(0).unwrap();
+
+    for node in [1, 2] {
+        cluster.start_sidecar(node).unwrap();
+    }
+    wait_for_warning(&mut cluster, 1, "the cluster cannot continue without it").await;
+    cluster.smbd_mut(1).start().await.unwrap();
+    assert_serves_nothing(&cluster, 1).await;
+
+    cluster.start_all().await.unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    reclaim(&share, &open).await.unwrap();
+}
+
+#[test(Samba, Long)]
+async fn nodes_that_return_never_serve_beside_a_forced_node() {
+    let mut cluster = Cluster::start(options().with_wires().with_tls()).await.unwrap();
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let old = open(&share, "old").await;
+    assert!(holdfast(&cluster, 0, &FORCE).await.unwrap_err().contains("a quorum is reachable"));
+
+    // The others go on, so they have a longer log. Node 0 never learns what happens to the handle.
+    cluster.cut_off(0);
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    reclaim(&share, &old).await.unwrap().close().await.unwrap();
+    cluster.kill(1).unwrap();
+    cluster.kill(2).unwrap();
+    cluster.rejoin(0);
+
+    let unconfirmed = holdfast(&cluster, 0, &FORCE[..2]).await.unwrap_err();
+    assert!(unconfirmed.contains("powered off") && unconfirmed.contains("not confirmed"), "{unconfirmed}");
+    holdfast(&cluster, 0, &FORCE).await.unwrap();
+    cluster.kill(0).unwrap();
+    cluster.start_node(0).await.unwrap();
+    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let refusal = share.create(old.reconnect_request()).await.unwrap_err();
+    assert_eq!(refusal.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "{refusal}");
+    let open = open(&share, "file").await;
+    assert!(holdfast(&cluster, 0, &["quorum", "restore"]).await.unwrap_err().contains("too few nodes"));
+
+    for node in [1, 2] {
+        cluster.start_sidecar(node).unwrap();
+    }
+    cluster.smbd_mut(1).start().await.unwrap();
+    assert_serves_nothing(&cluster, 1).await;
+    let follows = |status: &StatusResponse| status.leader == Some(node_id(0)) && status.opens == 1;
+    for node in [1, 2] {
+        cluster.wait_until("the state of the forced node", node, follows).await.unwrap();
+    }
+    let status = wait_for_warning(&mut cluster, 0, "forced to serve alone").await;
+    assert!(!status.is_protected && status.failure_tolerance == 0 && !status.nodes[1].up, "{status:?}");
+
+    holdfast(&cluster, 0, &["quorum", "restore"]).await.unwrap();
+    cluster.start_all().await.unwrap();
+    cluster.wait_until("protection", 0, |status| status.is_protected).await.unwrap();
+    session.echo().await.unwrap();
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    reclaim(&share, &open).await.unwrap();
+}
+
+/// The administrator was wrong twice. The second forced node has lost its data, and is still recovering.
+#[test(Samba, Long)]
+async fn of_two_forced_nodes_the_earlier_one_is_fenced_when_they_meet() {
+    let mut cluster = Cluster::start(options().with_wires()).await.unwrap();
+    cluster.kill_all().unwrap();
+    fs::remove_dir_all(cluster.config_file(1).with_file_name("data")).unwrap();
+    cluster.cut_off(0);
+    let client = Client::new(cluster.credentials());
+    let mut connections = Vec::new();
+    for node in [0, 1] {
+        cluster.start_sidecar(node).unwrap();
+    }
+    for node in [0, 1] {
+        cluster.wait_until("the sidecar", node, |_| true).await.unwrap();
+        holdfast(&cluster, node, &FORCE).await.unwrap();
+        cluster.start_smbd(node).await.unwrap();
+        connections.push(cluster.connect(&client, node).await.unwrap());
+    }
+
+    cluster.rejoin(0);
+
+    cluster.wait_until("the later node", 0, |status| status.leader == Some(node_id(1))).await.unwrap();
+    connections[0].0.echo().await.unwrap_err();
+    open(&connections[1].1, "file").await;
+}
+
+#[test(Long)]
+async fn a_changed_list_of_nodes_is_refused() {
+    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM).patient()).await.unwrap();
+    cluster.wait_until("the log", 0, |status| status.applied_index > Some(0)).await.unwrap();
+    cluster.stop_sidecar(0).await.unwrap();
+    let path = cluster.config_file(0).to_owned();
+    let three = fs::read_to_string(&path).unwrap();
+    let more = r#"nodes = [{ id = 44, address = "127.0.0.1:1" }, { id = 55, address = "127.0.0.1:2" },"#;
+    fs::write(&path, three.replacen("nodes = [", more, 1)).unwrap();
+
+    cluster.start_sidecar(0).unwrap();
+    let ended = cluster.wait_until("its end", 0, |_| false).await.unwrap_err();
+    assert!(matches!(ended, ClusterError::SidecarEnded { node: 0, .. }), "{ended}");
+    assert!(cluster.sidecar_log(0).contains("its nodes cannot be changed"), "{ended}");
+
+    fs::write(&path, three).unwrap();
+    cluster.start_sidecar(0).unwrap();
+    cluster.wait_until("a leader", 0, |status| status.has_quorum).await.unwrap();
+}
