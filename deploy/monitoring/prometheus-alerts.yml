@@ -119,6 +119,13 @@ groups:
           summary: The p99 log sync latency is above 50 ms on {{ $labels.instance }}.
           runbook: docs/operating/runbook.md#holdfastslowdisk
 
+      - alert: HoldfastStalled
+        expr: holdfast_log_sync_pending_seconds > 10 or (holdfast_canary_pending_seconds > 10 and holdfast_has_quorum == 1)
+        labels: { severity: critical }
+        annotations:
+          summary: A commit or a log sync hangs on {{ $labels.instance }}.
+          runbook: docs/operating/runbook.md#holdfaststalled
+
       - alert: HoldfastSlowOpens
         expr: histogram_quantile(0.99, rate(holdfast_commit_seconds_bucket[10m])) > 0.1
         for: 10m

@@ -43,6 +43,7 @@ use crate::steering::dfs;
 use crate::steering::public_addresses::{self, OwnAddresses};
 use crate::support::config::is_loopback;
 use crate::support::health_warning::HealthWarning;
+use crate::support::pending::Pending;
 use crate::support::tasks::{self, spawn_lasting};
 use crate::support::{metrics, os};
 
@@ -95,8 +96,8 @@ enum Ended {
 /// Gives this process a higher priority than the processes of `smbd`, which wait for it. After the death of a
 /// node, a thousand of them may start at once. Without the permission for this, the priority stays normal.
 fn raise_priority() {
-    /// High enough to run before ordinary processes. -20 is the highest priority.
-    const NICENESS: i32 = -10;
+    /// The highest priority. A thread gets as much processor time as 87 ordinary ones.
+    const NICENESS: i32 = -20;
 
     // Threads that are started later inherit the niceness.
     if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
@@ -214,9 +215,18 @@ async fn start_parts(
     let own_addresses =
         OwnAddresses::new(addresses, config.samba.is_some(), replica.clone(), Arc::clone(&lease));
     let hooks = Arc::new(Hooks::new(config.node.hooks_dir.clone(), &config.node.data_dir, replica.clone()));
-    let (problems, waits) = (Arc::default(), metrics::latencies());
+    let (problems, waits, requests) = (Arc::default(), metrics::latencies(), Pending::default());
     Ok(Parts {
-        smbd: service::Context { replica, lease, history, hooks, problems, waits, slot: config.slot() },
+        smbd: service::Context {
+            replica,
+            lease,
+            history,
+            hooks,
+            problems,
+            waits,
+            requests,
+            slot: config.slot(),
+        },
         config,
         started_at: Instant::now(),
         transport,
@@ -303,6 +313,7 @@ fn start_tasks(parts: &Parts, stop: &CancellationToken) {
     let raft = || Arc::clone(&parts.raft);
     let service::Context { replica, lease, history, hooks, .. } = parts.smbd.clone();
     spawn_lasting("leader-tasks", leader_tasks::run(raft(), stop.clone()));
+    spawn_lasting("canaries", stop.clone().run_until_cancelled_owned(raft().send_canaries()));
     spawn_lasting("drained-leader", leader_tasks::hand_over_while_drained(raft(), stop.clone()));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     spawn_lasting("public-addresses", Arc::clone(&parts.own_addresses).run(stop.clone()));

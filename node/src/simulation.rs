@@ -7,10 +7,11 @@
 //! ```
 //!
 //! One seed determines the cluster, what its clients do, and what goes wrong: links that are cut (also in one
-//! direction, or again and again), late and lost packets, processes that are killed or stopped, machines that
-//! lose power, one or all of them, slow, full and failing disks, clocks that are fast, slow or set, and data
-//! directories that were wiped, damaged or replaced by an old copy. A killed process loses what it has not
-//! written. Most clusters have short logs, so that nodes need snapshots. Meanwhile, in every millisecond:
+//! direction, or again and again), late, lost and too large packets, processes that are killed or stopped,
+//! machines that lose power, one or all of them, slow, hung, full and failing disks, clocks that are fast,
+//! slow or set, and data directories that were wiped, damaged or replaced by an old copy. A killed process
+//! loses what it has not written. Most clusters have short logs, so that nodes need snapshots. Meanwhile, in
+//! every millisecond:
 //!
 //! - no open is lost that a client was told to have. If most machines have lost power, that holds for the
 //!   opens that a quorum had synced;
@@ -24,6 +25,12 @@
 //! Then there are no new faults, and links and disks work again. Within 30 s, every node has to serve again
 //! with the same state, and every client gets its open back. It may take a minute longer if a disk was lost,
 //! and a machine has lost power.
+//!
+//! # False greens
+//!
+//! Seeds from one million on have lasting *gray* faults instead, which heartbeats do not show: links that
+//! drop large packets, and disks that hang. They check `holdfast status` against the death of a node
+//! (`world/gray.rs`).
 //!
 //! # What is simulated
 //!
@@ -62,7 +69,7 @@ use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 use std::{env, iter, panic, thread};
 
-use self::world::World;
+use self::world::{GRAY_SEEDS, World};
 use crate::telemetry::{self, LogFormat};
 
 /// The seeds that `cargo test` runs. The first one runs twice, and one has faults of more than a minute.
@@ -128,7 +135,16 @@ fn run(seed: u64) -> Result<String, String> {
 
 #[test]
 fn no_promise_is_broken_by_faults_and_every_cluster_recovers() {
-    let seeds = Mutex::new(seeds().into_iter());
+    assert_all_pass(seeds());
+}
+
+#[test]
+fn a_cluster_goes_on_under_a_gray_fault_and_a_node_may_fail_whenever_status_says_so() {
+    assert_all_pass(GRAY_SEEDS.collect());
+}
+
+fn assert_all_pass(seeds: Vec<u64>) {
+    let seeds = Mutex::new(seeds.into_iter());
     let next = || seeds.lock().unwrap_or_else(PoisonError::into_inner).next();
     let fails = |seed: &u64| {
         let result = run(*seed);

@@ -6,5 +6,6 @@ pub(crate) mod health_warning;
 pub(crate) mod log_queue;
 pub(crate) mod metrics;
 pub(crate) mod os;
+pub(crate) mod pending;
 pub mod tasks;
 pub mod tcp_table;

@@ -238,7 +238,9 @@ impl State {
             Command::OrphanOpens { opens } => Ok(self.orphan_opens(opens)),
             Command::ChangeSettings(change) => self.change_settings(change),
             Command::CloseOpen { open } => self.close_by_operator(*open),
-            Command::Observe(_) | Command::ComputeDigest | Command::Barrier => Ok(Outcome::Updated),
+            Command::Observe(_) | Command::ComputeDigest | Command::Barrier | Command::Canary => {
+                Ok(Outcome::Updated)
+            }
             Command::DrainNode { node } => self.drain_node(*node),
             Command::UndrainNode { node } => self.undrain_node(*node),
             Command::ReportHook(report) => {

@@ -75,6 +75,9 @@ const CERTIFICATES_VALID_FOR: Duration = Duration::from_secs(100 * 24 * 60 * 60)
 const SIDECAR_PORT: u16 = 7400;
 const HTTP_PORT: u16 = 7480;
 
+/// The file in the directory of a node that makes the syncs of its sidecar hang.
+const SYNCS_HANG: &str = "syncs-hang";
+
 const WITHOUT_SAMBA: &str = "this cluster was started without Samba";
 
 const NOT_PROTECTED: &str = "this cluster was started without Holdfast";
@@ -730,7 +733,7 @@ impl Cluster {
         };
         let mut command = Machine::command(machine.as_ref(), program);
         command.env(RUN_AS, run_as).args(["run", "--config"]).arg(config);
-        slow_disk::delay_syncs(&mut command, self.sync_delay);
+        slow_disk::delay_syncs(&mut command, self.sync_delay, &log.with_file_name(SYNCS_HANG));
         if let Some(ctdbd) = ctdbd {
             command.envs(ctdbd.environment());
         }
@@ -927,6 +930,25 @@ impl Cluster {
     /// In a cluster without [wires](ClusterOptions::wires).
     pub fn cut_link(&self, one: usize, other: usize) {
         self.wires.as_ref().expect(WITHOUT_WIRES).cut_link(one, other);
+    }
+
+    /// Lets the links between a node and the others drop large packets, as with a wrong MTU, or carry them
+    /// again. Heartbeats still arrive.
+    ///
+    /// # Panics
+    /// In a cluster without [wires](ClusterOptions::wires).
+    pub fn drop_large_packets(&self, node: usize, drops: bool) {
+        self.wires.as_ref().expect(WITHOUT_WIRES).drop_large_packets(node, drops);
+    }
+
+    /// Lets all syncs of a node's sidecar hang, or return again.
+    ///
+    /// # Panics
+    /// If the disk is in that state already.
+    pub fn hang_syncs(&self, node: usize, hang: bool) {
+        let file = self.nodes[node].log.with_file_name(SYNCS_HANG);
+        let changed = if hang { fs::File::create_new(file).map(drop) } else { fs::remove_file(file) };
+        changed.expect("the disk was in the other state");
     }
 
     /// Stops a node's sidecar (SIGSTOP).

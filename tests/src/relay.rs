@@ -35,6 +35,9 @@ use crate::{net, process};
 /// Maximum number of bytes forwarded at once.
 const BUFFER_LEN: usize = 64 << 10;
 
+/// The most bytes at once that pass a link which drops large packets.
+const SMALL_LEN_MAX: usize = 1400;
+
 /// Pause before the next attempt if a relay cannot accept: the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -54,6 +57,8 @@ struct Cuts {
     nodes: BTreeSet<usize>,
     /// Pairs of nodes that are cut off from each other, the smaller index first.
     links: BTreeSet<(usize, usize)>,
+    /// Nodes that are cut off only for large packets.
+    small_only: BTreeSet<usize>,
 }
 
 impl Cuts {
@@ -61,8 +66,14 @@ impl Cuts {
         self.nodes.is_empty() && self.links.is_empty()
     }
 
-    fn separate(&self, one: usize, other: usize) -> bool {
-        let is_cut_off = [one, other].iter().any(|node| self.nodes.contains(node));
+    /// Whether the links of a node drop a packet of `len` bytes because of its size.
+    fn drops(&self, node: usize, len: usize) -> bool {
+        len > SMALL_LEN_MAX && self.small_only.contains(&node)
+    }
+
+    /// Whether `len` bytes do not get from one node to the other.
+    fn separate(&self, one: usize, other: usize, len: usize) -> bool {
+        let is_cut_off = [one, other].iter().any(|node| self.nodes.contains(node) || self.drops(*node, len));
         one != other && (is_cut_off || self.links.contains(&link(one, other)))
     }
 }
@@ -134,6 +145,13 @@ impl RelayNetwork {
         });
     }
 
+    /// Lets the links of a node drop large packets, or carry them again. A connection stops at its first one.
+    pub fn drop_large_packets(&self, node: usize, drops: bool) {
+        self.cuts.send_modify(|cuts| {
+            _ = if drops { cuts.small_only.insert(node) } else { cuts.small_only.remove(&node) };
+        });
+    }
+
     /// Cuts the connections between two nodes.
     pub fn cut_link(&self, one: usize, other: usize) {
         self.cuts.send_modify(|cuts| {
@@ -198,7 +216,7 @@ impl Relay {
             }
         };
         let mut wire = Wire { from: from.shared(), to: self.node, cuts: self.cuts.clone() };
-        wire.mended().await;
+        wire.mended(0).await;
         let Ok(target) = self.call(shown_as).await else {
             // As if the port were closed: a reset, not an orderly close.
             let _ = caller.set_zero_linger();
@@ -251,16 +269,18 @@ struct Wire {
 }
 
 impl Wire {
-    /// Waits until there is no cut between its ends.
-    async fn mended(&mut self) {
-        if self.cuts.borrow().is_empty() {
+    /// Waits until there is no cut between its ends for `len` bytes.
+    async fn mended(&mut self, len: usize) {
+        let is_unaffected =
+            |cuts: &Cuts| cuts.is_empty() && (len <= SMALL_LEN_MAX || cuts.small_only.is_empty());
+        if is_unaffected(&self.cuts.borrow()) {
             return;
         }
         let (from, to) = (self.from.clone().await, self.to);
         let is_whole = |cuts: &Cuts| match from {
-            Origin::Node(from) => !cuts.separate(from, to),
+            Origin::Node(from) => !cuts.separate(from, to, len),
             Origin::Stranger => true,
-            Origin::Gone => cuts.is_empty(),
+            Origin::Gone => cuts.is_empty() && !cuts.drops(to, len),
         };
         if self.cuts.wait_for(is_whole).await.is_err() {
             // The cluster was dropped, and this task is about to be aborted.
@@ -274,7 +294,7 @@ impl Wire {
         loop {
             let read = from.read(&mut buffer).await;
             // A close does not get through a cut either.
-            self.mended().await;
+            self.mended(*read.as_ref().unwrap_or(&0)).await;
             match read {
                 Ok(len) if len > 0 && to.write_all(&buffer[..len]).await.is_ok() => {}
                 _ => break,

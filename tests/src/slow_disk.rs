@@ -12,6 +12,7 @@ use std::{
     env,
     ffi::{c_int, c_long},
     io,
+    path::{Path, PathBuf},
     process::Command,
     sync::LazyLock,
     thread,
@@ -23,14 +24,21 @@ use crate::preload::Preload;
 /// The environment variable with the pause before each sync, in milliseconds.
 const SYNC_DELAY_MS: &str = "HOLDFAST_TEST_SYNC_DELAY_MS";
 
+/// The environment variable with the path of a file. No sync returns while that file exists.
+const SYNCS_HANG_WHILE: &str = "HOLDFAST_TEST_SYNCS_HANG_WHILE";
+
+static HANG_WHILE: LazyLock<Option<PathBuf>> =
+    LazyLock::new(|| env::var_os(SYNCS_HANG_WHILE).map(PathBuf::from));
+
 static SYNC_DELAY: LazyLock<Duration> = LazyLock::new(|| {
     let milliseconds = env::var(SYNC_DELAY_MS).ok().and_then(|value| value.parse().ok());
     Duration::from_millis(milliseconds.unwrap_or(0))
 });
 
-/// Makes a program of the harness sync its files more slowly. Call it before the program is started.
-pub(crate) fn delay_syncs(command: &mut Command, delay: Duration) {
-    command.env(SYNC_DELAY_MS, delay.as_millis().to_string());
+/// Makes a program of the harness sync its files more slowly, and not at all while the file `hang_while`
+/// exists. Call it before the program is started.
+pub(crate) fn delay_syncs(command: &mut Command, delay: Duration, hang_while: &Path) {
+    command.env(SYNC_DELAY_MS, delay.as_millis().to_string()).env(SYNCS_HANG_WHILE, hang_while);
 }
 
 /// A library that makes an `smbd` sync its files and directories more slowly, in all its threads.
@@ -58,6 +66,9 @@ extern "C" fn fsync(file: c_int) -> c_int {
 
 fn sync_late(system_call: c_long, file: c_int) -> c_int {
     thread::sleep(*SYNC_DELAY);
+    while HANG_WHILE.as_deref().is_some_and(Path::exists) {
+        thread::sleep(Duration::from_millis(10));
+    }
     // SAFETY: both system calls take a file descriptor, and return an error for an invalid one.
     let result = unsafe { libc::syscall(system_call, file) };
     c_int::try_from(result).expect("a sync returns 0 or -1")
@@ -84,7 +95,7 @@ mod tests {
             return;
         }
         let mut command = Command::new(env::current_exe().unwrap());
-        delay_syncs(&mut command, delay);
+        delay_syncs(&mut command, delay, Path::new("/nonexistent"));
         let name = "slow_disk::tests::a_sync_by_the_standard_library_takes_as_long_as_asked_for";
         let output = command.env(SYNCING, "yes").args(["--exact", name]).output().unwrap();
         let printed = String::from_utf8_lossy(&output.stdout);

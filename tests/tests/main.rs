@@ -17,6 +17,7 @@ mod data_safety;
 mod demo;
 mod failover;
 mod full_disks;
+mod gray_faults;
 mod grpc;
 mod harness_tests;
 mod installation;

@@ -24,6 +24,7 @@ const WHOLE_SERVER: &str = "";
 pub(super) fn not_ready_because(parts: &Parts) -> Vec<&'static str> {
     let reasons = [
         (parts.raft.recovery().is_some(), "this node is recovering, and does not vote yet"),
+        (parts.raft.stalled_because().is_some(), "this node cannot commit"),
         (!parts.raft.liveness().has_quorum(), "no leader with a quorum is reachable"),
         (parts.smbd.problems.are_of_smbd(), "the smbd of this node is not protected"),
     ];

@@ -8,7 +8,7 @@ mod drain;
 pub mod events;
 mod failovers;
 pub mod handles;
-mod health;
+pub(crate) mod health;
 pub mod listen;
 mod listing;
 pub(crate) mod ops;

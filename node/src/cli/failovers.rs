@@ -209,6 +209,8 @@ fn sentence(failover: &Failover, step: &FailoverStep) -> String {
     let handles = number_of_handles(step.opens);
     match step.kind() {
         FailoverStepKind::LastHeartbeat => format!("last heartbeat from node {died}"),
+        FailoverStepKind::QuorumLost => "last commit before the cluster has no quorum".to_owned(),
+        FailoverStepKind::QuorumRestored => "the cluster commits again".to_owned(),
         FailoverStepKind::NewLeader => format!("{node} becomes the leader"),
         FailoverStepKind::DeclaredDown => format!("the SMB service of node {died} is declared down"),
         FailoverStepKind::Drained => format!("node {died} is drained: it gets no new clients"),

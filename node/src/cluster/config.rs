@@ -44,8 +44,7 @@ pub struct TimingConfig {
     pub heartbeat_interval_ms: u64,
     /// After a heartbeat of its leader, a follower votes for no other node for this time.
     pub leader_lease_ms: u64,
-    /// How long one sync of the log may take. A slower disk is reported. When a leader dies, a slower disk
-    /// may also cause the SMB services of other nodes to be fenced.
+    /// How long one sync of the log may take. A slower disk is reported.
     pub disk_sync_max_ms: u64,
     /// A node that has not reached a quorum for this time ends its SMB service.
     pub self_fence_after_ms: u64,

@@ -141,7 +141,7 @@ fn overdue(raft: &RaftNode) -> Option<(Leading, Vec<Owner>)> {
         let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up);
         up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect()
     });
-    Some((leading, raft.liveness().overdue(&leading, up, &timeouts)))
+    Some((leading, raft.liveness().overdue(&leading, up, raft.is_forced(), &timeouts)))
 }
 
 async fn declare_down(raft: &RaftNode, leading: &Leading, Owner { node, incarnation }: Owner) {

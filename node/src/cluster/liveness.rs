@@ -19,7 +19,8 @@
 //!   `leader_lease_ms`. So no other node can lead while a quorum has accepted a heartbeat within that time.
 //! - The **service lease**: the leader tells each SMB service how long ago a quorum last accepted a
 //!   heartbeat of the leader. The service may serve until `self_fence_after_ms` after that moment
-//!   ([`crate::cluster::service_lease`]).
+//!   ([`crate::cluster::service_lease`]). While no leader responds, a majority of the nodes prolongs the
+//!   lease (`interim`).
 //!
 //! # What must stay true
 //!
@@ -29,14 +30,17 @@
 //!   election timers are switched off.
 //! - If the rest of the sidecar hangs, its heartbeats stop, too, and the other nodes take over
 //!   (`STUCK_AFTER`).
+//! - Heartbeats do not prove that a node works, so they also carry its [`Stalls`]. A leader that commits
+//!   nothing steps down, and a node that alone commits nothing gives up its service lease.
 
 mod detector;
 mod heartbeats;
+mod interim;
 mod listening;
 mod table;
 mod verdicts;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -52,6 +56,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
+use self::interim::Interim;
 use self::listening::LISTEN_MAX;
 use self::table::{PeerState, StepAside, Table};
 use self::verdicts::{LeaseResponse, Verdicts};
@@ -79,6 +84,25 @@ pub struct Leading {
     pub since: Instant,
     /// Whether it has applied everything that its predecessors committed.
     pub caught_up: bool,
+}
+
+/// What has not returned on a node for [`Timeouts::stalled_after`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Stalls {
+    /// Its canary: a proposal that it has not applied yet.
+    pub commit: bool,
+    /// A sync of its log.
+    pub sync: bool,
+    /// Its probes to these peers.
+    pub probes: BTreeSet<u64>,
+}
+
+impl Stalls {
+    /// Whether the node itself cannot help to commit.
+    #[must_use]
+    pub fn any(&self) -> bool {
+        self.commit || self.sync
+    }
 }
 
 /// What the liveness thread needs of Raft. No method waits for the log or for the replicated state.
@@ -109,6 +133,9 @@ pub(crate) trait Consensus: Send + Sync {
     /// The longest recent sync of the log.
     fn sync_time(&self) -> Duration;
 
+    /// What is overdue on this node.
+    fn stalls(&self) -> Stalls;
+
     /// The newest digest of the replicated state.
     fn state_digest(&self) -> Option<StateDigest>;
 
@@ -132,6 +159,8 @@ pub struct PeerStatus {
     pub is_leaving: bool,
     /// Whether not all nodes are voters, by its last heartbeat.
     pub has_fewer_voters: bool,
+    /// Whether its canary or a sync is overdue, by its last heartbeat.
+    pub is_stalled: bool,
     /// The time since its last message. `None` if there was none since this process started.
     pub silent_for: Option<Duration>,
     /// The longest recent sync of the log on its disk.
@@ -173,16 +202,21 @@ struct Shared {
     lease: Arc<ServiceLease>,
     table: Mutex<Table>,
     verdicts: Verdicts,
+    interim: Mutex<Interim>,
     /// Set when Raft has loaded its stores. Until then this node neither votes nor follows a leader.
     raft: OnceLock<Weak<dyn Consensus>>,
     /// When the other threads of this process last made progress, in nanoseconds of [`LeaseInstant`].
     progress_at: AtomicU64,
+    /// Asks the other threads for a sign of progress.
+    ask_progress: watch::Sender<()>,
     is_stuck: AtomicBool,
     /// Whether this node may campaign, propose, and ask for a service lease: see [`listening`].
     has_listened: AtomicBool,
     is_leaving: AtomicBool,
     /// The generation that this node must enter. From then on it acts no more.
     next_generation: watch::Sender<Option<(Generation, Entry)>>,
+    /// Whether this node asks for no service lease, because only its own commits are stalled.
+    is_left_behind: AtomicBool,
     /// Until when this node has stepped down as the leader, in nanoseconds of [`LeaseInstant`].
     aside_until: AtomicU64,
     /// Starts the next round at once.
@@ -222,18 +256,22 @@ impl Liveness {
         let mut table = Table::new(identity.id, peers, identity.timeouts.now());
         let is_resumed = lease.owner().borrow().is_some();
         table.listening.is_done = is_resumed;
+        let interim = Interim::new(identity.id, identity.peers.iter().copied(), LeaseInstant::now());
         let round_trips = Series::<Histogram>::new_with_constructor(latencies);
         let shared = Arc::new(Shared {
             identity,
             lease,
             table: Mutex::new(table),
             verdicts: Verdicts::default(),
+            interim: Mutex::new(interim),
             raft: OnceLock::new(),
             progress_at: AtomicU64::new(0),
+            ask_progress: watch::Sender::new(()),
             is_stuck: AtomicBool::new(false),
             has_listened: AtomicBool::new(is_resumed),
             is_leaving: AtomicBool::new(false),
             next_generation: watch::Sender::new(None),
+            is_left_behind: AtomicBool::new(false),
             aside_until: AtomicU64::new(0),
             wake: Notify::new(),
             beat: watch::Sender::new(()),
@@ -257,7 +295,7 @@ impl Liveness {
 
     /// Lets this node vote, follow leaders and campaign. To be called once.
     pub(crate) fn participate(&self, raft: Weak<dyn Consensus>) {
-        self.note_progress();
+        self.shared.note_progress();
         // Cannot fail: `raft` is set only here.
         let _ = self.shared.raft.set(raft);
         self.shared.wake.notify_one();
@@ -280,11 +318,19 @@ impl Liveness {
         });
     }
 
-    /// Notes that the other threads of this process make progress. To be called several times within
-    /// [`STUCK_AFTER`].
-    pub(crate) fn note_progress(&self) {
-        let now = LeaseInstant::now();
-        self.shared.progress_at.store(now.as_ns(), Ordering::Relaxed);
+    /// A task for the main runtime, which shows that this runtime does not hang. It ends with the thread.
+    ///
+    /// A runtime with a long queue is busy, not hung. A timer puts the task at the end of that queue, so the
+    /// thread wakes it, too: tokio serves wake-ups from other threads in between.
+    pub(crate) fn report_progress(&self) -> impl Future<Output = ()> + use<> {
+        let (weak, mut asked) = (Arc::downgrade(&self.shared), self.shared.ask_progress.subscribe());
+        async move {
+            while let Some(shared) = weak.upgrade().filter(|shared| !shared.stop.is_cancelled()) {
+                shared.note_progress();
+                drop(shared);
+                let _ = tokio::time::timeout(STUCK_AFTER / 10, asked.changed()).await;
+            }
+        }
     }
 
     /// Whether this leader has stepped down, so that another node is elected. It must then not append to its
@@ -389,6 +435,7 @@ impl Liveness {
             is_recovering: peer.state.is_recovering,
             is_leaving: peer.state.is_leaving,
             has_fewer_voters: peer.state.has_fewer_voters,
+            is_stalled: peer.state.stalls.any(),
             silent_for: peer.heard_at.map(|heard_at| now.since(heard_at)),
             sync: peer.state.sync,
             state_digest: peer.state.state_digest,
@@ -411,9 +458,22 @@ impl Liveness {
         self.shared.table().all_peers_participate(LeaseInstant::now())
     }
 
-    /// The incarnations among `up` that this leader must declare down. They get no more leases.
-    pub(crate) fn overdue(&self, leading: &Leading, up: Vec<Owner>, timeouts: &Timeouts) -> Vec<Owner> {
-        self.shared.verdicts.overdue(leading, up, timeouts)
+    /// The incarnations among `up` that this leader must declare down. They get no more leases. If it
+    /// `is_forced` to serve alone, an administrator has vouched that the others endorse no lease.
+    pub(crate) fn overdue(
+        &self,
+        leading: &Leading,
+        up: Vec<Owner>,
+        is_forced: bool,
+        timeouts: &Timeouts,
+    ) -> Vec<Owner> {
+        let now = LeaseInstant::now();
+        let as_of = |owner: &Owner| match is_forced {
+            true => (owner.node, now),
+            false => (owner.node, self.shared.interim().unendorsed_at(owner.node.0, now, timeouts)),
+        };
+        let as_of: BTreeMap<_, _> = up.iter().map(as_of).collect();
+        self.shared.verdicts.overdue(leading, up, timeouts, |node| as_of[&node])
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
@@ -451,6 +511,7 @@ impl Shared {
     }
 
     fn round(self: &Arc<Self>) {
+        self.ask_progress.send_replace(());
         let raft = self.raft();
         if raft.is_some() && self.is_stuck() {
             return;
@@ -462,11 +523,12 @@ impl Shared {
             self.table().note_term(raft.term());
         }
         self.listen(now);
+        self.note_stalls(raft.stalls(), now);
         if let Some(leading) = raft.leading() {
             let mut table = self.table();
             if table.may_lead(leading.term, now) {
                 table.leads(leading.term);
-                let steps_aside = table.should_step_aside(now);
+                let steps_aside = table.should_step_aside(leading.since.elapsed(), now);
                 if let Some(until) = table.aside_until().filter(|_| steps_aside.is_some()) {
                     self.aside_until.store(until.as_ns(), Ordering::Relaxed);
                 }
@@ -477,13 +539,14 @@ impl Shared {
                     Some(StepAside::Surpassed) => warn!(
                         "another node reaches more nodes than this leader; stepping down so that it can be elected"
                     ),
+                    Some(StepAside::Stalled) => warn!(
+                        "this leader commits nothing although its heartbeats arrive; stepping down; check its disk, and the MTU of its network"
+                    ),
                     None => {}
                 }
             }
             drop(table);
-            // Copied, because `responded` may change it.
-            let owner = *self.lease.owner().borrow();
-            if let Some(owner) = owner.filter(|_| self.has_listened()) {
+            if let Some(owner) = self.service() {
                 self.responded(owner, now, self.respond_to_service(owner));
             }
         } else if raft.votes() && self.campaigns(&*raft) && self.table().leader(now).is_none() {
@@ -546,6 +609,32 @@ impl Shared {
         owner.into_iter().for_each(|owner| self.lease.fence(owner));
     }
 
+    fn note_stalls(&self, stalls: Stalls, now: LeaseInstant) {
+        let is_left_behind = {
+            let mut table = self.table();
+            table.note_stalls(stalls, now);
+            table.is_left_behind(now)
+        };
+        let was_left_behind = self.is_left_behind.swap(is_left_behind, Ordering::Relaxed);
+        if is_left_behind && !was_left_behind {
+            error!(
+                "this node cannot commit although the others can; it requests no service lease, so that its clients fail over; check its disk, and the MTU of its network"
+            );
+        } else if was_left_behind && !is_left_behind {
+            info!("requesting service leases again");
+        }
+    }
+
+    /// The SMB service for which this node requests a lease.
+    fn service(&self) -> Option<Owner> {
+        let owner = *self.lease.owner().borrow();
+        owner.filter(|_| self.has_listened() && !self.is_left_behind.load(Ordering::Relaxed))
+    }
+
+    fn note_progress(&self) {
+        self.progress_at.store(LeaseInstant::now().as_ns(), Ordering::Relaxed);
+    }
+
     /// Whether the rest of this process hangs.
     fn is_stuck(&self) -> bool {
         let progress_at = LeaseInstant::from_ns(self.progress_at.load(Ordering::Relaxed));
@@ -595,6 +684,7 @@ impl Shared {
         match response {
             LeaseResponse::LeaseGranted { quorum_age, lease } => {
                 *self.responded_at() = Some(LeaseInstant::now());
+                self.interim().granted(asked_at - quorum_age + lease);
                 self.lease.extend(owner, asked_at, quorum_age, lease);
             }
             LeaseResponse::Fenced => {
@@ -605,16 +695,15 @@ impl Shared {
         }
     }
 
-    /// The SMB service whose request goes into the next heartbeat to `peer`. Only the leader is asked, as
+    /// Whether the next heartbeat to `peer` requests a service lease. Only the leader is asked, as
     /// long as it responds. Otherwise all peers are asked, and forward the request.
-    fn service_for(&self, peer: u64, now: LeaseInstant) -> Option<Owner> {
-        let owner = (*self.lease.owner().borrow()).filter(|_| self.has_listened())?;
+    fn asks_for_lease(&self, peer: u64, now: LeaseInstant) -> bool {
         let is_answered = self.responded_at().is_some_and(|responded_at| {
             now.since(responded_at)
                 < heartbeats::FORWARD_AFTER_HEARTBEATS * self.identity.timeouts.now().heartbeat_interval()
         });
         let leader = self.table().leader(now);
-        (!is_answered || leader.is_none() || leader == Some(peer)).then_some(owner)
+        !is_answered || leader.is_none() || leader == Some(peer)
     }
 
     fn own_state(&self) -> pb::PeerState {
@@ -623,6 +712,7 @@ impl Shared {
         let is_led = raft.as_ref().is_some_and(|raft| raft.leading().is_some());
         let has_quorum = self.has_quorum();
         let is_passive = raft.as_ref().is_none_or(|raft| !self.campaigns(&**raft));
+        let has_service = self.lease.runs();
         let table = self.table();
         let is_recovering = raft.as_ref().is_none_or(|raft| !raft.state_is_intact());
         let votes = !is_led && table.leader(now).is_none() && raft.as_ref().is_some_and(|raft| raft.votes());
@@ -643,6 +733,11 @@ impl Shared {
             is_passive,
             has_fewer_voters: table.voters != Voters::of(self.identity.nodes()),
             has_quorum,
+            commit_is_stalled: table.stalls.commit,
+            sync_is_stalled: table.stalls.sync,
+            stalled_probes: table.stalls.probes.iter().copied().collect(),
+            has_failed_as_leader: table.has_failed_as_leader(),
+            has_service,
         }
     }
 
@@ -660,6 +755,13 @@ impl Shared {
             is_passive: state.is_passive,
             has_fewer_voters: state.has_fewer_voters,
             has_quorum: state.has_quorum,
+            stalls: Stalls {
+                commit: state.commit_is_stalled,
+                sync: state.sync_is_stalled,
+                probes: state.stalled_probes.into_iter().collect(),
+            },
+            has_failed_as_leader: state.has_failed_as_leader,
+            has_service: state.has_service,
         };
         let has_changed = {
             let (mut table, now) = (self.table(), LeaseInstant::now());
@@ -692,6 +794,10 @@ impl Shared {
         table
     }
 
+    fn interim(&self) -> MutexGuard<'_, Interim> {
+        self.interim.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn responded_at(&self) -> MutexGuard<'_, Option<LeaseInstant>> {
         self.responded_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -700,8 +806,8 @@ impl Shared {
 /// Gives the calling thread real-time priority, so that it runs at once even if the processors are busy. CTDB
 /// does the same for its daemon. Without the permission for this, the priority stays normal.
 fn raise_priority() {
-    /// The lowest real-time priority, which is above every ordinary process.
-    const PRIORITY: libc::sched_param = libc::sched_param { sched_priority: 1 };
+    /// Above every ordinary process, and above the fence threads of `smbd`, which have the lowest one.
+    const PRIORITY: libc::sched_param = libc::sched_param { sched_priority: 2 };
 
     // SAFETY: the parameter outlives the call, which concerns the calling thread alone.
     #[expect(unsafe_code, reason = "no crate that is used here sets the scheduling of one thread")]

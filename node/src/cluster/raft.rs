@@ -14,7 +14,8 @@
 //! - A node that may have lost votes or entries neither votes nor acknowledges entries until it is
 //!   rebuilt from the others (`recovery.rs`).
 //! - No SMB server gets a response while a power failure could undo an earlier break (`revocations.rs`).
-//! - Cluster time never runs faster than a leader's monotonic clock (`clock.rs`).
+//! - Cluster time never runs faster than a leader's monotonic clock, and stands still while no client can be
+//!   served (`clock.rs`).
 //!
 //! # What is left out
 //!
@@ -43,6 +44,7 @@ mod voting;
 mod node;
 
 // What a node does: each module adds methods to `RaftNode`.
+mod canary;
 mod hand_over;
 mod health;
 mod lifecycle;

@@ -4,7 +4,8 @@
 //! response from a leader that has a quorum. Its SMB service ends when the lease expires. The leader declares
 //! a node down only after every lease that the node can have is over. A lease counts from the moment at which
 //! the node *asked*, which is no later than the moment at which the leader received the request. So a slow
-//! response shortens a lease, and never lengthens it.
+//! response shortens a lease, and never lengthens it. While no leader responds, a majority of the nodes can
+//! prolong a lease that still runs.
 //!
 //! The liveness thread ([`crate::cluster::liveness`]) extends the lease. Nothing here waits: the locks are
 //! held for a few instructions, and the page that `smbd` reads is written by atomic stores.
@@ -328,12 +329,28 @@ impl ServiceLease {
     /// confirmed the leader. `length` is the length of the lease, counted from that confirmation. An older
     /// response that arrives late has no effect, nor has a response for an incarnation that is over.
     pub fn extend(&self, owner: Owner, asked_at: LeaseInstant, quorum_age: Duration, length: Duration) {
+        self.offer(owner, asked_at - quorum_age + length);
+    }
+
+    /// Whether there is a lease that has not ended.
+    pub(crate) fn runs(&self) -> bool {
+        self.until.borrow().is_some_and(|until| !until.left().is_zero())
+    }
+
+    /// Extends the lease of `owner` by an interim lease. No effect if it has ended: the leader may have
+    /// declared the incarnation down since.
+    pub(crate) fn prolong(&self, owner: Owner, until: LeaseInstant) {
+        if self.runs() {
+            self.offer(owner, until);
+        }
+    }
+
+    fn offer(&self, owner: Owner, offered: LeaseInstant) {
         // Locked until the new end is set, so that [`Self::end`] cannot come in between.
         let page = self.page();
         if *self.owner.borrow() != Some(owner) {
             return;
         }
-        let offered = asked_at - quorum_age + length;
         let is_later = self.until.send_if_modified(|until| {
             let is_later = Some(offered) > *until;
             if is_later {
@@ -407,6 +424,18 @@ mod tests {
         let age = Duration::from_millis(150);
         lease.extend(OWNER, asked_at, age, FENCE);
         assert_eq!(until(&lease), Some(asked_at - age + FENCE));
+    }
+
+    #[test]
+    fn an_interim_lease_only_prolongs_a_lease_that_runs() {
+        let (lease, now) = (leased(), LeaseInstant::now());
+        let later = now + Duration::from_secs(120);
+        lease.extend(OWNER, now - FENCE, Duration::ZERO, FENCE);
+        lease.prolong(OWNER, later);
+        assert_eq!(until(&lease), Some(now));
+        lease.extend(OWNER, now + Duration::from_secs(60), Duration::ZERO, FENCE);
+        lease.prolong(OWNER, later);
+        assert_eq!(until(&lease), Some(later));
     }
 
     #[test]

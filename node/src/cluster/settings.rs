@@ -149,6 +149,13 @@ impl Timeouts {
         Duration::from_millis(self.node_down_after_election.0)
     }
 
+    /// After this time a commit, a sync or a probe that has not returned counts as stalled. A change of the
+    /// leader takes less.
+    #[must_use]
+    pub fn stalled_after(&self) -> Duration {
+        self.node_down_after() + Duration::from_secs(1)
+    }
+
     /// The longest time until a silent node is declared down. The worst case: the leader dies just before its
     /// verdict, and the next leader waits again.
     #[must_use]

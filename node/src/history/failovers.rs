@@ -6,7 +6,8 @@
 //! The history is in memory and affects no decision. A restart loses it, except for the log entries that are
 //! replayed.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -29,6 +30,16 @@ const FAILOVERS_MAX: usize = 128;
 
 /// How many opens are retained per failover. In total they take a few megabytes.
 const OPENS_MAX: usize = 256;
+
+/// Standstills of cluster time with less than this between them are one outage, in ms. A leader without a
+/// quorum may go on appending entries.
+const OUTAGE_GAP_MAX_MS: u64 = 3000;
+
+/// A shorter standstill of cluster time is only a change of the leader, in ms.
+const OUTAGE_MIN_MS: u64 = 2000;
+
+/// An SMB service that is found dead within this time after an outage has died of it, in ms.
+const DIED_OF_OUTAGE_WITHIN_MS: u64 = 10_000;
 
 /// The opens of a failover, counted by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -132,8 +143,10 @@ impl Failover {
     #[must_use]
     pub fn steps(&self) -> Vec<Step> {
         let mut steps = self.steps.clone();
-        // The kinds are numbered in their usual order, except that a drain is the first step.
-        steps.sort_by_key(|step| (step.unix_ms, step.kind() != StepKind::Drained, step.kind));
+        // The kinds are numbered in their usual order, except for those that come before all others.
+        let is_first =
+            |kind| matches!(kind, StepKind::Drained | StepKind::QuorumLost | StepKind::QuorumRestored);
+        steps.sort_by_key(|step| (step.unix_ms, !is_first(step.kind()), step.kind));
         steps
     }
 
@@ -235,6 +248,19 @@ struct Kept {
     here: BTreeMap<u64, Here>,
     /// Observations that are not in the log yet.
     unreported: Vec<(u64, ObservationKind)>,
+    /// The newest standstill of cluster time, as Unix times in ms. `None` if a service has registered since.
+    standstill: Option<Range<u64>>,
+    /// The newest outage of the whole cluster.
+    outage: Option<Outage>,
+}
+
+/// A time in which the cluster served no client. Services that it has fenced are declared down only after it.
+#[derive(Debug)]
+struct Outage {
+    /// As Unix times in ms.
+    lasted: Range<u64>,
+    /// The nodes whose SMB services have registered since it ended.
+    registered: BTreeSet<NodeId>,
 }
 
 #[derive(Debug)]
@@ -254,9 +280,11 @@ struct Here {
 impl FailoverHistory {
     /// Records applied entries, in order. `are_new` is false for entries that are replayed after a restart.
     pub fn apply(&self, entries: &[AppliedEntry], are_new: bool) {
-        let is_observation = |entry: &AppliedEntry| matches!(entry.command(), Command::Observe(_));
         let is_relevant = |entry: &&AppliedEntry| {
-            entry.lost_clients.is_some() || !entry.transitions.is_empty() || is_observation(entry)
+            entry.lost_clients.is_some()
+                || entry.standstill.is_some()
+                || !entry.transitions.is_empty()
+                || matches!(entry.command(), Command::Observe(_) | Command::RegisterNode { .. })
         };
         let mut entries = entries.iter().filter(is_relevant).peekable();
         if entries.peek().is_none() {
@@ -265,6 +293,9 @@ impl FailoverHistory {
         let mut kept = self.kept();
         for entry in entries {
             let unix_ms = entry.unix_ms;
+            if let Some(standstill) = &entry.standstill {
+                kept.note_standstill(standstill.clone());
+            }
             if let Some(died) = entry.lost_clients {
                 let (cause, silence) = match entry.command() {
                     Command::NodeDown { silence: Some(silence), .. } => (Cause::Silent, Some(*silence)),
@@ -278,8 +309,10 @@ impl FailoverHistory {
             for transition in &entry.transitions {
                 kept.note_transition(transition, unix_ms, are_new);
             }
-            if let Command::Observe(observation) = entry.command() {
-                kept.note_observation(observation, unix_ms);
+            match entry.command() {
+                Command::Observe(observation) => kept.note_observation(observation, unix_ms),
+                Command::RegisterNode { node, .. } => kept.note_registration(*node),
+                _ => {}
             }
         }
     }
@@ -394,7 +427,7 @@ impl FailoverHistory {
                 phases.get_or_create(&[("phase", name.to_owned())]).set(after as f64 / 1000.0);
             }
         }
-        let help = "The newest failover: the time from the last heartbeat or the drain until each phase was complete";
+        let help = "The newest failover: the time from the last heartbeat, the loss of the quorum or the drain until each phase was complete";
         registry.register("last_failover_seconds", help, phases);
     }
 
@@ -409,6 +442,33 @@ impl FailoverHistory {
 }
 
 impl Kept {
+    fn note_standstill(&mut self, standstill: Range<u64>) {
+        let is_continued =
+            |before: &Range<u64>| standstill.start.saturating_sub(before.end) < OUTAGE_GAP_MAX_MS;
+        let start =
+            self.standstill.take().filter(is_continued).map_or(standstill.start, |before| before.start);
+        self.standstill = Some(start..standstill.end);
+        if standstill.end.saturating_sub(start) >= OUTAGE_MIN_MS {
+            self.outage = Some(Outage { lasted: start..standstill.end, registered: BTreeSet::new() });
+        }
+    }
+
+    /// Notes that the SMB service of a node serves from now on.
+    fn note_registration(&mut self, node: NodeId) {
+        self.standstill = None;
+        if let Some(outage) = &mut self.outage {
+            outage.registered.insert(node);
+        }
+    }
+
+    /// The outage that has ended the SMB service of a node, which was last known to be alive at `alive_at`.
+    fn outage_before(&self, node: NodeId, alive_at: u64) -> Option<Range<u64>> {
+        let Outage { lasted, registered } = self.outage.as_ref()?;
+        let is_cause =
+            alive_at.saturating_sub(lasted.end) < DIED_OF_OUTAGE_WITHIN_MS && !registered.contains(&node);
+        is_cause.then(|| lasted.clone())
+    }
+
     fn begin(&mut self, id: u64, died: Owner, unix_ms: u64, cause: Cause, silence: Option<Silence>) {
         self.orphans.retain(|_, orphan| orphan.is_waiting);
         let opens = OpensOfDead::default();
@@ -427,6 +487,11 @@ impl Kept {
             if led_for < lasted {
                 failover.note(StepKind::NewLeader, unix_ms.saturating_sub(led_for.0), Some(leader), 0);
             }
+        }
+        let alive_at = unix_ms.saturating_sub(silence.map_or(0, |silence| silence.lasted.0));
+        if let Some(outage) = self.outage_before(died.node, alive_at).filter(|_| cause != Cause::Drained) {
+            failover.note(StepKind::QuorumLost, outage.start, None, 0);
+            failover.note(StepKind::QuorumRestored, outage.end, None, 0);
         }
         let beginning = if cause == Cause::Drained { StepKind::Drained } else { StepKind::DeclaredDown };
         failover.note(beginning, unix_ms, None, 0);
@@ -519,6 +584,32 @@ mod tests {
 
     fn closed(reason: Option<CloseReason>, loss: Loss) -> TransitionKind {
         TransitionKind::Closed { reason, loss }
+    }
+
+    #[test]
+    fn a_failover_after_the_loss_of_the_quorum_lasts_from_that_loss() {
+        for (standstills, died_at, has_registered, lasts, what) in [
+            (&[(1000, 78_000)][..], 78_500, false, 77_500, "one gap in the log"),
+            (&[(1000, 3000), (3000, 76_000), (77_000, 78_000)], 78_500, false, 77_500, "stray entries"),
+            (&[(1000, 2000)], 2500, false, 0, "only an election"),
+            (&[(1000, 78_000)], 100_000, false, 0, "it has survived the outage"),
+            (&[(1000, 78_000)], 78_500, true, 0, "it was started after the outage"),
+        ] {
+            let mut kept = Kept::default();
+            // A new cluster has no service until the first one registers.
+            kept.note_standstill(0..900);
+            kept.note_registration(DEAD.node);
+            standstills.iter().for_each(|(from, to)| kept.note_standstill(*from..*to));
+            if has_registered {
+                kept.note_registration(DEAD.node);
+            }
+            kept.begin(7, DEAD, died_at, Cause::Ended, None);
+            assert_eq!(
+                kept.failovers[&7].reached_after(StepKind::DeclaredDown),
+                Some(Millis(lasts)),
+                "{what}"
+            );
+        }
     }
 
     #[test]

@@ -37,6 +37,9 @@ const PORT: u16 = 4400;
 /// How many bytes may be on their way or unread.
 const WINDOW: usize = 256 * 1024;
 
+/// The longest packet that passes a link with a wrong MTU. Here each write is a packet.
+const SMALL_LEN_MAX: usize = 1450;
+
 /// The first pause before TCP sends a packet again, and before it asks again for a connection.
 const SEND_AGAIN_AFTER_MS: u64 = 200;
 const CONNECT_AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -70,11 +73,14 @@ pub(super) struct Link {
     pub(super) delay_max_ms: u64,
     /// How many of a hundred packets are lost.
     pub(super) lost_percent: u32,
+    /// Packets of more than [`SMALL_LEN_MAX`] bytes never arrive.
+    pub(super) drops_large: bool,
 }
 
 impl Link {
     /// A link without faults.
-    pub(super) const SOUND: Self = Self { is_cut: false, delay_max_ms: 2, lost_percent: 0 };
+    pub(super) const SOUND: Self =
+        Self { is_cut: false, delay_max_ms: 2, lost_percent: 0, drops_large: false };
 }
 
 /// The network. Cheap to clone.
@@ -179,9 +185,18 @@ impl State {
 
     /// Delivers what has arrived at one end of a connection, and notices what has not.
     fn deliver(&mut self, [end, other]: [&mut End; 2], woken: &mut Vec<Waker>) {
-        while let Some((due_ms, _)) = end.coming.front()
+        while let Some((due_ms, bytes)) = end.coming.front()
             && (*due_ms).max(end.again_at_ms) <= self.now_ms
         {
+            let is_large = bytes.as_ref().is_some_and(|bytes| bytes.len() > SMALL_LEN_MAX);
+            if is_large && self.link(other.node, end.node).drops_large {
+                end.again_at_ms = self.now_ms + SEND_AGAIN_AFTER_MS;
+                if self.now_ms - due_ms >= other.silence_max_ms() {
+                    end.coming.clear();
+                    other.end(Some(io::ErrorKind::TimedOut), woken);
+                }
+                break;
+            }
             if !self.gets_through(other.node, end.node) {
                 end.pause_ms = (2 * end.pause_ms).max(SEND_AGAIN_AFTER_MS);
                 end.again_at_ms = self.now_ms + end.pause_ms;

@@ -203,6 +203,8 @@ struct DiskState {
     sync_max_ms: u64,
     /// The same without a fault.
     usual_sync_max_ms: u64,
+    /// Whether no sync returns.
+    hangs: bool,
     /// Why syncs of the log fail. `None` if they work.
     failure: Option<DiskFailure>,
     /// The first failure since the process was started. After it, all syncs fail.
@@ -221,6 +223,7 @@ impl Disk {
             random,
             sync_max_ms,
             usual_sync_max_ms: sync_max_ms,
+            hangs: false,
             failure: None,
             has_failed: None,
             synced,
@@ -232,6 +235,11 @@ impl Disk {
     pub(super) fn slow_down(&self, sync_max_ms: Option<u64>) {
         let mut disk = self.lock();
         disk.sync_max_ms = sync_max_ms.unwrap_or(disk.usual_sync_max_ms);
+    }
+
+    /// Makes every sync hang, or return.
+    pub(super) fn hang(&self, hangs: bool) {
+        self.lock().hangs = hangs;
     }
 
     /// Makes every sync fail, or work again.
@@ -472,6 +480,9 @@ async fn sync(disk: Disk, dir: PathBuf, mut queue: mpsc::UnboundedReceiver<Unsyn
         let written = lengths(&dir).expect("the directory of the log can be read");
         let took = disk.next_sync();
         tokio::time::sleep(took).await;
+        while disk.lock().hangs {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
         if let Err(failure) = disk.sync_ended(written, batch.last().and_then(|write| write.last)) {
             let error = failure.error("sync", &dir);
             batch.iter_mut().for_each(|write| write.result = Err(error.clone()));

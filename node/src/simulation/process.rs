@@ -197,6 +197,7 @@ async fn run(
     let server = listen::server().add_service(raft.server(NoPeerRequests));
     tokio::spawn(server.serve_with_incoming(listen::calls(calls)));
     let stop = CancellationToken::new();
+    tokio::spawn(Arc::clone(&raft).send_canaries());
     tokio::spawn(leader_tasks::run(Arc::clone(&raft), stop.clone()));
     tokio::spawn(leader_tasks::declare_nodes_down(Arc::clone(&raft), stop));
     tokio::spawn(smb_server::run(Arc::clone(&raft), lease, Arc::clone(&shared.smb_server), asked));

@@ -1,6 +1,7 @@
 //! One simulation: a cluster, its clients, and its faults.
 
 mod faults;
+mod gray;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -16,6 +17,7 @@ use tempfile::TempDir;
 use tracing::info;
 
 use self::faults::{Fault, Later};
+pub(super) use self::gray::GRAY_SEEDS;
 use super::clients::{Clients, Opens, Violation};
 use super::network::Network;
 use super::os::{Disk, Machine};
@@ -174,7 +176,10 @@ impl World {
         faults_for_ms: u64,
     ) -> Result<Summary, (Violation, Vec<String>)> {
         let mut world = Self::new(seed, dir);
-        let summary = world.run_all(faults_for_ms, seed.is_multiple_of(LONG_FAULTS_EVERY));
+        let summary = match seed.checked_sub(GRAY_SEEDS.start) {
+            Some(number) => world.run_gray(number),
+            None => world.run_all(faults_for_ms, seed.is_multiple_of(LONG_FAULTS_EVERY)),
+        };
         summary.map_err(|violation| {
             world.note(format!("VIOLATION: {violation}"));
             (violation, std::mem::take(&mut world.events))
@@ -252,11 +257,7 @@ impl World {
 
     /// With `has_long_faults`, the first two are [`Fault::LoseMachine`] and [`Fault::CutOff`].
     fn run_all(&mut self, faults_for_ms: u64, has_long_faults: bool) -> Result<Summary, Violation> {
-        self.note(format!("{:?}", self.setup));
-        for id in 1..=self.setup.nodes {
-            self.start(id);
-        }
-        self.settle("after the first start")?;
+        self.begin()?;
         let mut faults = 0;
         let lost = self.random.random_range(1..=3);
         let mut end_ms = self.now_ms + faults_for_ms;
@@ -287,6 +288,20 @@ impl World {
             }
             self.step(false)?;
         }
+        self.end(faults)
+    }
+
+    /// Starts the cluster.
+    fn begin(&mut self) -> Result<(), Violation> {
+        self.note(format!("{:?}", self.setup));
+        for id in 1..=self.setup.nodes {
+            self.start(id);
+        }
+        self.settle("after the first start")
+    }
+
+    /// Ends all faults, and waits until the cluster has recovered.
+    fn end(&mut self, faults: u64) -> Result<Summary, Violation> {
         self.note("all faults end".to_owned());
         for repair in std::mem::take(&mut self.repairs).into_values().flatten() {
             repair.happen(self);

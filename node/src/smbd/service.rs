@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use frame::{NodeSlot, PageWriter, Reply, TdbError};
-use prometheus_client::metrics::histogram::Histogram;
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
 use statedb::{DurableFileId, Owner, State};
 use tokio::net::{UnixListener, UnixStream};
@@ -243,7 +242,7 @@ impl SmbService {
         connection.reply(&Reply::Welcome).await?;
         drop(pending_hello);
         incarnation.unconnected.connected(pid);
-        let served = serve_requests(&incarnation, &mut connection, &self.registrar.context.waits).await;
+        let served = serve_requests(&incarnation, &mut connection, &self.registrar.context).await;
         incarnation.unconnected.closed(pid);
         // The last request may have been decided after the process exited, which leaves an open without a
         // process. If the process is still exiting, its records are still those of a living process; its exit
@@ -259,12 +258,12 @@ impl SmbService {
 async fn serve_requests(
     incarnation: &Incarnation,
     connection: &mut SmbdConnection,
-    waits: &Histogram,
+    context: &Context,
 ) -> Result<(), ConnectionError> {
     while let Some(request) = connection.next_request().await? {
-        let started_at = Instant::now();
+        let (started_at, _pending) = (Instant::now(), context.requests.begin());
         let decision = incarnation.decide(request, connection).await?;
-        waits.observe(started_at.elapsed().as_secs_f64());
+        context.waits.observe(started_at.elapsed().as_secs_f64());
         connection.respond(decision).await?;
     }
     Ok(())

@@ -193,7 +193,7 @@ async fn errors_for_invalid_messages_name_the_field() {
         (u64::MAX, Some(empty), &["Command"]),
         (1, Some(short), &["instance", "3"]),
     ] {
-        proposals.say(&pb::ProposeRequest { command, id });
+        proposals.say(&pb::ProposeRequest { command, id, padding: Vec::new() });
         let answer = proposals.hear::<pb::ProposeResponse>().expect("an answer");
         assert_eq!(answer.id, id);
         let Some(pb::propose_response::Result::Refused(refused)) = answer.result else {
@@ -254,6 +254,7 @@ fn invalid_sequences_of_entries_are_refused() {
         prev_log_id: None,
         entries: Vec::new(),
         leader_commit: None,
+        padding: Vec::new(),
     };
     let expire = storage::command::Command::ExpireOpens(storage::ExpireOpens {});
     let proposed = storage::ProposedCommand {

@@ -38,7 +38,7 @@ impl From<pb::LogId> for Position {
 
 oneofs! {
     Command = PbCommand {
-        empty: ExpireOpens ComputeDigest Barrier;
+        empty: ExpireOpens ComputeDigest Barrier Canary;
         value: ChangeSettings Observe ReportHook;
         one:
             CloseOpen { open } = CloseOpen, DrainNode { node } = DrainNode,

@@ -46,6 +46,7 @@
 pub(crate) mod event;
 pub(crate) mod exclusive;
 pub(crate) mod instance;
+mod priority;
 
 use std::cell::UnsafeCell;
 use std::ffi::{CStr, c_int, c_void};
@@ -70,9 +71,8 @@ const FENCE_TICK_NS: std::ops::RangeInclusive<u64> = 1_000_000..=NS_PER_SEC;
 /// The minimum number of checks during a lease, in case the lease is short compared with the interval.
 const CHECKS_IN_A_LEASE: u64 = 4;
 
-/// The priority of the thread, the same as that of the sidecar. Hundreds of `smbd` processes may need the
-/// processor at the same time, and none may be fenced because its thread did not run.
-const NICENESS: c_int = -10;
+/// The niceness of the thread, in case it may not have a real-time [`priority`].
+const NICENESS: c_int = -20;
 
 /// The stack of the thread. It needs a few KiB, and space for the frame of a signal with all registers of the
 /// processor.
@@ -119,6 +119,7 @@ pub(crate) fn begin(after_check: fn()) {
         follow_lease();
         start_thread(after_check)
     });
+    priority::restore();
     ARMED.store(is_armed, Ordering::Relaxed);
     if !is_armed {
         Problem::NoFence.log_once();

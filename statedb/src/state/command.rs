@@ -65,6 +65,8 @@ pub enum Command {
     /// Changes nothing. Its commit proves that a quorum follows the leader and has synced all earlier
     /// entries.
     Barrier,
+    /// Changes nothing. Each node proposes one every second, to learn whether it can commit.
+    Canary,
     /// An operator keeps clients away from a node: it gets no new ones, and disconnects those that it has.
     /// Holds until [`Self::UndrainNode`], also after a restart of the node.
     DrainNode {
@@ -418,6 +420,7 @@ impl fmt::Display for Command {
             },
             Self::ComputeDigest => f.write_str("compute-digest"),
             Self::Barrier => f.write_str("barrier"),
+            Self::Canary => f.write_str("canary"),
             Self::DrainNode { node } => write!(f, "drain-node {node}"),
             Self::UndrainNode { node } => write!(f, "undrain-node {node}"),
             Self::ReportHook(report) => write!(f, "report-hook {report}"),
@@ -647,6 +650,7 @@ mod tests {
             (Command::CloseOpen { open }, "close-open 7"),
             (Command::ComputeDigest, "compute-digest"),
             (Command::Barrier, "barrier"),
+            (Command::Canary, "canary"),
             (Command::DrainNode { node: NodeId(1) }, "drain-node 1"),
             (Command::UndrainNode { node: NodeId(1) }, "undrain-node 1"),
             (

@@ -3,13 +3,20 @@
 //! The SMB service of a drained node stays up, and disconnects its clients. It gets no further share. Its
 //! clients reclaim their opens through other nodes, as after a lost connection.
 
-use crate::state::{EventKind, NodeId, Outcome, Owner, Rejection, State};
+use crate::state::{EventKind, NodeId, NodeState, Outcome, Owner, Rejection, State};
 
 impl State {
     /// Whether an operator keeps clients away from a node.
     #[must_use]
     pub fn is_drained(&self, node: NodeId) -> bool {
         self.node(node).is_some_and(|node| node.drained_at.is_some())
+    }
+
+    /// Whether a client could reclaim an open anywhere: an SMB service is up on a node that is not drained.
+    /// Otherwise the leader stops cluster time, and with it all timeouts.
+    #[must_use]
+    pub fn has_service(&self) -> bool {
+        self.nodes.values().any(|node| node.state == NodeState::Up && node.drained_at.is_none())
     }
 
     /// Drains a node. No effect if it is already drained. Refused if all other nodes are drained, because its

@@ -159,7 +159,9 @@ impl Cluster {
             Command::Observe(_) => {}
             Command::ChangeSettings(_) => return Err("no schedule changes the settings".to_owned()),
             Command::MoveAddress { .. } => return Err("no schedule moves addresses".to_owned()),
-            Command::Barrier => return Err("no schedule has a barrier".to_owned()),
+            Command::Barrier | Command::Canary => {
+                return Err("no schedule has a barrier or a canary".to_owned());
+            }
             Command::ComputeDigest => return Err("no schedule compares the states".to_owned()),
             Command::DrainNode { .. } | Command::UndrainNode { .. } | Command::ReportHook(_) => {
                 return Err("no schedule has an operator".to_owned());

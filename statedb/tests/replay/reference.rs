@@ -65,7 +65,9 @@ impl Reference {
             }
             Command::ChangeSettings(_) => assert_eq!(*outcome, Outcome::SettingsChanged),
             Command::Observe(_) => assert_eq!(*outcome, Outcome::Updated),
-            Command::ComputeDigest | Command::Barrier => assert_eq!(*outcome, Outcome::Updated),
+            Command::ComputeDigest | Command::Barrier | Command::Canary => {
+                assert_eq!(*outcome, Outcome::Updated)
+            }
             Command::DrainNode { node } => {
                 let is_last =
                     matches!(outcome, Outcome::Rejected(Rejection::NodeDrained(other)) if other != node);

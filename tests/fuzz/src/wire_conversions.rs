@@ -106,6 +106,7 @@ messages! {
     raft::ListClientsRequest => drop,
     ops::DrainNodeRequest => drop,
     ops::DrainNodeResponse => drop,
+    raft::Probe => drop,
 }
 
 /// Decodes the message of the type in the first byte.
@@ -241,7 +242,11 @@ fn add_others(seeds: &mut Seeds) {
     };
     let payload = storage::LogEntry { payload: Some(storage::log_entry::Payload::Command(proposed)) };
     let entries = vec![raft::Entry { log_id, payload: payload.encode_to_vec() }];
-    seeds.add("sample", &raft::AppendRequest { vote, prev_log_id: log_id, entries, leader_commit: log_id });
+    let (prev_log_id, leader_commit) = (log_id, log_id);
+    seeds.add(
+        "sample",
+        &raft::AppendRequest { vote, prev_log_id, entries, leader_commit, padding: Vec::new() },
+    );
     seeds.add("sample", &raft::Hello { envelope, peer_stream: raft::PeerStream::Entries.into() });
     seeds.add(
         "sample",
@@ -255,7 +260,7 @@ fn add_others(seeds: &mut Seeds) {
     let records = raft::SnapshotRecords { records: vec![storage::Record { record: Some(meta) }] };
     seeds.add("sample", &raft::SnapshotChunk { chunk: Some(raft::snapshot_chunk::Chunk::Records(records)) });
     seeds.add("sample", &raft::SnapshotResponse { vote });
-    seeds.add("sample", &raft::ProposeRequest { id: 9, command: Some(command) });
+    seeds.add("sample", &raft::ProposeRequest { id: 9, command: Some(command), padding: Vec::new() });
     let applied = raft::Applied { log_id, outcome: Some((&Outcome::Granted).into()) };
     let applied = raft::propose_response::Result::Applied(applied);
     seeds.add("sample", &raft::ProposeResponse { id: 9, result: Some(applied) });
@@ -269,13 +274,13 @@ fn add_others(seeds: &mut Seeds) {
         newest_version: 2,
         ..raft::PeerState::default()
     });
-    let beat = raft::Heartbeat { id: 1, leads_in: Some(3), service: owner, is_forwarded: false, state };
+    let beat = raft::Heartbeat { id: 1, leads_in: Some(3), service: owner, state, ..Default::default() };
     seeds.add("sample", &beat);
     let service = Some(raft::heartbeat_response::Service::LeaseGranted(raft::LeaseGranted {
         quorum_age_us: 5,
         lease_us: 7,
     }));
-    seeds.add("sample", &raft::HeartbeatResponse { id: 1, follows: true, service });
+    seeds.add("sample", &raft::HeartbeatResponse { id: 1, follows: true, service, ..Default::default() });
     seeds.add("sample", &raft::FormRequest { envelope, all_are_new: true });
     seeds.add("sample", &raft::FormResponse { is_new: true });
     seeds.add("sample", &raft::RecallRequest { envelope });

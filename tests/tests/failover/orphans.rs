@@ -10,7 +10,7 @@ use std::{
 
 use frame::Database;
 use harness::{
-    cluster::{Cluster, ClusterOptions},
+    cluster::{Cluster, ClusterOptions, node_id},
     samba::SambaTools,
     smb_client::{
         AccessMask, Client, CreateOptions, CreateRequest, Durability, Lease, LeaseState, LockElement,
@@ -19,6 +19,7 @@ use harness::{
     storage::{Mounted, Storage},
     workload::reclaim,
 };
+use proto::pb::ops::v1::{Failover, FailoversRequest};
 use samba::tdb::{ChangeCount, Tdb, TdbFile};
 use statedb::{DurableFileId, OpenState, Timestamp};
 
@@ -185,6 +186,39 @@ async fn an_orphan_expires_at_its_deadline() {
     // The expired open does not exclude others any more.
     let alone = CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new("too late") };
     share.create(alone).await.unwrap();
+}
+
+/// The client cannot reclaim its open anywhere meanwhile: first the quorum is lost, then every `smbd`.
+#[test(Samba, Long)]
+async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_full() {
+    const TIMEOUT: Duration = Duration::from_secs(7);
+    const OUTAGE: Duration = TIMEOUT.saturating_add(TOLERANCE);
+    let mut cluster = cluster(samba()).await;
+    let leader = cluster.leader().await.unwrap();
+    let [owner, survivor] = [1, 2].map(|next| (leader + next) % 3);
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, owner).await.unwrap();
+    let open = open_for(&share, "file", TIMEOUT).await;
+    cluster.kill_smbd(owner).unwrap();
+    disconnected(&cluster, survivor, &open).await;
+
+    [owner, leader].into_iter().for_each(|node| cluster.kill(node).unwrap());
+    tokio::time::sleep(OUTAGE).await;
+    cluster.start_sidecar(leader).unwrap();
+    let is_fenced = |failover: &Failover| failover.died.is_some_and(|died| died.node_id == node_id(survivor));
+    cluster
+        .wait_until("no service", survivor, |status| status.nodes.iter().all(|node| !node.up))
+        .await
+        .unwrap();
+    let failovers = cluster.operator(survivor).await.unwrap().failovers(FailoversRequest::default()).await;
+    let fenced = failovers.unwrap().into_inner().failovers.into_iter().find(is_fenced).unwrap();
+    let lasted = fenced.steps.last().unwrap().unix_ms - fenced.steps[0].unix_ms;
+    assert!(Duration::from_millis(lasted) >= OUTAGE, "{fenced:?}");
+
+    tokio::time::sleep(OUTAGE).await;
+    cluster.start_smbd(survivor).await.unwrap();
+    let (_session, share) = cluster.connect(&client, survivor).await.unwrap();
+    reclaim(&share, &open).await.unwrap();
 }
 
 /// If a record is locked for longer than the sidecar waits, it is removed soon after it is unlocked, without

@@ -14,18 +14,18 @@ const BEHIND_MAX: u64 = 10_000;
 
 /// The health of the cluster.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Health {
+pub(crate) struct Health {
     /// See `StatusResponse.is_protected`.
-    pub(super) is_protected: bool,
+    pub(crate) is_protected: bool,
     /// See `StatusResponse.failure_tolerance`.
-    pub(super) failure_tolerance: u32,
+    pub(crate) failure_tolerance: u32,
     /// What needs attention, one sentence each.
     pub(super) warnings: Vec<String>,
 }
 
 impl Health {
     /// Evaluates the nodes as the responding node sees them. Only that node's report must be present.
-    pub(super) fn of(nodes: &[pb::NodeStatus], has_quorum: bool, disk_sync_max: Duration) -> Self {
+    pub(crate) fn of(nodes: &[pb::NodeStatus], has_quorum: bool, disk_sync_max: Duration) -> Self {
         let mut warnings = Vec::new();
         if !has_quorum {
             let silent = nodes.iter().filter(|node| !node.is_reachable).count();

@@ -9,7 +9,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use proto::pb::ops::v1::{self as ops, Bucket, Durations, NodeReport, NonDurableOpens};
 use samba::databases::NonDurableOpen;
-use statedb::NodeId;
+use statedb::{Millis, NodeId};
 use tokio::sync::Semaphore;
 
 use crate::api::parts::{Parts, text_of};
@@ -37,27 +37,34 @@ impl Parts {
             has_samba: self.config.samba.is_some(),
             disk_bytes: 0,
             disk_free_bytes: 0,
-            problems: self
-                .smbd
-                .problems
-                .list()
-                .into_iter()
-                .chain(self.raft.contradicting_states())
-                .chain(self.raft.reduced_quorum())
-                .collect(),
+            problems: self.problems(),
+            canary_age_ms: self.raft.canary_age().map(|age| Millis::from(age).0),
             warnings: self.warnings(),
             relaxed_shares: self
                 .smb_service
                 .get()
                 .map(|service| service.relaxed_shares())
                 .unwrap_or_default(),
-            recovering: self.raft.recovery().map(|recovery| recovery.to_string()),
+            recovering: self
+                .raft
+                .recovery()
+                .map(|recovery| recovery.to_string())
+                .or_else(|| self.raft.stalled_because()),
             commit: Some(durations(self.raft.commit_times())),
             non_durable_opens: None,
             is_learner: self.raft.is_learner(),
             public_addresses: public_addresses::config::text(&self.config.cluster.public_addresses),
             emptied_for: self.smb_service.get().map(|service| service.emptied_for()),
         }
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let mut problems = self.smbd.problems.list();
+        problems.extend(self.raft.contradicting_states());
+        problems.extend(self.raft.reduced_quorum());
+        problems.extend(self.raft.broken_links());
+        problems.extend(self.smbd.hanging_request());
+        problems
     }
 
     fn warnings(&self) -> Vec<String> {

@@ -7,7 +7,8 @@
 //! - an incarnation that is being declared down gets no more leases ([`Detector::heard`]), and a lease counts
 //!   from a moment before the response;
 //! - a new leader assumes that its predecessor answered each node at the last possible moment
-//!   (`Timing::node_down_after_election`).
+//!   (`Timing::node_down_after_election`);
+//! - a node is judged as of an instant at which it had no [interim lease](super::interim).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,12 +61,14 @@ impl Detector {
     }
 
     /// Returns the incarnations that are up and have been silent for too long. From now on they get no
-    /// leases. A new incarnation gets `node_down_after` from now on.
+    /// leases. A new incarnation gets `node_down_after` from now on. `as_of` returns the instant, at most
+    /// `now`, as of which a node is judged.
     pub(super) fn overdue(
         &mut self,
         up: impl IntoIterator<Item = Owner>,
         now: LeaseInstant,
         node_down_after: Duration,
+        as_of: impl Fn(NodeId) -> LeaseInstant,
     ) -> Vec<Owner> {
         let up: BTreeMap<NodeId, Incarnation> =
             up.into_iter().map(|owner| (owner.node, owner.incarnation)).collect();
@@ -82,7 +85,7 @@ impl Detector {
         for (node, incarnation) in up {
             let owner = Owner { node, incarnation };
             let overdue_at = self.overdue_at.get(&owner.node).copied().unwrap_or(self.first_overdue_at);
-            if now >= overdue_at.max(self.first_overdue_at) {
+            if as_of(node) >= overdue_at.max(self.first_overdue_at) {
                 self.being_declared_down.insert(owner.node, owner);
                 overdue.push(owner);
             }
@@ -102,14 +105,29 @@ mod tests {
         Owner { node: NodeId(node), incarnation: Incarnation(incarnation) }
     }
 
+    fn overdue(
+        detector: &mut Detector,
+        up: impl IntoIterator<Item = Owner>,
+        now: LeaseInstant,
+    ) -> Vec<Owner> {
+        detector.overdue(up, now, AFTER, |_| now)
+    }
+
+    #[test]
+    fn a_node_that_may_have_an_interim_lease_is_not_overdue() {
+        let start = LeaseInstant::now();
+        let mut detector = Detector::new(start + AFTER_ELECTION);
+        assert_eq!(detector.overdue([owner(1, 1)], start + 10 * AFTER, AFTER, |_| start), []);
+    }
+
     #[test]
     fn a_silent_node_is_overdue_after_node_down_after_and_not_before() {
         let start = LeaseInstant::now();
         let mut detector = Detector::new(start + AFTER_ELECTION);
         let heard_at = start + Duration::from_secs(1);
         assert!(detector.heard(owner(2, 1), heard_at, AFTER));
-        assert_eq!(detector.overdue([owner(2, 1)], heard_at + AFTER - Duration::from_millis(1), AFTER), []);
-        assert_eq!(detector.overdue([owner(2, 1)], heard_at + AFTER, AFTER), [owner(2, 1)]);
+        assert_eq!(overdue(&mut detector, [owner(2, 1)], heard_at + AFTER - Duration::from_millis(1)), []);
+        assert_eq!(overdue(&mut detector, [owner(2, 1)], heard_at + AFTER), [owner(2, 1)]);
     }
 
     #[test]
@@ -117,10 +135,10 @@ mod tests {
         let start = LeaseInstant::now();
         let mut detector = Detector::new(start + AFTER_ELECTION);
         assert_eq!(
-            detector.overdue([owner(1, 1)], start + AFTER_ELECTION - Duration::from_millis(1), AFTER),
+            overdue(&mut detector, [owner(1, 1)], start + AFTER_ELECTION - Duration::from_millis(1)),
             []
         );
-        assert_eq!(detector.overdue([owner(1, 1)], start + AFTER_ELECTION, AFTER), [owner(1, 1)]);
+        assert_eq!(overdue(&mut detector, [owner(1, 1)], start + AFTER_ELECTION), [owner(1, 1)]);
     }
 
     #[test]
@@ -128,12 +146,12 @@ mod tests {
         let start = LeaseInstant::now();
         let mut detector = Detector::new(start + AFTER_ELECTION);
         let late = start + Duration::from_secs(10);
-        assert_eq!(detector.overdue([], late, AFTER), []);
+        assert_eq!(overdue(&mut detector, [], late), []);
         let registered = late + Duration::from_secs(1);
-        assert_eq!(detector.overdue([owner(1, 1)], registered, AFTER), []);
-        assert_eq!(detector.overdue([owner(1, 1)], registered + AFTER - Duration::from_millis(1), AFTER), []);
-        assert_eq!(detector.overdue([owner(1, 1)], registered + AFTER, AFTER), [owner(1, 1)]);
-        assert_eq!(detector.overdue([owner(1, 2)], registered + 2 * AFTER, AFTER), [], "its successor");
+        assert_eq!(overdue(&mut detector, [owner(1, 1)], registered), []);
+        assert_eq!(overdue(&mut detector, [owner(1, 1)], registered + AFTER - Duration::from_millis(1)), []);
+        assert_eq!(overdue(&mut detector, [owner(1, 1)], registered + AFTER), [owner(1, 1)]);
+        assert_eq!(overdue(&mut detector, [owner(1, 2)], registered + 2 * AFTER), [], "its successor");
     }
 
     #[test]
@@ -141,7 +159,7 @@ mod tests {
         let start = LeaseInstant::now();
         let mut detector = Detector::new(start + AFTER_ELECTION);
         let late = start + AFTER_ELECTION;
-        assert_eq!(detector.overdue([owner(1, 1)], late, AFTER), [owner(1, 1)]);
+        assert_eq!(overdue(&mut detector, [owner(1, 1)], late), [owner(1, 1)]);
         assert!(!detector.heard(owner(1, 1), late, AFTER));
         assert!(detector.heard(owner(1, 2), late, AFTER));
     }

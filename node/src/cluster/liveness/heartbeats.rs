@@ -22,6 +22,7 @@ use crate::cluster::net::access::Caller;
 use crate::cluster::net::peer_stream::{self, Frames, PeerStream, PeerStreamError};
 use crate::cluster::net::transport::{Stream, Transport};
 use crate::cluster::service_lease::LeaseInstant;
+use crate::cluster::settings::Timeouts;
 use crate::support::error_chain::chain;
 
 /// How many requests of other nodes may wait to be forwarded to one peer. Each node has one SMB service.
@@ -44,6 +45,8 @@ struct Sent {
     at: LeaseInstant,
     leads_in: Option<u64>,
     service: Option<Owner>,
+    /// The timeouts with which it asks for an endorsement. `None` if it does not ask.
+    interim: Option<Timeouts>,
     /// For a lease request of another node: where to send the response.
     forwarded: Option<oneshot::Sender<LeaseResponse>>,
 }
@@ -107,18 +110,13 @@ async fn exchange(
     let mut unanswered: BTreeMap<u64, Sent> = BTreeMap::new();
     let mut id = 0;
     loop {
-        let now = || LeaseInstant::now();
         let sent = tokio::select! {
             // The sender lives as long as `shared`.
-            _ = due.changed() => Sent {
-                at: now(),
-                leads_in: shared.leads_in(),
-                service: shared.service_for(peer, now()),
-                forwarded: None,
-            },
+            _ = due.changed() => shared.heartbeat_for(peer),
             // The sender lives as long as `shared`.
             Some(Forwarded { service, response }) = forwarded.recv() => {
-                Sent { at: now(), leads_in: None, service: Some(service), forwarded: Some(response) }
+                let (service, forwarded) = (Some(service), Some(response));
+                Sent { at: LeaseInstant::now(), leads_in: None, service, interim: None, forwarded }
             }
             response = incoming.next() => {
                 match response.ok_or(PeerStreamError::Closed).flatten() {
@@ -139,6 +137,7 @@ async fn exchange(
             service: sent.service.map(Into::into),
             is_forwarded: sent.forwarded.is_some(),
             state: Some(shared.own_state()),
+            endorse_for_us: sent.interim.map(|timeouts| micros(timeouts.node_down_after())),
         };
         unanswered.insert(id, sent);
         if unanswered.len() > UNANSWERED_MAX {
@@ -158,6 +157,14 @@ fn responded(shared: &Shared, peer: u64, sent: Sent, response: pb::HeartbeatResp
         if let Some(term) = sent.leads_in.filter(|_| response.follows) {
             table.followed(peer, term, sent.at);
         }
+    }
+    if response.follows {
+        let ended = response.unendorsed.iter().map(|it| (it.node_id, Duration::from_micros(it.for_us)));
+        shared.interim().reported(peer, ended, sent.at, LeaseInstant::now());
+    }
+    if let (Some(service), Some(timeouts), true) = (sent.service, sent.interim, response.endorses) {
+        let until = shared.interim().endorsed(peer, sent.at + timeouts.self_fence_after());
+        until.into_iter().for_each(|until| shared.lease.prolong(service, until));
     }
     let (Some(service), Some(response)) = (sent.service, response.service.map(LeaseResponse::from)) else {
         return;
@@ -224,6 +231,22 @@ async fn respond_to_heartbeats(
 }
 
 impl Shared {
+    /// The heartbeat that is sent to a peer now.
+    fn heartbeat_for(&self, peer: u64) -> Sent {
+        let (at, timeouts) = (LeaseInstant::now(), self.identity.timeouts.now());
+        let owner = self.service();
+        let asks = owner.is_some() && self.lease.runs() && self.interim().asks(at, &timeouts);
+        let service = owner.filter(|_| asks || self.asks_for_lease(peer, at));
+        Sent { at, leads_in: self.leads_in(), service, interim: asks.then_some(timeouts), forwarded: None }
+    }
+
+    /// For the leader: how long ago the endorsements of this node have ended.
+    fn unendorsed(&self) -> Vec<pb::Unendorsed> {
+        let now = LeaseInstant::now();
+        let ended = self.interim().ended(now, &self.identity.timeouts.now()).into_iter();
+        ended.map(|(node_id, end)| pb::Unendorsed { node_id, for_us: micros(now.since(end)) }).collect()
+    }
+
     /// Returns the response to a heartbeat, and the SMB service whose lease request must be forwarded to the
     /// leader, if any.
     fn heartbeat_received(&self, from: u64, beat: pb::Heartbeat) -> (pb::HeartbeatResponse, Option<Owner>) {
@@ -245,7 +268,17 @@ impl Shared {
             follows && self.identity.timeouts.are_agreed()
         });
         self.update_peer_state(from, beat.state.unwrap_or_default());
-        let mut response = pb::HeartbeatResponse { id: beat.id, follows, service: None };
+        let endorse_for = beat.endorse_for_us.and_then(lease);
+        if let Some(length) = endorse_for {
+            self.interim().endorse(from, LeaseInstant::now() + length);
+        }
+        let mut response = pb::HeartbeatResponse {
+            id: beat.id,
+            follows,
+            service: None,
+            endorses: endorse_for.is_some(),
+            unendorsed: if follows { self.unendorsed() } else { Vec::new() },
+        };
         let Some(service) = beat.service.map(Owner::from) else { return (response, None) };
         let of_leader = self.respond_to_service(service);
         response.service = Some(of_leader.into());
@@ -283,7 +316,8 @@ fn micros(length: Duration) -> u64 {
     u64::try_from(length.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The lease length in a leader's response. `None` if it is longer than any configuration allows.
+/// The length of a lease or an endorsement in a message. `None` if it is longer than any configuration
+/// allows.
 fn lease(us: u64) -> Option<Duration> {
     Some(Duration::from_micros(us)).filter(|lease| *lease <= NODE_DOWN_AFTER_MAX)
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use statedb::ClusterVersion;
 use statedb::store::log::Position;
 
+use super::Stalls;
 use super::listening::Listening;
 use crate::cluster::service_lease::LeaseInstant;
 use crate::cluster::settings::Timeouts;
@@ -26,7 +27,7 @@ const ELECTION_LEASES: u32 = 2;
 /// one split vote the next election is still over before SMB services are fenced.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// How long another node must reach more nodes than the leader before the leader steps down, in leader
+/// How long a reason to step down must last before the leader steps down, in leader
 /// leases. A broken connection is restored within one lease.
 const STEP_ASIDE_AFTER_LEASES: u32 = 3;
 
@@ -38,6 +39,14 @@ const ASIDE_FOR_LEASES: u32 = 15;
 /// expire first, and the election has to be over before SMB services are fenced.
 const SUCCESSOR_PREFERRED_LEASES: u32 = 2;
 
+/// For how long a leader that has stepped down because nothing committed is no replacement for the next one,
+/// unless it commits again. If no node can commit, the leader changes at most twice in this time.
+const FAILED_FOR: Duration = Duration::from_secs(30);
+
+/// How long the commits of only this node must be stalled before it gives up its service lease. A node that
+/// is merely behind catches up meanwhile, and clients have not given up yet.
+const LEFT_BEHIND_AFTER: Duration = Duration::from_secs(5);
+
 /// Why a leader steps down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StepAside {
@@ -45,6 +54,8 @@ pub(super) enum StepAside {
     HandOver,
     /// Another node reaches more nodes.
     Surpassed,
+    /// The proposals of a quorum of the other nodes do not commit, and they could do without this one.
+    Stalled,
 }
 
 /// What a peer said about itself in its last heartbeat.
@@ -72,6 +83,12 @@ pub(super) struct PeerState {
     pub(super) has_fewer_voters: bool,
     /// Whether it follows a leader, or leads a quorum.
     pub(super) has_quorum: bool,
+    /// What is overdue there.
+    pub(super) stalls: Stalls,
+    /// Whether it has lately stepped down because nothing committed.
+    pub(super) has_failed_as_leader: bool,
+    /// Whether its SMB service has a lease.
+    pub(super) has_service: bool,
 }
 
 /// A peer of this node.
@@ -120,8 +137,14 @@ pub(super) struct Table {
     newest_election_at: Option<LeaseInstant>,
     /// Whether this node has decided to campaign, but has not asked for votes yet.
     campaigns: bool,
-    /// Since when another node reaches more nodes than this leader.
-    surpassed_since: Option<LeaseInstant>,
+    /// What is overdue on this node.
+    pub(super) stalls: Stalls,
+    /// Since when this leader has a reason to step down.
+    unfit_since: Option<LeaseInstant>,
+    /// When this node has stepped down because nothing committed. `None` after [`FAILED_FOR`].
+    failed_at: Option<LeaseInstant>,
+    /// Since when the other nodes commit, and this one does not.
+    left_behind_since: Option<LeaseInstant>,
     /// Until when this node neither leads nor campaigns, so that a node with more connections is
     /// elected.
     aside_until: Option<LeaseInstant>,
@@ -147,7 +170,10 @@ impl Table {
             elections: 0,
             newest_election_at: None,
             campaigns: false,
-            surpassed_since: None,
+            stalls: Stalls::default(),
+            unfit_since: None,
+            failed_at: None,
+            left_behind_since: None,
             aside_until: None,
             hands_over: None,
             preferred: None,
@@ -194,10 +220,40 @@ impl Table {
         })
     }
 
-    /// Whether there are peers, all of them are reachable, and none of them recovers.
+    /// Whether there are peers, all of them are reachable, and none of them recovers or is stalled.
     pub(super) fn all_peers_participate(&self, now: LeaseInstant) -> bool {
         !self.peers.is_empty()
-            && self.peers.values().all(|peer| self.hears(peer, now) && !peer.state.is_recovering)
+            && self.able_peers(now).filter(|(_, state)| !state.stalls.commit).count() == self.peers.len()
+    }
+
+    /// The peers that could acknowledge entries: they are reachable and vote, and their disks work.
+    fn able_peers(&self, now: LeaseInstant) -> impl Iterator<Item = (u64, &PeerState)> {
+        let heard = self.peers.iter().filter(move |(_, peer)| self.hears(peer, now));
+        let states = heard.map(|(id, peer)| (*id, &peer.state));
+        states.filter(|(_, state)| !state.is_recovering && !state.stalls.sync)
+    }
+
+    /// Notes what is overdue on this node.
+    pub(super) fn note_stalls(&mut self, stalls: Stalls, now: LeaseInstant) {
+        let commits_again = !stalls.commit && self.aside_until.is_none_or(|until| now >= until);
+        self.failed_at.take_if(|failed_at| commits_again || now.since(*failed_at) >= FAILED_FOR);
+        self.stalls = stalls;
+    }
+
+    /// Whether this node has lately stepped down because nothing committed.
+    pub(super) fn has_failed_as_leader(&self) -> bool {
+        self.failed_at.is_some()
+    }
+
+    /// Whether the clients of this node should fail over: for some time it has committed nothing, while a
+    /// quorum commits without it and has an SMB service.
+    pub(super) fn is_left_behind(&mut self, now: LeaseInstant) -> bool {
+        let working = || self.able_peers(now).filter(|(_, state)| !state.stalls.commit);
+        let is_behind = self.stalls.commit
+            && self.voters.is_quorum(|node| working().any(|(id, _)| id == node))
+            && working().any(|(_, state)| state.has_service);
+        self.left_behind_since = is_behind.then(|| self.left_behind_since.unwrap_or(now));
+        self.left_behind_since.is_some_and(|since| now.since(since) >= LEFT_BEHIND_AFTER)
     }
 
     /// The peers that are reachable, and have loaded their log.
@@ -302,14 +358,18 @@ impl Table {
 
     /// Whether this node should campaign now, with `last` as its newest entry. A quorum must be
     /// ready to vote. The node with the newest entry campaigns first, because others might not be elected. An
-    /// entry of a later term is newer, even if the log is shorter. Among equals it is the successor that
-    /// the leader has named, then the node that reaches the most nodes, then the one with the lowest id. If
-    /// that node is not elected in time, the next one campaigns. All nodes see the same elections, so two of
-    /// them rarely campaign at the same time.
+    /// entry of a later term is newer, even if the log is shorter. Among equals it is a node whose disk works
+    /// and that has not just failed as the leader, then the successor that the leader has named, then the
+    /// node that reaches the most nodes, then the one with the lowest id. If that node is not elected in
+    /// time, the next one campaigns. All nodes see the same elections, so two of them rarely campaign at the
+    /// same time.
     pub(super) fn should_campaign(&mut self, last: Option<Position>, now: LeaseInstant) -> bool {
         let preferred = self.preferred.filter(|(_, until)| now < *until).map(|(successor, _)| successor);
-        let rank = |last, hears: usize, id| (last, preferred == Some(id), hears, Reverse(id));
-        let own_rank = rank(last, self.reachable_nodes(now).len(), self.id);
+        let rank = |last, is_unfit: bool, hears: usize, id| {
+            (last, !is_unfit, preferred == Some(id), hears, Reverse(id))
+        };
+        let is_unfit = self.stalls.sync || self.has_failed_as_leader();
+        let own_rank = rank(last, is_unfit, self.reachable_nodes(now).len(), self.id);
         // A peer with a newer log and fewer voters would never vote for this node, nor be elected in its
         // place.
         let is_ready = |peer: &Peer| {
@@ -320,7 +380,9 @@ impl Table {
         let is_electable =
             self.voters.is_quorum(|node| self.peers.get(&node).map_or(node == self.id, is_ready));
         let rivals = self.peers.iter().filter(|(_, peer)| is_ready(peer) && !peer.state.is_passive);
-        let ranks = rivals.map(|(id, Peer { state, .. })| rank(state.last, state.hears.len(), *id));
+        let ranks = rivals.map(|(id, Peer { state, .. })| {
+            rank(state.last, state.stalls.sync || state.has_failed_as_leader, state.hears.len(), *id)
+        });
         let ranks: Vec<_> = ranks.collect();
         if !is_electable || self.aside_until.is_some_and(|until| now < until) {
             self.electable_since = None;
@@ -363,39 +425,54 @@ impl Table {
         }
     }
 
-    /// Whether this leader should step down now, and why. If so, this node does not claim to lead for
-    /// `ASIDE_FOR_LEASES`.
-    pub(super) fn should_step_aside(&mut self, now: LeaseInstant) -> Option<StepAside> {
+    /// Whether this leader, which has led for `led_for`, should step down now, and why. If so, this node does
+    /// not claim to lead for `ASIDE_FOR_LEASES`.
+    pub(super) fn should_step_aside(&mut self, led_for: Duration, now: LeaseInstant) -> Option<StepAside> {
         let is_announced =
             |(_, since): (_, LeaseInstant)| now.since(since) >= self.timeouts.heartbeat_interval();
-        let reason = if self.hands_over.is_some_and(is_announced) {
-            StepAside::HandOver
-        } else if self.is_surpassed(now) {
-            StepAside::Surpassed
-        } else {
-            return None;
+        // Proposals that have waited for an earlier leader do not count against this one.
+        let is_stalled = led_for >= self.timeouts.stalled_after() && self.has_replacement(now);
+        let unfit = is_stalled.then_some(StepAside::Stalled);
+        let is_surpassed = self.is_surpassed(now) && self.others_form_quorum(now);
+        let unfit = unfit.or(is_surpassed.then_some(StepAside::Surpassed));
+        self.unfit_since = unfit.map(|_| self.unfit_since.unwrap_or(now));
+        let has_lasted = |since| now.since(since) >= STEP_ASIDE_AFTER_LEASES * self.timeouts.leader_lease();
+        let reason = match self.hands_over.is_some_and(is_announced) {
+            true => StepAside::HandOver,
+            false => unfit.filter(|_| self.unfit_since.is_some_and(has_lasted))?,
         };
+        if reason == StepAside::Stalled {
+            self.failed_at = Some(now);
+        }
         self.hands_over = None;
-        self.surpassed_since = None;
+        self.unfit_since = None;
         self.aside_until = Some(now + ASIDE_FOR_LEASES * self.timeouts.leader_lease());
         Some(reason)
     }
 
-    /// Whether, for some time, another node has reached a strict superset of this node's peers.
-    fn is_surpassed(&mut self, now: LeaseInstant) -> bool {
+    /// Whether a quorum of the peers waits for commits, and nothing is known against their disks and against
+    /// the links between them. Otherwise another leader would do no better.
+    fn has_replacement(&self, now: LeaseInstant) -> bool {
+        let waiting =
+            || self.able_peers(now).filter(|(_, state)| state.stalls.commit && !state.has_failed_as_leader);
+        let reaches = |from: &PeerState, to| from.hears.contains(&to) && !from.stalls.probes.contains(&to);
+        waiting().any(|(id, state)| {
+            let follows = |node| {
+                waiting().any(|(other, its)| other == node && reaches(state, other) && reaches(its, id))
+            };
+            !state.is_passive && self.voters.is_quorum(|node| node == id || follows(node))
+        })
+    }
+
+    /// Whether another node reaches a strict superset of this node's peers.
+    fn is_surpassed(&self, now: LeaseInstant) -> bool {
         let mut reached = self.reachable_nodes(now);
         reached.insert(self.id);
-        let is_surpassed = self.peers.iter().filter(|(_, peer)| self.hears(peer, now)).any(|(id, peer)| {
+        self.peers.iter().filter(|(_, peer)| self.hears(peer, now)).any(|(id, peer)| {
             let mut theirs = peer.state.hears.clone();
             theirs.insert(*id);
             theirs.len() > reached.len() && theirs.is_superset(&reached)
-        });
-        if !is_surpassed || !self.others_form_quorum(now) {
-            self.surpassed_since = None;
-            return false;
-        }
-        let since = *self.surpassed_since.get_or_insert(now);
-        now.since(since) >= STEP_ASIDE_AFTER_LEASES * self.timeouts.leader_lease()
+        })
     }
 }
 
@@ -407,6 +484,7 @@ mod tests {
 
     const HEARTBEAT: Duration = Duration::from_millis(40);
     const LEASE: Duration = Duration::from_millis(120);
+    const LONG: Duration = Duration::from_secs(60);
 
     fn timeouts() -> Timeouts {
         let timing = TimingConfig::default();
@@ -557,9 +635,9 @@ mod tests {
         leader.leads(5);
         leader.hand_over(Some(3), start);
         assert_eq!(leader.successor(), Some(3));
-        assert_eq!(leader.should_step_aside(start), None, "its peers do not know the successor yet");
+        assert_eq!(leader.should_step_aside(LONG, start), None, "its peers do not know the successor yet");
         let aside_at = start + HEARTBEAT;
-        assert_eq!(leader.should_step_aside(aside_at), Some(StepAside::HandOver));
+        assert_eq!(leader.should_step_aside(LONG, aside_at), Some(StepAside::HandOver));
         assert!(!leader.may_lead(5, aside_at) && leader.successor().is_none());
 
         // When the leader lease is over, node 2 would usually campaign first, because it has the lower id.
@@ -590,7 +668,7 @@ mod tests {
             let now = start + ms(millis);
             // This node does not hear node 3, but node 2 does.
             receives(&mut table, 2, hears(&[1, 3]), now);
-            if table.should_step_aside(now) == Some(StepAside::Surpassed) {
+            if table.should_step_aside(LONG, now) == Some(StepAside::Surpassed) {
                 aside_at = aside_at.or(Some(now));
                 break;
             }
@@ -608,7 +686,78 @@ mod tests {
         for millis in (0..2_000).step_by(10) {
             let now = start + ms(millis);
             receives(&mut table, 2, hears(&[1]), now);
-            assert_eq!(table.should_step_aside(now), None);
+            assert_eq!(table.should_step_aside(LONG, now), None);
+        }
+    }
+
+    /// Node 2 or 3 of three, with a stalled canary.
+    fn waiting(id: u64) -> PeerState {
+        let stalls = Stalls { commit: true, ..Stalls::default() };
+        PeerState { hears: [1, 5 - id].into(), stalls, has_service: true, ..voter(7) }
+    }
+
+    /// Runs `check` for ten seconds while nodes 2 and 3 say this. Returns when it was first true.
+    fn first_true(
+        table: &mut Table,
+        start: LeaseInstant,
+        peers: [PeerState; 2],
+        check: impl Fn(&mut Table, LeaseInstant) -> bool,
+    ) -> Option<Duration> {
+        (0..10_000).step_by(10).map(ms).find(|after| {
+            (2..).zip(peers.clone()).for_each(|(id, state)| receives(table, id, state, start + *after));
+            check(table, start + *after)
+        })
+    }
+
+    #[test]
+    fn a_leader_that_commits_nothing_steps_aside_only_if_the_others_could_do_better() {
+        let stalled =
+            |sync, probes: &[u64]| Stalls { commit: true, sync, probes: probes.iter().copied().collect() };
+        for (third, steps_aside, why) in [
+            (waiting(3), true, "both wait"),
+            (PeerState { stalls: stalled(false, &[1]), ..waiting(3) }, true, "the link to the leader is bad"),
+            (PeerState { stalls: Stalls::default(), ..waiting(3) }, false, "only node 2 waits"),
+            (PeerState { stalls: stalled(true, &[]), ..waiting(3) }, false, "a disk hangs"),
+            (PeerState { stalls: stalled(false, &[1, 2]), ..waiting(3) }, false, "all links are bad"),
+            (PeerState { hears: [1].into(), ..waiting(3) }, false, "they do not reach each other"),
+            (PeerState { has_failed_as_leader: true, ..waiting(3) }, false, "it has done no better"),
+            (PeerState { is_recovering: true, ..waiting(3) }, false, "it does not vote"),
+        ] {
+            let (mut table, start) = table(1, 3);
+            let after = first_true(&mut table, start, [waiting(2), third], |table, now| {
+                table.should_step_aside(now.since(start), now) == Some(StepAside::Stalled)
+            });
+            let expected = timeouts().stalled_after() + STEP_ASIDE_AFTER_LEASES * LEASE;
+            assert_eq!(after, steps_aside.then_some(expected), "{why}");
+            assert_eq!(table.has_failed_as_leader(), steps_aside, "{why}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_has_failed_as_the_leader_or_whose_disk_hangs_stands_last_among_equals() {
+        let hung = Stalls { sync: true, ..Stalls::default() };
+        for first in
+            [PeerState { has_failed_as_leader: true, ..voter(7) }, PeerState { stalls: hung, ..voter(7) }]
+        {
+            let (mut table, now) = table(2, 3);
+            receives(&mut table, 1, first, now);
+            assert!(table.should_campaign(entry(7), now));
+        }
+    }
+
+    #[test]
+    fn a_node_gives_up_its_service_only_if_others_commit_and_can_take_its_clients() {
+        let working = |id, has_service| PeerState { stalls: Stalls::default(), has_service, ..waiting(id) };
+        for (is_stalled, peers, gives_up) in [
+            (true, [working(2, true), working(3, false)], true),
+            (false, [working(2, true), working(3, true)], false),
+            (true, [working(2, false), working(3, false)], false),
+            (true, [working(2, true), waiting(3)], false),
+        ] {
+            let (mut table, start) = table(1, 3);
+            table.note_stalls(Stalls { commit: is_stalled, ..Stalls::default() }, start);
+            let after = first_true(&mut table, start, peers.clone(), Table::is_left_behind);
+            assert_eq!(after, gives_up.then_some(LEFT_BEHIND_AFTER), "{peers:?}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use statedb::Owner;
+use statedb::{NodeId, Owner};
 
 use super::detector::Detector;
 use super::{Consensus, Leading};
@@ -61,10 +61,17 @@ impl Verdicts {
         }
     }
 
-    /// Which of the incarnations that are `up` must be declared down now.
-    pub(super) fn overdue(&self, leading: &Leading, up: Vec<Owner>, timeouts: &Timeouts) -> Vec<Owner> {
+    /// Which of the incarnations that are `up` must be declared down now. See [`Detector::overdue`].
+    pub(super) fn overdue(
+        &self,
+        leading: &Leading,
+        up: Vec<Owner>,
+        timeouts: &Timeouts,
+        as_of: impl Fn(NodeId) -> LeaseInstant,
+    ) -> Vec<Owner> {
         let mut detector = self.detector();
-        of_term(&mut detector, leading, timeouts).overdue(up, LeaseInstant::now(), timeouts.node_down_after())
+        let detector = of_term(&mut detector, leading, timeouts);
+        detector.overdue(up, LeaseInstant::now(), timeouts.node_down_after(), as_of)
     }
 
     fn detector(&self) -> MutexGuard<'_, Option<(u64, Detector)>> {

@@ -11,6 +11,7 @@
 //!         ◄── HelloResponse                       accepted, or why not
 //!         ──► AppendRequest   … ◄── AppendResponse   …    entries: responses in the order of the requests
 //!  or     ──► ProposeRequest  … ◄── ProposeResponse  …    proposals: responses in any order, by id
+//!  or     ──► Probe           … ◄── Probe            …    probes: one at a time
 //! ```
 //!
 //! A frame is the length of a message (32 bits, little-endian), and the message (protobuf).
@@ -60,6 +61,12 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest hello in bytes. Its sender is not identified yet, and must not make this node hold megabytes.
 const HELLO_LEN_MAX: usize = 1024;
+
+/// Bytes that make a message longer than a jumbo frame. So it needs the largest packets that its link sends,
+/// like the entry of an open.
+pub(crate) fn padding() -> Vec<u8> {
+    vec![0; 10_000]
+}
 
 /// A connection that receives messages of type `In`.
 pub(crate) type PeerStream<In> = Framed<Stream, Frames<In>>;
@@ -228,7 +235,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     fn request(id: u64) -> pb::ProposeRequest {
-        pb::ProposeRequest { command: None, id }
+        pb::ProposeRequest { id, ..pb::ProposeRequest::default() }
     }
 
     fn encoded(messages: impl IntoIterator<Item = pb::ProposeRequest>) -> BytesMut {

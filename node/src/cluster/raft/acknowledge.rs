@@ -6,12 +6,12 @@
 //!
 //! Every entry waits for the disk
 //!
-//! - if a node is missing, so that the crash of a second machine loses nothing that a quorum has
+//! - if a node is missing or stalled, so that the crash of a second machine loses nothing that a quorum has
 //!   acknowledged.
 //! - if not all nodes are voters, because one machine may then be the whole quorum.
 //! - if there are persistent opens, which have to survive the loss of all nodes.
-//! - if it does not come from an SMB server. These are rare, and some must never be lost: the number of
-//!   an incarnation, for example, must not be used again.
+//! - if it is neither a request of an SMB server nor a canary. These are rare, and some must never be lost:
+//!   the number of an incarnation, for example, must not be used again.
 //!
 //! After an entry that revokes caching, responses wait for the disks ([`super::revocations`]).
 //!
@@ -23,13 +23,14 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::storage::IOFlushed;
 use statedb::{Command, Durability, Request};
 use tokio::sync::watch;
 
 use super::types::{Payload, TypeConfig};
+use crate::support::pending::{Operation, Pending};
 
 /// How many bytes may be acknowledged but not synced, and for how long. Beyond either limit, clients wait for
 /// the disk.
@@ -38,7 +39,8 @@ const UNSYNCED_FOR_MAX: Duration = Duration::from_secs(1);
 
 /// Whether an entry is acknowledged only when it is synced, whatever the state of the cluster is.
 pub(super) fn always_waits_for_disk(payload: &Payload) -> bool {
-    !matches!(payload, Payload::Normal(proposed) if matches!(proposed.command, Command::FromSmbServer { .. }))
+    // Entries are acknowledged in order, so a canary that waited would delay the requests after it.
+    !matches!(payload, Payload::Normal(proposed) if matches!(proposed.command, Command::FromSmbServer { .. } | Command::Canary))
 }
 
 /// Whether a command makes a persistent open, or may do so.
@@ -59,6 +61,8 @@ pub(super) struct Acknowledgements {
     waiting: Mutex<Waiting>,
     /// Whether the memory of this machine has the newest entries.
     has_tail: AtomicBool,
+    /// The appends that are not synced.
+    pub(super) syncs: Pending,
 }
 
 #[derive(Debug, Default)]
@@ -80,14 +84,7 @@ struct Waiting {
 struct Unsynced {
     number: u64,
     len: usize,
-    since: Instant,
-}
-
-impl Waiting {
-    fn is_disk_too_slow(&self) -> bool {
-        self.unsynced_len > UNSYNCED_LEN_MAX
-            || self.unsynced.front().is_some_and(|oldest| oldest.since.elapsed() > UNSYNCED_FOR_MAX)
-    }
+    _sync: Operation,
 }
 
 /// Entries that were appended together.
@@ -115,7 +112,12 @@ impl Acknowledgements {
     /// All entries before `next` are synced.
     pub(super) fn new(next: u64, has_tail: bool) -> Self {
         let has_tail = AtomicBool::new(has_tail);
-        Self { next: watch::Sender::new(next), waiting: Mutex::default(), has_tail }
+        Self {
+            next: watch::Sender::new(next),
+            waiting: Mutex::default(),
+            has_tail,
+            syncs: Pending::default(),
+        }
     }
 
     pub(super) fn has_tail(&self) -> bool {
@@ -149,9 +151,10 @@ impl Acknowledgements {
         let mut waiting = self.waiting();
         waiting.appended += 1;
         let number = waiting.appended;
-        waiting.unsynced.push_back(Unsynced { number, len, since: Instant::now() });
+        waiting.unsynced.push_back(Unsynced { number, len, _sync: self.syncs.begin() });
         waiting.unsynced_len += len;
-        let may_be_early = may_be_early && !waiting.is_disk_too_slow();
+        let is_disk_too_slow = waiting.unsynced_len > UNSYNCED_LEN_MAX || self.syncs.age() > UNSYNCED_FOR_MAX;
+        let may_be_early = may_be_early && !is_disk_too_slow;
         let (is_written, is_synced) = (false, false);
         waiting.appends.push_back(Append { number, next, is_written, may_be_early, is_synced, callback });
         (number, !(may_be_early && waiting.is_early))

@@ -18,6 +18,7 @@ use super::bounds::Known;
 use super::types::{
     CommittedLeaderId, Entry, LogId, Membership, Payload, Proposed, StoredMembership, TypeConfig, Vote,
 };
+use crate::cluster::net::peer_stream::padding;
 
 /// A log id in the type of the replicated state.
 pub(super) fn state_log_id(log_id: &LogId) -> statedb::LogId {
@@ -155,7 +156,9 @@ pub(super) fn append_request_to_pb(request: AppendEntriesRequest<TypeConfig>) ->
             payload: encode_payload(&entry.payload).to_vec(),
         })
         .collect();
+    let is_canary = |entry: &Entry| matches!(&entry.payload, Payload::Normal(proposed) if proposed.command == Command::Canary);
     pb::AppendRequest {
+        padding: if request.entries.iter().any(is_canary) { padding() } else { Vec::new() },
         vote: Some(vote_to_pb(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_pb),
         entries,

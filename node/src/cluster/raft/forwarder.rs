@@ -118,7 +118,9 @@ async fn carry(
         while let Some(Proposal { command, responder }) = next {
             id += 1;
             in_flight.begin(id, responder);
-            outgoing.feed(pb::ProposeRequest { command: Some(command), id }).await?;
+            let is_canary = matches!(command.command, Some(stored::command::Command::Canary(_)));
+            let padding = if is_canary { peer_stream::padding() } else { Vec::new() };
+            outgoing.feed(pb::ProposeRequest { command: Some(command), id, padding }).await?;
             next = match proposals.try_recv() {
                 Ok(more) => Some(more),
                 Err(_) => {

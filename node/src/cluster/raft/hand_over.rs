@@ -49,10 +49,12 @@ pub enum HandOverError {
 }
 
 impl RaftNode {
-    /// The node that should lead after this leader: not drained, and with nearly the whole log.
+    /// The node that should lead after this leader: neither drained nor stalled, and with nearly the whole
+    /// log.
     pub(crate) fn successor(&self) -> Option<NodeId> {
         let newest = self.read(State::applied)?.index;
-        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable).map(|peer| peer.node);
+        let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);
+        let heard = heard.map(|peer| peer.node);
         let heard: Vec<_> = self.read(|state| heard.filter(|node| !state.is_drained(*node)).collect());
         best_successor(heard.into_iter().map(|node| (node, self.acknowledged_by(node.0))), newest)
     }

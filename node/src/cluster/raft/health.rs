@@ -54,9 +54,9 @@ impl RaftNode {
         }
     }
 
-    /// The longest recent sync of the log.
+    /// The longest recent sync of the log. One that has not returned counts with its age.
     pub(crate) fn sync_time(&self) -> Duration {
-        self.storage.sync_times.longest()
+        self.storage.sync_times.longest().max(self.storage.acknowledgements.syncs.age())
     }
 
     /// The time until the leader should request the next digest.
@@ -144,6 +144,7 @@ impl RaftNode {
             let help = "Oplock and lease breaks that are not acknowledged yet";
             registry.register("breaks_in_progress", help, gauge(state.breaks().len()));
         });
+        self.register_canary_metrics(registry);
         self.events().register_metrics(registry);
         self.liveness.register_metrics(registry);
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -26,7 +26,7 @@ use super::convert::encode_payload;
 use super::log_storage::LogStorage;
 use super::membership::list;
 use super::network::{InvalidAddress, Peers};
-use super::node::{Proposals, RaftNode, Storage, Watched};
+use super::node::{Canaries, Proposals, RaftNode, Storage, Watched};
 use super::purge::LogLimits;
 use super::recovery;
 use super::state_machine::{LoadError, Observer, Raft, StateMachine};
@@ -35,7 +35,7 @@ use super::voting::Voting;
 use crate::cluster::config::TimingConfig;
 use crate::cluster::generation::{Entry, Generation, StoredGeneration};
 use crate::cluster::identity::{Identity, TooOld};
-use crate::cluster::liveness::{Consensus, Leading, Liveness};
+use crate::cluster::liveness::{Consensus, Leading, Liveness, Stalls};
 use crate::cluster::net::transport::Transport;
 use crate::cluster::service_lease::ServiceLease;
 use crate::cluster::settings::{CurrentTimeouts, Timeouts};
@@ -239,6 +239,7 @@ impl RaftNode {
         let proposals = Proposals { clock: Mutex::default(), newest_barrier: 0.into(), commits: latencies() };
         let stop = CancellationToken::new();
         let node = Arc::new(Self {
+            canaries: Canaries::new(&identity),
             identity,
             raft,
             watched,
@@ -258,8 +259,7 @@ impl RaftNode {
     fn start_tasks(self: &Arc<Self>, config: &RaftNodeConfig, writer: AppliedWriter) {
         let node = || Arc::clone(self);
         self.liveness.participate(Arc::<Self>::downgrade(self));
-        let heartbeat_interval = self.timeouts().now().heartbeat_interval();
-        tasks::spawn_lasting("progress", report_progress(Arc::downgrade(&self.liveness), heartbeat_interval));
+        tasks::spawn_lasting("progress", self.liveness.report_progress());
         let first = SettingsChange::Set { timing: config.timing.into(), limits: config.limits };
         self.spawn_lasting("settings", node().propose_settings(first));
         self.spawn_lasting("recovery", node().participate());
@@ -335,6 +335,10 @@ impl Consensus for RaftNode {
 
     fn sync_time(&self) -> Duration {
         Self::sync_time(self)
+    }
+
+    fn stalls(&self) -> Stalls {
+        Self::stalls(self)
     }
 
     fn state_digest(&self) -> Option<StateDigest> {
@@ -420,15 +424,6 @@ fn watch_metrics(raft: &Raft, liveness: Arc<Liveness>) -> Watched {
         }
     });
     watched
-}
-
-/// Tells the liveness thread regularly that this runtime works.
-async fn report_progress(liveness: Weak<Liveness>, every: Duration) {
-    while let Some(liveness) = liveness.upgrade() {
-        liveness.note_progress();
-        drop(liveness);
-        tokio::time::sleep(every).await;
-    }
 }
 
 /// Opens the stores in the data directory, and the tail of the log in `memory_dir`.

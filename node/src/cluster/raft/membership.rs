@@ -101,7 +101,7 @@ impl RaftNode {
     }
 
     /// Whether a node serves alone by force: the log has begun with one voter, and no change has followed.
-    pub(super) fn is_forced(&self) -> bool {
+    pub(crate) fn is_forced(&self) -> bool {
         self.membership().log_id().is_some_and(|log_id| log_id.index == 0) && !self.all_nodes_vote()
     }
 

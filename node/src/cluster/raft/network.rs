@@ -42,7 +42,7 @@ use super::state_machine::SnapshotState;
 use super::types::{LogId, TypeConfig, Vote};
 use crate::cluster::identity::Identity;
 use crate::cluster::liveness::Liveness;
-use crate::cluster::net::peer_stream::{self, MESSAGE_LEN_MAX, PeerStreamError};
+use crate::cluster::net::peer_stream::{self, MESSAGE_LEN_MAX, PeerStream, PeerStreamError};
 use crate::cluster::net::transport::Transport;
 use crate::support::error_chain::chain;
 use crate::support::os;
@@ -209,6 +209,14 @@ impl Peers {
     /// The forwarder for proposals to a peer. `None` for a node that is not in the configuration.
     pub(super) fn forwarder(&self, peer: u64) -> Option<&Forwarder> {
         self.shared.connections.get(&peer).map(|connections| &connections.forwarder)
+    }
+
+    /// Opens a peer stream for probes. It has no other messages, because a lost probe delays all later ones.
+    pub(super) async fn open_probes(&self, peer: u64) -> Result<PeerStream<pb::Probe>, PeerStreamError> {
+        let Shared { transport, envelopes, connections, silence_max, .. } = &*self.shared;
+        let address = &connections.get(&peer).ok_or(PeerStreamError::Closed)?.address;
+        peer_stream::open(transport, address, hello(envelopes.to(peer), pb::PeerStream::Probes), *silence_max)
+            .await
     }
 
     /// A client for large messages. `None` for a node that is not in the configuration.

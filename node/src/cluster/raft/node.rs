@@ -1,5 +1,6 @@
 //! One node of the Raft group.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -36,6 +37,7 @@ use crate::cluster::net::access::Caller;
 use crate::cluster::service_lease::LeaseInstant;
 use crate::cluster::settings::CurrentTimeouts;
 use crate::support::os::LogStore;
+use crate::support::pending::Pending;
 
 /// The state of Raft, for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +60,7 @@ pub struct RaftNode {
     pub(super) applied: Arc<AppliedState>,
     pub(super) storage: Storage,
     pub(super) proposals: Proposals,
+    pub(super) canaries: Canaries,
     pub(super) peers: Peers,
     pub(super) voting: Voting,
     pub(super) liveness: Arc<Liveness>,
@@ -97,6 +100,23 @@ pub(super) struct Proposals {
     pub(super) newest_barrier: tokio::sync::Mutex<u64>,
     /// How long requests of the SMB service beside this node take until they are decided.
     pub(super) commits: Histogram,
+}
+
+/// The checks by which this node learns that it makes progress.
+pub(super) struct Canaries {
+    /// The canary that this node has not applied yet.
+    pub(super) commit: Pending,
+    /// When this node has last applied a canary of its own.
+    pub(super) applied_at: Mutex<Option<Instant>>,
+    /// The unanswered probe to each peer.
+    pub(super) probes: BTreeMap<u64, Pending>,
+}
+
+impl Canaries {
+    pub(super) fn new(identity: &Identity) -> Self {
+        let probes = identity.peers.iter().map(|peer| (*peer, Pending::default())).collect();
+        Self { commit: Pending::default(), applied_at: Mutex::default(), probes }
+    }
 }
 
 impl fmt::Debug for RaftNode {
@@ -243,7 +263,8 @@ impl RaftNode {
         &self.liveness
     }
 
-    /// Cluster time now. On the leader it advances all the time, elsewhere with each applied entry.
+    /// Cluster time now. On the leader it advances while clients can be served, elsewhere with each applied
+    /// entry.
     #[must_use]
     pub fn cluster_now(&self) -> Timestamp {
         match self.leading() {

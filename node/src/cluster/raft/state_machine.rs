@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
 use std::time::{Duration, Instant};
 
@@ -22,14 +23,15 @@ use statedb::store::applied::{Applied, AppliedStore, RecordChange, StoredRecord,
 use statedb::store::log::LogState;
 use statedb::{
     BreakTarget, Changes, Command, Durability, DurableFileId, Event, EventKind, FileKey, Incarnation, Limits,
-    NodeId, NodeState, Outcome, Owner, PublicAddress, Record, ShareName, Snapshot, State, Timestamp,
-    Transition, TransitionKind,
+    NodeId, NodeState, Outcome, Owner, PublicAddress, Record, ShareName, Snapshot, State, Transition,
+    TransitionKind,
 };
 use tokio::sync::{broadcast, watch};
 use tracing::trace;
 
 use super::acknowledge;
 use super::applied_writer::{AppliedWriter, Batch, Meta};
+use super::clock::AppliedTime;
 use super::convert::{self, state_log_id};
 use super::own_requests::{OwnRequests, Responder};
 use super::types::{Entry, LogId, Payload, Proposed, StoredMembership, TypeConfig};
@@ -53,6 +55,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How many opens are looked up while the lock is held. This takes less than a millisecond.
 const LOOK_UP_MAX: usize = 4096;
+
+/// If the time of day gains this many milliseconds on cluster time between two entries, cluster time has
+/// stood still. Less may be the difference between the clocks of two leaders.
+const STANDSTILL_MIN_MS: u64 = 500;
 
 /// The tables of the stored copy. The numbers are part of the disk format.
 const NODES: Table = Table::new(1);
@@ -96,6 +102,8 @@ pub struct AppliedEntry {
     pub transitions: Vec<Transition>,
     /// The time of day at the leader when it has proposed the command, in ms since 1970 (UTC).
     pub unix_ms: u64,
+    /// The times of day of the previous command and of this one, if cluster time stood still between them.
+    pub standstill: Option<Range<u64>>,
 }
 
 impl AppliedEntry {
@@ -200,9 +208,13 @@ impl AppliedState {
     }
 
     /// The newest applied cluster time, and when this node reached it.
-    pub(super) fn newest_time(&self) -> (Timestamp, Instant) {
+    pub(super) fn newest_time(&self) -> AppliedTime {
         let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
-        (machine.state.now(), machine.time_since)
+        AppliedTime {
+            time: machine.state.now(),
+            since: machine.time_since,
+            has_service: machine.state.has_service(),
+        }
     }
 
     /// The index up to which a quorum must sync the log, so that no revocation up to `index` can be lost.
@@ -474,6 +486,7 @@ impl StateMachine {
         if acknowledge::makes_persistent(&proposed.command) {
             self.writer.status().note_persistent();
         }
+        let (origin_before, time_before) = (machine.unix_origin_ms, machine.state.now());
         let outcome = machine.state.apply(log_id, proposed.at, &proposed.command);
         trace!(%log_id, command = ?proposed.command, %outcome, "applied");
         if proposed.command == Command::ComputeDigest {
@@ -486,11 +499,15 @@ impl StateMachine {
             effects.own_responses.push((responder, (log_id, outcome.clone())));
         }
         let events = machine.state.take_events();
+        let unix_ms = machine.unix_origin_ms.saturating_add(machine.state.now().0);
+        let stood_still =
+            origin_before != 0 && machine.unix_origin_ms.saturating_sub(origin_before) >= STANDSTILL_MIN_MS;
         effects.entries.push(AppliedEntry {
             log_id,
             proposed,
             outcome: outcome.clone(),
-            unix_ms: machine.unix_origin_ms.saturating_add(machine.state.now().0),
+            unix_ms,
+            standstill: stood_still.then(|| origin_before.saturating_add(time_before.0)..unix_ms),
             lost_clients: events.iter().find_map(lost_clients),
             transitions: machine.state.take_transitions(),
         });

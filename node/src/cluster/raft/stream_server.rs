@@ -99,6 +99,11 @@ async fn serve_peer_stream(
             peer_stream.send(welcome).await?;
             propose(&node, peer_stream.map_codec(|_| Frames::default())).await
         }
+        pb::PeerStream::Probes => {
+            peer_stream.send(welcome).await?;
+            let (outgoing, probes) = peer_stream.map_codec(|_| Frames::<pb::Probe>::default()).split();
+            probes.map_ok(|_| pb::Probe::default()).forward(outgoing).await
+        }
         pb::PeerStream::Unspecified | pb::PeerStream::Heartbeats => {
             let error = WireError::invalid("Hello", "peer_stream", "is unknown");
             peer_stream

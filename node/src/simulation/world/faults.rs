@@ -35,6 +35,8 @@ pub(super) enum Fault {
     DamagedDisk { node: u64, loses_power: bool, for_ms: u64 },
     /// The disk of a node gets slow.
     SlowDisk { node: u64, sync_max_ms: u64, for_ms: u64 },
+    /// No sync of a node returns.
+    HungDisk { node: u64, for_ms: u64 },
     /// Disks refuse to write. The processes end, and are started again and again.
     FailingDisks { nodes: Vec<u64>, failure: DiskFailure, for_ms: u64 },
     /// The time of day of a node is set.
@@ -74,7 +76,7 @@ impl Fault {
     /// How long a lost machine, or one without a network, stays away: longer than others wait for it.
     const AWAY_FOR_MS: u64 = 80_000;
 
-    /// How long any other fault lasts at most.
+    /// How long any other fault lasts at most, or half of that time for faults that take long to be noticed.
     const FOR_MAX_MS: u64 = 4000;
 
     /// One of so many faults is [`Self::ShutDown`].
@@ -121,11 +123,14 @@ impl Fault {
         // The disk of the only voter is a majority.
         let has_forgotten = has_forgotten || world.may_have_fewer_voters;
         match random.random_range(if is_crash { 50..70 } else { 0..100 }) {
-            0..20 => Self::Links { links, link: Link { is_cut: true, ..Link::SOUND }, for_ms },
+            0..16 => Self::Links { links, link: Link { is_cut: true, ..Link::SOUND }, for_ms },
+            16..20 => {
+                Self::Links { links, link: Link { drops_large: true, ..Link::SOUND }, for_ms: 2 * for_ms }
+            }
             20..30 => {
                 let delay_max_ms = random.random_range(3..300);
                 let lost_percent = random.random_range(0..30);
-                Self::Links { links, link: Link { is_cut: false, delay_max_ms, lost_percent }, for_ms }
+                Self::Links { links, link: Link { delay_max_ms, lost_percent, ..Link::SOUND }, for_ms }
             }
             30..37 => {
                 Self::Flap { links, times: random.random_range(2..8), every_ms: random.random_range(20..700) }
@@ -150,7 +155,8 @@ impl Fault {
                 let nodes = nodes.into_iter().sample(random, number);
                 Self::FailingDisks { nodes, failure: DiskFailure::Full, for_ms }
             }
-            82..87 => Self::SlowDisk { node, sync_max_ms: random.random_range(5..400), for_ms },
+            82..84 => Self::HungDisk { node, for_ms: 2 * for_ms },
+            84..87 => Self::SlowDisk { node, sync_max_ms: random.random_range(5..400), for_ms },
             87..89 => Self::SlowDisk { node, sync_max_ms: random.random_range(400..5000), for_ms },
             89..93 => Self::FailingDisks { nodes: vec![node], failure: DiskFailure::Broken, for_ms },
             93..96 => Self::SetClock { node, wrong_s: random.random_range(-100_000_000..100_000_000) },
@@ -225,6 +231,10 @@ impl Fault {
                 later(for_ms, Later::Disk(node));
                 world.nodes[&node].machine.disk.slow_down(Some(sync_max_ms));
             }
+            Self::HungDisk { node, for_ms } => {
+                later(for_ms, Later::Disk(node));
+                world.nodes[&node].machine.disk.hang(true);
+            }
             Self::FailingDisks { nodes, failure, for_ms } => {
                 for node in nodes {
                     later(for_ms, Later::Disk(node));
@@ -276,6 +286,7 @@ impl Later {
             Self::Disk(node) => {
                 let disk = &world.nodes[&node].machine.disk;
                 disk.slow_down(None);
+                disk.hang(false);
                 disk.fail(None);
             }
         }

@@ -317,6 +317,7 @@ fn commands() -> Named<Command> {
         ("close-open", Command::CloseOpen { open: OPEN }),
         ("compute-digest", Command::ComputeDigest),
         ("barrier", Command::Barrier),
+        ("canary", Command::Canary),
         ("drain-node", Command::DrainNode { node: NodeId(2) }),
         ("undrain-node", Command::UndrainNode { node: NodeId(2) }),
         ("report-hook", Command::ReportHook(hook)),

@@ -407,6 +407,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         Just(Command::ExpireOpens),
         Just(Command::ComputeDigest),
         Just(Command::Barrier),
+        Just(Command::Canary),
         any::<u64>().prop_map(|node| Command::DrainNode { node: NodeId(node) }),
         any::<u64>().prop_map(|node| Command::UndrainNode { node: NodeId(node) }),
         hook_report().prop_map(Command::ReportHook),

@@ -6,6 +6,7 @@
 
 use std::cell::UnsafeCell;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 pub(crate) struct Exclusive<T> {
     taken: AtomicBool,
@@ -40,8 +41,8 @@ impl<T> Exclusive<T> {
             if let Some(Some(result)) = tried {
                 return result;
             }
-            // SAFETY: takes nothing.
-            unsafe { libc::sched_yield() };
+            // Not `sched_yield`: a real-time thread would keep the processor from the holder.
+            std::thread::sleep(Duration::from_micros(50));
         }
     }
 

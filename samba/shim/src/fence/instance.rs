@@ -12,6 +12,7 @@ use std::ffi::{CStr, CString};
 use std::mem;
 use std::sync::OnceLock;
 
+use super::priority;
 use crate::abi::syslog::Problem;
 use crate::abi::version;
 
@@ -48,7 +49,8 @@ pub(crate) fn pid() -> u32 {
 /// forks for clients. Returns whether `smbd` should be protected.
 ///
 /// `begin` initialises a process of the instance: the first one now, the others directly after the fork, when
-/// the descriptors are still the parent's and there is no timer.
+/// the descriptors are still the parent's and there is no timer. It must call [`super::begin`], which
+/// restores the priority of the thread.
 pub(crate) fn join(begin: extern "C" fn()) -> bool {
     static IS_MEANT_TO_BE_PROTECTED: OnceLock<bool> = OnceLock::new();
     *IS_MEANT_TO_BE_PROTECTED.get_or_init(|| {
@@ -56,8 +58,9 @@ pub(crate) fn join(begin: extern "C" fn()) -> bool {
         match Process::new(&run_dir) {
             Ok(process) => {
                 let _ = PROCESS.set(process);
-                // SAFETY: the handler is a function that lives as long as the process.
-                unsafe { libc::pthread_atfork(None, None, Some(begin)) };
+                // SAFETY: the handlers are functions that live as long as the process.
+                unsafe { libc::pthread_atfork(Some(priority::raise), Some(priority::restore), Some(begin)) };
+                priority::raise();
                 begin();
             }
             Err(problem) => problem.log_once(),

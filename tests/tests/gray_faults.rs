@@ -1,0 +1,150 @@
+//! Faults that heartbeats do not show: links that drop large packets, and disks that hang.
+
+use std::time::Duration;
+
+use harness::{
+    cluster::{Cluster, ClusterOptions, node_id},
+    net,
+    smb_client::{Client, CreateRequest, Opened, Tree},
+    workload::reclaim,
+};
+use proto::pb::ops::v1::{StatusRequest, StatusResponse};
+use tokio::time::{sleep, timeout};
+
+use crate::{PROGRAM, samba};
+
+/// Time limit for every wait: far longer than anything here takes on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+/// A cluster in which one more node may fail, its leader, and its followers.
+async fn start() -> (Cluster, [usize; 3]) {
+    let options = ClusterOptions::with_samba(PROGRAM, samba()).patient().with_wires();
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+    until_tolerance(&cluster, leader, 1).await;
+    (cluster, [0, 1, 2].map(|next| (leader + next) % 3))
+}
+
+/// Waits until `holdfast status` on a node says that so many more nodes may fail.
+async fn until_tolerance(cluster: &Cluster, node: usize, tolerance: u32) -> StatusResponse {
+    let reached = async {
+        loop {
+            let request = StatusRequest { with_reports: true };
+            match cluster.operator(node).await.unwrap().status(request).await {
+                Ok(status) if status.get_ref().failure_tolerance == tolerance => return status.into_inner(),
+                _ => sleep(Duration::from_millis(100)).await,
+            }
+        }
+    };
+    timeout(TIMEOUT, reached).await.unwrap_or_else(|_| panic!("the tolerance is never {tolerance}"))
+}
+
+async fn is_ready(cluster: &Cluster, node: usize) -> bool {
+    let address = cluster.http_address(node);
+    net::http(address, "GET", "/readyz", &address.to_string()).await.unwrap().0 == 200
+}
+
+/// The name makes the entry larger than a packet.
+async fn open(share: &Tree, name: &str) -> Opened {
+    let create = share.create(CreateRequest::durable_v2_with_lease(format!("{name:_<250}")));
+    let open = timeout(TIMEOUT, create).await.expect("a durable CREATE hangs").unwrap();
+    assert!(open.is_durable());
+    open
+}
+
+async fn assert_first_incarnations(cluster: &Cluster, nodes: &[usize]) {
+    let status = cluster.status(nodes[0]).await.unwrap();
+    for node in status.nodes.iter().filter(|status| nodes.iter().any(|node| node_id(*node) == status.node_id))
+    {
+        assert!(node.up && node.incarnation == 1, "a healthy node has lost its lease: {node:?}");
+    }
+}
+
+#[test(Samba, Long)]
+async fn a_leader_whose_link_drops_large_packets_is_replaced_and_the_others_keep_their_leases() {
+    let (mut cluster, [leader, serving, other]) = start().await;
+    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), serving).await.unwrap();
+
+    cluster.drop_large_packets(leader, true);
+
+    open(&share, "file").await;
+    until_tolerance(&cluster, serving, 0).await;
+    assert_ne!(cluster.leader().await.unwrap(), leader);
+    assert!(!is_ready(&cluster, leader).await);
+    assert_first_incarnations(&cluster, &[serving, other]).await;
+}
+
+#[test(Samba, Long)]
+async fn the_clients_of_a_follower_whose_link_drops_large_packets_fail_over() {
+    let (cluster, [leader, serving, other]) = start().await;
+    let client = Client::new(cluster.credentials());
+    let (session, share) = cluster.connect(&client, serving).await.unwrap();
+    let before = open(&share, "before").await;
+
+    cluster.drop_large_packets(serving, true);
+
+    timeout(TIMEOUT, session.ended()).await.expect("the client stays with a node that cannot commit");
+    let (_session, share) = cluster.connect(&client, other).await.unwrap();
+    reclaim(&share, &before).await.unwrap();
+    assert_eq!(cluster.status(other).await.unwrap().leader, Some(node_id(leader)));
+    assert_first_incarnations(&cluster, &[leader, other]).await;
+}
+
+#[test(Samba, Long)]
+async fn if_all_links_drop_large_packets_the_leader_stays_and_no_node_loses_its_lease() {
+    let (cluster, [leader, serving, other]) = start().await;
+    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), serving).await.unwrap();
+    let term = cluster.status(leader).await.unwrap().term;
+
+    [leader, serving].into_iter().for_each(|node| cluster.drop_large_packets(node, true));
+    until_tolerance(&cluster, leader, 0).await;
+    // Longer than a leader or a follower would wait if the others could do better.
+    sleep(Duration::from_secs(7)).await;
+    assert_eq!(cluster.status(other).await.unwrap().term, term);
+    [leader, serving].into_iter().for_each(|node| cluster.drop_large_packets(node, false));
+
+    open(&share, "file").await;
+    until_tolerance(&cluster, leader, 1).await;
+    assert_first_incarnations(&cluster, &[leader, serving, other]).await;
+}
+
+/// No client does anything, so only the canaries can show it.
+#[test(Samba, Long)]
+async fn a_follower_whose_disk_hangs_is_no_spare() {
+    let (cluster, [leader, hung, _]) = start().await;
+
+    cluster.hang_syncs(hung, true);
+
+    let status = until_tolerance(&cluster, leader, 0).await;
+    assert!(!status.is_protected && status.warnings.concat().contains("has not returned"), "{status:?}");
+    assert!(!is_ready(&cluster, hung).await);
+    cluster.hang_syncs(hung, false);
+    until_tolerance(&cluster, leader, 1).await;
+}
+
+#[test(Samba, Long)]
+async fn clients_are_served_while_the_disk_of_the_leader_hangs() {
+    let (cluster, [leader, serving, other]) = start().await;
+    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), serving).await.unwrap();
+
+    cluster.hang_syncs(leader, true);
+
+    until_tolerance(&cluster, serving, 0).await;
+    open(&share, "file").await;
+    assert_first_incarnations(&cluster, &[serving, other]).await;
+}
+
+/// The same happens if the survivors are too busy for an election.
+#[test(Samba, Long)]
+async fn no_node_loses_its_lease_while_a_new_leader_waits_for_its_first_commit() {
+    let (mut cluster, [leader, serving, other]) = start().await;
+    let (session, share) = cluster.connect(&Client::new(cluster.credentials()), serving).await.unwrap();
+
+    [serving, other].into_iter().for_each(|node| cluster.hang_syncs(node, true));
+    cluster.kill(leader).unwrap();
+    assert!(timeout(Duration::from_secs(5), session.ended()).await.is_err(), "fenced within two leases");
+    [serving, other].into_iter().for_each(|node| cluster.hang_syncs(node, false));
+
+    open(&share, "file").await;
+    assert_first_incarnations(&cluster, &[serving, other]).await;
+}
