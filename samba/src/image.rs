@@ -220,7 +220,11 @@ impl OpenImage {
     ///
     /// A file with two names has one record, with the name under which it was first opened. A new file can
     /// also have the record of a deleted file with the same inode for a moment: smbd unlinks a file before it
-    /// removes the open from the share modes, and leaves the old name, marks and times there.
+    /// removes the open from the share modes, and leaves the old name, marks and times there. And a recovery
+    /// of CTDB can bring back a record with a former name.
+    ///
+    /// The sticky write time stays as in the record: a client of this open may have set it, and smbd writes
+    /// it to the file only for an open that has set one.
     pub fn restore_name(&mut self, known_as: &str, name_hash: impl Fn(&str, &str) -> u32) {
         let (data, service_path) = (&self.data, &self.cookie().service_path);
         let is_own = |name: &str| name == known_as || name_hash(service_path, name) == self.entry.name_hash;
@@ -232,7 +236,6 @@ impl OpenImage {
             base_name: Some(known_as.to_owned()),
             delete_tokens: if is_marked { data.delete_tokens.clone() } else { DeleteTokens::default() },
             old_write_time: NtTime::from(self.cookie().stat.mtime),
-            changed_write_time: NtTime::default(),
             ..data.clone()
         };
     }

@@ -221,8 +221,12 @@ impl LocalDatabases {
         let with_placed = with_placed.map(|locks| BrlockEntry::encode_all(layout, &locks));
         self.replace(Table::Brlock, file, before.brlock.as_deref(), with_placed)?;
 
+        let (is_known, can_revert) = (Arc::clone(&self.is_known), self.store.can_revert());
         let share_modes = self.decide(|is_alive| {
             let mut record = locking_record(layout, before.locking.as_deref(), is_alive)?.unwrap_or_default();
+            if can_revert {
+                LiveHolders { is_alive, is_known: &*is_known }.drop_stale_data(&mut record);
+            }
             let mut is_changed = false;
             for Unplaced { orphan, traces, .. } in &placed {
                 is_changed |= placing::place_entry(&mut record, orphan.image, *traces)?;

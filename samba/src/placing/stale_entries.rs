@@ -54,6 +54,16 @@ impl<A: Fn(ServerId) -> bool, K: Fn(DurableFileId) -> bool> LiveHolders<A, K> {
         record
     }
 
+    /// Drops the data of share modes that have only stale entries. Its name, marks and times are outdated,
+    /// too.
+    pub fn drop_stale_data(&self, record: &mut LockingRecord) {
+        if let Some(share_modes) = record.lock.as_mut().and_then(|lock| lock.share_modes.as_mut())
+            && !share_modes.entries.iter().any(|entry| self.has_entry(entry))
+        {
+            share_modes.data = None;
+        }
+    }
+
     /// The byte-range locks of a file without stale ones.
     #[must_use]
     pub fn locks_of(&self, locks: &[BrlockEntry]) -> Vec<BrlockEntry> {

@@ -480,7 +480,7 @@ fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
         assert_eq!(image.update_locking(Some(&record.encode(layout))), Ok(ImageChange::Changed));
         image.restore_name(path, name_hash);
         assert_eq!(image.path(), path);
-        assert_eq!(image.data().changed_write_time, NtTime::default());
+        assert_eq!(image.data().changed_write_time, NtTime(if layout == Layout::V4_25 { 0 } else { 5 }));
         assert!(image.data().delete_tokens.marks.is_empty());
 
         // Changes of the file itself are recognised: its own mark, and a rename in two steps, as smbd stores

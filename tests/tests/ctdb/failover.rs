@@ -1,6 +1,9 @@
 //! A CTDB cluster with Holdfast: which opens survive a failure, and who can open the file meanwhile.
 
-use std::time::{Duration, Instant};
+use std::{
+    os::unix::fs::MetadataExt,
+    time::{Duration, Instant},
+};
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
@@ -541,4 +544,63 @@ async fn a_close_that_was_never_committed_leaves_nothing_behind() {
     let tools = samba();
     let options = ClusterOptions::with_ctdb(PROGRAM, tools).with_time_for_sidecars();
     uncommitted_closes::check(Cluster::start(options).await.unwrap()).await;
+}
+
+/// An open that breaks no lease. It moves the share modes of the file to its node, which keeps a copy.
+fn examining(path: &str) -> CreateRequest {
+    CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new(path) }
+}
+
+/// The first recovery brings back the share modes of a closed file, with its former name and write time.
+/// `smbd` uses them for the next open. The second recovery brings them back again.
+#[test(Samba, Ctdb, Long)]
+async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client_has_set() {
+    const EARLIER: u32 = 1_000_000_000;
+    const LATER: u32 = 1_100_000_000;
+    let mut cluster = cluster().await;
+    let first = ConnectedClient::connect(&cluster, 0).await;
+    let mut second = ConnectedClient::connect(&cluster, 1).await;
+    let open = first.open("former name").await;
+    open.set_last_write_time(EARLIER).await.unwrap();
+    second.share.create(examining("former name")).await.unwrap().close().await.unwrap();
+    open.rename("file", false).await.unwrap();
+    open.close().await.unwrap();
+    // A CLOSE does not wait for its commit. An orphan would replace the older copy.
+    while !cluster.opens(1).await.unwrap().is_empty() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    cluster.kill(0).unwrap();
+    cluster.ctdb_recovered_without(0).await.unwrap();
+    cluster.start_node(0).await.unwrap();
+    cluster.ctdb_recovered().await.unwrap();
+    let open = second.open("file").await;
+    open.set_last_write_time(LATER).await.unwrap();
+    open.write(0, b"data").await.unwrap();
+
+    cluster.kill(1).unwrap();
+
+    second.reconnect(&cluster, 2).await;
+    reclaim(&second.share, &open).await.unwrap().close().await.unwrap();
+    let file = cluster.site().share_dir().join("file");
+    assert_eq!(file.metadata().unwrap().mtime(), i64::from(LATER));
+}
+
+/// The copy also has the entry of an open that has died with the node.
+#[test(Samba, Ctdb, Long)]
+async fn an_older_copy_of_a_record_does_not_bring_back_a_cancelled_deletion() {
+    let mut cluster = cluster().await;
+    let mut owner = ConnectedClient::connect(&cluster, 0).await;
+    let other = ConnectedClient::connect(&cluster, 1).await;
+    let open = owner.open("file").await;
+    let _dies = owner.share.create(examining("file")).await.unwrap();
+    open.set_delete_pending(true).await.unwrap();
+    let refused = other.share.create(examining("file")).await.unwrap_err();
+    assert_eq!(refused.status(), Some(NtStatus::DELETE_PENDING));
+    open.set_delete_pending(false).await.unwrap();
+
+    cluster.kill(0).unwrap();
+
+    owner.reconnect(&cluster, 2).await;
+    reclaim(&owner.share, &open).await.unwrap().close().await.unwrap();
+    assert!(cluster.site().share_dir().join("file").exists());
 }
