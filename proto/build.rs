@@ -32,6 +32,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(PROTO_FILES, ["proto"])?;
     std::fs::write(std::path::Path::new(&std::env::var("OUT_DIR")?).join(DESCRIPTORS), bare(&descriptors))?;
     tonic_prost_build::configure()
+        .btree_map(".")
         // The largest variants are boxed, so that the enums stay small.
         .boxed(".holdfast.storage.v1.Record.record.open")
         .boxed(".holdfast.storage.v1.Record.record.waiting")

@@ -30,29 +30,37 @@ groups:
           summary: Node {{ $labels.node }} is unreachable. One more failure may stop the cluster.
           runbook: docs/operating/runbook.md#holdfastnodeunreachable
 
-      - alert: HoldfastSmbServiceDown
-        expr: max by (node) (holdfast_smb_service_up) == 0
-        for: 5m
-        labels: { severity: warning }
+      - alert: HoldfastUnprotected
+        expr: min(holdfast_failure_tolerance) == 0
+        for: 1m
+        labels: { severity: critical }
         annotations:
-          summary: The SMB service of node {{ $labels.node }} has been down for 5 minutes.
-          runbook: docs/operating/runbook.md#holdfastsmbservicedown
+          summary: The failure of one more node would cost handles. `holdfast status` says why.
+          runbook: docs/operating/runbook.md#holdfastunprotected
 
-      - alert: HoldfastSmbdUnprotected
-        expr: holdfast_smbd_protected == 0
+      - alert: HoldfastNodeNotReady
+        expr: holdfast_ready == 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: An smbd on {{ $labels.instance }} runs without protection.
-          runbook: docs/operating/runbook.md#holdfastsmbdunprotected
+          summary: The node {{ $labels.instance }} cannot serve clients.
+          runbook: docs/operating/runbook.md#holdfastnodenotready
 
-      - alert: HoldfastSharesUnprotected
-        expr: holdfast_unprotected_shares > 0
-        for: 5m
+      - alert: HoldfastNoSmbService
+        expr: max(holdfast_smb_service_up) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: No node has a running SMB service.
+          runbook: docs/operating/runbook.md#holdfastnosmbservice
+
+      - alert: HoldfastNeedsAttention
+        expr: max(holdfast_warnings) > 0
+        for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} shares on {{ $labels.instance }} are not protected because of their options."
-          runbook: docs/operating/runbook.md#holdfastsharesunprotected
+          summary: "`holdfast status` has {{ $value }} warnings."
+          runbook: docs/operating/runbook.md#holdfastneedsattention
 
       - alert: HoldfastFailover
         expr: max by (cause) (increase(holdfast_failovers_total{cause!="drained"}[5m])) > 0

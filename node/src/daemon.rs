@@ -12,7 +12,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use proto::WireError;
 use proto::pb::ops::v1::ops_client::OpsClient;
 use proto::pb::ops::v1::{NodeReport, StatusRequest};
-use proto::pb::raft::v1::ConnectedClients;
+use proto::pb::raft::v1::{ConnectedClients, ReportRequest};
 use statedb::{ClusterVersion, DurableFileId, NodeId, Owner};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
@@ -21,12 +21,13 @@ use tonic::transport::Endpoint;
 use tracing::{debug, info, warn};
 
 use crate::api::parts::Parts;
+use crate::api::reports::Reports;
 use crate::api::rpc::attach::AttachPoint;
 use crate::api::rpc::events::EventService;
 use crate::api::rpc::handles::HandleService;
 use crate::api::rpc::listen::{self, Sorted};
 use crate::api::rpc::ops::OpsService;
-use crate::api::{http, readiness, rpc};
+use crate::api::{exchange, http, readiness, rpc};
 use crate::cluster::leader_tasks;
 use crate::cluster::net::access::{CertificateName, Role};
 use crate::cluster::net::tls::Tls;
@@ -135,6 +136,7 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
     });
     let parts = Arc::new(start_parts(config, transport, lease, newest_version).await?);
     let stop = CancellationToken::new();
+    parts.start_survey(&stop);
     let point = attach_point(&parts, resumed, &stop)?;
     let servers = serve_grpc(&parts, listener, &point, &stop).await?;
     if let Some(listener) = http_listener {
@@ -216,6 +218,7 @@ async fn start_parts(
         OwnAddresses::new(addresses, config.samba.is_some(), replica.clone(), Arc::clone(&lease));
     let hooks = Arc::new(Hooks::new(config.node.hooks_dir.clone(), &config.node.data_dir, replica.clone()));
     let (problems, waits, requests) = (Arc::default(), metrics::latencies(), Pending::default());
+    let (survey, entered_devices) = Default::default();
     Ok(Parts {
         smbd: service::Context {
             replica,
@@ -223,6 +226,8 @@ async fn start_parts(
             history,
             hooks,
             problems,
+            survey,
+            entered_devices,
             waits,
             requests,
             slot: config.slot(),
@@ -235,6 +240,8 @@ async fn start_parts(
         idle_clients: Arc::default(),
         own_addresses: Arc::new(own_addresses),
         dfs_warning: HealthWarning::default(),
+        disk_space: Arc::default(),
+        reports: Reports::default(),
     })
 }
 
@@ -309,12 +316,13 @@ async fn serve_grpc(
 }
 
 /// Starts the lasting tasks that every node has, with or without Samba.
-fn start_tasks(parts: &Parts, stop: &CancellationToken) {
+fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     let raft = || Arc::clone(&parts.raft);
     let service::Context { replica, lease, history, hooks, .. } = parts.smbd.clone();
     spawn_lasting("leader-tasks", leader_tasks::run(raft(), stop.clone()));
     spawn_lasting("canaries", stop.clone().run_until_cancelled_owned(raft().send_canaries()));
     spawn_lasting("drained-leader", leader_tasks::hand_over_while_drained(raft(), stop.clone()));
+    spawn_lasting("reports", stop.clone().run_until_cancelled_owned(exchange::run(Arc::clone(parts))));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     spawn_lasting("public-addresses", Arc::clone(&parts.own_addresses).run(stop.clone()));
     spawn_lasting("failure-detector", leader_tasks::declare_nodes_down(raft(), stop.clone()));
@@ -346,7 +354,8 @@ async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationT
     };
     // The restored state may be older than the responses that this node gave before its restart.
     parts.raft.caught_up().await;
-    let (service, listener) = match SmbService::prepare(samba, parts.smbd.clone(), stop).await {
+    let (data_dir, addresses) = (&parts.config.node.data_dir, Arc::clone(&parts.own_addresses));
+    let (service, listener) = match SmbService::start(samba, data_dir, &parts.smbd, addresses, stop).await {
         Ok(prepared) => prepared,
         Err(error) => return error.into(),
     };
@@ -367,8 +376,10 @@ async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationT
 }
 
 impl PeerRequestHandler for Arc<Parts> {
-    async fn report(&self, with_non_durable_opens: bool) -> NodeReport {
-        Parts::report(self, with_non_durable_opens).await
+    async fn report(&self, request: ReportRequest) -> NodeReport {
+        let non_durable_opens =
+            if request.with_non_durable_opens { self.non_durable_opens().await } else { None };
+        NodeReport { non_durable_opens, ..Parts::report(self, request.facts_version) }
     }
 
     async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {

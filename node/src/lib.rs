@@ -10,6 +10,7 @@
 //! | [`cli`] | the command line |
 //! | [`daemon`] | `holdfast run`: starts and stops all parts |
 //! | [`api`] | gRPC and HTTP for operators, and for SMB servers without a shim |
+//! | `verdict` | whether handles are protected, and what each node can do |
 //! | [`config`] | the configuration file, assembled from the sections of the parts |
 //! | [`smbd`] | the local Samba |
 //! | [`steering`] | directs clients to a serving node: public addresses, tickle ACKs, DFS |
@@ -32,6 +33,7 @@ pub mod smbd;
 pub mod steering;
 pub mod support;
 pub mod telemetry;
+mod verdict;
 
 /// An open makes hundreds of small allocations on each node. With glibc's allocator, a commit takes 25 % more
 /// CPU time.

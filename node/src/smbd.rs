@@ -5,6 +5,7 @@
 //! | module | what |
 //! |---|---|
 //! | `service` | prepares the run directory, starts the tasks, and accepts the processes of `smbd` |
+//! | `startup`, `probes` | wait until Samba can be served; examine what must hold for a failover |
 //! | `drain`, `storage` | empty a drained node; run the hooks that release the storage of a dead `smbd` |
 //! | `registrar` | registers, fences and declares down the incarnations of `smbd` |
 //! | `incarnation` | one registered start of `smbd`: dispatches its requests |
@@ -38,12 +39,14 @@ mod installation;
 mod key_filter;
 mod local_opens;
 mod orphans;
+pub(crate) mod probes;
 mod problems;
 pub(crate) mod processes;
 mod refused;
 mod registrar;
 pub(crate) mod service;
 mod shares;
+mod startup;
 mod storage;
 mod topology;
 mod tree_connects;

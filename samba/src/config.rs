@@ -25,6 +25,35 @@ const NEEDED: [(&str, bool); 4] = [
     ("durable handles", true),
 ];
 
+/// The options without which a share grants no oplock or lease. Only an open with one of these is durable.
+const NEEDED_FOR_OPLOCKS: [(&str, bool); 2] = [("oplocks", true), ("fake oplocks", false)];
+
+/// The global options that must be equal on all file servers. Samba makes its ServerGuid of `netbios name`,
+/// and a client gives up a server whose ServerGuid, dialect or capabilities change (MS-SMB2 3.2.5.2).
+const OF_SERVER: [&str; 7] =
+    ["netbios name", "workgroup", "server role", "security", "clustering", MAX_PROTOCOL, "smb2 leases"];
+
+/// The options of a share that must be equal on all file servers: they decide on the ids and names of its
+/// files, and on who may have a handle back.
+const OF_SHARE: [&str; 14] = [
+    "path",
+    "available",
+    "vfs objects",
+    "fileid:algorithm",
+    "case sensitive",
+    "wide links",
+    "read only",
+    "guest ok",
+    "valid users",
+    "invalid users",
+    "read list",
+    "write list",
+    "force user",
+    "force group",
+];
+
+const MAX_PROTOCOL: &str = "server max protocol";
+
 /// The options that a share needs so that clients try the targets of its DFS links in the given order.
 const NEEDED_FOR_DFS: [(&str, bool); 2] = [("msdfs root", true), ("msdfs shuffle referrals", false)];
 
@@ -52,6 +81,14 @@ pub struct SambaConfig {
     pub lock_directory: PathBuf,
     /// The directory in which a running smbd keeps its process id, as `smbd.pid`.
     pub pid_directory: PathBuf,
+    /// The directory of `secrets.tdb` and `passdb.tdb`.
+    pub private_dir: PathBuf,
+    /// Whether the server is a member of a domain, and so needs winbindd.
+    pub is_domain_member: bool,
+    /// Whether its local users are in `passdb.tdb`.
+    pub has_own_passdb: bool,
+    /// The global options that must be equal on all file servers, with their values in upper case.
+    pub server_options: Vec<(&'static str, String)>,
     /// Set if this smbd belongs to a CTDB cluster.
     pub clustering: Option<Clustering>,
     /// The option, if any, that keeps clients from connecting to an address added after smbd's start.
@@ -91,6 +128,8 @@ pub struct ShareSection {
     /// Its root on this host as configured. It may contain variables. It is empty for usershares, and for
     /// `[homes]` if the home directories of the users apply.
     pub path: PathBuf,
+    /// Its options that must be equal on all file servers, a line for each.
+    pub options: String,
     /// Whether a module of Samba generates the file ids. Then the kernel's device numbers
     /// may differ between nodes.
     pub maps_file_ids: bool,
@@ -163,6 +202,11 @@ impl SambaConfig {
         Ok(Self {
             lock_directory: global("lock directory").into(),
             pid_directory: global("pid directory").into(),
+            private_dir: global("private dir").into(),
+            is_domain_member: ["ADS", "DOMAIN"].contains(&global("security"))
+                || global("server role") == "member server",
+            has_own_passdb: global("passdb backend") == "tdbsam",
+            server_options: OF_SERVER.map(|option| (option, global(option).to_uppercase())).into(),
             clustering: dump.is_set(GLOBAL, "clustering").then(clustering),
             address_problem: dump.wrong_among(GLOBAL, &[(BIND_INTERFACES_ONLY, false)]).next(),
             shares: dump.shares().map(|section| dump.share(section)).collect(),
@@ -240,11 +284,36 @@ impl TestparmOutput {
             name: ShareName::new(section),
             path: self.parameter(section, "path").into(),
             maps_file_ids: modules.any(|name| FILE_ID_MODULES.contains(&name)),
-            problems: self.wrong_options(section).chain(self.unknown_durability(section)).collect(),
+            options: OF_SHARE
+                .map(|option| format!("{option} = {}\n", self.parameter(section, option)))
+                .concat(),
+            problems: self
+                .wrong_options(section)
+                .chain(self.without_oplocks(section))
+                .chain(self.unknown_durability(section))
+                .collect(),
             dfs_problems: self.wrong_dfs_options(section).collect(),
             follows_wide_links: self.follows_wide_links(section),
             is_relaxed: self.durability(section) == RELAXED,
         }
+    }
+
+    /// The options with which no open of a share has an oplock or a lease that lets it be durable.
+    fn without_oplocks(&self, section: &str) -> Vec<Problem> {
+        let value = |option| self.parameter(section, option);
+        let flags = NEEDED_FOR_OPLOCKS.map(|(option, needed)| (option, value(option) == yes_or_no(!needed)));
+        let protocol = value(MAX_PROTOCOL);
+        let others = [
+            ("veto oplock files", value("veto oplock files").split('/').any(|pattern| pattern == "*")),
+            (MAX_PROTOCOL, !protocol.is_empty() && !protocol.starts_with("SMB")),
+        ];
+        let wrong = flags.into_iter().chain(others).filter(|(_, is_wrong)| *is_wrong);
+        let problem = |(option, _)| Problem::NoOplocks {
+            share: section.to_owned(),
+            option,
+            found: value(option).to_owned(),
+        };
+        wrong.map(problem).collect()
     }
 
     /// The value of [`DURABILITY`] in lower case. testparm prints the options of modules as they are written.
@@ -363,6 +432,16 @@ pub enum Problem {
         found: String,
         /// The value it needs.
         needed: bool,
+    },
+    /// An option keeps every open from having an oplock or a lease, and so from being durable.
+    #[error("[{share}] has \"{option} = {found}\", with which no handle is durable; remove the option")]
+    NoOplocks {
+        /// The share's section.
+        share: String,
+        /// The option.
+        option: &'static str,
+        /// Its value.
+        found: String,
     },
     /// `holdfast:durability` has an unknown value, which counts as `strict`.
     #[error("[{share}] has \"{DURABILITY} = {found}\"; set it to \"strict\" or \"{RELAXED}\"")]

@@ -120,6 +120,7 @@ async fn every_command_answers_its_question() {
     let mut operator = Operator::default();
 
     // A healthy cluster, and a client with a file.
+    cluster.wait_until("every handle protected", 1, |status| status.is_protected).await.unwrap();
     let client = SimulatedClient::new();
     let create = client.durable_create("plans/report.odt", RWH);
     let open = opened(&servers[0], create.clone()).await;

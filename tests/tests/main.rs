@@ -16,6 +16,7 @@ mod ctdb;
 mod data_safety;
 mod demo;
 mod failover;
+mod false_greens;
 mod full_disks;
 mod gray_faults;
 mod grpc;

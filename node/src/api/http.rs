@@ -3,7 +3,7 @@
 //! | path | response |
 //! |---|---|
 //! | `/livez` | 200 while this process is alive |
-//! | `/readyz` | 200 if this node can protect handles; 503 and the reasons if not |
+//! | `/readyz` | 200 if this node can serve clients, otherwise 503; the body has the cluster's verdict |
 //! | `/metrics` | all metrics, in the Prometheus text format |
 //!
 //! Responses contain no names of users, files or shares, so the port may be exposed to other machines. To
@@ -132,9 +132,9 @@ impl Site for Arc<Parts> {
     async fn answer(&self, uri: &Uri) -> Answer {
         match uri.path() {
             "/livez" => text(StatusCode::OK, "ok\n"),
-            "/readyz" => match readiness::not_ready_because(self) {
-                reasons if reasons.is_empty() => text(StatusCode::OK, "ok\n"),
-                reasons => text(StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n") + "\n"),
+            "/readyz" => match readiness::answer(self) {
+                (true, body) => text(StatusCode::OK, body),
+                (false, body) => text(StatusCode::SERVICE_UNAVAILABLE, body),
             },
             "/metrics" => content(StatusCode::OK, prometheus_text::CONTENT_TYPE, self.metrics().await),
             _ => text(StatusCode::NOT_FOUND, "try /livez, /readyz or /metrics\n"),

@@ -4,7 +4,7 @@
 //! No metric contains the name of a user, a file or a share.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use prometheus_client::encoding::prometheus_text;
@@ -13,6 +13,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use statedb::{CopiedOpens, Durability, OpenState, State};
 
+use super::reports::Reports;
 use crate::cluster::net::transport::Transport;
 use crate::cluster::raft::RaftNode;
 use crate::config::Config;
@@ -21,7 +22,7 @@ use crate::steering::idle_clients::IdleClients;
 use crate::steering::public_addresses::OwnAddresses;
 use crate::support::health_warning::HealthWarning;
 use crate::support::log_queue::LOG;
-use crate::support::metrics::gauges;
+use crate::support::metrics::{gauge, gauges};
 use crate::support::os;
 
 /// All parts on which the API reports.
@@ -37,6 +38,9 @@ pub(crate) struct Parts {
     pub(crate) idle_clients: Arc<IdleClients>,
     pub(crate) own_addresses: Arc<OwnAddresses>,
     pub(crate) dfs_warning: HealthWarning,
+    /// The size and the free space of the file system with the data directory, in bytes. 0 if unknown.
+    pub(crate) disk_space: Arc<Mutex<(u64, u64)>>,
+    pub(crate) reports: Reports,
 }
 
 impl Parts {
@@ -58,6 +62,7 @@ impl Parts {
             );
         }
         LOG.register_metrics(registry);
+        self.register_verdict(registry);
         self.raft.register_metrics(registry);
         self.smbd.lease.register_metrics(registry);
         self.smbd.history.register_metrics(registry);
@@ -65,6 +70,22 @@ impl Parts {
         self.idle_clients.register_metrics(registry);
         self.own_addresses.register_metrics(registry);
         text_of(registry)
+    }
+
+    fn register_verdict(&self, registry: &mut Registry) {
+        let verdict = self.verdict();
+        let help = "Whether every durable handle survives the failure of any single node, even a dirty one";
+        registry.register("protected", help, gauge(verdict.is_protected()));
+        let help =
+            "How many more nodes may fail without the loss of a handle, except dirty ones in relaxed shares";
+        registry.register("failure_tolerance", help, gauge(verdict.failure_tolerance));
+        let help = "The number of warnings in `holdfast status`";
+        registry.register("warnings", help, gauge(verdict.warnings.len()));
+        let is_ready = verdict.not_ready_because(self.config.node.id).is_none();
+        registry.register("ready", "Whether this node can serve clients, as /readyz says", gauge(is_ready));
+        let nodes = verdict.nodes.iter().map(|node| (node.node_id, node.can_take_over));
+        let help = "Whether a node can take over the clients of another one, with their handles";
+        registry.register("can_take_over", help, gauges("node", nodes));
     }
 }
 

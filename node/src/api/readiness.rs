@@ -1,4 +1,4 @@
-//! Readiness probe for load balancers and service managers: whether this node can protect handles.
+//! Readiness probe for load balancers and service managers: this node's part of the verdict.
 //!
 //! The response has no names of users, files or shares. `holdfast status` has the details.
 
@@ -20,15 +20,11 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// The service name that means the whole server in a gRPC health check.
 const WHOLE_SERVER: &str = "";
 
-/// The reasons why this node is not ready, one sentence each. Empty if it is ready.
-pub(super) fn not_ready_because(parts: &Parts) -> Vec<&'static str> {
-    let reasons = [
-        (parts.raft.recovery().is_some(), "this node is recovering, and does not vote yet"),
-        (parts.raft.stalled_because().is_some(), "this node cannot commit"),
-        (!parts.raft.liveness().has_quorum(), "no leader with a quorum is reachable"),
-        (parts.smbd.problems.are_of_smbd(), "the smbd of this node is not protected"),
-    ];
-    reasons.into_iter().filter(|(is_true, _)| *is_true).map(|(_, reason)| reason).collect()
+/// Whether this node is ready, and two lines: "ok" or the reason, and the verdict on the cluster.
+pub(super) fn answer(parts: &Parts) -> (bool, String) {
+    let verdict = parts.verdict();
+    let reason = verdict.not_ready_because(parts.config.node.id);
+    (reason.is_none(), format!("{}\n{}\n", reason.unwrap_or("ok"), verdict.public_summary()))
 }
 
 /// The standard gRPC health service, updated until `stop` is cancelled.
@@ -46,7 +42,7 @@ pub(crate) async fn grpc(parts: Arc<Parts>, stop: CancellationToken) -> HealthSe
 }
 
 async fn report(parts: &Parts, reporter: &HealthReporter) {
-    let is_ready = not_ready_because(parts).is_empty();
+    let (is_ready, _) = answer(parts);
     let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
     reporter.set_service_status(WHOLE_SERVER, status).await;
 }

@@ -8,7 +8,6 @@ mod drain;
 pub mod events;
 mod failovers;
 pub mod handles;
-pub(crate) mod health;
 pub mod listen;
 mod listing;
 pub(crate) mod ops;

@@ -10,7 +10,7 @@ use super::findings::{Findings, NeedsAttention, Verdict, text};
 use super::output::bytes;
 use super::query::Query;
 use super::samba_check::SHIM;
-use super::status::{self, failures_left};
+use super::status::{self, needs_attention};
 use crate::config::Config;
 use crate::support::error_chain::chain;
 
@@ -19,7 +19,7 @@ pub(super) struct Doctor {
     #[command(flatten)]
     query: Query,
     /// The library that smbd preloads.
-    #[arg(long, value_name = "FILE", default_value = SHIM)]
+    #[arg(long, value_name = "FILE", env = "HOLDFAST_SHIM", default_value = SHIM)]
     shim: PathBuf,
 }
 
@@ -94,9 +94,10 @@ fn cluster(findings: &mut Findings, status: &StatusResponse) -> Result<(), Next>
     for warning in &status.warnings {
         findings.problem("cluster", warning, "");
     }
-    match status.is_protected {
-        true => findings.ok("protection", format!("every durable handle, and {}", failures_left(status))),
-        false => findings.problem("protection", "not every durable handle is protected", ""),
+    match status.failure_tolerance {
+        0 => findings.problem("protection", &status.summary, ""),
+        _ if status.is_protected => findings.ok("protection", &status.summary),
+        _ => findings.warning("protection", &status.summary, ""),
     }
-    if status.is_protected && status.warnings.is_empty() { Ok(()) } else { Err("holdfast status") }
+    if needs_attention(status) { Err("holdfast status") } else { Ok(()) }
 }

@@ -1,25 +1,22 @@
 //! `holdfast samba check`: a preflight check of this node's Samba.
 //!
-//! It reports all problems at once, with remedies. It changes nothing and needs no running sidecar. Values
-//! that must match on all nodes are compared with the other nodes' `--output json`.
+//! It reports all problems at once, with remedies. It needs no running sidecar. What must be equal on all
+//! nodes is compared by the sidecars, and shown by `holdfast status`.
 
-use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context;
 use clap::{Args, Subcommand};
 use nix::sys::statfs::{FsType, TMPFS_MAGIC, statfs};
 use samba::ctdb::Connection;
-use samba::identity::{Identity, ShareIdentity};
+use samba::identity::Tools;
 use samba::preload::Preload;
 use samba::running::{self, RunningSmbd};
 use samba::tdb::Tdb;
 use samba::{Layout, SambaVersion};
-use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-use super::findings::{Finding, Findings, NeedsAttention, text};
+use super::findings::{Findings, NeedsAttention, text};
 use super::output::{Output, print};
 use crate::config::ClusterConfig;
 use crate::config::Config;
@@ -50,32 +47,11 @@ pub(super) struct Check {
     #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
     config: PathBuf,
     /// The library that smbd preloads.
-    #[arg(long, value_name = "FILE", default_value = SHIM)]
+    #[arg(long, value_name = "FILE", env = "HOLDFAST_SHIM", default_value = SHIM)]
     shim: PathBuf,
-    /// Another node's output of this command with --output json. Values that must match on all nodes are
-    /// compared. Can be repeated.
-    #[arg(long, value_name = "FILE")]
-    compare: Vec<PathBuf>,
     /// The format of the report.
     #[arg(long, value_enum, default_value_t)]
     output: Output,
-}
-
-/// All findings of a node. `--output json` prints this, and `--compare` reads it.
-#[derive(Debug, Serialize, Deserialize)]
-struct Report {
-    node: u64,
-    findings: Vec<Finding>,
-    /// This and the fields below must be the same on every node. Empty if Samba could not be queried.
-    machine_sid: String,
-    users: BTreeMap<String, String>,
-    shares: BTreeMap<String, ReportedShare>,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct ReportedShare {
-    path: PathBuf,
-    device: Option<u64>,
 }
 
 /// Runs all checks and prints the findings. Fails if a problem was found.
@@ -85,29 +61,21 @@ pub(super) fn run(check: &Check) -> anyhow::Result<()> {
         anyhow::bail!("{} has no [samba], so there is nothing to check", check.config.display());
     };
     let mut findings = Findings::default();
-    let identity = findings.samba(&config.cluster, samba, &check.shim);
-    for path in &check.compare {
-        let other = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-        let other: Report = serde_json::from_slice(&other).with_context(|| {
-            format!("{} is not what `holdfast samba check --output json` prints", path.display())
-        })?;
-        findings.compare(&identity, other);
-    }
-    let report = Report::new(config.node.id, findings.0, identity);
+    findings.samba(&config.cluster, samba, &check.shim);
     print(&match check.output {
-        Output::Json => serde_json::to_string(&report)?,
-        Output::Table => text(&report.findings),
+        Output::Json => json!({ "node": config.node.id, "findings": findings.0 }).to_string(),
+        Output::Table => text(&findings.0),
     })?;
-    NeedsAttention::check(&report.findings)?;
+    NeedsAttention::check(&findings.0)?;
     Ok(())
 }
 
 impl Findings {
-    /// Runs all checks of this node's Samba, and returns its identity.
-    pub(super) fn samba(&mut self, cluster: &ClusterConfig, samba: &SambaConfig, shim: &Path) -> Identity {
+    /// Runs all checks of this node's Samba.
+    pub(super) fn samba(&mut self, cluster: &ClusterConfig, samba: &SambaConfig, shim: &Path) {
         self.smbd(samba, shim);
         self.run_dir(&samba.run_dir);
-        self.smb_conf(cluster, samba)
+        self.smb_conf(cluster, samba);
     }
 
     /// Checks the version of smbd, and whether the shim can interpose libtdb.
@@ -180,14 +148,21 @@ impl Findings {
         }
     }
 
-    /// Checks smb.conf, and returns the identity of this Samba.
-    fn smb_conf(&mut self, cluster: &ClusterConfig, samba: &SambaConfig) -> Identity {
+    fn smb_conf(&mut self, cluster: &ClusterConfig, samba: &SambaConfig) {
+        if !samba.smb_conf.try_exists().unwrap_or(true) {
+            let advice =
+                "expected if it is on storage that another node has now; otherwise correct [samba] smb_conf";
+            return self.warning(
+                "smb.conf",
+                format!("{} does not exist now", samba.smb_conf.display()),
+                advice,
+            );
+        }
         let unprotected = samba.unprotected();
         let conf = match samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf) {
             Ok(conf) => conf,
             Err(error) => {
-                self.problem("smb.conf", chain(&error), "check [samba] smb_conf and testparm");
-                return Identity::default();
+                return self.problem("smb.conf", chain(&error), "check [samba] smb_conf and testparm");
             }
         };
         let protected = conf.shares.iter().filter(|share| !unprotected.contains(&share.name));
@@ -234,10 +209,9 @@ impl Findings {
             }
         }
         if !is_reachable {
-            self.warning("identity", "not checked: it is in CTDB's databases", "start ctdbd");
-            return Identity::default();
+            return self.warning("identity", "not checked: it is in CTDB's databases", "start ctdbd");
         }
-        self.identity(samba, &conf)
+        self.identity(samba);
     }
 
     /// Whether an smbd that is already running is protected.
@@ -295,50 +269,17 @@ impl Findings {
         true
     }
 
-    fn identity(&mut self, samba: &SambaConfig, conf: &samba::config::SambaConfig) -> Identity {
-        let tools = samba.testparm.parent().unwrap_or(Path::new(""));
-        match Identity::read(tools, &samba.smb_conf, &conf.shares) {
-            Ok(identity) if identity.machine_sid.is_empty() => {
+    fn identity(&mut self, samba: &SambaConfig) {
+        let tools = Tools::beside(&samba.testparm, &samba.smb_conf);
+        match tools.machine_sid().and_then(|sid| Ok((sid, tools.users()?.len()))) {
+            Ok((sid, _)) if sid.is_empty() => {
                 self.problem("identity", "this machine has no SID", "create one with `net setlocalsid`");
-                identity
             }
-            Ok(identity) => {
-                let users = identity.users.len();
-                self.ok("identity", format!("{}, {users} local users", identity.machine_sid));
-                identity
-            }
+            Ok((sid, users)) => self.ok("identity", format!("{sid}, {users} local users")),
             Err(error) => {
                 let advice = "net and pdbedit are expected beside testparm; see [samba] testparm";
                 self.problem("identity", chain(&error), advice);
-                Identity::default()
             }
         }
-    }
-
-    fn compare(&mut self, here: &Identity, other: Report) {
-        let what = format!("node {}", other.node);
-        let differences = here.differences(&other.into_identity());
-        if differences.is_empty() {
-            self.ok(&what, "looks the same to a client as this node");
-        }
-        for difference in differences {
-            self.problem(&what, &difference, difference.advice());
-        }
-    }
-}
-
-impl Report {
-    fn new(node: u64, findings: Vec<Finding>, identity: Identity) -> Self {
-        let Identity { machine_sid, users, shares } = identity;
-        let reported = |ShareIdentity { path, device }| ReportedShare { path, device };
-        let shares = shares.into_iter().map(|(name, share)| (name, reported(share))).collect();
-        Self { node, findings, machine_sid, users, shares }
-    }
-
-    fn into_identity(self) -> Identity {
-        let Self { machine_sid, users, shares, .. } = self;
-        let identity = |ReportedShare { path, device }| ShareIdentity { path, device };
-        let shares = shares.into_iter().map(|(name, share)| (name, identity(share))).collect();
-        Identity { machine_sid, users, shares }
     }
 }

@@ -1,7 +1,5 @@
 //! `holdfast status` and `shares`, and the list of `holdfast nodes`: the cluster as one node sees it.
 
-use std::collections::BTreeSet;
-
 use proto::pb::ops::v1::{NodeStatus, ShareStatus, StatusRequest, StatusResponse};
 use serde_json::{Value, json};
 
@@ -17,11 +15,12 @@ const SHARES_MAX: usize = 20;
 pub(super) fn status(query: &Query) -> anyhow::Result<()> {
     let status = fetch(query)?;
     query.print([status_json(&status)], &status_text(&status))?;
-    if status.is_protected && status.warnings.is_empty() {
-        Ok(())
-    } else {
-        Err(NeedsAttention::as_printed().into())
-    }
+    if needs_attention(&status) { Err(NeedsAttention::as_printed().into()) } else { Ok(()) }
+}
+
+/// Whether the verdict asks for an operator. A relaxed share is the operator's own choice.
+pub(super) fn needs_attention(status: &StatusResponse) -> bool {
+    status.failure_tolerance == 0 || !status.warnings.is_empty()
 }
 
 /// Lists the nodes.
@@ -49,7 +48,8 @@ pub(super) fn fetch(query: &Query) -> anyhow::Result<StatusResponse> {
 pub(super) fn status_json(status: &StatusResponse) -> Value {
     json!({
         "protected": status.is_protected,
-        "relaxed_shares": relaxed_shares(status),
+        "summary": status.summary,
+        "relaxed_shares": status.relaxed_shares,
         "failure_tolerance": status.failure_tolerance,
         "has_quorum": status.has_quorum,
         "warnings": status.warnings,
@@ -86,6 +86,9 @@ fn node_json(status: &StatusResponse, node: &NodeStatus) -> Value {
         "sidecar": sidecar_state(node),
         "silent_for_ms": node.silent_for_ms,
         "smb_service": smb_service(status, node),
+        "ready": node.is_ready,
+        "can_take_over": node.can_take_over,
+        "obstacles": node.obstacles,
         "drained": node.drain.is_some(),
         "incarnation": node.incarnation,
         "down_since_ms": node.down_since_ms,
@@ -113,7 +116,7 @@ fn sidecar_state(node: &NodeStatus) -> &'static str {
     match &node.report {
         _ if node.refusal_reason.is_some() => "refusing",
         _ if !node.is_reachable => "unreachable",
-        Some(report) if report.recovering.is_some() => "recovering",
+        Some(report) if report.is_recovering => "recovering",
         Some(_) => "reachable",
         // Its heartbeats arrive, but its report timed out.
         None => "unresponsive",
@@ -154,34 +157,9 @@ pub(super) fn lag(status: &StatusResponse, node: &NodeStatus) -> Option<u64> {
     Some(newest - applied(node)?)
 }
 
-/// How many more nodes may fail, in words.
-pub(super) fn failures_left(status: &StatusResponse) -> String {
-    match status.failure_tolerance {
-        0 => "no more node may fail".to_owned(),
-        1 => "one more node may fail".to_owned(),
-        more => format!("{more} more nodes may fail"),
-    }
-}
-
-/// The shares with `holdfast:durability = relaxed` on any node, by name.
-fn relaxed_shares(status: &StatusResponse) -> Vec<&str> {
-    let reports = status.nodes.iter().filter_map(|node| node.report.as_ref());
-    let shares: BTreeSet<_> = reports.flat_map(|report| &report.relaxed_shares).map(String::as_str).collect();
-    shares.into_iter().collect()
-}
-
 /// A two-line summary: protection and failure tolerance, then handles and leader.
 pub(super) fn headline(status: &StatusResponse) -> String {
-    let (failures, relaxed) = (failures_left(status), relaxed_shares(status));
-    let verdict = match (status.is_protected, status.has_quorum) {
-        (true, _) if !relaxed.is_empty() => format!(
-            "Durable handles are protected except while they are dirty, in shares without write-through ({}): {failures}.",
-            relaxed.join(", ")
-        ),
-        (true, _) => format!("Every durable handle is protected: {failures}."),
-        (false, true) => format!("NOT EVERY DURABLE HANDLE IS PROTECTED: {failures}."),
-        (false, false) => "NO DURABLE HANDLE IS PROTECTED: the cluster has no quorum.".to_owned(),
-    };
+    let verdict = printable(&status.summary);
     let leader = status.leader.map_or("no leader".to_owned(), |leader| format!("leader node {leader}"));
     format!(
         "{verdict}\n{}, {} of them disconnected; {leader}, as node {} sees it\n",

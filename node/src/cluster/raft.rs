@@ -67,7 +67,7 @@ pub use self::lifecycle::{RaftNodeConfig, StartError};
 pub use self::membership::QuorumError;
 pub use self::network::InvalidAddress;
 pub use self::node::{RaftNode, RaftStatus};
-pub use self::peer_client::{PeerClient, report_within};
+pub use self::peer_client::{PeerClient, REPORT_ON_OPENS_TIMEOUT};
 pub use self::propose::ProposeError;
 pub use self::purge::LogLimits;
 #[cfg(test)]

@@ -114,6 +114,7 @@ pub struct ServiceLease {
     until: watch::Sender<Option<LeaseInstant>>,
     /// The last incarnation that was declared down while it still asked for its lease.
     fenced: watch::Sender<Option<Owner>>,
+    /// Also kept in the page, so that it includes the fences before a restart of this process.
     times_fenced: Counter,
     /// The page from which the SMB service reads its lease. `None` until there is a service.
     page: Mutex<Option<Page>>,
@@ -160,12 +161,15 @@ struct Page {
     writer: LeaseWriter,
     /// The incarnation whose lease the page shows.
     bound: Option<Owner>,
+    /// Whether that lease was over before it was extended. Then the kernel has ended its processes.
+    has_lapsed: bool,
 }
 
 impl Page {
     fn unbind(&mut self) {
         self.writer.unbind();
         self.bound = None;
+        self.has_lapsed = false;
     }
 }
 
@@ -199,23 +203,34 @@ impl ServiceLease {
     pub fn resume(&self, path: &Path, node: NodeId) -> Result<Option<(Owner, u32)>, PageError> {
         let resumed = self.resumed.get_or_init(|| Resumed::beside(path));
         let Some(writer) = LeaseWriter::open(path)? else { return Ok(None) };
+        self.times_fenced.inc_by(writer.times_fenced());
         let Some(lease) = writer.current() else { return Ok(None) };
         let until = LeaseInstant(lease.deadline_ns);
         // Process ids are reused, so the start time must match, too.
         let main_process = ProcStat::of(lease.main_process.into()).ok().flatten();
         let lives = main_process
             .is_some_and(|stat| !stat.has_ended && stat.started_at == lease.main_process_started_at);
-        if !lives || until.left().is_zero() {
-            return Ok(None);
-        }
-        if !resumed.may_continue(LeaseInstant::now()) {
+        let is_fenced = if until.left().is_zero() {
+            warn!("the SMB service was fenced while no sidecar was running");
+            true
+        } else if lives && !resumed.may_continue(LeaseInstant::now()) {
             error!(
                 "the SMB service loses its lease, and another node takes over: restarted sidecars have not been able to serve it for {RESUMED_FOR_MAX:?}; see the errors above"
             );
+            true
+        } else {
+            false
+        };
+        if is_fenced {
+            self.count_fence(Some(&writer));
+        }
+        if is_fenced || !lives {
+            // So that the next start does not count it again.
+            writer.unbind();
             return Ok(None);
         }
         let owner = Owner { node, incarnation: Incarnation(lease.incarnation) };
-        *self.page() = Some(Page { writer, bound: Some(owner) });
+        *self.page() = Some(Page { writer, bound: Some(owner), has_lapsed: false });
         self.until.send_replace(Some(until));
         self.owner.send_replace(Some(owner));
         info!(incarnation = %owner.incarnation, "resumed the lease of an SMB service that outlived the previous sidecar");
@@ -232,8 +247,8 @@ impl ServiceLease {
     /// Sets the page from which the SMB service reads its lease.
     pub fn show_in(&self, writer: LeaseWriter) {
         let mut page = self.page();
-        let bound = page.as_ref().and_then(|page| page.bound);
-        *page = Some(Page { writer, bound });
+        let (bound, has_lapsed) = page.as_ref().map_or((None, false), |page| (page.bound, page.has_lapsed));
+        *page = Some(Page { writer, bound, has_lapsed });
     }
 
     /// Lets the processes of an instance serve as long as the lease of `owner` lasts. No effect if `owner` is
@@ -285,31 +300,44 @@ impl ServiceLease {
     /// Ends an incarnation. No effect if another one has begun. Returns the end of its lease: processes that
     /// have already read it in the page may serve until then.
     pub fn end(&self, owner: Owner) -> Option<LeaseInstant> {
+        self.end_as(owner, false)
+    }
+
+    /// Counts a fence if the incarnation `is_declared_down`, or if its lease has ended first.
+    fn end_as(&self, owner: Owner, is_declared_down: bool) -> Option<LeaseInstant> {
         let mut page = self.page();
         let ended =
             self.owner.send_if_modified(|current| current.take_if(|current| *current == owner).is_some());
         if !ended {
             return None;
         }
+        let until = self.until.send_replace(None);
+        let has_lapsed = page.as_ref().is_some_and(|page| page.has_lapsed);
+        if is_declared_down || has_lapsed || until.is_some_and(|until| until.left().is_zero()) {
+            self.count_fence(page.as_ref().map(|page| &page.writer));
+        }
         if let Some(page) = page.as_mut().filter(|page| page.bound == Some(owner)) {
             page.unbind();
         }
-        self.until.send_replace(None)
+        until
+    }
+
+    fn count_fence(&self, page: Option<&LeaseWriter>) {
+        self.times_fenced.inc();
+        page.into_iter().for_each(LeaseWriter::count_fence);
     }
 
     /// Ends an incarnation that the cluster has declared down. Its processes end at once.
     pub fn fence(&self, owner: Owner) {
         let is_current = *self.owner.borrow() == Some(owner);
-        self.end(owner);
+        self.end_as(owner, true);
         if is_current {
-            self.times_fenced.inc();
             self.fenced.send_replace(Some(owner));
         }
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
-        let help =
-            "How often the SMB service of this node was fenced because the cluster had declared it down";
+        let help = "How often the SMB service of this node has lost its lease since the machine was booted";
         registry.register("fenced", help, self.times_fenced.clone());
         // Missing while no SMB service is registered here.
         if let Some(until) = *self.until().borrow() {
@@ -347,10 +375,11 @@ impl ServiceLease {
 
     fn offer(&self, owner: Owner, offered: LeaseInstant) {
         // Locked until the new end is set, so that [`Self::end`] cannot come in between.
-        let page = self.page();
+        let mut page = self.page();
         if *self.owner.borrow() != Some(owner) {
             return;
         }
+        let has_lapsed = self.until.borrow().is_some_and(|until| until.left().is_zero());
         let is_later = self.until.send_if_modified(|until| {
             let is_later = Some(offered) > *until;
             if is_later {
@@ -358,7 +387,8 @@ impl ServiceLease {
             }
             is_later
         });
-        if let Some(page) = page.as_ref().filter(|page| is_later && page.bound == Some(owner)) {
+        if let Some(page) = page.as_mut().filter(|page| is_later && page.bound == Some(owner)) {
+            page.has_lapsed |= has_lapsed;
             page.writer.extend(offered.0);
         }
     }

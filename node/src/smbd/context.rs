@@ -1,19 +1,21 @@
 //! What the SMB service gets from the rest of the sidecar.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use statedb::ShareName;
 
 use super::hooks::Hooks;
 use super::problems::Problems;
 use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
 use crate::history::History;
-use crate::support::metrics::gauge;
 use crate::support::pending::Pending;
+use crate::support::survey::Survey;
 
 /// A request of `smbd` that takes longer hangs: clients are held for half of this time at most.
 const REQUEST_HANGS_AFTER: Duration = Duration::from_secs(30);
@@ -31,6 +33,10 @@ pub(crate) struct Context {
     pub hooks: Arc<Hooks>,
     /// Collects the problems that leave `smbd` unprotected.
     pub problems: Arc<Problems>,
+    /// The results of the probes.
+    pub survey: Arc<Survey>,
+    /// The devices that `smbd` has reported for the roots of shares.
+    pub entered_devices: Arc<EnteredDevices>,
     /// Records how long each request of `smbd` waits, in seconds.
     pub waits: Histogram,
     /// The requests of `smbd` that have no response yet.
@@ -49,13 +55,23 @@ impl Context {
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
-        let help = "0 if an smbd runs on this node that Holdfast does not protect";
-        registry.register("smbd_protected", help, gauge(!self.problems.are_of_smbd()));
-        let help = "Shares in use on this node that are not protected because of their options in smb.conf";
-        registry.register("unprotected_shares", help, gauge(self.problems.unprotected_shares()));
         let help = "How long smbd waits for a response of this sidecar. Tree connects and reclaims may be held for seconds";
         registry.register("smbd_wait_seconds", help, self.waits.clone());
         let help = "The age of the oldest request of smbd that this sidecar has not answered";
         registry.register("smbd_pending_seconds", help, ConstGauge::new(self.requests.age().as_secs_f64()));
+    }
+}
+
+/// The devices with which clients have entered shares, until the probe of the storage takes them.
+#[derive(Debug, Default)]
+pub(crate) struct EnteredDevices(Mutex<BTreeMap<ShareName, u64>>);
+
+impl EnteredDevices {
+    pub(super) fn note(&self, share: &ShareName, device: Option<u64>) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(device.map(|it| (share.clone(), it)));
+    }
+
+    pub(super) fn take(&self) -> BTreeMap<ShareName, u64> {
+        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }

@@ -16,6 +16,7 @@ use super::CLIENT_POLL_INTERVAL;
 use super::HELD_MAX;
 use super::capture::Capture;
 use super::connection::{ConnectionError, Decision, Root, ShimRequest, SmbdConnection};
+use super::context::EnteredDevices;
 use super::ctdb::Ctdb;
 use super::local_opens::LocalOpens;
 use super::orphans::deletions::Deletions;
@@ -44,6 +45,7 @@ pub(super) struct Incarnation {
     pub(super) reconciled: Reconciled,
     pub(super) ctdb: Ctdb,
     pub(super) history: Arc<History>,
+    pub(super) entered_devices: Arc<EnteredDevices>,
     /// Whether the process of each open is known. After a restart of this sidecar it is read from the
     /// records.
     pub(super) is_known: watch::Sender<bool>,
@@ -150,6 +152,7 @@ impl Incarnation {
     /// Handles a tree connect for which `smbd` has determined the directory of the share.
     async fn share_entered(&self, connect: TreeConnect, root: &Root) -> Result<Reply, Refused> {
         let Some(share) = self.gate.share_of(&connect) else { return Ok(Reply::Skip) };
+        self.entered_devices.note(&share, root.device);
         let reply = self.enter(connect, &share, root).await?;
         if reply == Reply::Proceed {
             self.deletions.finish_in(&share).await;

@@ -48,29 +48,19 @@ impl Problems {
     /// Replaces the problems of single shares, and logs the new ones.
     pub(crate) fn set_share_problems(&self, problems: ShareProblems) {
         let mut before = self.in_shares();
-        let is_known = |problem: &&String| before.values().flatten().any(|known| known == *problem);
-        problems
-            .values()
-            .flatten()
-            .filter(|problem| !is_known(problem))
-            .for_each(|problem| warn!("{problem}"));
+        let changed = problems.iter().filter(|(share, problems)| before.get(*share) != Some(*problems));
+        changed.flat_map(|(_, problems)| problems).for_each(|problem| warn!("{problem}"));
         *before = problems;
     }
 
-    /// The number of shares that are not protected because of their options.
-    pub(crate) fn unprotected_shares(&self) -> usize {
-        self.in_shares().len()
+    /// The problems of the `smbd` of this node as a whole, a sentence for each.
+    pub(crate) fn of_smbd(&self) -> Vec<String> {
+        self.seen().iter().map(|(problem, _)| problem.clone()).collect()
     }
 
-    /// Whether the `smbd` of this node is not protected as a whole.
-    pub(crate) fn are_of_smbd(&self) -> bool {
-        !self.seen().is_empty()
-    }
-
-    /// All problems, a sentence for each.
-    pub(crate) fn list(&self) -> Vec<String> {
-        let of_smbd: Vec<_> = self.seen().iter().map(|(problem, _)| problem.clone()).collect();
-        [of_smbd, self.in_shares().values().flatten().cloned().collect()].concat()
+    /// The problems of single shares.
+    pub(crate) fn of_shares(&self) -> Vec<String> {
+        self.in_shares().values().flatten().cloned().collect()
     }
 
     fn in_shares(&self) -> MutexGuard<'_, ShareProblems> {
@@ -95,9 +85,9 @@ mod tests {
         problems.report("one".to_owned());
         problems.report("two".to_owned());
         problems.report("one".to_owned());
-        assert_eq!(problems.list(), ["two", "one"]);
+        assert_eq!(problems.of_smbd(), ["two", "one"]);
         problems.clear();
-        assert!(problems.list().is_empty());
+        assert!(problems.of_smbd().is_empty());
     }
 
     #[test]
@@ -106,16 +96,16 @@ mod tests {
         let of = |share: &str, problem: &str| (ShareName::new(share), vec![problem.to_owned()]);
         problems.set_share_problems([of("data", "one"), of("home", "two")].into());
         problems.clear();
-        assert_eq!((problems.unprotected_shares(), problems.are_of_smbd()), (2, false));
+        assert_eq!((problems.of_shares().len(), problems.of_smbd().len()), (2, 0));
         problems.set_share_problems([of("home", "two")].into());
-        assert_eq!(problems.list(), ["two"]);
+        assert_eq!(problems.of_shares(), ["two"]);
     }
 
     #[test]
     fn only_the_newest_are_listed() {
         let problems = Problems::default();
         (0..100).for_each(|number| problems.report(number.to_string()));
-        assert_eq!(problems.list().len(), SHOWN_MAX);
-        assert_eq!(problems.list().last().map(String::as_str), Some("99"));
+        assert_eq!(problems.of_smbd().len(), SHOWN_MAX);
+        assert_eq!(problems.of_smbd().last().map(String::as_str), Some("99"));
     }
 }

@@ -332,6 +332,7 @@ impl Registrar {
             reconciled: self.reconciled.clone(),
             ctdb: self.ctdb.clone(),
             history: Arc::clone(&self.context.history),
+            entered_devices: Arc::clone(&self.context.entered_devices),
             is_known: watch::Sender::new(false),
         }
     }

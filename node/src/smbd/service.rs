@@ -26,7 +26,7 @@ use super::installation::{SmbServiceError, SmbdSetup};
 use super::key_filter::KeyFilter;
 use super::orphans::databases::with_databases;
 use super::registrar::Registrar;
-use super::{admission, storage, unprotected};
+use super::{admission, probes, startup, storage, unprotected};
 use crate::steering::public_addresses::OwnAddresses;
 use crate::support::error_chain::chain;
 use crate::support::{os, tasks};
@@ -60,12 +60,26 @@ pub(crate) struct SmbService {
 }
 
 impl SmbService {
-    /// Reads version and configuration of the Samba on this node, and prepares the run directory.
+    /// Waits until the Samba on this node can be served, and starts the probes that examine it.
     ///
     /// # Errors
     ///
-    /// If this Samba cannot be served. The error says what to change.
-    pub(crate) async fn prepare(
+    /// If waiting does not help. The error says what to change.
+    pub(crate) async fn start(
+        samba: &SambaConfig,
+        data_dir: &Path,
+        context: &Context,
+        addresses: Arc<OwnAddresses>,
+        stop: &CancellationToken,
+    ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
+        let prepare = || Self::prepare(samba, context.clone(), stop);
+        let (service, listener) = startup::retry(samba, context, prepare).await?;
+        probes::start(samba, data_dir, &service.registrar.smbd.shares, context, addresses, stop);
+        Ok((service, listener))
+    }
+
+    /// Reads version and configuration of the Samba on this node, and prepares the run directory.
+    async fn prepare(
         samba: &SambaConfig,
         context: Context,
         stop: &CancellationToken,

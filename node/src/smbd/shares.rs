@@ -164,10 +164,9 @@ impl Shares {
 
     /// Notices when problems of shares are fixed. Ends when `stop` is cancelled.
     pub(crate) async fn watch(self: Arc<Self>, stop: CancellationToken) {
+        self.report(&self.known());
         while stop.run_until_cancelled(sleep(PROBLEMS_CHECK_INTERVAL)).await.is_some() {
-            if self.problems.unprotected_shares() > 0 {
-                self.read_again(PROBLEMS_CHECK_INTERVAL).await;
-            }
+            self.read_again(PROBLEMS_CHECK_INTERVAL).await;
         }
     }
 
@@ -190,15 +189,15 @@ impl Shares {
         self.report(&known);
     }
 
-    /// Reports the problems of the shares that are in use.
+    /// Reports the problems of all shares with a section, and of the others that are in use.
     fn report(&self, known: &Known) {
         let used = known.used.values().filter_map(|share| known.config.section_of(share));
         let is_wanted = |section: &&ShareSection| {
             !section.problems.is_empty() && !self.is_named_unprotected(&section.name)
         };
-        let unprotected = used.filter(is_wanted).map(|section| {
+        let unprotected = known.config.shares.iter().chain(used).filter(is_wanted).map(|section| {
             let problems = section.problems.iter().map(|problem| match problem {
-                Problem::WrongOption { .. } => {
+                Problem::WrongOption { .. } | Problem::NoOplocks { .. } => {
                     format!(
                         "{problem}; until then clients of the share lose their handles when this node dies"
                     )

@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 use prometheus_client::registry::Registry;
 use statedb::{Arbiter, Command, NodeState, Owner, ShareName, State};
 use tokio::select;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
@@ -70,6 +70,9 @@ const ADD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff before the node retries such an address.
 const TRIES_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
+/// How much longer a [`Fitness::LastResort`] leaves a free address to the other nodes.
+const LAST_RESORT_AFTER: Duration = Duration::from_secs(5);
+
 /// How often this node probes for duplicates of its addresses.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -87,6 +90,20 @@ pub struct OwnAddresses {
     lease: Arc<ServiceLease>,
     warning: HealthWarning,
     machine: Mutex<Machine>,
+    fitness: watch::Sender<Fitness>,
+}
+
+/// Whether clients can log on at this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Fitness {
+    #[default]
+    Fit,
+    /// Some can. The node acquires an address only if no other node does.
+    LastResort,
+    /// It is not known yet. The node keeps its addresses, and acquires none.
+    Unknown,
+    /// None can. The node acquires no address, and releases those through which it serves no share.
+    Unfit,
 }
 
 /// The local state of the public addresses.
@@ -131,8 +148,13 @@ impl OwnAddresses {
         replica: Replica,
         lease: Arc<ServiceLease>,
     ) -> Self {
-        let (warning, machine) = Default::default();
-        Self { configured, has_samba, replica, lease, warning, machine }
+        let (warning, machine, fitness) = Default::default();
+        Self { configured, has_samba, replica, lease, warning, machine, fitness }
+    }
+
+    /// Takes effect within [`EXTEND_INTERVAL`].
+    pub(crate) fn set_fitness(&self, fitness: Fitness) {
+        self.fitness.send_replace(fitness);
     }
 
     /// Why an address cannot be used here.
@@ -382,11 +404,13 @@ impl OwnAddresses {
             machine.free.clear();
             return None;
         };
+        let fitness = *self.fitness.borrow();
         self.replica.read(|state| {
             let is_drained = state.is_drained(own.node);
             let groups = groups(state, &self.configured);
             let has_failed = |group: &AddressGroup| {
-                group.addresses.iter().any(|address| machine.failed.contains_key(address))
+                fitness == Fitness::Unfit
+                    || group.addresses.iter().any(|address| machine.failed.contains_key(address))
             };
             let unusable = groups.iter().filter(|group| {
                 (is_drained && !self.has_samba) || (has_failed(group) && shares_of(state, own, group) == 0)
@@ -411,7 +435,12 @@ impl OwnAddresses {
                 let (address, since) =
                     group.addresses.iter().find_map(|address| machine.free.get_key_value(address))?;
                 let is_first = group.addresses.is_disjoint(&machine.seen);
-                let is_next = since.elapsed() >= taken_after(state, group, own, is_first)?;
+                let later = match fitness {
+                    Fitness::Fit => Duration::ZERO,
+                    Fitness::LastResort => LAST_RESORT_AFTER,
+                    Fitness::Unknown | Fitness::Unfit => return None,
+                };
+                let is_next = since.elapsed() >= later + taken_after(state, group, own, is_first)?;
                 is_next.then(|| Command::MoveAddress { address: key(address), from: None, to: Some(own) })
             })
         })

@@ -1,8 +1,39 @@
-//! Health warnings: why a part of this sidecar is degraded.
+//! What a part of this sidecar contributes to the verdict: warnings, findings and facts.
 
+use std::fmt::Display;
 use std::sync::{Mutex, PoisonError};
 
+use proto::pb::ops::v1::{Cost, Facts, Finding};
 use tracing::warn;
+
+/// `text` is one sentence that names the remedy.
+pub(crate) fn finding(cost: Cost, text: impl Into<String>) -> Finding {
+    Finding { cost: cost.into(), text: text.into() }
+}
+
+/// A kind of fact that must be equal on the nodes. [`Facts`] describes the fields.
+pub(crate) struct Kind {
+    pub(crate) what: &'static str,
+    pub(crate) advice: &'static str,
+    pub(crate) cost: Cost,
+    pub(crate) is_complete: bool,
+}
+
+impl Kind {
+    /// This node's values, by their subjects.
+    pub(crate) fn facts(&self, values: impl IntoIterator<Item = (impl Display, impl Display)>) -> Facts {
+        Facts {
+            what: self.what.to_owned(),
+            values: values
+                .into_iter()
+                .map(|(subject, value)| (subject.to_string(), value.to_string()))
+                .collect(),
+            is_complete: self.is_complete,
+            cost: self.cost.into(),
+            advice: self.advice.to_owned(),
+        }
+    }
+}
 
 /// Conditions that an operator can fix. `holdfast status` shows them, and each is logged once.
 #[derive(Debug, Default)]

@@ -1,6 +1,9 @@
 //! A node refuses to share its data directory, address, id or run directory with another process. It ignores
 //! SIGHUP.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
 use nix::sys::signal::{Signal, kill};
 
 use crate::sidecar::{Sidecar, Site, assert_says, free_endpoint, refused};
@@ -25,6 +28,15 @@ fn a_data_directory_in_use_is_refused() {
     );
     running.assert_lives();
     running.stop();
+}
+
+#[test]
+fn other_users_lose_their_access_to_a_data_directory_that_exists() {
+    let site = Site::alone();
+    fs::create_dir(&site.data_dir).expect("a directory");
+    fs::set_permissions(&site.data_dir, Permissions::from_mode(0o755)).expect("it is ours");
+    let _running = running(&site);
+    assert_eq!(fs::metadata(&site.data_dir).expect("it exists").permissions().mode() & 0o777, 0o700);
 }
 
 #[test]

@@ -1,12 +1,13 @@
 //! Samba is missing, unsupported or hangs, or its configuration allows no durable handles.
 
+use std::fs;
 use std::path::PathBuf;
 
 use frame::Database;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 
-use crate::sidecar::{Samba, Sidecar, Site, assert_says, holdfast, installed_smbd, refused};
+use crate::sidecar::{Samba, Sidecar, Site, assert_says, holdfast, installed_smbd, refused, wait_until};
 use crate::smbd::Smbd;
 
 /// Runs a node beside this `smbd`.
@@ -88,7 +89,18 @@ fn beside_real_samba() -> Site {
 }
 
 #[test(Samba)]
-fn a_missing_smb_conf_is_reported() {
+fn a_sidecar_waits_for_an_smb_conf_that_is_missing_or_unreadable() {
     let site = beside_real_samba();
-    assert_says(&refused(site.run()), &["testparm", &site.path("smb.conf").display().to_string()]);
+    let (smb_conf, sidecar) = (site.path("smb.conf"), Sidecar::spawn(site.run()));
+    let is_shown = |list: &str, text: &str| {
+        let shown = || site.try_status().map_or_else(|error| error, |status| status[list].to_string());
+        wait_until(|| shown().contains(text), || format!("{text:?} is not in {}", shown()));
+    };
+    is_shown("notes", &format!("{} does not exist now", smb_conf.display()));
+    fs::write(&smb_conf, "[global]\noplocks = perhaps\n").expect("a file");
+    is_shown("warnings", "the configuration of Samba cannot be read");
+    let directory = site.path("").display().to_string();
+    fs::write(&smb_conf, format!("[global]\nlock directory = {directory}\nprivate dir = {directory}\n"))
+        .expect("a file");
+    sidecar.wait_for_log("waiting for smbd");
 }

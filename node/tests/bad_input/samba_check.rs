@@ -49,12 +49,9 @@ fn library() -> PathBuf {
     found.into_iter().map(PathBuf::from).find(|path| path.exists()).expect("libtdb is installed with smbd")
 }
 
-fn check(site: &Site, shim: &Path, more: &[&Path]) -> Ended {
+fn check(site: &Site, shim: &Path) -> Ended {
     let mut command = holdfast(["samba", "check", "--output", "json", "--config"]);
     command.arg(site.config()).arg("--shim").arg(shim);
-    for other in more {
-        command.arg("--compare").arg(other);
-    }
     end(command)
 }
 
@@ -73,19 +70,14 @@ fn findings(report: &Value, what: &str) -> Vec<String> {
 }
 
 #[test(Samba)]
-fn a_correct_samba_passes_and_equals_itself() {
+fn a_correct_samba_passes() {
     let site = site("");
     let conf = site.path("smb.conf");
     fs::write(&conf, fs::read_to_string(&conf).expect("it is there") + &sound_share(&site))
         .expect("it is ours");
-    let ended = check(&site, &library(), &[]);
-    assert!(ended.success, "{}{}", ended.stdout, ended.stderr);
-    let other = site.path("other.json");
-    fs::write(&other, &ended.stdout).expect("a report");
-    let ended = check(&site, &library(), &[&other]);
+    let ended = check(&site, &library());
     assert!(ended.success, "{}{}", ended.stdout, ended.stderr);
     let report = report(&ended);
-    assert_eq!(findings(&report, "node 1").len(), 1);
     for what in ["smbd", "shim", "libtdb", "smb.conf", "running smbd", "topology", "identity"] {
         assert!(findings(&report, what)[0].starts_with("\"ok\""), "{what}: {report:#}");
     }
@@ -100,7 +92,7 @@ fn all_problems_are_reported_with_advice() {
         &format!("[global]\nclustering = yes\nctdbd socket = {}\n", site.path("no-ctdbd").display()),
     );
     fs::write(&conf, clustered).expect("it is ours");
-    let ended = check(&site, &site.path("no-shim.so"), &[]);
+    let ended = check(&site, &site.path("no-shim.so"));
     assert!(!ended.success);
     assert_says(&ended.stderr, &["problems"]);
     let report = report(&ended);
@@ -112,32 +104,6 @@ fn all_problems_are_reported_with_advice() {
     );
     assert_says(&findings(&report, "topology").concat(), &["no-ctdbd", "start ctdbd"]);
     assert_says(&findings(&report, "share").concat(), &["warning", "/nonexistent"]);
-}
-
-#[test(Samba)]
-fn a_node_with_another_sid_is_reported() {
-    let site = site("");
-    let mut other = report(&check(&site, &library(), &[]));
-    other["node"] = 2.into();
-    other["machine_sid"] = "S-1-5-21-9-9-9".into();
-    let path = site.path("other.json");
-    fs::write(&path, other.to_string()).expect("a report");
-    let ended = check(&site, &library(), &[&path]);
-    assert!(!ended.success);
-    assert_says(
-        &findings(&report(&ended), "node 2").concat(),
-        &["problem", "S-1-5-21-9-9-9", "net setlocalsid"],
-    );
-}
-
-#[test(Samba)]
-fn an_invalid_report_is_refused_with_its_name() {
-    let site = site("");
-    let path = site.path("other.json");
-    fs::write(&path, "{\"node\": \"two\"}").expect("a file");
-    let ended = check(&site, &library(), &[&path]);
-    assert!(!ended.success);
-    assert_says(&ended.stderr, &[&path.display().to_string(), "holdfast samba check --output json"]);
 }
 
 /// A process that is called `smbd` and does nothing. Killed when this is dropped.
@@ -175,7 +141,7 @@ impl Drop for Sleeping {
 #[test(Samba)]
 fn an_unprotected_smbd_is_reported() {
     let site = site("");
-    let found = || findings(&report(&check(&site, &library(), &[])), "running smbd").concat();
+    let found = || findings(&report(&check(&site, &library())), "running smbd").concat();
     let found_with = |environment: &[(&str, &Path)], expected: &[&str]| {
         let _running = Sleeping::start(&site, environment);
         // The loader may still be working.

@@ -24,7 +24,8 @@
 //!    1104        8  main_process_started_at      the start time of that process, from /proc/PID/stat
 //!    1112        4  lock_len                     bytes of one lock in brlock.tdb; 0 until it is known
 //!    1116        4  deleters_wanted              grows by one for each process that smbd is to fork
-//!    1120     2976  (zero)
+//!    1120     2968  (zero)
+//!    4088        8  times_fenced                 how often an instance was fenced, for restarted sidecars
 //!    4096   131072  ids                          2^20 bits; bit (id xor id / 2^20) mod 2^20 per tracked id
 //!  135168    32768  files                        2^18 bits; bit (key_hash mod 2^18) per tracked file id,
 //!                                              one more if several tracked opens have it,
@@ -60,8 +61,8 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
+use std::sync::{Arc, OnceLock};
 use std::{fmt, io, mem, ptr};
 
 /// The version of the layout above.
@@ -106,7 +107,8 @@ struct PageLayout {
     main_process_started_at: AtomicU64,
     lock_len: AtomicU32,
     deleters_wanted: AtomicU32,
-    zero_to_page_end: [u8; 2976],
+    zero_to_page_end: [u8; 2968],
+    times_fenced: AtomicU64,
     ids: [AtomicU64; ID_BITS / 64],
     files: [AtomicU64; KEY_BITS / 64],
     leases: [AtomicU64; KEY_BITS / 64],
@@ -176,17 +178,43 @@ impl NodeSlot {
     }
 }
 
-/// The clock of the service lease. It is the same for all processes of a machine, cannot be set, and
-/// continues while the machine is suspended. The other nodes do not wait for a suspended machine, so its
-/// lease has to end meanwhile.
+/// The clock of the service lease. It cannot be set, and continues while the machine is suspended. The other
+/// nodes do not wait for a suspended machine, so its lease has to end meanwhile.
+///
+/// A time namespace adds an offset to this clock. So all times in the page are without that offset, and mean
+/// the same to all processes of a machine.
 pub const CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
 
-/// The present time on [`CLOCK`], in nanoseconds.
+/// The present time on [`CLOCK`] outside any time namespace, in nanoseconds. The first call reads a file.
 pub fn now_ns() -> u64 {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `now` is writable. This clock always exists.
     unsafe { libc::clock_gettime(CLOCK, &mut now) };
-    now.tv_sec.unsigned_abs() * 1_000_000_000 + now.tv_nsec.unsigned_abs()
+    let here_ns = now.tv_sec.unsigned_abs() * 1_000_000_000 + now.tv_nsec.unsigned_abs();
+    here_ns.saturating_add_signed(-clock_offset_ns())
+}
+
+/// The value that [`CLOCK`] has in this process at a time of [`now_ns`], for a timer. Never 0, which would
+/// disarm the timer.
+pub fn on_own_clock(time_ns: u64) -> u64 {
+    time_ns.saturating_add_signed(clock_offset_ns()).max(1)
+}
+
+/// The offset of [`CLOCK`] in the time namespace of this process. A kernel without the file has none.
+fn clock_offset_ns() -> i64 {
+    static OFFSET_NS: OnceLock<i64> = OnceLock::new();
+    let read = || boot_offset_in(&std::fs::read_to_string("/proc/self/timens_offsets").ok()?);
+    *OFFSET_NS.get_or_init(|| read().unwrap_or(0))
+}
+
+/// Parses the format of `time_namespaces(7)`: the name or number of a clock, seconds, and nanoseconds.
+fn boot_offset_in(offsets: &str) -> Option<i64> {
+    offsets.lines().find_map(|line| {
+        let mut words = line.split_whitespace();
+        words.next().filter(|clock| ["boottime", "7"].contains(clock))?;
+        let mut number = || words.next()?.parse::<i64>().ok();
+        number()?.checked_mul(1_000_000_000)?.checked_add(number()?)
+    })
 }
 
 /// The tag of an instance in the page. It is never 0, which means "none".
@@ -535,6 +563,16 @@ impl LeaseWriter {
         self.mapping.layout().lease_deadline_ns.store(deadline_ns, Ordering::SeqCst);
     }
 
+    /// Counts an instance that was fenced.
+    pub fn count_fence(&self) {
+        self.mapping.layout().times_fenced.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// How often [`Self::count_fence`] was called for this page, by any process.
+    pub fn times_fenced(&self) -> u64 {
+        self.mapping.layout().times_fenced.load(Ordering::SeqCst)
+    }
+
     /// The present lease; `None` if no instance may serve.
     pub fn current(&self) -> Option<PageLease> {
         let layout = self.mapping.layout();
@@ -629,7 +667,7 @@ impl PageReader {
         found && (stat.st_dev, stat.st_ino) == self.mapping.file
     }
 
-    /// Until when this instance may serve, on [`CLOCK`]. `None` if it may not.
+    /// Until when this instance may serve, on the clock of [`now_ns`]. `None` if it may not.
     pub fn serving_until(&self, instance: &[u8; 16]) -> Option<u64> {
         let layout = self.mapping.layout();
         let bound = || layout.instance_tag.load(Ordering::SeqCst) == instance_tag(instance);

@@ -55,7 +55,7 @@ use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 
 use frame::PageReader;
-use frame::page::now_ns;
+use frame::page::{now_ns, on_own_clock};
 
 use self::event::{Event, NS_PER_SEC, timespec};
 use self::exclusive::Exclusive;
@@ -110,6 +110,8 @@ static WAKE: Event = Event::new();
 /// Creates the timer and the thread of this process. The thread calls `after_check` after each check; it must
 /// neither wait nor allocate memory.
 pub(crate) fn begin(after_check: fn()) {
+    // The first call reads a file and allocates memory, which the thread must not do.
+    now_ns();
     // SAFETY: no other thread of this process uses it. This process was just forked, or did not belong to an
     // instance before.
     *unsafe { DEADLINE_NS.take_over() } = 0;
@@ -256,7 +258,7 @@ fn create_timer() -> Option<libc::timer_t> {
 }
 
 fn set_timer(deadline_ns: u64) {
-    let time = libc::itimerspec { it_interval: timespec(0), it_value: timespec(deadline_ns) };
+    let time = libc::itimerspec { it_interval: timespec(0), it_value: timespec(on_own_clock(deadline_ns)) };
     // SAFETY: the timer exists in this process, and `time` outlives the call.
     unsafe {
         libc::timer_settime(TIMER.load(Ordering::Relaxed), libc::TIMER_ABSTIME, &time, ptr::null_mut())

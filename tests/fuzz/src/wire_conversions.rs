@@ -296,7 +296,7 @@ fn add_others(seeds: &mut Seeds) {
     };
     seeds.add("sample", &confirmed);
     seeds.add("sample", &raft::CopyStateRequest { envelope });
-    seeds.add("sample", &raft::ReportRequest { envelope, with_non_durable_opens: true });
+    seeds.add("sample", &raft::ReportRequest { envelope, with_non_durable_opens: true, facts_version: None });
     let report = ops::NodeReport { role: "leader".to_owned(), disk_bytes: 7, ..Default::default() };
     seeds.add("sample", &raft::ReportResponse { report: Some(report) });
     seeds.add("sample", &raft::HandOverRequest { envelope, to: Some(2) });

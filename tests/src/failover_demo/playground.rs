@@ -98,8 +98,12 @@ fn write_scripts(demo: &FailoverDemo) -> io::Result<TempDir> {
     let never_killed = (0..demo.cluster.len()).find(|node| ![demo.serving, demo.standby].contains(node));
     let config = quoted(demo.cluster.config_file(never_killed.expect("there are three nodes")));
     let program = quoted(&env::current_exe()?);
+    // `doctor` would look for the library where the package installs it.
+    let shim = holdfast_tdb::built_library_path().map(|shim| format!("HOLDFAST_SHIM={} ", quoted(&shim)));
+    let variables =
+        format!("{}{RUN_AS}={RUN_AS_HOLDFAST} HOLDFAST_CONFIG={config}", shim.unwrap_or_default());
     for (name, command) in [
-        ("holdfast", format!("{RUN_AS}={RUN_AS_HOLDFAST} HOLDFAST_CONFIG={config} exec {program} \"$@\"")),
+        ("holdfast", format!("{variables} exec {program} \"$@\"")),
         ("kill-node", format!("kill -s USR1 {}", process::id())),
     ] {
         let script = dir.path().join(name);

@@ -9,7 +9,7 @@ mod devices;
 mod power_cut;
 mod refused_reclaims;
 mod relaxed;
-mod scene;
+pub(crate) mod scene;
 mod stale_caches;
 mod syncs;
 mod write_time;

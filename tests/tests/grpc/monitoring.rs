@@ -62,9 +62,11 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
         opens.push(opened(&servers[dead], create).await);
     }
 
-    for path in ["/livez", "/readyz"] {
-        assert_eq!(get(&cluster, leader, path).await, (200, "ok\n".to_owned()), "{path}");
-    }
+    until_metric(&cluster, leader, "holdfast_protected", 1.0).await;
+    assert_eq!(get(&cluster, leader, "/livez").await, (200, "ok\n".to_owned()));
+    let ready = |verdict: &str| (200, format!("ok\n{verdict}\n"));
+    let protected = ready("Every durable handle is protected: one more node may fail.");
+    assert_eq!(get(&cluster, leader, "/readyz").await, protected);
     // This answer is not asked for but updated, twice in a second.
     let is_serving = async {
         while grpc_health(&cluster, leader).await != ServingStatus::Serving {
@@ -81,6 +83,8 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     cluster.kill(dead).unwrap();
     let of_dead = format!(r#"holdfast_smb_service_up{{node="{}"}}"#, node_id(dead));
     until_metric(&cluster, leader, &of_dead, 0.0).await;
+    let without_spare = ready("NOT EVERY DURABLE HANDLE IS PROTECTED: no more node may fail.");
+    assert_eq!(get(&cluster, leader, "/readyz").await, without_spare);
     let machine = machine.in_new_session();
     for (create, open) in creates.iter().zip(&opens).take(2) {
         assert_eq!(opened(&servers[leader], &machine.reconnect(create, *open)).await, *open);
@@ -118,8 +122,9 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
 
     cluster.kill(survivor).unwrap();
     until_metric(&cluster, leader, "holdfast_has_quorum", 0.0).await;
-    let unready = (503, "no leader with a quorum is reachable\n".to_owned());
-    assert_eq!(get(&cluster, leader, "/readyz").await, unready);
+    let unready =
+        "no leader with a quorum is reachable\nNO DURABLE HANDLE IS PROTECTED: the cluster has no quorum.\n";
+    assert_eq!(get(&cluster, leader, "/readyz").await, (503, unready.to_owned()));
     assert_eq!(get(&cluster, leader, "/livez").await.0, 200);
     let not_serving = async {
         while grpc_health(&cluster, leader).await == ServingStatus::Serving {

@@ -1,5 +1,6 @@
 //! The address of a file server moves to another machine, and its clients follow it with their handles.
 
+mod domain_members;
 mod idle_clients;
 mod public_addresses;
 

@@ -9,7 +9,10 @@ use crate::{LAYERS as CRATES, files, is_comment};
 
 /// The top-level modules of a crate that are layers, from the top.
 const LAYERS: [(&str, &[&str]); 2] = [
-    ("node", &["cli", "daemon", "api", "config", "smbd", "steering", "history", "cluster", "support"]),
+    (
+        "node",
+        &["cli", "daemon", "api", "verdict", "config", "smbd", "steering", "history", "cluster", "support"],
+    ),
     ("samba/shim", &["records", "module", "connection", "fence", "abi"]),
 ];
 

@@ -2,8 +2,6 @@
 
 use proto::pb::ops::v1 as pb;
 
-use super::health::{can_serve, participates};
-
 /// The result of the checks before a drain.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Checks {
@@ -14,11 +12,10 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    /// Evaluates the nodes as the responding node sees them.
-    pub(super) fn of(nodes: &[pb::NodeStatus], drained: u64) -> Self {
+    /// `nodes` have their verdicts. `non_durable` is the number of such opens of the drained node, if known.
+    pub(super) fn of(nodes: &[pb::NodeStatus], drained: u64, non_durable: Option<u64>) -> Self {
         let mut warnings = Vec::new();
-        let others: Vec<_> =
-            nodes.iter().filter(|node| node.node_id != drained && participates(node)).collect();
+        let others: Vec<_> = nodes.iter().filter(|node| node.node_id != drained && node.votes).collect();
         let majority = nodes.len() / 2 + 1;
         if others.len() < majority {
             warnings.push(format!(
@@ -28,26 +25,22 @@ impl Checks {
             ));
         }
         let report = nodes.iter().find(|node| node.node_id == drained).and_then(|node| node.report.as_ref());
-        match report.map(|report| (report.has_samba, &report.non_durable_opens)) {
+        match report.map(|report| (report.has_samba, non_durable)) {
             None => warnings.push(format!("node {drained} is unreachable")),
             Some((true, None)) => {
                 warnings.push(format!("node {drained} cannot tell which of its handles are not durable"));
             }
-            Some((_, Some(opens))) if opens.number > 0 => {
-                warnings.push(format!(
-                    "{} of its handles are not durable: their clients lose them",
-                    opens.number
-                ));
+            Some((_, Some(number @ 1..))) => {
+                warnings.push(format!("{number} of its handles are not durable: their clients lose them"));
             }
             Some(_) => {}
         }
-        let problems = |node: &pb::NodeStatus| node.report.clone().unwrap_or_default().problems;
-        let (sound, faulty): (Vec<_>, Vec<_>) =
-            others.into_iter().filter(|node| can_serve(node)).partition(|node| problems(node).is_empty());
-        for node in faulty {
-            let problems = problems(node).into_iter();
-            warnings.extend(problems.map(|problem| format!("node {}: {problem}", node.node_id)));
+        for obstacle in others.iter().flat_map(|node| &node.obstacles) {
+            if !warnings.contains(obstacle) {
+                warnings.push(obstacle.clone());
+            }
         }
+        let sound: Vec<_> = others.into_iter().filter(|node| node.can_take_over).collect();
         if sound.is_empty() {
             warnings.push("no other node can serve its clients, which would lose their handles".to_owned());
         } else if !sound.iter().any(|node| node.up) {
@@ -62,10 +55,11 @@ impl Checks {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::support::health_warning::finding;
+    use crate::verdict::{Evidence, Verdict};
 
     fn node(node_id: u64) -> pb::NodeStatus {
-        let non_durable_opens = Some(pb::NonDurableOpens::default());
-        let report = Some(pb::NodeReport { has_samba: true, non_durable_opens, ..pb::NodeReport::default() });
+        let report = Some(pb::NodeReport { has_samba: true, ..pb::NodeReport::default() });
         pb::NodeStatus { node_id, is_reachable: true, incarnation: 1, up: true, report, ..Default::default() }
     }
 
@@ -73,10 +67,14 @@ mod tests {
         pb::NodeStatus { incarnation: 0, up: false, report: Some(pb::NodeReport::default()), ..node(node_id) }
     }
 
+    fn judged(nodes: [pb::NodeStatus; 3]) -> Vec<pb::NodeStatus> {
+        Verdict::of(Evidence { nodes: nodes.to_vec(), has_quorum: true, ..Evidence::default() }).nodes
+    }
+
     /// The warnings before node 1 is drained, and the nodes for its clients.
     fn check(others: [pb::NodeStatus; 2]) -> (Vec<String>, Vec<u64>) {
         let [second, third] = others;
-        let Checks { warnings, targets } = Checks::of(&[node(1), second, third], 1);
+        let Checks { warnings, targets } = Checks::of(&judged([node(1), second, third]), 1, Some(0));
         (warnings, targets)
     }
 
@@ -88,18 +86,12 @@ mod tests {
 
     #[test]
     fn handles_that_would_be_lost_speak_against_a_drain() {
-        for (report, warning) in [
-            (None, "is unreachable"),
-            (Some(None), "cannot tell"),
-            (Some(Some(pb::NonDurableOpens { number: 3, some: Vec::new() })), "3 of its handles"),
+        for (first, non_durable, warning) in [
+            (pb::NodeStatus { report: None, ..node(1) }, None, "is unreachable"),
+            (node(1), None, "cannot tell"),
+            (node(1), Some(3), "3 of its handles"),
         ] {
-            let report = report.map(|non_durable_opens| pb::NodeReport {
-                has_samba: true,
-                non_durable_opens,
-                ..pb::NodeReport::default()
-            });
-            let Checks { warnings, .. } =
-                Checks::of(&[pb::NodeStatus { report, ..node(1) }, node(2), node(3)], 1);
+            let Checks { warnings, .. } = Checks::of(&judged([first, node(2), node(3)]), 1, non_durable);
             assert!(warnings.len() == 1 && warnings[0].contains(warning), "{warnings:?}");
         }
     }
@@ -109,9 +101,9 @@ mod tests {
         let silent = pb::NodeStatus { is_reachable: false, report: None, ..node(3) };
         let drained = pb::NodeStatus { drain: Some(9), ..node(2) };
         let standby = pb::NodeStatus { up: false, ..node(2) };
-        let problems = vec!["smbd runs alone".to_owned()];
+        let findings = vec![finding(pb::Cost::Service, "smbd runs alone")];
         let faulty =
-            pb::NodeStatus { report: Some(pb::NodeReport { problems, ..Default::default() }), ..node(2) };
+            pb::NodeStatus { report: Some(pb::NodeReport { findings, ..Default::default() }), ..node(2) };
         for (others, warnings, targets) in [
             ([node(2), silent], &["no quorum is left: only 1 of 3"][..], vec![2]),
             ([drained, voter(3)], &["no other node can serve"], vec![]),

@@ -2,18 +2,12 @@
 //!
 //! Reads are served from the local replica and may be stale. The status includes the last applied index.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use proto::pb::events::v1 as events;
 use proto::pb::ops::v1 as pb;
 use proto::pb::ops::v1::ops_server::{Ops, OpsServer};
-use statedb::{
-    ChangeSettings, Command, DurableFileId, Millis, Node, NodeId, NodeState, Outcome, Owner, Rejection,
-    Settings, State,
-};
-use tokio::sync::Mutex;
+use statedb::{ChangeSettings, Command, DurableFileId, Millis, NodeId, Outcome, Rejection, Settings, State};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -21,19 +15,13 @@ use tonic::{Request, Response, Status};
 use super::REQUEST_LEN_MAX;
 use super::drain::Checks;
 use super::failovers::with_opens;
-use super::health::Health;
 use super::listing::{Listings, READ_TIMEOUT, without_image};
 use crate::api::parts::Parts;
-use crate::cluster::liveness::PeerStatus;
 use crate::cluster::net::access::Caller;
 use crate::cluster::net::audit::Changed;
-use crate::cluster::raft::{HandOverError, QuorumError, RaftNode, report_within};
+use crate::cluster::raft::{HandOverError, QuorumError, REPORT_ON_OPENS_TIMEOUT, RaftNode};
 use crate::cluster::settings::Values;
 use crate::config::Config;
-use crate::steering::public_addresses::config::key;
-
-/// How long node reports are cached, so that a busy caller cannot load all nodes.
-const REPORTS_LAST: Duration = Duration::from_millis(200);
 
 /// Maximum number of events and reclaim attempts in an explanation. Any client can cause them for any open.
 const EXPLAINED_MAX: usize = 100;
@@ -46,14 +34,6 @@ pub(crate) struct OpsService {
     parts: Arc<Parts>,
     process_nonce: u64,
     listings: Listings,
-    newest_reports: Arc<Mutex<Option<Reports>>>,
-}
-
-/// The reports of all nodes that responded.
-#[derive(Clone, Debug)]
-struct Reports {
-    complete_at: Instant,
-    of_nodes: BTreeMap<NodeId, pb::NodeReport>,
 }
 
 impl OpsService {
@@ -62,7 +42,7 @@ impl OpsService {
     pub(crate) fn new(parts: Arc<Parts>, process_nonce: u64) -> Self {
         let (config, raft) = (Arc::clone(&parts.config), Arc::clone(&parts.raft));
         let listings = Listings::new(Arc::clone(&raft), READ_TIMEOUT);
-        Self { config, raft, parts, process_nonce, listings, newest_reports: Arc::default() }
+        Self { config, raft, parts, process_nonce, listings }
     }
 
     /// The service for a gRPC server.
@@ -71,77 +51,12 @@ impl OpsService {
         OpsServer::new(self).max_decoding_message_size(REQUEST_LEN_MAX)
     }
 
-    fn node_status(
-        &self,
-        state: &State,
-        peers: &[PeerStatus],
-        mut reports: BTreeMap<NodeId, pb::NodeReport>,
-    ) -> Vec<pb::NodeStatus> {
-        let status = |member: &crate::cluster::config::Peer| {
-            let id = NodeId(member.id);
-            let node = state.node(id);
-            let down_since_ms = match node.map(|node| node.state) {
-                Some(NodeState::Down { since }) => Some(since.0),
-                Some(NodeState::Up) | None => None,
-            };
-            // `None` for this node itself, which is not one of its peers.
-            let peer = peers.iter().find(|peer| peer.node == id);
-            let sync = peer.map_or(self.raft.sync_time(), |peer| peer.sync);
-            pb::NodeStatus {
-                node_id: member.id,
-                address: member.address.clone(),
-                incarnation: node.map_or(0, |node| node.incarnation.0),
-                up: node.is_some_and(|node| node.state == NodeState::Up),
-                down_since_ms,
-                opens: node.map_or(0, |node| connected_through(state, id, node) as u64),
-                is_reachable: peer.is_none_or(|peer| peer.is_reachable),
-                silent_for_ms: peer
-                    .map_or(Some(0), |peer| peer.silent_for.map(|silent| Millis::from(silent).0)),
-                sync_us: u64::try_from(sync.as_micros()).unwrap_or(u64::MAX),
-                refusal_reason: peer.and_then(|peer| peer.refusal_reason.clone()),
-                report: reports.remove(&id),
-                reclaimed: self.parts.smbd.history.reclaims.reclaimed_through(id),
-                drain: node.and_then(|node| node.drained_at),
-                public_addresses: self.addresses_at(state, Some(id)),
-            }
-        };
-        self.config.cluster.nodes.iter().map(status).collect()
-    }
-
-    /// The public addresses that `node` holds, or the unassigned ones for `None`.
-    fn addresses_at(&self, state: &State, node: Option<NodeId>) -> Vec<String> {
-        let configured = self.config.cluster.public_addresses.iter().map(|address| key(&address.address));
-        let there = configured.filter(|address| state.address_owner(address).map(|owner| owner.node) == node);
-        there.map(|address| address.to_string()).collect()
-    }
-
-    /// The reports of all reachable nodes, cached for [`REPORTS_LAST`].
-    async fn reports(&self) -> BTreeMap<NodeId, pb::NodeReport> {
-        let mut newest = self.newest_reports.lock().await;
-        let recent = newest.as_ref().filter(|newest| newest.complete_at.elapsed() < REPORTS_LAST);
-        if let Some(reports) = recent {
-            let mut reports = reports.of_nodes.clone();
-            // Refresh the local report, which needs no system call apart from disk space.
-            if let Some(own) = reports.get_mut(&NodeId(self.config.node.id)) {
-                let (disk_bytes, disk_free_bytes) = (own.disk_bytes, own.disk_free_bytes);
-                *own = pb::NodeReport { disk_bytes, disk_free_bytes, ..self.parts.without_disk() };
-            }
-            return reports;
+    /// The opens of a node that are not durable. `None` if they are unknown.
+    async fn non_durable_opens(&self, node: NodeId) -> Option<pb::NonDurableOpens> {
+        if node.0 != self.config.node.id {
+            return self.raft.peer_client().non_durable_opens(node).await;
         }
-        let of_nodes = self.new_reports(None).await;
-        *newest = Some(Reports { complete_at: Instant::now(), of_nodes: of_nodes.clone() });
-        of_nodes
-    }
-
-    /// Requests a report from every node. Only node `with_non_durable_opens` lists its non-durable opens.
-    async fn new_reports(&self, with_non_durable_opens: Option<NodeId>) -> BTreeMap<NodeId, pb::NodeReport> {
-        let here = NodeId(self.config.node.id);
-        let own_opens = with_non_durable_opens == Some(here);
-        let own = timeout(report_within(own_opens), self.parts.report(own_opens));
-        let (own, mut reports) = tokio::join!(own, self.raft.peer_client().reports(with_non_durable_opens));
-        // If the local disk hangs, report everything but its space.
-        reports.insert(here, own.unwrap_or_else(|_| self.parts.without_disk()));
-        reports
+        timeout(REPORT_ON_OPENS_TIMEOUT, self.parts.non_durable_opens()).await.ok().flatten()
     }
 
     /// Notes that need no action.
@@ -166,8 +81,9 @@ impl OpsService {
     }
 
     /// A note on the nodes that still need the upgrade. `None` if no upgrade is in progress.
-    fn upgrade_in_progress(&self, reports: &BTreeMap<NodeId, pb::NodeReport>) -> Option<String> {
-        let nodes = self.raft.nodes_to_upgrade().into_iter().map(|node| match reports.get(&node) {
+    fn upgrade_in_progress(&self, nodes: &[pb::NodeStatus]) -> Option<String> {
+        let report = |id: NodeId| nodes.iter().find(|node| node.node_id == id.0)?.report.as_ref();
+        let nodes = self.raft.nodes_to_upgrade().into_iter().map(|node| match report(node) {
             Some(report) => format!("node {node} still has version {}", report.version),
             None => format!("node {node} does not answer"),
         });
@@ -245,18 +161,17 @@ impl Ops for OpsService {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        let reports = match request.into_inner().with_reports {
-            true => self.reports().await,
-            false => [(NodeId(self.config.node.id), self.parts.without_disk())].into(),
-        };
-        let upgrade = self.upgrade_in_progress(&reports);
+        if request.into_inner().with_reports {
+            self.parts.exchange_reports().await;
+        }
+        let verdict = self.parts.verdict();
+        let (is_protected, summary, has_quorum) =
+            (verdict.is_protected(), verdict.summary(), verdict.has_quorum);
+        let upgrade = self.upgrade_in_progress(&verdict.nodes);
         let raft = self.raft.status();
-        let liveness = self.raft.liveness();
-        let (peers, has_quorum) = (liveness.peers(), liveness.has_quorum());
         let quorum_age_ms = self.raft.last_quorum_acked().map(|acked| Millis::from(acked.elapsed()).0);
         let troubles = self.raft.events().troubles();
-        let disk_sync_max = self.raft.timeouts().now().disk_sync_max();
-        let mut response = self.raft.read(|state| pb::StatusResponse {
+        let response = self.raft.read(|state| pb::StatusResponse {
             node_id: self.config.node.id,
             version: env!("HOLDFAST_VERSION").to_owned(),
             role: raft.role.to_owned(),
@@ -269,7 +184,7 @@ impl Ops for OpsService {
             quorum_age_ms,
             opens: state.opens_len() as u64,
             disconnected_opens: state.disconnected_len() as u64,
-            nodes: self.node_status(state, &peers, reports),
+            nodes: verdict.nodes,
             shares: state
                 .shares()
                 .map(|(share, serving)| pb::ShareStatus {
@@ -278,10 +193,11 @@ impl Ops for OpsService {
                     opens: state.opens_in_share(share) as u64,
                 })
                 .collect(),
-            // Set below, outside the state's lock.
-            warnings: Vec::new(),
-            is_protected: false,
-            failure_tolerance: 0,
+            warnings: verdict.warnings,
+            is_protected,
+            failure_tolerance: verdict.failure_tolerance,
+            summary,
+            relaxed_shares: verdict.relaxed_shares.into_iter().collect(),
             process_nonce: self.process_nonce,
             waiting_requests: state.waiting_requests().len() as u64,
             breaks_in_progress: state.breaks().len() as u64,
@@ -290,21 +206,9 @@ impl Ops for OpsService {
             conflicts_refused: troubles.conflicts_refused,
             next_event: state.next_event(),
             has_quorum,
-            notes: self.notes(state),
+            notes: self.notes(state).into_iter().chain(upgrade).chain(verdict.notes).collect(),
             cluster_version: self.raft.timeouts().version().0,
         });
-        response.notes.extend(upgrade);
-        let health = Health::of(&response.nodes, has_quorum, disk_sync_max);
-        response.is_protected = health.is_protected;
-        response.failure_tolerance = health.failure_tolerance;
-        response.warnings = health.warnings;
-        let free = self.raft.read(|state| self.addresses_at(state, None));
-        if !free.is_empty() && response.nodes.iter().any(|node| node.up && node.drain.is_none()) {
-            response.warnings.push(format!(
-                "clients cannot connect to {}: no node has taken this public address",
-                free.join(", ")
-            ));
-        }
         Ok(Response::new(response))
     }
 
@@ -385,22 +289,21 @@ impl Ops for OpsService {
         let id = NodeId(node_id);
         // Finding the non-durable opens takes seconds on a busy node, so a forced drain skips it.
         let looks_for_opens = !force && !opens_are_checked;
-        let mut reports =
-            if looks_for_opens { self.new_reports(Some(id)).await } else { self.reports().await };
-        let non_durable_opens = reports.get(&id).and_then(|report| report.non_durable_opens.clone());
-        if let Some(report) = reports.get_mut(&id).filter(|_| !looks_for_opens) {
-            report.non_durable_opens.get_or_insert_default();
-        }
-        let peers = self.raft.liveness().peers();
+        let non_durable_opens = if looks_for_opens { self.non_durable_opens(id).await } else { None };
+        self.parts.exchange_reports().await;
+        let nodes = self.parts.verdict().nodes;
+        let checked_opens =
+            if looks_for_opens { non_durable_opens.as_ref().map(|opens| opens.number) } else { Some(0) };
+        let Checks { warnings, targets } = Checks::of(&nodes, node_id, checked_opens);
+        let opens = nodes.iter().find(|node| node.node_id == node_id).map_or(0, |node| node.opens);
         let answer = self.raft.read(|state| {
             let node =
                 state.node(id).ok_or_else(|| Status::not_found(Rejection::NodeNotFound(id).to_string()))?;
             let shares = state.shares().filter(|(_, serving)| serving.owner.node == id);
-            let Checks { warnings, targets } = Checks::of(&self.node_status(state, &peers, reports), node_id);
             Ok::<_, Status>(pb::DrainNodeResponse {
                 warnings,
                 drain: node.drained_at,
-                opens: connected_through(state, id, node) as u64,
+                opens,
                 shares: shares.map(|(share, _)| share.to_string()).collect(),
                 targets,
                 non_durable_opens,
@@ -491,12 +394,4 @@ impl Ops for OpsService {
         let is_viewer = request.extensions().get().is_some_and(Caller::is_viewer);
         Ok(Response::new(ReceiverStream::new(self.listings.begin(is_viewer, request.into_inner())?)))
     }
-}
-
-/// The number of opens connected through a node, including those of its dead incarnations that are not
-/// orphans yet.
-fn connected_through(state: &State, id: NodeId, node: &Node) -> usize {
-    let incarnations = node.dead_incarnations.keys().chain([&node.incarnation]).collect::<BTreeSet<_>>();
-    let held = incarnations.into_iter().map(|incarnation| Owner { node: id, incarnation: *incarnation });
-    held.map(|owner| state.open_counts(owner).connected).sum()
 }

@@ -1,20 +1,25 @@
 //! This node's status report, for local operators and for peers.
 
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use proto::pb::ops::v1::{self as ops, Bucket, Durations, NodeReport, NonDurableOpens};
+use proto::pb::ops::v1::{self as ops, Bucket, Cost, Durations, Finding, NodeReport, NonDurableOpens};
 use samba::databases::NonDurableOpen;
 use statedb::{Millis, NodeId};
 use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 
 use crate::api::parts::{Parts, text_of};
 use crate::cluster::net::transport::Transport;
+use crate::smbd::probes::CONFIGURATION;
 use crate::steering::public_addresses;
+use crate::support::health_warning::{Kind, finding};
+use crate::support::survey::Found;
 use crate::support::{os, tasks};
 
 /// An upgrade that takes longer causes a warning, because it was probably left unfinished.
@@ -23,48 +28,81 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of non-durable opens that a report lists by name.
 const NON_DURABLE_OPENS_MAX: usize = 100;
 
+/// Maximum number of findings of one cost in a report. Each of thousands of shares may have one.
+const FINDINGS_MAX: usize = 16;
+
+/// How often the free space of the data directory is measured.
+const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(1);
+
+const PUBLIC_ADDRESSES: Kind = Kind {
+    what: "the list of public addresses",
+    advice: "make [cluster] public_addresses the same everywhere, and restart the sidecars",
+    cost: Cost::Attention,
+    is_complete: true,
+};
+
 /// Allows one search for non-durable opens at a time. A search outlives its caller, so without this limit
 /// hung storage would block one thread per request.
 static ONE_SEARCH_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
 impl Parts {
-    /// The report without disk space. Makes no system call.
-    pub(super) fn without_disk(&self) -> NodeReport {
+    /// Starts the probes that every node has, with or without Samba.
+    pub(crate) fn start_survey(&self, stop: &CancellationToken) {
+        let addresses = public_addresses::config::text(&self.config.cluster.public_addresses);
+        let facts = vec![PUBLIC_ADDRESSES.facts([("", addresses)])];
+        self.smbd.survey.set("holdfast.toml", Found { findings: Vec::new(), facts });
+        let (data_dir, space) = (self.config.node.data_dir.clone(), Arc::clone(&self.disk_space));
+        self.smbd.survey.start("its data directory", DISK_SPACE_INTERVAL, stop, move || {
+            let measured = disk_space(&data_dir).unwrap_or_default();
+            *space.lock().unwrap_or_else(PoisonError::into_inner) = measured;
+            Found::default()
+        });
+    }
+
+    /// This node's report. Waits for nothing. It has the facts if `known_facts` is another version of them.
+    pub(crate) fn report(&self, known_facts: Option<u64>) -> NodeReport {
+        let (facts_version, facts) =
+            self.smbd.survey.facts(|now| known_facts.is_some_and(|known| known != now));
+        let (disk_bytes, disk_free_bytes) = *self.disk_space.lock().unwrap_or_else(PoisonError::into_inner);
         NodeReport {
             version: env!("HOLDFAST_VERSION").to_owned(),
             role: self.raft.status().role.to_owned(),
             applied_index: self.raft.applied().borrow().map(|applied| applied.index),
             has_samba: self.config.samba.is_some(),
-            disk_bytes: 0,
-            disk_free_bytes: 0,
-            problems: self.problems(),
-            canary_age_ms: self.raft.canary_age().map(|age| Millis::from(age).0),
-            warnings: self.warnings(),
+            disk_bytes,
+            disk_free_bytes,
+            findings: bounded(self.findings()),
+            facts_version,
+            facts,
+            unix_ms: os::unix_ms(),
             relaxed_shares: self
                 .smb_service
                 .get()
                 .map(|service| service.relaxed_shares())
                 .unwrap_or_default(),
-            recovering: self
-                .raft
-                .recovery()
-                .map(|recovery| recovery.to_string())
-                .or_else(|| self.raft.stalled_because()),
+            is_recovering: self.raft.recovery().is_some(),
             commit: Some(durations(self.raft.commit_times())),
             non_durable_opens: None,
+            canary_age_ms: self.raft.canary_age().map(|age| Millis::from(age).0),
             is_learner: self.raft.is_learner(),
-            public_addresses: public_addresses::config::text(&self.config.cluster.public_addresses),
             emptied_for: self.smb_service.get().map(|service| service.emptied_for()),
         }
     }
 
-    fn problems(&self) -> Vec<String> {
-        let mut problems = self.smbd.problems.list();
-        problems.extend(self.raft.contradicting_states());
-        problems.extend(self.raft.reduced_quorum());
-        problems.extend(self.raft.broken_links());
-        problems.extend(self.smbd.hanging_request());
-        problems
+    /// What all parts have found, with its cost. [`crate::verdict`] draws the conclusions.
+    fn findings(&self) -> Vec<Finding> {
+        let mut findings = self.raft.findings();
+        let mut add =
+            |cost, texts: Vec<String>| findings.extend(texts.into_iter().map(|text| finding(cost, text)));
+        if self.config.samba.is_some() && !self.smbd.survey.has(CONFIGURATION) {
+            add(Cost::Service, vec!["it is still starting".to_owned()]);
+        }
+        add(Cost::Service, self.smbd.problems.of_smbd());
+        add(Cost::Protection, self.smbd.problems.of_shares());
+        add(Cost::Protection, Vec::from_iter(self.smbd.hanging_request()));
+        add(Cost::Attention, self.warnings());
+        findings.extend(self.smbd.survey.findings());
+        findings
     }
 
     fn warnings(&self) -> Vec<String> {
@@ -86,25 +124,32 @@ impl Parts {
         warnings
     }
 
-    /// The full report. Lists non-durable opens only on request.
-    pub(crate) async fn report(&self, with_non_durable_opens: bool) -> NodeReport {
-        let non_durable_opens = match self.smb_service.get().filter(|_| with_non_durable_opens) {
-            Some(service) => {
-                let (service, search) = (Arc::clone(service), ONE_SEARCH_AT_A_TIME.acquire().await);
-                let found = tasks::spawn("non-durable-opens", async move {
-                    let _search = search;
-                    service.non_durable_opens().await
-                });
-                found.await.ok().flatten().map(|opens| opens_to_pb(&opens))
-            }
-            None => None,
-        };
-        let data_dir = self.config.node.data_dir.clone();
-        // On a blocking thread, because a hung disk would stall the runtime.
-        let space = os::run_blocking(move || disk_space(&data_dir)).await;
-        let (disk_bytes, disk_free_bytes) = space.unwrap_or_default();
-        NodeReport { disk_bytes, disk_free_bytes, non_durable_opens, ..self.without_disk() }
+    /// The opens of this node's `smbd` that are not durable. `None` if they are unknown.
+    pub(crate) async fn non_durable_opens(&self) -> Option<NonDurableOpens> {
+        let service = Arc::clone(self.smb_service.get()?);
+        let search = ONE_SEARCH_AT_A_TIME.acquire().await;
+        let found = tasks::spawn("non-durable-opens", async move {
+            let _search = search;
+            service.non_durable_opens().await
+        });
+        found.await.ok().flatten().map(|opens| opens_to_pb(&opens))
     }
+}
+
+/// The first [`FINDINGS_MAX`] findings of each cost.
+fn bounded(mut findings: Vec<Finding>) -> Vec<Finding> {
+    let mut counts = BTreeMap::<_, usize>::new();
+    findings.retain(|finding| {
+        let count = counts.entry(finding.cost).or_default();
+        *count += 1;
+        *count <= FINDINGS_MAX
+    });
+    let surplus = counts.into_iter().filter(|(_, count)| *count > FINDINGS_MAX);
+    findings.extend(surplus.map(|(cost, count)| Finding {
+        cost,
+        text: format!("{} more findings are in its log", count - FINDINGS_MAX),
+    }));
+    findings
 }
 
 fn opens_to_pb(opens: &[NonDurableOpen]) -> NonDurableOpens {

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prometheus_client::registry::Registry;
+use proto::pb::ops::v1::{Cost, Finding};
 use statedb::{ClusterVersion, NodeId};
 
 use super::RaftNode;
 use crate::cluster::state_digest::{self, Comparison, StateDigest};
 use crate::support::error_chain::chain;
+use crate::support::health_warning::finding;
 use crate::support::metrics::{gauge, gauges};
 use crate::support::os;
 
@@ -52,6 +54,15 @@ impl RaftNode {
             let error = os::run_blocking(move || state_digest::reject(&data_dir, digest.index)).await;
             return RaftFailed(error.to_string());
         }
+    }
+
+    /// What keeps this node from helping to commit, or the cluster from surviving a failure.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let of_vote = self.recovery().map(|recovery| recovery.to_string()).or_else(|| self.stalled_because());
+        let of_protection = self.contradicting_states().into_iter().chain(self.reduced_quorum());
+        let of_protection =
+            of_protection.chain(self.broken_links()).map(|text| finding(Cost::Protection, text));
+        of_vote.map(|text| finding(Cost::Vote, text)).into_iter().chain(of_protection).collect()
     }
 
     /// The longest recent sync of the log. One that has not returned counts with its age.

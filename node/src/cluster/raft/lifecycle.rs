@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -439,11 +440,13 @@ pub(super) fn open(
         move |source| StartError::DataDir { operation, path, source }
     };
     std::fs::create_dir_all(&data_dir).map_err(failed("create the data directory"))?;
+    make_private(&data_dir);
     state_digest::check(&data_dir)?;
     // The log first: if another process uses the directory, its error is the clearest.
     let log = LogStore::open(&data_dir.join("log"))?;
     let boot = os::boot_id().map_err(failed("read the machine's boot id for"))?;
-    let left = memory_dir.map(|dir| LeftTail::open(&dir)).transpose()?;
+    let left = memory_dir.as_deref().map(LeftTail::open).transpose()?;
+    memory_dir.as_deref().into_iter().for_each(make_private);
     let log_is_restored = match &left {
         Some(left) => {
             left.restore(Writer { boot, nonce: election::newest_start(&data_dir)?.nonce() }, &log)?
@@ -461,6 +464,21 @@ pub(super) fn open(
     let tail =
         left.map(|left| left.replace(Writer { boot, nonce: voting.store().start().nonce() })).transpose()?;
     Ok((log, state_machine, voting, tail))
+}
+
+/// Takes all permissions from other users, also in a directory that existed: the log has the names of users
+/// and files, and the keys with which handles are reclaimed.
+fn make_private(dir: &Path) {
+    const OF_OTHERS: u32 = 0o077;
+
+    let mode = std::fs::metadata(dir).map(|found| found.permissions().mode());
+    let made = mode.and_then(|mode| match mode & OF_OTHERS {
+        0 => Ok(()),
+        _ => std::fs::set_permissions(dir, std::fs::Permissions::from_mode(mode & !OF_OTHERS)),
+    });
+    if let Err(error) = made {
+        warn!(path = %dir.display(), %error, "other users may read this directory; run `chmod 700` on it");
+    }
 }
 
 fn openraft_config(timeouts: &Timeouts) -> openraft::Config {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use proto::pb::ops::v1::NodeReport;
+use proto::pb::ops::v1::{NodeReport, NonDurableOpens};
 use proto::pb::raft::v1 as pb;
 use statedb::{DurableFileId, NodeId};
 
@@ -16,13 +16,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout of a report that lists non-durable opens, which are read from the databases of a busy `smbd`.
 /// The operator's command waits for 5 s.
-const REPORT_ON_OPENS_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// How long a node may take to report on itself, with or without its opens that are not durable.
-#[must_use]
-pub fn report_within(with_non_durable_opens: bool) -> Duration {
-    if with_non_durable_opens { REPORT_ON_OPENS_TIMEOUT } else { REPORT_TIMEOUT }
-}
+pub const REPORT_ON_OPENS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sends requests that do not concern Raft.
 #[derive(Clone, Copy)]
@@ -62,17 +56,25 @@ impl PeerClient<'_> {
     }
 
     /// Asks all peers that are reachable about themselves. A peer that does not respond in time is left out.
-    /// Only the report of `with_non_durable_opens` has the opens that are not durable.
-    pub async fn reports(self, with_non_durable_opens: Option<NodeId>) -> BTreeMap<NodeId, NodeReport> {
-        let asked =
-            self.reachable().filter_map(|peer| self.peers.control(peer.0)).map(|mut peer| async move {
-                let node = NodeId(peer.envelope.to);
-                let with_non_durable_opens = with_non_durable_opens == Some(node);
-                let request = pb::ReportRequest { envelope: Some(peer.envelope), with_non_durable_opens };
-                let within = report_within(with_non_durable_opens);
-                let answer = network::within(within, peer.client.report(request)).await;
-                answer.ok()?.into_inner().report.map(|report| (node, report))
-            });
+    /// `facts_version` is the version of a peer's facts that this node has.
+    pub async fn reports(self, facts_version: impl Fn(NodeId) -> u64) -> BTreeMap<NodeId, NodeReport> {
+        let asked = self.reachable().map(|node| {
+            let request =
+                pb::ReportRequest { facts_version: Some(facts_version(node)), ..Default::default() };
+            async move { Some((node, self.report(node, request, REPORT_TIMEOUT).await?)) }
+        });
         futures::future::join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Asks a peer for its opens that are not durable. `None` if it cannot tell, or does not respond in time.
+    pub async fn non_durable_opens(self, peer: NodeId) -> Option<NonDurableOpens> {
+        let request = pb::ReportRequest { with_non_durable_opens: true, ..Default::default() };
+        self.report(peer, request, REPORT_ON_OPENS_TIMEOUT).await?.non_durable_opens
+    }
+
+    async fn report(self, peer: NodeId, request: pb::ReportRequest, timeout: Duration) -> Option<NodeReport> {
+        let mut peer = self.peers.control(peer.0)?;
+        let request = pb::ReportRequest { envelope: Some(peer.envelope), ..request };
+        network::within(timeout, peer.client.report(request)).await.ok()?.into_inner().report
     }
 }

@@ -30,8 +30,8 @@ pub trait PeerRequestHandler: Send + Sync + 'static {
     /// See `SettledResponse`.
     fn is_settled(&self, open: DurableFileId, applied: u64) -> impl Future<Output = bool> + Send;
 
-    /// What this node says about itself, for an operator.
-    fn report(&self, with_non_durable_opens: bool) -> impl Future<Output = NodeReport> + Send;
+    /// What this node says about itself.
+    fn report(&self, request: pb::ReportRequest) -> impl Future<Output = NodeReport> + Send;
 
     /// Remembers which clients are connected to the SMB service of another node.
     fn remember_clients(
@@ -47,7 +47,7 @@ pub(crate) struct NoPeerRequests;
 
 #[cfg(test)]
 impl PeerRequestHandler for NoPeerRequests {
-    async fn report(&self, _: bool) -> NodeReport {
+    async fn report(&self, _: pb::ReportRequest) -> NodeReport {
         NodeReport::default()
     }
 
@@ -178,7 +178,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     ) -> Result<Response<pb::ReportResponse>, Status> {
         let (caller, request) = of(request)?;
         self.check(&caller, request.envelope)?;
-        let report = self.handler.report(request.with_non_durable_opens).await;
+        let report = self.handler.report(request).await;
         Ok(Response::new(pb::ReportResponse { report: Some(report) }))
     }
 

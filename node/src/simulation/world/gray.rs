@@ -15,10 +15,10 @@ use statedb::{NodeId, NodeState, Owner};
 
 use super::faults::Fault;
 use super::{ACKNOWLEDGED_EARLY_AFTER_MS, Node, Summary, World};
-use crate::api::rpc::health::Health;
 use crate::cluster::raft::RaftNode;
 use crate::simulation::clients::Violation;
 use crate::simulation::network::Link;
+use crate::verdict::{Evidence, Verdict};
 
 /// The seeds that `cargo test` runs: each kind of fault alone. Greater seeds have further faults, at random.
 pub(in crate::simulation) const GRAY_SEEDS: Range<u64> = 1_000_000..1_000_000 + GRAY.len() as u64;
@@ -202,8 +202,11 @@ impl World {
             }
         };
         let nodes: Vec<_> = self.nodes.iter().map(status).collect();
-        let health = Health::of(&nodes, has_quorum, timeouts.disk_sync_max());
-        Some(if health.is_protected { health.failure_tolerance } else { 0 })
+        let disk_sync_max = timeouts.disk_sync_max();
+        Some(
+            Verdict::of(Evidence { nodes, has_quorum, disk_sync_max, ..Evidence::default() })
+                .failure_tolerance,
+        )
     }
 }
 
@@ -211,8 +214,8 @@ impl World {
 fn report(raft: &RaftNode) -> NodeReport {
     NodeReport {
         applied_index: raft.applied().borrow().map(|applied| applied.index),
-        recovering: raft.recovery().map(|it| it.to_string()).or_else(|| raft.stalled_because()),
-        problems: raft.broken_links(),
+        findings: raft.findings(),
+        is_learner: raft.is_learner(),
         ..NodeReport::default()
     }
 }

@@ -1,0 +1,128 @@
+//! Collects the reports of all nodes, all the time, and hands them to [`crate::verdict`].
+//!
+//! This runs on the thread of the requests, not on that of the heartbeats. So a node whose requests hang
+//! sends no report, and is not green.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use proto::pb::ops::v1 as pb;
+use statedb::{Millis, Node, NodeId, NodeState, Owner, State};
+use tokio::time::sleep;
+
+use super::parts::Parts;
+use super::reports::Received;
+use crate::cluster::config::Peer;
+use crate::cluster::liveness::PeerStatus;
+use crate::steering::public_addresses::config::key;
+use crate::verdict::{Evidence, Verdict};
+
+/// The pause between two exchanges.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// The shortest pause, so that a busy operator cannot load all nodes.
+const INTERVAL_MIN: Duration = Duration::from_millis(200);
+
+/// Keeps the reports current. Never returns.
+pub(crate) async fn run(parts: Arc<Parts>) {
+    loop {
+        parts.exchange_reports().await;
+        sleep(INTERVAL).await;
+    }
+}
+
+impl Parts {
+    /// Asks all nodes for their reports, unless that was just done.
+    pub(super) async fn exchange_reports(&self) {
+        let mut exchanged_at = self.reports.exchanged_at.lock().await;
+        if exchanged_at.is_some_and(|at| at.elapsed() < INTERVAL_MIN) {
+            return;
+        }
+        let (here, asked_at) = (NodeId(self.config.node.id), Instant::now());
+        let mut reports = self.raft.peer_client().reports(|node| self.reports.facts_version(node)).await;
+        reports.insert(here, self.report(Some(self.reports.facts_version(here))));
+        self.reports.replace(reports, asked_at).await;
+        *exchanged_at = Some(Instant::now());
+    }
+
+    /// The verdict by the newest reports. Waits for nothing.
+    pub(super) fn verdict(&self) -> Verdict {
+        let (mut reports, differences) = self.reports.current();
+        let liveness = self.raft.liveness();
+        let peers = liveness.peers();
+        let (mut nodes, free_addresses) = self.raft.read(|state| {
+            let status = |member: &Peer| {
+                let id = NodeId(member.id);
+                self.node_status(
+                    state,
+                    member,
+                    peers.iter().find(|peer| peer.node == id),
+                    reports.remove(&id),
+                )
+            };
+            (self.config.cluster.nodes.iter().map(status).collect::<Vec<_>>(), self.addresses_at(state, None))
+        });
+        if let Some(own) = nodes.iter_mut().find(|node| node.node_id == self.config.node.id) {
+            own.report = Some(self.report(None));
+        }
+        Verdict::of(Evidence {
+            nodes,
+            has_quorum: liveness.has_quorum(),
+            disk_sync_max: self.raft.timeouts().now().disk_sync_max(),
+            differences: &differences,
+            free_addresses,
+        })
+    }
+
+    /// `peer` is `None` for this node itself.
+    fn node_status(
+        &self,
+        state: &State,
+        member: &Peer,
+        peer: Option<&PeerStatus>,
+        received: Option<Received>,
+    ) -> pb::NodeStatus {
+        let id = NodeId(member.id);
+        let node = state.node(id);
+        let down_since_ms = match node.map(|node| node.state) {
+            Some(NodeState::Down { since }) => Some(since.0),
+            Some(NodeState::Up) | None => None,
+        };
+        let sync = peer.map_or(self.raft.sync_time(), |peer| peer.sync);
+        let is_reachable = peer.is_none_or(|peer| peer.is_reachable);
+        pb::NodeStatus {
+            node_id: member.id,
+            address: member.address.clone(),
+            incarnation: node.map_or(0, |node| node.incarnation.0),
+            up: node.is_some_and(|node| node.state == NodeState::Up),
+            down_since_ms,
+            opens: node.map_or(0, |node| connected_through(state, id, node) as u64),
+            is_reachable,
+            silent_for_ms: peer.map_or(Some(0), |peer| peer.silent_for.map(|silent| Millis::from(silent).0)),
+            sync_us: u64::try_from(sync.as_micros()).unwrap_or(u64::MAX),
+            refusal_reason: peer.and_then(|peer| peer.refusal_reason.clone()),
+            clock_ahead_ms: received.as_ref().map_or(0, |received| received.clock_ahead_ms),
+            report: received.filter(|_| is_reachable).map(|received| received.report),
+            reclaimed: self.smbd.history.reclaims.reclaimed_through(id),
+            drain: node.and_then(|node| node.drained_at),
+            public_addresses: self.addresses_at(state, Some(id)),
+            ..pb::NodeStatus::default()
+        }
+    }
+
+    /// The public addresses that `node` holds, or the unassigned ones for `None`.
+    fn addresses_at(&self, state: &State, node: Option<NodeId>) -> Vec<String> {
+        let configured = self.config.cluster.public_addresses.iter().map(|address| key(&address.address));
+        let there = configured.filter(|address| state.address_owner(address).map(|owner| owner.node) == node);
+        there.map(|address| address.to_string()).collect()
+    }
+}
+
+/// The number of opens connected through a node, including those of its dead incarnations that are not
+/// orphans yet.
+fn connected_through(state: &State, id: NodeId, node: &Node) -> usize {
+    let incarnations = node.dead_incarnations.keys().chain([&node.incarnation]).collect::<BTreeSet<_>>();
+    let held = incarnations.into_iter().map(|incarnation| Owner { node: id, incarnation: *incarnation });
+    held.map(|owner| state.open_counts(owner).connected).sum()
+}

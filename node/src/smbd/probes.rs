@@ -1,0 +1,209 @@
+//! What the sidecar examines of the Samba beside it, all the time, to know whether a failover would work.
+//!
+//! A new fact is a [`Kind`] and its values in one of these probes. A new option of `smb.conf` is a name in
+//! one of the lists in `samba::config`.
+
+mod storage;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use nix::sys::statvfs::statvfs;
+use proto::pb::ops::v1::{Cost, Facts, Finding};
+use samba::CommandError;
+use samba::identity::{Logon, Tools};
+use statedb::State;
+use tokio_util::sync::CancellationToken;
+
+use self::storage::Storage;
+use super::config::SambaConfig;
+use super::context::Context;
+use super::shares::Shares;
+use crate::steering::public_addresses::{Fitness, OwnAddresses};
+use crate::support::error_chain::chain;
+use crate::support::health_warning::{Kind, finding};
+use crate::support::survey::Found;
+
+const SERVER_OPTION: Kind = Kind {
+    what: "the option",
+    advice: "clients must see one server, so set the same value in [global] of smb.conf",
+    cost: Cost::Protection,
+    is_complete: false,
+};
+const SHARE: Kind = Kind {
+    what: "the share",
+    advice: "give it the same section of smb.conf on all file servers, or name it in [samba] unprotected_shares",
+    cost: Cost::Protection,
+    is_complete: true,
+};
+const MACHINE_SID: Kind = Kind {
+    what: "the SID of the machine",
+    advice: "set one SID on all file servers with `net setlocalsid`",
+    cost: Cost::Protection,
+    is_complete: false,
+};
+const DOMAIN_SID: Kind =
+    Kind { what: "the SID of the domain", advice: "join all file servers to one domain", ..MACHINE_SID };
+const USER: Kind = Kind {
+    what: "the SID of user",
+    advice: "give all file servers one user database: copy passdb.tdb and secrets.tdb",
+    cost: Cost::Protection,
+    is_complete: true,
+};
+
+/// What the probe of the options examines. Until that probe starts, the reason is under this name.
+pub(crate) const CONFIGURATION: &str = "the configuration of its Samba";
+
+/// The pause between two runs of a probe.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The same for the probe that sends a request to a domain controller.
+const LOGON_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The SIDs are read again after this time, even if their files look unchanged.
+const SIDS_AGE_MAX: Duration = Duration::from_secs(300);
+
+/// The space that Samba's volatile databases need to take over: this, and [`SPACE_PER_OPEN`] for each open.
+const SPACE_MIN: u64 = 256 * 1024;
+const SPACE_PER_OPEN: u64 = 2 * 1024;
+
+/// Starts all probes.
+pub(super) fn start(
+    samba: &SambaConfig,
+    data_dir: &Path,
+    shares: &Arc<Shares>,
+    context: &Context,
+    addresses: Arc<OwnAddresses>,
+    stop: &CancellationToken,
+) {
+    let (survey, tools) = (&context.survey, Tools::beside(&samba.testparm, &samba.smb_conf));
+    let (of_options, has_dfs) = (Arc::clone(shares), samba.dfs.is_some());
+    survey.start(CONFIGURATION, INTERVAL, stop, move || options(&of_options, has_dfs));
+
+    let mut sids = Sids { tools: tools.clone(), smb_conf: samba.smb_conf.clone(), read: None };
+    let of_sids = Arc::clone(shares);
+    survey.start("the SIDs of its Samba", INTERVAL, stop, move || sids.probe(&of_sids.config()));
+
+    let mut storage = Storage::new(data_dir, Arc::clone(shares), context.clone());
+    survey.start("the directories of its shares", INTERVAL, stop, move || storage.probe());
+
+    let (replica, directories) =
+        (context.replica.clone(), [&samba.run_dir, &shares.config().lock_directory].map(PathBuf::clone));
+    survey.start("the directory of Samba's databases", INTERVAL, stop, move || {
+        let needed = SPACE_MIN + SPACE_PER_OPEN * replica.read(State::opens_len) as u64;
+        directories.iter().find_map(|directory| lack_of_space(directory, needed)).into()
+    });
+
+    if shares.config().is_domain_member {
+        addresses.set_fitness(Fitness::Unknown);
+    }
+    let shares = Arc::clone(shares);
+    survey.start("winbindd", LOGON_INTERVAL, stop, move || {
+        let (fitness, finding) =
+            if shares.config().is_domain_member { logon(&tools) } else { (Fitness::Fit, None) };
+        addresses.set_fitness(fitness);
+        finding.into()
+    });
+}
+
+fn options(shares: &Shares, has_dfs: bool) -> Found {
+    let config = shares.config();
+    // DFS leads clients to servers with different names.
+    let of_server =
+        config.server_options.iter().filter(|(option, _)| !(has_dfs && *option == "netbios name"));
+    let of_server = of_server.map(|(option, value)| (format!("\"{option}\""), value));
+    let protected = config.shares.iter().filter(|share| !shares.is_named_unprotected(&share.name));
+    let of_shares = protected.map(|share| (&share.name, &share.options));
+    Found { findings: Vec::new(), facts: vec![SERVER_OPTION.facts(of_server), SHARE.facts(of_shares)] }
+}
+
+#[expect(clippy::useless_conversion, reason = "the types differ between platforms")]
+fn lack_of_space(directory: &Path, needed: u64) -> Option<Finding> {
+    // A file system without a size has no limit.
+    let statistics = statvfs(directory).ok().filter(|statistics| statistics.blocks() != 0)?;
+    let free = u64::from(statistics.blocks_available()) * u64::from(statistics.fragment_size());
+    (free < needed).then(|| {
+        let text = format!(
+            "the file system of {} is too full to take over handles: make space",
+            directory.display()
+        );
+        finding(Cost::Protection, text)
+    })
+}
+
+/// Whether a member of a domain can log users on.
+fn logon(tools: &Tools) -> (Fitness, Option<Finding>) {
+    let (fitness, cost, text) = match tools.logon() {
+        Logon::Works => return (Fitness::Fit, None),
+        Logon::NoWinbindd => (
+            Fitness::Unfit,
+            Cost::Service,
+            "winbindd does not answer, so no user of the domain can log on, and the node takes no public address: start winbindd".to_owned(),
+        ),
+        // All nodes may be in this state, and clients with a Kerberos ticket can still log on.
+        Logon::NoDomainController => (
+            Fitness::LastResort,
+            Cost::Protection,
+            "winbindd reaches no domain controller, so logons fail, and the node takes a public address only if no other node does: see `wbinfo --ping-dc`".to_owned(),
+        ),
+        Logon::Unknown(error) => (
+            Fitness::Fit,
+            Cost::Protection,
+            format!("it is unknown whether users of the domain can log on ({}): install wbinfo", chain(&error)),
+        ),
+    };
+    (fitness, Some(finding(cost, text)))
+}
+
+/// Reads the SIDs whenever the files with them have changed.
+struct Sids {
+    tools: Tools,
+    smb_conf: PathBuf,
+    read: Option<(Instant, [Option<SystemTime>; 3], Found)>,
+}
+
+impl Sids {
+    fn probe(&mut self, config: &samba::config::SambaConfig) -> Found {
+        let files = [
+            self.smb_conf.clone(),
+            config.private_dir.join("secrets.tdb"),
+            config.private_dir.join("passdb.tdb"),
+        ];
+        let changed_at = || files.each_ref().map(|file| fs::metadata(file).and_then(|it| it.modified()).ok());
+        let now @ [smb_conf, secrets, _] = changed_at();
+        // Under CTDB all nodes have one database. A missing file may be on storage that another node has now,
+        // and Samba's tools would create it with a new SID.
+        let is_absent = config.clustering.is_some() || smb_conf.is_none() || secrets.is_none();
+        let is_current = |(read_at, then, found): &(Instant, _, Found)| {
+            *then == now && read_at.elapsed() < SIDS_AGE_MAX && found.findings.is_empty()
+        };
+        if is_absent {
+            self.read = None;
+        } else if !self.read.as_ref().is_some_and(is_current) {
+            let found = match self.facts(config) {
+                Ok(facts) => Found { findings: Vec::new(), facts },
+                Err(error) => {
+                    let text =
+                        format!("its SIDs cannot be compared with those of other nodes: {}", chain(&error));
+                    Some(finding(Cost::Protection, text)).into()
+                }
+            };
+            self.read = Some((Instant::now(), changed_at(), found));
+        }
+        self.read.as_ref().map(|(_, _, found)| found.clone()).unwrap_or_default()
+    }
+
+    fn facts(&self, config: &samba::config::SambaConfig) -> Result<Vec<Facts>, CommandError> {
+        // The SID of a member's machine matters only to its local users, whose SIDs begin with it.
+        let mut facts = vec![match config.is_domain_member {
+            true => DOMAIN_SID.facts([("", self.tools.domain_sid()?)]),
+            false => MACHINE_SID.facts([("", self.tools.machine_sid()?)]),
+        }];
+        if config.has_own_passdb {
+            facts.push(USER.facts(self.tools.users()?));
+        }
+        Ok(facts)
+    }
+}

@@ -1,0 +1,106 @@
+//! Waits until the Samba of this node can be served. The sidecar votes meanwhile.
+//!
+//! `smb.conf` may be on the storage that moves with the service, so a standby does not have it. A sidecar that
+//! exited for such a reason would cost the cluster its spare vote.
+
+use std::error::Error;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{fs, iter};
+
+use proto::pb::ops::v1::{Cost, Finding};
+use samba::CommandError;
+use samba::config::ConfigError;
+use samba::running::RunningSmbd;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::config::SambaConfig;
+use super::context::Context;
+use super::installation::SmbServiceError;
+use super::probes::CONFIGURATION;
+use crate::support::error_chain::chain;
+use crate::support::health_warning::finding;
+use crate::support::os;
+
+/// How often to look for a missing `smb.conf`. The clients of a failover wait for it.
+const MISSING_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The pause after another failure. Each attempt runs two programs.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long an `smbd` that has outlived the previous sidecar keeps its lease while it cannot be served.
+const LEASE_KEPT_FOR: Duration = Duration::from_secs(3);
+
+/// Calls `prepare` until it succeeds, and reports why it has not yet.
+///
+/// # Errors
+///
+/// The first error that does not pass by itself.
+pub(super) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
+    samba: &SambaConfig,
+    context: &Context,
+    prepare: impl Fn() -> F,
+) -> Result<T, SmbServiceError> {
+    let mut first_failed_at = None;
+    loop {
+        let error = match prepare().await {
+            Err(error) if may_pass(&error) => error,
+            result => return result,
+        };
+        let failed_at = *first_failed_at.get_or_insert_with(Instant::now);
+        let mut was_missing = false;
+        loop {
+            let owner = *context.lease.owner().borrow();
+            if let Some(owner) = owner.filter(|_| failed_at.elapsed() >= LEASE_KEPT_FOR) {
+                warn!(
+                    "smbd is running but cannot be served; ending its lease, so that another node takes over"
+                );
+                context.lease.end(owner);
+            }
+            let (smb_conf, run_dir) = (samba.smb_conf.clone(), samba.run_dir.clone());
+            let missing = os::run_blocking(move || why_missing(&smb_conf, &run_dir)).await;
+            match missing.filter(|_| matches!(error, SmbServiceError::Configuration(_))) {
+                Some(missing) => context.survey.set(CONFIGURATION, Some(missing).into()),
+                None => break,
+            }
+            was_missing = true;
+            sleep(MISSING_INTERVAL).await;
+        }
+        if !was_missing {
+            context.survey.set(CONFIGURATION, Some(finding(Cost::Service, chain(&error).to_string())).into());
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// Whether the cause is the contents of `smb.conf` or a full file system, and not the installation.
+fn may_pass(error: &SmbServiceError) -> bool {
+    let causes = iter::successors(Some(error as &(dyn Error + 'static)), |&cause| cause.source());
+    match error {
+        SmbServiceError::Configuration(ConfigError::Testparm(CommandError::Spawn { .. })) => false,
+        SmbServiceError::Configuration(_) => true,
+        _ => causes
+            .filter_map(|cause| cause.downcast_ref::<io::Error>())
+            .any(|it| it.kind() == ErrorKind::StorageFull),
+    }
+}
+
+/// The finding if `smb.conf` does not exist. That is expected unless an `smbd` waits for this sidecar.
+fn why_missing(smb_conf: &Path, run_dir: &Path) -> Option<Finding> {
+    if smb_conf.try_exists().unwrap_or(true) {
+        return None;
+    }
+    let pids = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let mut smbds = pids.filter_map(|pid| RunningSmbd::of(pid).ok().flatten());
+    let path = smb_conf.display();
+    Some(match smbds.any(|smbd| smbd.run_dir.as_deref() == Some(run_dir)) {
+        true => finding(
+            Cost::Service,
+            format!("smbd is running, but {path} does not exist: correct [samba] smb_conf"),
+        ),
+        false => finding(Cost::Nothing, format!("{path} does not exist now, and is read when it appears")),
+    })
+}

@@ -1,0 +1,55 @@
+//! The fence, when the sidecar is not there to see it or has another clock than `smbd`.
+
+use std::{fs, os::unix::fs::PermissionsExt};
+
+use harness::{
+    cluster::{Cluster, Release},
+    smb_client::{Client, CreateRequest},
+};
+
+use super::options;
+use crate::{PROGRAM, data_safety::scene::eventually};
+
+async fn until_fenced(cluster: &mut Cluster) {
+    eventually("the end of smbd", async || cluster.smbd_mut(0).has_ended()).await;
+}
+
+#[test(Samba, Root, Long)]
+async fn the_fence_is_in_time_although_the_boot_clock_of_the_sidecar_is_an_hour_ahead() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    let program = cluster.config_file(0).with_file_name("holdfast");
+    fs::write(&program, format!("#!/bin/sh\nexec unshare --time --boottime 3600 --fork {PROGRAM} \"$@\"\n"))
+        .unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    cluster.kill(0).unwrap();
+    cluster.install(0, Release::Build(program)).await.unwrap();
+    cluster.start_smbd(0).await.unwrap();
+    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+    assert!(share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap().is_durable());
+
+    cluster.pause_sidecar(0);
+    until_fenced(&mut cluster).await;
+}
+
+#[test(Samba, Long)]
+async fn each_fence_is_counted_once_whatever_happens_to_the_sidecar() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    let fences = async |cluster: &mut Cluster| {
+        cluster.start_node(0).await.unwrap();
+        cluster.metric(0, "holdfast_fenced_total").await
+    };
+    cluster.restart_smbd(0).await.unwrap();
+    assert_eq!(fences(&mut cluster).await, 0.0, "a restart of smbd is no fence");
+
+    cluster.kill_sidecar(0).unwrap();
+    until_fenced(&mut cluster).await;
+    assert_eq!(fences(&mut cluster).await, 1.0, "while the sidecar was down");
+
+    cluster.pause_sidecar(0);
+    until_fenced(&mut cluster).await;
+    cluster.resume_sidecar(0);
+    assert_eq!(fences(&mut cluster).await, 2.0, "while the sidecar hung");
+
+    cluster.kill_sidecar(0).unwrap();
+    assert_eq!(fences(&mut cluster).await, 2.0, "after a restart of the sidecar");
+}

@@ -1,0 +1,56 @@
+//! Situations in which a failover would not work, and what the cluster says about them beforehand.
+
+mod clocks;
+mod differences;
+mod standby;
+
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    net,
+};
+use proto::pb::ops::v1::StatusResponse;
+use serde_json::Value;
+
+use crate::{PROGRAM, samba};
+
+fn options() -> ClusterOptions {
+    ClusterOptions::with_samba(PROGRAM, samba()).patient()
+}
+
+/// Waits until a node says that one more node may fail.
+async fn until_green(cluster: &mut Cluster, node: usize) -> StatusResponse {
+    let green = cluster.wait_until("every handle protected", node, |status| status.is_protected).await;
+    match green {
+        Ok(status) => status,
+        Err(error) => panic!("{error}\n{:#?}", cluster.status(node).await.map(|status| status.warnings)),
+    }
+}
+
+/// Waits until a node's warnings contain all these texts, and checks that nothing else it shows is green.
+async fn until_red(cluster: &mut Cluster, node: usize, texts: &[&str]) {
+    let has_all = |status: &StatusResponse| texts.iter().all(|text| status.warnings.concat().contains(text));
+    if cluster.wait_until("the warnings", node, has_all).await.is_err() {
+        panic!(
+            "not all of {texts:#?} are in {:#?}",
+            cluster.status(node).await.map(|status| status.warnings)
+        );
+    }
+    const RED: &str = "NOT EVERY DURABLE HANDLE IS PROTECTED: no more node may fail.";
+    let status = cluster.holdfast(node, &["status", "--output", "json"]).output().unwrap();
+    let json: Value = serde_json::from_slice(&status.stdout).unwrap();
+    assert_eq!(status.status.code(), Some(3), "{json:#}");
+    assert!(
+        json["protected"] == false && json["failure_tolerance"] == 0 && json["summary"] == RED,
+        "{json:#}"
+    );
+    assert!(readiness(cluster, node).await.1.contains(RED));
+    for metric in ["holdfast_protected", "holdfast_failure_tolerance"] {
+        assert_eq!(cluster.metric(node, metric).await, 0.0, "{metric}");
+    }
+}
+
+/// The status and the body of a node's `/readyz`.
+async fn readiness(cluster: &Cluster, node: usize) -> (u16, String) {
+    let address = cluster.http_address(node);
+    net::http(address, "GET", "/readyz", &address.to_string()).await.unwrap()
+}

@@ -1,0 +1,71 @@
+//! Members of a domain whose winbindd cannot log users on. Scripts stand in for the domain.
+
+use std::{fs, os::unix::fs::symlink, path::PathBuf, sync::Arc, time::Duration};
+
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    machines::Machine,
+    net,
+    samba::SambaTools,
+};
+use proto::pb::ops::v1::StatusResponse;
+use tokio::time::sleep;
+
+use super::{at_all_addresses, on_machines, public_addresses::node_with_address, write_program};
+use crate::{PROGRAM, samba};
+
+#[test(Samba, Networks)]
+fn a_member_that_can_log_nobody_on_is_not_ready_and_takes_no_address() {
+    let samba = samba();
+    on_machines(3, async |machines| lose_winbindd(samba, machines).await);
+}
+
+/// Makes a node's sidecar take its Samba for a member of a domain. Its winbindd works unless the returned
+/// file exists.
+async fn join(cluster: &mut Cluster, node: usize) -> PathBuf {
+    let (site, config) = (cluster.site(), cluster.config_file(node).to_owned());
+    let tool = |name: &str| config.with_file_name(name);
+    let (testparm, is_down) = (site.tools().testparm().display().to_string(), tool("winbindd-is-down"));
+    write_program(&tool("testparm"), &format!("{testparm} \"$@\" | sed 's/security = .*/security = ADS/'"));
+    write_program(&tool("wbinfo"), &format!("test ! -e {}", is_down.display()));
+    for name in ["net", "pdbedit"] {
+        symlink(site.tools().program(name).unwrap(), tool(name)).unwrap();
+    }
+    let text = fs::read_to_string(&config).unwrap();
+    fs::write(&config, text.replace(&testparm, &tool("testparm").display().to_string())).unwrap();
+    cluster.kill_sidecar(node).unwrap();
+    cluster.start_node(node).await.unwrap();
+    is_down
+}
+
+async fn lose_winbindd(samba: SambaTools, machines: &[Arc<Machine>]) {
+    let address = Machine::free_address();
+    let options = ClusterOptions::with_samba(PROGRAM, samba).patient().on(machines);
+    let public_addresses = format!("{{ address = \"{address}\" }}");
+    let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut is_down = Vec::new();
+    for node in 0..cluster.len() {
+        is_down.push(join(&mut cluster, node).await);
+    }
+    cluster.wait_until("every handle protected", 0, |status| status.is_protected).await.unwrap();
+    let serving = node_with_address(&mut cluster, 0, address, |_| true).await;
+    let others = [1, 2].map(|step| (serving + step) % 3);
+
+    others.iter().for_each(|node| fs::write(&is_down[*node], "").unwrap());
+    let is_named =
+        |status: &StatusResponse| status.warnings.concat().matches("winbindd does not answer").count() == 2;
+    assert!(!cluster.wait_until("two warnings", serving, is_named).await.unwrap().is_protected);
+    for (node, expected) in [(serving, 200), (others[0], 503)] {
+        let http = cluster.http_address(node);
+        assert_eq!(net::http(http, "GET", "/readyz", &http.to_string()).await.unwrap().0, expected);
+    }
+
+    cluster.kill_smbd(serving).unwrap();
+    cluster.wait_until("the service down", others[0], |status| !status.nodes[serving].up).await.unwrap();
+    // Longer than the last node in the ranking waits.
+    sleep(Duration::from_millis(1500)).await;
+    assert!(others.iter().all(|node| !machines[*node].has_address(address)));
+    fs::remove_file(&is_down[others[1]]).unwrap();
+    assert_eq!(node_with_address(&mut cluster, others[0], address, |node| node != serving).await, others[1]);
+}
