@@ -1,11 +1,16 @@
-//! The in-memory history of opens and nodes, for operators. It observes applied entries and affects no
-//! decision.
+//! The in-memory history of opens and nodes, for operators. It observes applied entries, and affects no
+//! decision of the cluster.
 
 pub mod failovers;
 pub mod opens;
 pub mod reclaims;
 
+use std::collections::BTreeMap;
+use std::time::Instant;
+
 use prometheus_client::registry::Registry;
+use statedb::{NodeId, Outcome, Rejection};
+use tokio::sync::watch;
 
 use self::failovers::FailoverHistory;
 use self::opens::OpenHistory;
@@ -21,6 +26,8 @@ pub struct History {
     pub failovers: FailoverHistory,
     /// Counts of reclaims.
     pub reclaims: Reclaims,
+    /// For each node, when another node last asked in vain for a share that it serves.
+    pub wanted_from: watch::Sender<BTreeMap<NodeId, Instant>>,
 }
 
 impl History {
@@ -37,6 +44,9 @@ impl Observer for History {
         for entry in entries.iter().filter(|_| are_new) {
             entry.transitions.iter().for_each(|transition| self.reclaims.add(transition));
             self.reclaims.add_refused(entry.command(), &entry.outcome);
+            if let Outcome::Rejected(Rejection::ShareServedElsewhere { owner, .. }) = &entry.outcome {
+                self.wanted_from.send_modify(|wanted| _ = wanted.insert(owner.node, Instant::now()));
+            }
         }
     }
 

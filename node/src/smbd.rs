@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `service` | prepares the run directory, starts the tasks, and accepts the processes of `smbd` |
 //! | `startup`, `probes` | wait until Samba can be served; examine what must hold for a failover |
+//! | `departed_addresses` | disconnects the clients whose address has left this machine |
 //! | `drain`, `storage` | empty a drained node; run the hooks that release the storage of a dead `smbd` |
 //! | `registrar` | registers, fences and declares down the incarnations of `smbd` |
 //! | `incarnation` | one registered start of `smbd`: dispatches its requests |
@@ -21,8 +22,8 @@
 //! | `key_filter` | the shared page |
 //! | [`config`], `context`, `hooks`, `problems` | `[samba]`, and what the rest of the sidecar provides |
 //!
-//! Only the list of tree connects is needed after a crash. The rest is rebuilt from the log and from the next
-//! requests of `smbd`.
+//! Nothing here is stored. After a crash it is rebuilt from the log, from Samba's databases, and from the
+//! next requests of `smbd`.
 
 mod admission;
 mod capture;
@@ -30,6 +31,7 @@ pub mod config;
 mod connection;
 mod context;
 mod ctdb;
+mod departed_addresses;
 mod drain;
 mod file_state;
 mod group_commit;

@@ -151,15 +151,6 @@ impl ShareSection {
         !path.is_empty() && !path.contains(&b'%')
     }
 
-    /// Whether smbd grants durable handles there.
-    #[must_use]
-    pub fn grants_durable_handles(&self) -> bool {
-        let Self { problems, .. } = self;
-        !problems
-            .iter()
-            .any(|problem| matches!(problem, Problem::WrongOption { option, .. } if *option != POSIX_LOCKING))
-    }
-
     /// The smallest configured directory that contains the root of the share for every client. `None` if the
     /// path begins with a variable.
     #[must_use]
@@ -235,13 +226,15 @@ impl SambaConfig {
 const GLOBAL: &str = "global";
 
 /// The section from which smbd creates a share for each user, with the user's name.
-const HOMES: &str = "homes";
+pub const HOMES: &str = "homes";
 
 /// The output of testparm: all parameters in `[global]`, and in the section of a share those that differ from
 /// `[global]`.
 struct TestparmOutput {
     /// In the order of the file.
     sections: Vec<(String, BTreeMap<String, String>)>,
+    /// The index of each section. There may be thousands.
+    indices: BTreeMap<String, usize>,
 }
 
 impl TestparmOutput {
@@ -265,7 +258,8 @@ impl TestparmOutput {
                 parameters.insert(name, value.trim().to_owned());
             }
         }
-        Self { sections }
+        let indices = sections.iter().enumerate().map(|(index, (name, _))| (name.clone(), index)).collect();
+        Self { sections, indices }
     }
 
     /// The sections of file shares.
@@ -352,7 +346,7 @@ impl TestparmOutput {
     /// The value of a parameter in a section, or its default. Empty if testparm does not know the parameter.
     fn parameter(&self, section: &str, parameter: &str) -> &str {
         let in_section = |wanted: &str| {
-            let (_, parameters) = self.sections.iter().find(|(name, _)| name == wanted)?;
+            let (_, parameters) = &self.sections[*self.indices.get(wanted)?];
             parameters.get(parameter).map(String::as_str)
         };
         in_section(section).or_else(|| in_section(GLOBAL)).unwrap_or_default()

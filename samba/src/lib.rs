@@ -40,6 +40,7 @@ mod record_store;
 pub mod records;
 pub mod running;
 pub mod tdb;
+pub mod tree_connects;
 pub mod user_names;
 pub mod version;
 

@@ -24,9 +24,7 @@ mod values;
 pub use brlock::BrlockEntry;
 pub use error::{Problem, RecordError};
 pub use identity::{Holder, NtTime, SecurityId, ServerId, UnixMicros, UnixNanos};
-pub use keys::{
-    SharedRecord, file_key, file_of_key, lease_record_key, open_global_key, open_of_key, tree_id_of_key,
-};
+pub use keys::{SharedRecord, file_key, file_of_key, lease_record_key, open_global_key, open_of_key};
 pub use lease::{LeaseFile, LeaseRecord};
 pub use locking::{
     DeleteMark, DeleteTokens, LockingRecord, ShareModeData, ShareModeEntry, ShareModeLock, ShareModes,

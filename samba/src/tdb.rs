@@ -248,11 +248,27 @@ impl TdbFile {
         if !is_open_elsewhere(path).map_err(failed)? {
             return Err(LibtdbError::NotOpenElsewhere { path: path.to_owned() });
         }
+        Self::open_as(libtdb, path, flags.0, libc::O_RDWR)
+    }
+
+    /// All records of a database, read without any lock. A concurrent change can make the read fail, or hide
+    /// other records.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError`] if the file cannot be opened, or libtdb fails.
+    pub fn peek(libtdb: &Tdb, path: &Path) -> Result<Vec<RawRecord>, LibtdbError> {
+        // libtdb takes no locks in a database that is open for reading only.
+        Self::open_as(libtdb, path, 0, libc::O_RDONLY)?.records()
+    }
+
+    fn open_as(libtdb: &Tdb, path: &Path, flags: c_int, access: c_int) -> Result<Self, LibtdbError> {
+        let failed = |source| LibtdbError::Open { path: path.to_owned(), source: Arc::new(source) };
         let name = CString::new(path.as_os_str().as_bytes())
             .map_err(|_| failed(io::Error::from_raw_os_error(libc::EINVAL)))?;
         let _list = lock(&libtdb.0.list);
         // SAFETY: `name` is a terminated string that outlives the call.
-        let context = unsafe { (libtdb.0.open)(name.as_ptr(), 0, flags.0, libc::O_RDWR, 0) };
+        let context = unsafe { (libtdb.0.open)(name.as_ptr(), 0, flags, access, 0) };
         let context = NonNull::new(context).ok_or_else(|| failed(io::Error::last_os_error()))?;
         Ok(Self { libtdb: *libtdb, context, path: path.to_owned() })
     }

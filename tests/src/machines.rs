@@ -91,7 +91,8 @@ impl Machine {
     /// # Panics
     /// If it fails.
     pub fn add_address(&self, address: IpAddr) {
-        self.ip(&format!("address add {address}/24 dev eth0"));
+        let more = if address.is_ipv4() { "/24 dev eth0" } else { "/64 dev eth0 nodad" };
+        self.ip(&format!("address add {address}{more}"));
         Self::look_anew_for(address);
     }
 
@@ -108,7 +109,8 @@ impl Machine {
     /// # Panics
     /// If the machine does not have it.
     pub fn remove_address(&self, address: IpAddr) {
-        self.ip(&format!("address delete {address}/24 dev eth0"));
+        let prefix_len = if address.is_ipv4() { 24 } else { 64 };
+        self.ip(&format!("address delete {address}/{prefix_len} dev eth0"));
     }
 
     /// Lets this machine keep an address that its kernel would remove soon.

@@ -28,6 +28,7 @@ mod linux_client;
 mod many_clients;
 mod many_opens;
 mod moved_addresses;
+mod no_harm;
 mod quorum;
 mod rebuilt_node;
 mod slow_disks_and_cut_links;

@@ -202,7 +202,7 @@ async fn assert_one_serving_node(cluster: &Cluster, share: &str) {
     };
     let entered = enter(1).await.unwrap();
     let refusal = enter(0).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::FILE_LOCK_CONFLICT), "{share}: {refusal}");
+    assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{share}: {refusal}");
     entered.disconnect().await.unwrap();
 }
 

@@ -68,6 +68,12 @@ impl Replica {
         self.0.leading().is_some()
     }
 
+    /// Whether a quorum follows this node or its leader.
+    #[must_use]
+    pub fn has_quorum(&self) -> bool {
+        self.0.liveness().has_quorum()
+    }
+
     /// When this node last had a heartbeat of its leader.
     #[must_use]
     pub fn heard_leader_at(&self) -> Option<LeaseInstant> {

@@ -121,7 +121,8 @@ pub struct ServiceLease {
     resumed: OnceLock<Resumed>,
 }
 
-/// A marker file that records when restarted sidecars began to renew a lease without serving the service.
+/// A marker file that records when restarted sidecars began to renew a lease without serving the service. It
+/// is a symbolic link with the time as its target, which needs no space in a full file system.
 #[derive(Debug)]
 struct Resumed(PathBuf);
 
@@ -135,12 +136,13 @@ impl Resumed {
 
     /// Whether the lease may be continued once more.
     fn may_continue(&self, now: LeaseInstant) -> bool {
-        let since = fs::read_to_string(&self.0).ok().and_then(|since| since.parse().ok());
+        let since = fs::read_link(&self.0).ok().and_then(|since| since.to_str()?.parse().ok());
         // A time in the future dates from before a reboot, which resets the clock.
         if let Some(since) = since.map(LeaseInstant).filter(|since| *since <= now) {
             return now.since(since) < RESUMED_FOR_MAX;
         }
-        if let Err(error) = fs::write(&self.0, now.0.to_string()) {
+        self.end();
+        if let Err(error) = std::os::unix::fs::symlink(now.0.to_string(), &self.0) {
             warn!(path = %self.0.display(), %error, "cannot write the lease-resume marker; a crash-looping sidecar could block failover");
         }
         true

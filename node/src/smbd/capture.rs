@@ -36,7 +36,7 @@ use super::orphans::crashed_processes::CrashedProcesses;
 use super::processes::is_ending_or_killed;
 use super::refused::Refused;
 use super::tree_connects::TreeConnect;
-use super::tree_connects::gate::{Gate, GateDecision};
+use super::tree_connects::gate::Gate;
 use crate::cluster::proposer::RequestError;
 use crate::support::tasks;
 
@@ -255,16 +255,6 @@ impl Capture {
             debug!(tree_id = new_open.tree_id, "ignoring a durable open in an unprotected share");
             return Ok(());
         };
-        match self.gate.ensure_served(&connect).await? {
-            GateDecision::Enter => {}
-            GateDecision::ServedBy(owner) => {
-                let served = Rejection::ShareServedElsewhere { share, owner };
-                return Err(Refused::Rejected(Outcome::Rejected(served)));
-            }
-            GateDecision::Drained | GateDecision::Undecided | GateDecision::NotMounted => {
-                return Err(Refused::NotServed(share));
-            }
-        }
         let image = match image {
             Some(image) => image,
             None => self.image_of_new(value, connection).await,

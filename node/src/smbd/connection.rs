@@ -12,8 +12,8 @@ use std::time::Duration;
 use frame::{
     Database, Deleted, FrameBuffer, FrameError, HandleState, Record, RecordKey, Refusal, Reply, Request,
 };
-use samba::records::{ServerId, SharedRecord, file_of_key, open_of_key, tree_id_of_key};
-use statedb::{Directory, DurableFileId, FileChanging, FileKey, FileSynced};
+use samba::records::{ServerId, SharedRecord, file_of_key, open_of_key};
+use statedb::{Directory, DurableFileId, FileChanging, FileKey, FileSynced, ShareName};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
@@ -116,26 +116,19 @@ pub(crate) enum ShimRequest {
         /// The locks to take.
         taken: Vec<u8>,
     },
-    /// May the record of a tree connect be stored?
-    StoreTreeConnect {
-        /// Its TreeId.
-        tree_id: u32,
-        /// The new value.
-        value: Vec<u8>,
-    },
-    /// May a client enter the share of a tree connect whose record is stored?
+    /// May `smbd` use the storage of a share, for a client that Samba has admitted?
+    TreeConnect(Admitted),
+    /// May a client enter the share of a tree connect?
     EnterShare {
         /// Its TreeId.
         tree_id: u32,
         /// Where the files of the share are.
         root: Root,
     },
-    /// May the record of the tree connect with this TreeId be deleted?
-    DeleteTreeConnect(u32),
+    /// Does the cluster know that the tree connect with this TreeId has ended?
+    LeaveShare(u32),
     /// May the record of an open be read?
     BeforeOpenLookup(DurableFileId),
-    /// May a client connect to a share?
-    BeforeTreeConnect,
     /// May another process be asked to break an oplock or a lease?
     Break {
         /// That process.
@@ -197,17 +190,26 @@ impl ShimRequest {
             Request::Locks { key, released, taken } => {
                 file_of_key(&key).map(|file| Self::ChangeLocks { file, released, taken })
             }
-            Request::EnterShare { tree_id, directory, device } => {
-                let root = Root {
-                    directory: Directory::new(&String::from_utf8_lossy(&directory)),
-                    device: Some(device).filter(|device| *device != 0),
-                };
+            Request::TreeConnect { tree_id, share, is_home, is_smb1 } => {
+                let share = ShareName::new(&String::from_utf8_lossy(&share));
+                Some(Self::TreeConnect(Admitted { tree_id, share, is_home, is_smb1 }))
+            }
+            Request::EnterShare {
+                tree_id,
+                directory,
+                device,
+                grants_durable_handles,
+                follows_wide_links,
+            } => {
+                let directory = Directory::new(&String::from_utf8_lossy(&directory));
+                let device = Some(device).filter(|device| *device != 0);
+                let root = Root { directory, device, grants_durable_handles, follows_wide_links };
                 Some(Self::EnterShare { tree_id, root })
             }
+            Request::LeaveShare { tree_id } => Some(Self::LeaveShare(tree_id)),
             Request::Look { database: Database::OpenGlobal, key } => {
                 open_of_key(&key).map(Self::BeforeOpenLookup)
             }
-            Request::Look { database: Database::TconGlobal, .. } => Some(Self::BeforeTreeConnect),
             Request::Break { receiver, message } => {
                 Some(Self::Break { receiver: ServerId::from_bytes(receiver), message })
             }
@@ -237,15 +239,11 @@ impl ShimRequest {
         })
     }
 
-    /// Whether a record may be changed. `None` if its key belongs to no open and no tree connect: Samba keeps
+    /// Whether a record may be changed. `None` if its key belongs to no open: Samba keeps
     /// its replay cache in the same databases.
     fn about_record(database: Database, key: &[u8], value: Option<Vec<u8>>) -> Option<Self> {
         Some(match (database, value) {
             (Database::OpenGlobal, _) => Self::DeleteOpen(open_of_key(key)?),
-            (Database::TconGlobal, Some(value)) => {
-                Self::StoreTreeConnect { tree_id: tree_id_of_key(key)?, value }
-            }
-            (Database::TconGlobal, None) => Self::DeleteTreeConnect(tree_id_of_key(key)?),
             (_, value) => Self::ChangeShared { record: SharedRecord::of_key(database, key)?, value },
         })
     }
@@ -284,13 +282,30 @@ pub(crate) enum Decision {
     IncarnationOver,
 }
 
-/// Where the files of a share are, as `smbd` reports it.
+/// A tree connect that has passed Samba's access checks.
+#[derive(Clone, Debug)]
+pub(crate) struct Admitted {
+    /// Its TreeId.
+    pub tree_id: u32,
+    /// Its share.
+    pub share: ShareName,
+    /// Whether `smbd` has made the share from `[homes]`.
+    pub is_home: bool,
+    /// Whether the client speaks SMB1.
+    pub is_smb1: bool,
+}
+
+/// Where the files of a share are, and its options for this client, as `smbd` reports them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Root {
     /// Their directory.
     pub directory: Directory,
     /// Its device, as in Samba's file ids. `None` if it is unknown.
     pub device: Option<u64>,
+    /// Whether the options allow durable handles.
+    pub grants_durable_handles: bool,
+    /// Whether clients can follow links out of the directory.
+    pub follows_wide_links: bool,
 }
 
 /// Properties of a new open that its record does not contain.
@@ -309,7 +324,9 @@ fn name_of(request: &Request) -> &'static str {
         Request::Hello { .. } => "a hello",
         Request::Store { .. } | Request::StoreOpen { .. } => "a store",
         Request::Locks { .. } => "a change of locks",
-        Request::EnterShare { .. } => "a request to enter a share",
+        Request::TreeConnect { .. } | Request::EnterShare { .. } | Request::LeaveShare { .. } => {
+            "a tree connect"
+        }
         Request::Delete { .. } => "a delete",
         Request::Look { .. } => "a lookup",
         Request::Break { .. } => "a break",

@@ -36,7 +36,6 @@ use super::local_opens::LocalOpens;
 use super::orphans::crashed_processes::CrashedProcesses;
 use super::orphans::progress::Reconciled;
 use super::topology::Topology;
-use super::tree_connects::gate::{Gate, GateDecision};
 use crate::cluster::replica::Replica;
 use crate::support::os;
 use crate::support::tasks::spawn_lasting;
@@ -124,21 +123,11 @@ impl Ctdb {
         member.open_lookup.reply_when_settled(open).await
     }
 
-    /// Holds a client before `smbd` locks the record of its tree connect. Without CTDB the client waits at
-    /// the gate instead. The result of `crashed_opens_placed` is ignored: the tree connect waits again later.
-    pub(crate) async fn before_tree_connect(
-        &self,
-        gate: &Gate,
-        crashed_opens_placed: impl Future,
-    ) -> GateDecision {
+    /// Holds a tree connect until the files are deleted that a dead node should have deleted.
+    pub(crate) async fn wait_for_deletions(&self) {
         if let Some(member) = &self.0 {
-            if gate.keeps_clients_out() {
-                return GateDecision::Drained;
-            }
             member.open_lookup.wait_for_deletions().await;
-            crashed_opens_placed.await;
         }
-        GateDecision::Enter
     }
 
     /// Has ctdbd move its public addresses to other nodes. False if that has failed.

@@ -278,6 +278,7 @@ impl Drainer {
         info!(clients = clients.len(), "this node is drained; disconnecting its clients");
         processes.send(Signal::TERM, |process| clients.contains(&process));
         if !all_exit(incarnation, clients, rules).await {
+            error!("ending this smbd, so that its clients can go to another node");
             self.registrar.end_incarnation(incarnation.owner());
         }
         Ok(())
@@ -333,7 +334,7 @@ fn is_up(state: &State, node: NodeId) -> bool {
 /// Waits until these processes have exited, and kills those that take too long. Their opens survive that,
 /// too: see [`Capture::process_ended`](super::capture::Capture::process_ended). False if some cannot be
 /// killed.
-async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>, rules: DrainRules) -> bool {
+pub(super) async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>, rules: DrainRules) -> bool {
     let (processes, began_at) = (&incarnation.processes, Instant::now());
     let mut synced_at = began_at;
     loop {
@@ -349,7 +350,7 @@ async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>, rules: Drain
             continue;
         }
         if synced_at.elapsed() >= rules.exit_timeout + KILLED_EXIT_TIMEOUT {
-            error!(stuck = ?clients, "these processes of smbd were killed but are stuck in the kernel (state D in ps); ending this smbd, so that its clients can go to another node");
+            error!(stuck = ?clients, "these processes of smbd were killed but are stuck in the kernel (state D in ps); their shares cannot move while they exist");
             return false;
         }
         let is_over = synced_at.elapsed() >= rules.exit_timeout;

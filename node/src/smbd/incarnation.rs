@@ -1,21 +1,20 @@
 //! One registered start of the SMB service: it serves the requests of its processes, and notices when one
 //! of them has died.
 
+mod tree_connect;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use frame::{Reply, TdbError};
-use samba::records::TconGlobal;
-use statedb::{Directory, DurableFileId, Instance, Owner, ShareName};
+use statedb::{DurableFileId, Instance, Owner, ShareName};
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, error, info, warn};
+use tracing::{debug, error};
 
 use super::CLIENT_POLL_INTERVAL;
-use super::HELD_MAX;
 use super::capture::Capture;
-use super::connection::{ConnectionError, Decision, Root, ShimRequest, SmbdConnection};
+use super::connection::{ConnectionError, Decision, ShimRequest, SmbdConnection};
 use super::context::EnteredDevices;
 use super::ctdb::Ctdb;
 use super::local_opens::LocalOpens;
@@ -24,7 +23,7 @@ use super::orphans::progress::Reconciled;
 use super::processes::{Processes, is_ending, is_ending_or_killed};
 use super::refused::Refused;
 use super::tree_connects::TreeConnect;
-use super::tree_connects::gate::{Gate, GateDecision};
+use super::tree_connects::gate::Gate;
 use super::unconnected_processes::UnconnectedProcesses;
 use crate::history::{self, History};
 
@@ -117,24 +116,15 @@ impl Incarnation {
             ShimRequest::Deleted { file, result, status } => {
                 self.deletions.ended(file, result, status).await?
             }
-            ShimRequest::StoreTreeConnect { tree_id, value } => {
-                return self.tree_connect_stored(TreeConnect { process, tree_id }, &value).await;
-            }
+            ShimRequest::TreeConnect(admitted) => return Ok(self.tree_connect(process, &admitted).await?),
             ShimRequest::EnterShare { tree_id, root } => {
-                return self.share_entered(TreeConnect { process, tree_id }, &root).await;
+                return Ok(self.enter_share(TreeConnect { process, tree_id }, &root).await?);
             }
-            ShimRequest::DeleteTreeConnect(tree_id) => {
-                self.gate.leave(&TreeConnect { process, tree_id }).await?;
-            }
+            ShimRequest::LeaveShare(tree_id) => self.gate.leave(&TreeConnect { process, tree_id }).await?,
             // The scavenger reads the record of an open only to delete it, so it does not wait.
             ShimRequest::BeforeOpenLookup(_) if connection.is_scavenger() => {}
             ShimRequest::BeforeOpenLookup(open) => {
                 return Ok(self.before_open_lookup(open, connection).await);
-            }
-            ShimRequest::BeforeTreeConnect => {
-                // The share is not known yet, so this waits for all shares.
-                let placed = self.crashed_opens_ready(None, HELD_MAX);
-                return Ok(reply_to(&self.ctdb.before_tree_connect(&self.gate, placed).await));
             }
         }
         Ok(Reply::Proceed)
@@ -147,67 +137,6 @@ impl Incarnation {
         let found = self.opens.replica.read(|state| history::opens::found(state.open(open)));
         self.history.opens.asked(open, connection.client_address(), found);
         reply
-    }
-
-    /// Handles a tree connect for which `smbd` has determined the directory of the share.
-    async fn share_entered(&self, connect: TreeConnect, root: &Root) -> Result<Reply, Refused> {
-        let Some(share) = self.gate.share_of(&connect) else { return Ok(Reply::Skip) };
-        self.entered_devices.note(&share, root.device);
-        let reply = self.enter(connect, &share, root).await?;
-        if reply == Reply::Proceed {
-            self.deletions.finish_in(&share).await;
-        }
-        Ok(reply)
-    }
-
-    /// Handles a tree connect for which `smbd` has not determined the directory of the share yet.
-    async fn tree_connect_stored(&self, connect: TreeConnect, value: &[u8]) -> Result<Reply, Refused> {
-        let smbd = &self.opens.smbd;
-        let record = TconGlobal::decode(smbd.layout, value)?;
-        let share = ShareName::new(&record.share_name);
-        // smbd stores the record again when the tree connect is used for the first time.
-        if smbd.shares.is_named_unprotected(&share) || self.gate.share_of(&connect).as_ref() == Some(&share) {
-            return Ok(Reply::Proceed);
-        }
-        smbd.shares.look_up(&share).await;
-        if smbd.shares.is_unprotected(&share) {
-            return Ok(Reply::Proceed);
-        }
-        // The two ids differ only with SMB1, whose requests bypass the functions that the shim intercepts.
-        if record.tcon_wire_id != record.tcon_global_id {
-            warn!(%share, pid = connect.process, "refusing a client that speaks SMB1, which may see outdated files here; name the share in unprotected_shares to let it in");
-            return Ok(Reply::Refuse { tdb_error: TdbError::Io });
-        }
-        self.gate.wait_while_drained(&share).await;
-        if self.gate.keeps_clients_out() {
-            return Ok(reply_to(&GateDecision::Drained));
-        }
-        match self.gate.take_over(&share).await? {
-            GateDecision::Enter => {}
-            // The hooks for the drain still run. A client with open files keeps them, and is refused only
-            // this share.
-            GateDecision::Drained if !self.gate.entered(connect.process).is_empty() => {
-                return Ok(Reply::Refuse { tdb_error: TdbError::Lock });
-            }
-            refusal => return Ok(reply_to(&refusal)),
-        }
-        if smbd.shares.follows_wide_links(&share) {
-            let root = Root { directory: Directory::new("/"), device: None };
-            return self.enter(connect, &share, &root).await;
-        }
-        Ok(reply_to(&self.gate.admit_early(connect, &share)))
-    }
-
-    async fn enter(&self, connect: TreeConnect, share: &ShareName, root: &Root) -> Result<Reply, Refused> {
-        let started_at = Instant::now();
-        // The gate comes first, because only the serving node may close an orphan that it cannot place.
-        let decision = self.gate.enter(connect, share, root).await?;
-        let left = HELD_MAX.saturating_sub(started_at.elapsed());
-        if decision == GateDecision::Enter && !self.crashed_opens_ready(Some(share), left).await {
-            warn!(%share, pid = connect.process, "refusing a tree connect: the opens of a crashed process are not placed yet; see the errors above");
-            return Ok(Reply::Refuse { tdb_error: TdbError::Io });
-        }
-        Ok(reply_to(&decision))
     }
 
     /// Disconnects the opens and tree connects of a process that has exited. Idempotent.
@@ -233,10 +162,11 @@ impl Incarnation {
         self.unconnected.ended(pid);
     }
 
-    /// Waits until the opens of crashed processes are placed, in one share or in all. False if that takes
+    /// Waits until the opens of crashed processes are placed in a share. False if that takes
     /// longer than `within`. A client may reconnect before the kernel has removed its old process; it waits
     /// here.
-    async fn crashed_opens_ready(&self, share: Option<&ShareName>, within: Duration) -> bool {
+    async fn crashed_opens_ready(&self, share: &ShareName, within: Duration) -> bool {
+        let share = Some(share);
         let settled = async {
             // The sender lives in `self`, so the wait cannot fail.
             let _ = self.is_known.subscribe().wait_for(|is_known| *is_known).await;
@@ -264,22 +194,5 @@ impl Incarnation {
             let stuck = self.processes.ids();
             error!(incarnation = %self.owner().incarnation, ?stuck, "these processes of smbd were killed but are stuck in the kernel (state D in ps); other nodes take over their handles, and data that they were writing may still reach the disk");
         }
-    }
-}
-
-/// The reply to `smbd` about a tree connect.
-fn reply_to(decision: &GateDecision) -> Reply {
-    match decision {
-        GateDecision::Enter => Reply::Proceed,
-        GateDecision::NotMounted => Reply::Retry,
-        // The client sees STATUS_FILE_LOCK_CONFLICT and may retry.
-        GateDecision::ServedBy(_) => Reply::Refuse { tdb_error: TdbError::Lock },
-        // After a refusal the client could give up its handles. After a lost connection it reconnects, to the
-        // node that has the address now or to another server.
-        GateDecision::Drained => {
-            info!("disconnecting a client: this node is drained; `holdfast nodes undrain` ends that");
-            Reply::Fence
-        }
-        GateDecision::Undecided => Reply::Refuse { tdb_error: TdbError::Io },
     }
 }

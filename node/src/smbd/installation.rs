@@ -30,6 +30,9 @@ pub(crate) enum SmbServiceError {
         /// The error of the operating system.
         source: io::Error,
     },
+    /// The kernel's list of mounts cannot be read.
+    #[error("cannot read the list of mounts; is /proc mounted?")]
+    Mounts(#[source] io::Error),
     /// The shared page cannot be used.
     #[error("cannot use the page that smbd and the sidecar share")]
     Page(#[from] frame::PageError),

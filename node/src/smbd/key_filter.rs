@@ -11,6 +11,8 @@ use frame::{NodeSlot, PageError, PageWriter};
 use samba::records::{file_key, lease_record_key};
 use statedb::{DurableFileId, FileKey, OpenDescription};
 
+use crate::cluster::service_lease::LeaseInstant;
+
 /// The shared page, and the opens to which its bits belong.
 #[derive(Debug)]
 pub(crate) struct KeyFilter {
@@ -115,6 +117,11 @@ impl KeyFilter {
     /// Makes `smbd` fork a deleter; see [`PageWriter::want_deleter`].
     pub(crate) fn want_deleter(&self) {
         self.inner().page.want_deleter();
+    }
+
+    /// See [`PageWriter::expect_lease_until`].
+    pub(crate) fn expect_lease_until(&self, deadline: LeaseInstant) {
+        self.inner().page.expect_lease_until(deadline.as_ns());
     }
 
     /// The opens that are tracked.

@@ -2,7 +2,7 @@
 
 use frame::{Reply, TdbError};
 use samba::ImageError;
-use statedb::{DurableFileId, Outcome, Rejection, ShareName};
+use statedb::{DurableFileId, Outcome, Rejection};
 use tracing::{debug, warn};
 
 use super::connection::{ConnectionError, Decision};
@@ -35,9 +35,6 @@ pub(crate) enum Refused {
         "smbd has granted a durable open without the VFS module of the library; run `holdfast samba check`"
     )]
     NoTreeConnect,
-    /// Another node serves the share, or the cluster has not decided.
-    #[error("this node does not serve share {0} yet")]
-    NotServed(ShareName),
     /// The step has no effect, because this process does not have the open.
     #[error("open {0} belongs to another connection, or is closed")]
     NotOwned(DurableFileId),
@@ -53,12 +50,11 @@ impl Refused {
                 | Rejection::OpenConnected { .. }
                 | Rejection::NotOwner { .. }
                 | Rejection::CreateGuidMismatch(_) => TdbError::NoExist,
-                // STATUS_NO_MEMORY: a limit.
+                // A limit. For this error and all below, the shim says STATUS_FILE_NOT_AVAILABLE.
                 Rejection::TooManyOpens { .. } | Rejection::OpenTooLarge { .. } => TdbError::Oom,
-                // STATUS_FILE_LOCK_CONFLICT: another client has the file. Clients retry after this status.
+                // Another client has the file.
                 _ => TdbError::Lock,
             },
-            Self::NotServed(_) => TdbError::Lock,
             Self::Record(_) | Self::Image(_) => TdbError::Corrupt,
             _ => TdbError::Io,
         }

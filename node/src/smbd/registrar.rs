@@ -6,6 +6,7 @@
 //! processes.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex as SyncMutex};
@@ -31,9 +32,12 @@ use super::orphans::reconciler::{FoundOpens, Reconciler};
 use super::processes::{Processes, is_ending};
 use super::tree_connects::TreeConnects;
 use super::tree_connects::gate::Gate;
+use super::tree_connects::mounts::MountTable;
 use super::unconnected_processes::UnconnectedProcesses;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::registration::Registered;
+use crate::cluster::service_lease::LeaseInstant;
+use crate::support::error_chain::chain;
 use crate::support::{os, tasks};
 
 /// How many ended instances are remembered, one for each restart of `smbd`. A process that outlives its
@@ -49,8 +53,11 @@ const NEXT_CHILD_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// retry several times a second, each time they read the shared page.
 const REREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The directory, inside the private directory, that records the tree connects of each process.
-const TREE_CONNECTS_DIR: &str = "tree-connects";
+/// How often a registration in progress tells `smbd` to go on holding its clients.
+const HOLD_RENEW_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long that holds at least. It outlasts an election.
+const HOLD_MIN: Duration = Duration::from_secs(1);
 
 /// Whether an `smbd` is registered with this run of the sidecar.
 #[derive(Clone, Debug)]
@@ -72,6 +79,7 @@ pub(super) struct Registrar {
     pub(super) crashed_processes: Arc<CrashedProcesses>,
     pub(super) ctdb: Ctdb,
     pub(super) run_dir: PathBuf,
+    pub(super) mounts: Arc<MountTable>,
     reconciled: Reconciled,
     found: watch::Receiver<Option<FoundOpens>>,
     phase: watch::Sender<Phase>,
@@ -89,6 +97,7 @@ impl Registrar {
         smbd: Arc<SmbdSetup>,
         key_filter: Arc<KeyFilter>,
         run_dir: PathBuf,
+        mounts: MountTable,
     ) -> (Self, Reconciler) {
         let (crashed_processes, proposer) = (Arc::default(), watch::Sender::default());
         let reconciler = Reconciler::new(
@@ -111,6 +120,7 @@ impl Registrar {
             key_filter,
             crashed_processes,
             run_dir,
+            mounts: Arc::new(mounts),
             reconciled,
             found: reconciler.found(),
             phase: watch::Sender::new(Phase::Unregistered),
@@ -212,10 +222,15 @@ impl Registrar {
             match self.running().filter(|running| running.instance.0 == hello.instance) {
                 Some(incarnation) => incarnation,
                 None if !admission::descends_from(pid, hello.main_process) => return not_descended(),
-                None => match self.replace_current(hello).await? {
-                    Some(incarnation) => incarnation,
-                    None => return Ok(None),
-                },
+                None => {
+                    let registered = tokio::select! {
+                        biased;
+                        registered = self.replace_current(hello) => registered?,
+                        never = self.hold_clients() => match never {},
+                    };
+                    let Some(incarnation) = registered else { return Ok(None) };
+                    incarnation
+                }
             }
         };
         match self.watch_process(&incarnation, pid) {
@@ -225,6 +240,33 @@ impl Registrar {
                 not_descended()
             }
         }
+    }
+
+    /// Makes an `smbd` without a lease hold its clients, as long as its registration can succeed. Otherwise
+    /// `smbd` resets their connections, and Windows gives up after three resets.
+    async fn hold_clients(&self) -> Infallible {
+        let replica = &self.context.replica;
+        loop {
+            if replica.has_quorum() {
+                let hold = replica.timeouts().now().node_down_after().max(HOLD_MIN);
+                self.key_filter.expect_lease_until(LeaseInstant::now() + hold);
+            }
+            tokio::time::sleep(HOLD_RENEW_INTERVAL).await;
+        }
+    }
+
+    /// The tree connects that an earlier run of this sidecar has let in. `None` if they cannot be read.
+    async fn earlier_tree_connects(&self, main_process: u32) -> Option<TreeConnects> {
+        let (replica, smbd) = (&self.context.replica, Arc::clone(&self.smbd));
+        let served = replica.read(|state| {
+            let served = state.shares().filter(|(_, serving)| serving.owner.node == replica.id());
+            served.map(|(share, _)| share.clone()).collect()
+        });
+        let read = os::run_blocking(move || TreeConnects::read(&smbd, main_process, &served)).await;
+        read.inspect_err(
+            |error| error!(error = %chain(error), "refusing smbd: cannot read its tree connects"),
+        )
+        .ok()
     }
 
     /// Registers an instance in place of the current one. `None` if it must exit. An instance that is refused
@@ -255,7 +297,14 @@ impl Registrar {
             }
             _ => {}
         }
-        let current = self.register(instance, hello.main_process).await;
+        let tree_connects = match reattaches {
+            true => self.earlier_tree_connects(hello.main_process).await,
+            false => Some(TreeConnects::default()),
+        };
+        let current = match tree_connects {
+            Some(tree_connects) => self.register(instance, hello.main_process, tree_connects).await,
+            None => None,
+        };
         self.phase.send_replace(current.clone().map_or(Phase::Unregistered, Phase::Registered));
         if current.is_some() {
             self.context.problems.clear();
@@ -263,15 +312,12 @@ impl Registrar {
         Ok(current)
     }
 
-    async fn register(self: &Arc<Self>, instance: Instance, main_process: u32) -> Option<Arc<Incarnation>> {
-        let directory = self.run_dir.join(frame::PRIVATE_DIR).join(TREE_CONNECTS_DIR);
-        let tree_connects = match TreeConnects::open(&directory, instance) {
-            Ok(tree_connects) => tree_connects,
-            Err(error) => {
-                error!(run_dir = %self.run_dir.display(), %error, "refusing smbd: cannot record its tree connects in the run directory");
-                return None;
-            }
-        };
+    async fn register(
+        self: &Arc<Self>,
+        instance: Instance,
+        main_process: u32,
+        tree_connects: TreeConnects,
+    ) -> Option<Arc<Incarnation>> {
         let Some(registered) = self.context.replica.register(instance, self.smbd.topology.arbiter()).await
         else {
             self.remember_ended(instance);
@@ -319,8 +365,8 @@ impl Registrar {
         let opens = Arc::new(
             os::run_blocking(move || LocalOpens::new(proposer, replica, smbd, key_filter, own)).await,
         );
-        let gate =
-            Arc::new(Gate::new(Arc::clone(&opens), self.reconciled.clone(), &self.context, tree_connects));
+        let (reconciled, mounts) = (self.reconciled.clone(), Arc::clone(&self.mounts));
+        let gate = Arc::new(Gate::new(Arc::clone(&opens), reconciled, &self.context, mounts, tree_connects));
         Incarnation {
             instance,
             processes: Arc::new(Processes::new(main_process)),

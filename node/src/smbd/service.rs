@@ -26,7 +26,8 @@ use super::installation::{SmbServiceError, SmbdSetup};
 use super::key_filter::KeyFilter;
 use super::orphans::databases::with_databases;
 use super::registrar::Registrar;
-use super::{admission, probes, startup, storage, unprotected};
+use super::tree_connects::mounts::MountTable;
+use super::{admission, departed_addresses, probes, startup, storage, unprotected};
 use crate::steering::public_addresses::OwnAddresses;
 use crate::support::error_chain::chain;
 use crate::support::{os, tasks};
@@ -97,8 +98,9 @@ impl SmbService {
         }
         let run_dir_lock = lock_run_dir(&samba.run_dir)?;
         let key_filter = Arc::new(open_page(&samba.run_dir, &smbd, &context)?);
+        let mounts = os::run_blocking(MountTable::read).await.map_err(SmbServiceError::Mounts)?;
         let (registrar, reconciler) =
-            Registrar::new(context, smbd, Arc::clone(&key_filter), samba.run_dir.clone());
+            Registrar::new(context, smbd, Arc::clone(&key_filter), samba.run_dir.clone(), mounts);
         // The reconciler is subscribed already, so it learns of every later change.
         let opens = registrar.context.replica.read(State::copy_opens);
         os::run_blocking(move || key_filter.replace_all(opens.iter().map(|open| &open.description))).await;
@@ -156,6 +158,9 @@ impl SmbService {
         let drainer = Drainer::new(registrar(), addresses, Arc::clone(&self.emptied_for));
         tasks::spawn_lasting("drain", drainer.run(stop.clone()));
         tasks::spawn_lasting("storage-hooks", storage::run(registrar(), stop.clone()));
+        tasks::spawn_lasting("departed-addresses", departed_addresses::run(registrar(), stop.clone()));
+        tasks::spawn_lasting("watch-smb-conf", Arc::clone(&smbd.shares).watch(stop.clone()));
+        tasks::spawn_lasting("watch-mounts", Arc::clone(&self.registrar.mounts).follow(stop.clone()));
         let ending = registrar();
         ctdb.start(context, crashed_processes, move |owner| ending.end_incarnation(owner), stop);
         if smbd.shares.protect_any() {
@@ -169,7 +174,6 @@ impl SmbService {
             let was_protected = move || replica.read(|state| state.node(replica.id()).is_some());
             let problems = Arc::clone(&context.problems);
             tasks::spawn_lasting("unprotected-smbd", watch.run(was_protected, problems, stop.clone()));
-            tasks::spawn_lasting("watch-smb-conf", Arc::clone(&smbd.shares).watch(stop.clone()));
         }
     }
 

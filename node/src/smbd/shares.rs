@@ -1,37 +1,30 @@
-//! The current options in `smb.conf` of the shares that clients use. Shares can be added and removed while
-//! `smbd` runs.
+//! The options in `smb.conf` of all shares, which can be added and removed while `smbd` runs.
 //!
-//! Only options are read here. `smbd` itself reports which share a client uses, and where its files are.
+//! They are read in the background, and may be some seconds old: `testparm` takes seconds for thousands of
+//! registry shares. `smbd` itself reports what a tree connect depends on: its share, the share's directory,
+//! and its options for this client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex as SyncMutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread;
 use std::time::Duration;
 
-use samba::config::{ConfigError, Problem, SambaConfig, ShareSection};
+use samba::config::{ConfigError, HOMES, Problem, SambaConfig, ShareSection};
 use statedb::{Directory, ShareName};
-use tokio::sync::Mutex;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::problems::Problems;
 use crate::support::error_chain::chain;
-use crate::support::{os, tasks};
 
-/// The options of a share may be this old when a client enters it. If they are older, `testparm` runs first,
-/// which takes about 30 ms.
-const OPTIONS_AGE_MAX: Duration = Duration::from_secs(2);
+/// How often `smb.conf` is read if no client enters a new share.
+const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The maximum age of the options for an unknown share, which may have just been added. A lower age would run
-/// `testparm` too often when many users connect to home shares, which have no section of their own.
-const UNKNOWN_OPTIONS_AGE_MAX: Duration = Duration::from_millis(200);
-
-/// How often to check whether problems of shares are fixed.
-const PROBLEMS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// How long a client waits for `testparm`. After that, the options known before are used.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// After each run of `testparm`, the sidecar pauses for this many times as long. A run usually takes 30 ms.
+const PAUSE_FACTOR: u32 = 10;
 
 /// The share for named pipes. It has no files.
 const IPC: &str = "ipc$";
@@ -44,17 +37,18 @@ pub(crate) struct Shares {
     /// Shares that are not protected, including `IPC$`.
     unprotected: BTreeSet<ShareName>,
     problems: Arc<Problems>,
-    known: SyncMutex<Known>,
-    /// Held while `testparm` runs.
-    reading: Mutex<()>,
+    known: Mutex<Known>,
+    /// Notified when a client enters a share for the first time.
+    new_share: Notify,
 }
 
 #[derive(Debug)]
 struct Known {
     config: Arc<SambaConfig>,
-    read_at: Instant,
-    /// The sections of the shares that clients have used, each with one such share.
-    used: BTreeMap<ShareName, ShareName>,
+    /// The shares that clients have used.
+    used: BTreeSet<ShareName>,
+    /// The sections of those that have had problems, each with one such share.
+    troubled: BTreeMap<ShareName, ShareName>,
 }
 
 impl Shares {
@@ -68,14 +62,14 @@ impl Shares {
         problems: Arc<Problems>,
     ) -> Result<Self, ConfigError> {
         let read = SambaConfig::read(&config.testparm, &config.smb_conf)?;
-        let known = Known { config: Arc::new(read), read_at: Instant::now(), used: BTreeMap::new() };
+        let known = Known { config: Arc::new(read), used: BTreeSet::new(), troubled: BTreeMap::new() };
         Ok(Self {
             testparm: config.testparm.clone(),
             smb_conf: config.smb_conf.clone(),
             unprotected: config.unprotected(),
             problems,
-            known: SyncMutex::new(known),
-            reading: Mutex::default(),
+            known: Mutex::new(known),
+            new_share: Notify::new(),
         })
     }
 
@@ -89,11 +83,21 @@ impl Shares {
         self.unprotected.contains(share)
     }
 
-    /// Whether the administrator has excluded a share from protection, by its name or that of its section. A
-    /// new share may have a section that is not read yet ([`Self::look_up`]).
-    pub(crate) fn is_unprotected(&self, share: &ShareName) -> bool {
-        let is_named = |section: &ShareSection| self.is_named_unprotected(&section.name);
-        self.is_named_unprotected(share) || self.config().section_of(share).is_some_and(is_named)
+    /// Whether the administrator has excluded a share from protection, by its name or that of its section.
+    /// Only `smbd` knows whether the section is `[homes]`: the share may have one that is not read yet.
+    pub(crate) fn is_unprotected(&self, share: &ShareName, is_home: bool) -> bool {
+        let is_named = |section: &ShareSection| {
+            section.name.as_str() != HOMES && self.is_named_unprotected(&section.name)
+        };
+        self.is_named_unprotected(share)
+            || (is_home && self.is_named_unprotected(&ShareName::new(HOMES)))
+            || self.config().section_of(share).is_some_and(is_named)
+    }
+
+    /// Like [`Self::is_unprotected`], if `smbd` cannot be asked.
+    pub(crate) fn may_be_unprotected(&self, share: &ShareName) -> bool {
+        let is_home = self.config().section_of(share).is_some_and(|section| section.name.as_str() == HOMES);
+        self.is_unprotected(share, is_home)
     }
 
     /// Whether any share is protected.
@@ -110,35 +114,19 @@ impl Shares {
             .any(|name| config.section_of(name).is_some_and(|section| section.may_be_at(service_path)))
     }
 
-    /// Reads the current options of a share that a client enters. Problems of the share are in the node's
-    /// status until they are fixed.
-    pub(crate) async fn look_up(self: &Arc<Self>, share: &ShareName) {
-        let has_section = self.config().shares.iter().any(|section| section.name == *share);
-        let after = if has_section { OPTIONS_AGE_MAX } else { UNKNOWN_OPTIONS_AGE_MAX };
-        if self.known().read_at.elapsed() >= after {
-            let this = Arc::clone(self);
-            let read = tasks::spawn("read-smb-conf", async move { this.read_again(after).await });
-            if timeout(READ_TIMEOUT, read).await.is_err() {
-                warn!(%share, "testparm timed out; using the previous options of the share");
-            }
-        }
+    /// Notes that a client enters a share. Problems of the share are in the node's status until they are
+    /// fixed.
+    pub(crate) fn note_use(&self, share: &ShareName) {
         let mut known = self.known();
-        let config = Arc::clone(&known.config);
-        if let Some(section) = config.section_of(share)
-            && known.used.insert(section.name.clone(), share.clone()).is_none()
+        if !known.used.insert(share.clone()) {
+            return;
+        }
+        self.new_share.notify_one();
+        if let Some((section, share)) = with_problems(&known.config, share)
+            && known.troubled.insert(section, share).is_none()
         {
             self.report(&known);
         }
-    }
-
-    /// Whether `smbd` grants durable handles in a share.
-    pub(crate) fn grant_durable_handles(&self, share: &ShareName) -> bool {
-        self.config().section_of(share).is_none_or(ShareSection::grants_durable_handles)
-    }
-
-    /// Whether clients of a share can follow links out of its directory.
-    pub(crate) fn follows_wide_links(&self, share: &ShareName) -> bool {
-        self.config().section_of(share).is_some_and(|section| section.follows_wide_links)
     }
 
     /// The protected shares that acknowledge changes before they are on stable storage.
@@ -162,36 +150,42 @@ impl Shares {
         })
     }
 
-    /// Notices when problems of shares are fixed. Ends when `stop` is cancelled.
+    /// Reads `smb.conf` again and again, until `stop` is cancelled.
     pub(crate) async fn watch(self: Arc<Self>, stop: CancellationToken) {
         self.report(&self.known());
-        while stop.run_until_cancelled(sleep(PROBLEMS_CHECK_INTERVAL)).await.is_some() {
-            self.read_again(PROBLEMS_CHECK_INTERVAL).await;
+        let mut has_failed = false;
+        while stop.run_until_cancelled(timeout(READ_INTERVAL, self.new_share.notified())).await.is_some() {
+            let (began_at, shares) = (Instant::now(), Arc::clone(&self));
+            // Not on a thread of the runtime: a restart of the sidecar must not wait for `testparm`.
+            let (sender, read) = oneshot::channel();
+            if thread::Builder::new().spawn(move || drop(sender.send(shares.read_again()))).is_err() {
+                continue;
+            }
+            let read = read.await.expect("the thread has not panicked");
+            if let Some(error) = read.as_ref().err().filter(|_| !has_failed) {
+                warn!(error = %chain(error), "cannot read the share options of smb.conf; using the previous ones");
+            }
+            has_failed = read.is_err();
+            stop.run_until_cancelled(sleep(began_at.elapsed() * PAUSE_FACTOR)).await;
         }
     }
 
-    /// Runs `testparm`, unless another task has done so within the time `after`.
-    async fn read_again(&self, after: Duration) {
-        let _reading = self.reading.lock().await;
-        if self.known().read_at.elapsed() < after {
-            return;
-        }
-        let (testparm, smb_conf) = (self.testparm.clone(), self.smb_conf.clone());
-        let read = os::run_blocking(move || SambaConfig::read(&testparm, &smb_conf)).await;
+    /// Runs `testparm`, and reports the problems of the shares that clients have used. Blocks.
+    fn read_again(&self) -> Result<(), ConfigError> {
+        let config = Arc::new(SambaConfig::read(&self.testparm, &self.smb_conf)?);
+        // Without the lock, because there may be thousands.
+        let used = self.known().used.clone();
+        let troubled: Vec<_> = used.iter().filter_map(|share| with_problems(&config, share)).collect();
         let mut known = self.known();
-        known.read_at = Instant::now();
-        match read {
-            Ok(config) => known.config = Arc::new(config),
-            Err(error) => {
-                warn!(error = %chain(&error), "cannot read the share options of smb.conf; using the previous ones");
-            }
-        }
+        known.config = config;
+        known.troubled.extend(troubled);
         self.report(&known);
+        Ok(())
     }
 
     /// Reports the problems of all shares with a section, and of the others that are in use.
     fn report(&self, known: &Known) {
-        let used = known.used.values().filter_map(|share| known.config.section_of(share));
+        let used = known.troubled.values().filter_map(|share| known.config.section_of(share));
         let is_wanted = |section: &&ShareSection| {
             !section.problems.is_empty() && !self.is_named_unprotected(&section.name)
         };
@@ -214,6 +208,12 @@ impl Shares {
     }
 }
 
+/// The section of a share, and the share, if the section has problems.
+fn with_problems(config: &SambaConfig, share: &ShareName) -> Option<(ShareName, ShareName)> {
+    let section = config.section_of(share).filter(|section| !section.problems.is_empty())?;
+    Some((section.name.clone(), share.clone()))
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -231,14 +231,14 @@ mod tests {
         fs::write(&testparm, format!("#!/bin/sh\necho '[global]\n{usershares}{shares}'\n")).expect("written");
         fs::set_permissions(&testparm, fs::Permissions::from_mode(0o755)).expect("executable");
         let config = SambaConfig::read(&testparm, dir.path()).expect("a configuration");
-        let known = Known { config: Arc::new(config), read_at: Instant::now(), used: BTreeMap::new() };
+        let known = Known { config: Arc::new(config), used: BTreeSet::new(), troubled: BTreeMap::new() };
         let shares = Shares {
             testparm,
             smb_conf: dir.path().to_owned(),
             unprotected: [ShareName::new("IPC$"), ShareName::new("scratch")].into(),
             problems: Arc::default(),
-            known: SyncMutex::new(known),
-            reading: Mutex::default(),
+            known: Mutex::new(known),
+            new_share: Notify::new(),
         };
         assert!(shares.protect_path("/srv/data") && !shares.protect_path("/srv/scratch"));
         // The directory of a usershare is not in smb.conf.

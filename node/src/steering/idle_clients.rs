@@ -15,10 +15,12 @@
 //! |---|---|
 //! | `connection` | a client connection and its wire format |
 //! | `own_clients` | the connections that this node lists to its peers |
+//! | `channels` | connections of one client to several addresses |
 //! | `arrivals` | addresses that have moved here, and their lost connections |
-//! | `tickle` | the packet |
+//! | `tickle` | the packets |
 
 mod arrivals;
+mod channels;
 mod connection;
 mod own_clients;
 mod tickle;
@@ -40,13 +42,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use self::arrivals::Arrivals;
+use self::channels::{Channel, OwnChannels};
 use self::connection::Connection;
 use self::own_clients::OwnClients;
 use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
 use crate::support::health_warning::HealthWarning;
 use crate::support::os;
-use crate::support::tcp_table::{TcpCounters, TcpTable, sockets_of};
+use crate::support::tcp_table::{TcpCounters, TcpSocket, TcpTable, sockets_of};
 
 /// How often the local addresses and connections are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,11 +68,21 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(5 * 60);
 /// The client connections of this node's peers.
 #[derive(Debug, Default)]
 pub struct IdleClients {
-    /// Each peer's latest list, and when it arrived.
-    lists: Mutex<BTreeMap<NodeId, (Instant, Vec<Connection>)>>,
+    /// Each peer's latest list.
+    lists: Mutex<BTreeMap<NodeId, List>>,
     told: Counter,
     /// Why this process cannot send tickle ACKs. Empty until a peer has listed clients.
     warning: HealthWarning,
+    /// Why this process cannot list the channels of its clients.
+    channel_warning: HealthWarning,
+}
+
+/// The clients of a peer.
+#[derive(Debug)]
+struct List {
+    arrived_at: Instant,
+    connections: Vec<Connection>,
+    channels: Vec<Channel>,
 }
 
 impl IdleClients {
@@ -81,7 +94,8 @@ impl IdleClients {
     pub fn remember(&self, of: NodeId, clients: &[ConnectedClients]) -> Result<(), WireError> {
         let connections = connection::decode(clients)?;
         debug!(node_id = %of, clients = connections.len(), "received client list from peer");
-        self.lists().insert(of, (Instant::now(), connections));
+        let channels = clients.iter().filter_map(Channel::decode).collect();
+        self.lists().insert(of, List { arrived_at: Instant::now(), connections, channels });
         Ok(())
     }
 
@@ -90,9 +104,9 @@ impl IdleClients {
         registry.register("clients_told_to_reconnect", help, self.told.clone());
     }
 
-    /// Why tickle ACKs cannot be sent.
+    /// Why clients may not be told to reconnect.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        self.warning.get()
+        [self.warning.get(), self.channel_warning.get()].concat()
     }
 
     /// Sends this node's client list to its peers, and tickles clients whose address has moved here, until
@@ -112,13 +126,13 @@ impl IdleClients {
         }
     }
 
-    fn lists(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, Vec<Connection>)>> {
+    fn lists(&self) -> MutexGuard<'_, BTreeMap<NodeId, List>> {
         self.lists.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends tickle ACKs for these connections.
-    fn tell(&self, lost: &BTreeSet<Connection>) {
-        self.warning.set(tickle::send(lost).err().map(|error| {
+    /// Sends tickle ACKs for these connections, and resets the other channels of their clients.
+    fn tell(&self, lost: &BTreeSet<Connection>, channels: &[Channel]) {
+        self.warning.set(tickle::send(lost, channels).err().map(|error| {
             format!(
                 "this sidecar cannot send tickle ACKs ({error}), so idle clients may lose their handles in a failover; give it the capability CAP_NET_RAW"
             )
@@ -189,6 +203,7 @@ pub(crate) fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
 struct Machine {
     network: Network,
     own: OwnClients,
+    channels: OwnChannels,
     arrivals: Arrivals,
 }
 
@@ -196,7 +211,7 @@ impl Machine {
     /// `smb_server` is the main process of the SMB service of this machine.
     fn look(&mut self, clients: &IdleClients, smb_server: Option<u32>) -> io::Result<()> {
         let mut lists = clients.lists();
-        lists.retain(|_, (since, connections)| since.elapsed() < REMEMBERED_FOR && !connections.is_empty());
+        lists.retain(|_, list| list.arrived_at.elapsed() < REMEMBERED_FOR && !list.connections.is_empty());
         if smb_server.is_none() && lists.is_empty() && self.own.list().is_empty() {
             return Ok(());
         }
@@ -204,14 +219,25 @@ impl Machine {
         self.network.update(now)?;
         // If the process has just ended, it has no sockets.
         let sockets = smb_server.and_then(|pid| sockets_of(pid).ok()).unwrap_or_default();
-        self.own.update(now, &self.network, |listener| sockets.contains(&listener.inode));
+        let is_own = |listener: &TcpSocket| sockets.contains(&listener.inode);
+        let accepted = self.network.sockets.accepted_by(is_own).map(|it| (it.inode, Connection::from(it)));
+        let accepted = accepted.filter(|(_, connection)| connection.can_move()).collect();
+        let channels = smb_server.map_or(Ok(Vec::new()), |pid| self.channels.read(pid, &accepted));
+        clients.channel_warning.set(channels.as_ref().err().map(|error| {
+            format!(
+                "clients use several addresses of this node, and cannot be reset after its death ({error}), so idle ones may lose their handles; give smbd CAP_NET_ADMIN and this sidecar CAP_SYS_PTRACE, or set \"server multi channel support = no\""
+            )
+        }));
+        self.own.update(now, &self.network, is_own, channels.unwrap_or_default());
         if lists.is_empty() {
             return Ok(());
         }
-        let listed = lists.values().flat_map(|(_, connections)| connections);
+        let listed = lists.values().flat_map(|list| &list.connections);
         let (lost, new) = self.arrivals.lost(now, &self.network, listed);
+        let channels: Vec<_> =
+            lists.values().flat_map(|list| channels::remaining(&list.channels, &lost)).collect();
         drop(lists);
-        clients.tell(&lost);
+        clients.tell(&lost, &channels);
         if new > 0 {
             info!(clients = new, "address moved here from another node; sending tickle ACKs to its clients");
             clients.told.inc_by(new);
@@ -225,7 +251,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::*;
-    use crate::support::tcp_table::{TcpSocket, TcpState};
+    use crate::support::tcp_table::TcpState;
 
     /// The connection of a client to this server, from this port.
     pub(super) fn client_of(server: &str, port: u16) -> Connection {

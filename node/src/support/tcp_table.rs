@@ -1,7 +1,8 @@
 //! The kernel's TCP socket table, from `/proc/PID/net/tcp` and `tcp6` (proc(5)).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::RawFd;
 use std::{fs, io};
 
 /// The TCP states that matter here.
@@ -165,12 +166,22 @@ impl FromIterator<TcpSocket> for TcpTable {
 ///
 /// If the process has ended, or belongs to another user.
 pub fn sockets_of(pid: u32) -> io::Result<BTreeSet<u64>> {
+    Ok(socket_descriptors(pid)?.into_keys().collect())
+}
+
+/// The descriptor of each socket of a process, by its inode.
+///
+/// # Errors
+///
+/// If the process has ended, or belongs to another user.
+pub fn socket_descriptors(pid: u32) -> io::Result<BTreeMap<u64, RawFd>> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
-    let inode = |descriptor: fs::DirEntry| {
+    let socket = |descriptor: fs::DirEntry| {
         let link = fs::read_link(descriptor.path()).ok()?;
-        link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+        let inode = link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()?;
+        Some((inode, descriptor.file_name().to_str()?.parse().ok()?))
     };
-    Ok(descriptors.filter_map(inode).collect())
+    Ok(descriptors.filter_map(socket).collect())
 }
 
 #[cfg(test)]

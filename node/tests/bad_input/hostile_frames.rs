@@ -182,12 +182,10 @@ fn records_that_cannot_be_decoded_are_refused() {
     let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let mut smbd = Smbd::welcome(&site.run_dir);
-    for database in [Database::OpenGlobal, Database::TconGlobal] {
-        for value in [vec![], vec![0xff; 3], vec![0xff; 4096], vec![0; 400]] {
-            let reply = smbd.ask(&store(database, vec![0, 0, 0, 1], value.clone())).expect("an answer");
-            let corrupt = Reply::Refuse { tdb_error: TdbError::Corrupt };
-            assert_eq!(reply, Some(corrupt), "{database}: {} bytes", value.len());
-        }
+    for value in [vec![], vec![0xff; 3], vec![0xff; 4096], vec![0; 400]] {
+        let reply =
+            smbd.ask(&store(Database::OpenGlobal, vec![0, 0, 0, 1], value.clone())).expect("an answer");
+        assert_eq!(reply, Some(Reply::Refuse { tdb_error: TdbError::Corrupt }), "{} bytes", value.len());
     }
     // No protected open has records with these keys, so any value is allowed.
     for database in [Database::Locking, Database::Brlock, Database::Leases] {
@@ -311,7 +309,7 @@ fn another_user_cannot_connect() {
     let run_dir = run_dir_of_stranger();
     let denied = io::ErrorKind::PermissionDenied;
     assert_eq!(Smbd::connect(&run_dir).expect_err("a socket for smbd alone").kind(), denied);
-    for path in ["", "page", "tree-connects"].map(|name| run_dir.join(frame::PRIVATE_DIR).join(name)) {
+    for path in ["", "page"].map(|name| run_dir.join(frame::PRIVATE_DIR).join(name)) {
         assert_eq!(fs::read_dir(&path).expect_err("it is private").kind(), denied, "{}", path.display());
     }
 }

@@ -5,8 +5,6 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use frame::{Database, FrameBuffer, Record, Reply, Request};
-use samba::Layout;
-use samba::records::{NtTime, ServerId, TconGlobal};
 
 use crate::sidecar::TIMEOUT;
 
@@ -54,25 +52,24 @@ impl Smbd {
 
     /// Makes a tree connect. The first one to a share makes a log entry.
     pub(crate) fn tree_connect(&mut self, share: &str) -> io::Result<Option<Reply>> {
-        let record = TconGlobal {
-            seqnum: 2,
-            tcon_global_id: 1,
-            tcon_wire_id: 1,
-            server_id: ServerId::NONE,
-            creation_time: NtTime(0),
-            share_name: share.to_owned(),
-            encryption_flags: 0,
-            session_global_id: 1,
-            signing_flags: 0,
-        };
         // Different for each tree connect.
         let tree_id = self.request_id;
-        let key = tree_id.to_be_bytes().to_vec();
-        match self.ask(&store(Database::TconGlobal, key, record.encode(Layout::V4_17)))? {
+        match self.ask(&Request::TreeConnect {
+            tree_id,
+            share: share.into(),
+            is_home: false,
+            is_smb1: false,
+        })? {
             Some(Reply::Proceed) => {}
             other => return Ok(other),
         }
-        self.ask(&Request::EnterShare { tree_id, directory: b"/srv/data".to_vec(), device: 0 })
+        self.ask(&Request::EnterShare {
+            tree_id,
+            directory: b"/srv/data".to_vec(),
+            device: 0,
+            grants_durable_handles: true,
+            follows_wide_links: false,
+        })
     }
 
     /// Sends a request and returns the reply. `None` if the sidecar closes the connection instead.

@@ -29,8 +29,10 @@
 //! - It creates its page before it listens, because a process maps the page before it connects.
 //! - It serves each process independently of all others. A process asks while it holds the chain lock of a
 //!   record. So a reply that waits for another process or for that lock may never come, and the records of
-//!   [`Reply::Need`] may take as long as the reply to another process. Only [`Request::Look`] and
-//!   [`Request::ReclaimRefused`] are certainly sent without any lock, and their replies may wait for a lock.
+//!   [`Reply::Need`] may take as long as the reply to another process. Only [`Request::Look`],
+//!   [`Request::ReclaimRefused`] and the requests about tree connects are certainly sent without any lock,
+//! and
+//!   their replies may wait for a lock.
 //! - It replies `Proceed` only after the page names the instance of the process
 //!   ([`crate::LeaseWriter::bind`]) and contains the bits of what was granted.
 //! - It treats a reset connection like a closed one: a process may end with an unread reply.
@@ -39,7 +41,7 @@ use crate::file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal}
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 6;
+pub const PROTOCOL: u16 = 7;
 
 /// Bytes before the payload.
 pub const HEADER_LEN: usize = 12;
@@ -117,17 +119,38 @@ pub enum Request {
         /// The state of the file of the last open that this process has made durable.
         file_state: FileState,
     },
-    /// May a client enter the share of this tree connect? Its record is stored, and `smbd` has found the
-    /// directory of the share. The client gets its response after [`Reply::Proceed`], or after
-    /// [`Reply::Skip`] if the share is not protected. After [`Reply::Retry`], the process checks the
-    /// directory and retries.
+    /// Samba has admitted a client to a file share, and has not touched its storage yet. After
+    /// [`Reply::Proceed`], the tree connect lasts until [`Request::LeaveShare`]. After [`Reply::Skip`] the
+    /// share is not protected, and no other request follows.
+    TreeConnect {
+        /// The TreeId, which is the key of the tree connect's record.
+        tree_id: u32,
+        /// The name of the share.
+        share: Vec<u8>,
+        /// Whether `smbd` has made the share from `[homes]`.
+        is_home: bool,
+        /// Whether the client speaks SMB1.
+        is_smb1: bool,
+    },
+    /// May a client enter the share of this tree connect? `smbd` has found the directory of the share. The
+    /// client gets its response after [`Reply::Proceed`]. After [`Reply::Retry`], the process checks the
+    /// directory and retries. The request is repeated if the share begins to grant durable handles.
     EnterShare {
-        /// The TreeId, which is the key of the record.
+        /// The TreeId.
         tree_id: u32,
         /// Where the share is for this client: an absolute path.
         directory: Vec<u8>,
         /// The device of the directory, as in Samba's file ids; zero if it is unknown.
         device: u64,
+        /// Whether the options of the share allow durable handles.
+        grants_durable_handles: bool,
+        /// Whether clients can follow links out of the directory (`wide links`).
+        follows_wide_links: bool,
+    },
+    /// Reports the end of a tree connect, after its files are closed.
+    LeaveShare {
+        /// The TreeId.
+        tree_id: u32,
     },
     /// Asks whether the byte-range locks of a file may change in this way. They change only after
     /// [`Reply::Proceed`]. This replaces `Store` and `Delete` for `brlock.tdb` if no other node uses that
@@ -151,9 +174,7 @@ pub enum Request {
     /// in these cases:
     /// - under CTDB, for an open that another node may have had
     ///   ([`crate::PageReader::must_ask_before_read`]);
-    /// - without CTDB, for an open that another process may have;
-    /// - for a new tree connect under CTDB, because the client may have to wait until the files that a dead
-    ///   node should have deleted are gone.
+    /// - without CTDB, for an open that another process may have.
     ///
     /// The reply may take until CTDB has recovered, or until the other process has given up the open. It is
     /// valid only for this moment, so it is asked for each time before the lock is taken.
@@ -281,6 +302,12 @@ pub enum Reply {
     Fence,
     /// The storage of the share may not be mounted yet. Retry shortly.
     Retry,
+    /// This node cannot serve the share of a tree connect now. The process refuses the tree connect, or
+    /// resets the connection.
+    Unavailable {
+        /// Whether another living node serves the share.
+        is_served_elsewhere: bool,
+    },
     /// The reclaim is refused unless the file is in one of these states.
     Compare {
         /// What the client knows of the file.
@@ -406,7 +433,6 @@ messages!(Request {
     0x08 => Break { receiver, message },
     0x0B => Locks { key, released, taken },
     0x0C => StoreOpen { key, value, tree_id, deletes_file, file_state },
-    0x0D => EnterShare { tree_id, directory, device },
     0x0E => Handle { open, state },
     0x0F => Changing { file, opens, until_ns, changes_data, is_dirty },
     0x10 => Synced { file, opens, until_ns, synced },
@@ -415,6 +441,9 @@ messages!(Request {
     0x13 => Opening { file, path, may_write },
     0x14 => NextDeletion,
     0x15 => Deleted { file, result, status },
+    0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
+    0x31 => EnterShare { tree_id, directory, device, grants_durable_handles, follows_wide_links },
+    0x32 => LeaveShare { tree_id },
 });
 
 messages!(Reply {
@@ -425,6 +454,7 @@ messages!(Reply {
     0x85 => Fence,
     0x86 => Skip,
     0x87 => Retry,
+    0xB0 => Unavailable { is_served_elsewhere },
     0x88 => Compare { known },
     0x89 => Delete(deletion),
 });
@@ -709,7 +739,15 @@ mod tests {
                 deletes_file: true,
                 file_state: FILE_STATE,
             },
-            Request::EnterShare { tree_id: 9, directory: b"/srv/data".to_vec(), device: 0xFD01 },
+            Request::TreeConnect { tree_id: 9, share: b"data".to_vec(), is_home: true, is_smb1: false },
+            Request::EnterShare {
+                tree_id: 9,
+                directory: b"/srv/data".to_vec(),
+                device: 0xFD01,
+                grants_durable_handles: true,
+                follows_wide_links: false,
+            },
+            Request::LeaveShare { tree_id: 9 },
             Request::Delete { database: Database::TconGlobal, key: vec![1, 2, 3, 4] },
             Request::Look { database: Database::OpenGlobal, key: vec![9, 8, 7, 6] },
             Request::Break { receiver: [6; 24], message: vec![5; 33] },
@@ -751,6 +789,7 @@ mod tests {
             Reply::Need { keys: vec![wanted(Database::Locking), wanted(Database::Brlock)] },
             Reply::Fence,
             Reply::Retry,
+            Reply::Unavailable { is_served_elsewhere: true },
             Reply::Compare { known: FILE_STATE },
             Reply::Delete(Box::new(Deletion {
                 share: b"data".to_vec(),

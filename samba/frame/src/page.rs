@@ -24,7 +24,8 @@
 //!    1104        8  main_process_started_at      the start time of that process, from /proc/PID/stat
 //!    1112        4  lock_len                     bytes of one lock in brlock.tdb; 0 until it is known
 //!    1116        4  deleters_wanted              grows by one for each process that smbd is to fork
-//!    1120     2968  (zero)
+//!    1120        8  expected_until_ns            until when an smbd without a lease holds its clients
+//!    1128     2960  (zero)
 //!    4088        8  times_fenced                 how often an instance was fenced, for restarted sidecars
 //!    4096   131072  ids                          2^20 bits; bit (id xor id / 2^20) mod 2^20 per tracked id
 //!  135168    32768  files                        2^18 bits; bit (key_hash mod 2^18) per tracked file id,
@@ -107,7 +108,8 @@ struct PageLayout {
     main_process_started_at: AtomicU64,
     lock_len: AtomicU32,
     deleters_wanted: AtomicU32,
-    zero_to_page_end: [u8; 2968],
+    expected_until_ns: AtomicU64,
+    zero_to_page_end: [u8; 2960],
     times_fenced: AtomicU64,
     ids: [AtomicU64; ID_BITS / 64],
     files: [AtomicU64; KEY_BITS / 64],
@@ -413,6 +415,12 @@ impl PageWriter {
         self.mapping.layout().deleters_wanted.fetch_add(1, Ordering::SeqCst);
     }
 
+    /// Sets until when, on [`CLOCK`], an `smbd` without a lease may expect one. It holds its clients until
+    /// then, and resets their connections afterwards.
+    pub fn expect_lease_until(&mut self, deadline_ns: u64) {
+        self.mapping.layout().expected_until_ns.store(deadline_ns, Ordering::SeqCst);
+    }
+
     /// Tracks a lease by its key in `leases.tdb` (client guid and lease key).
     pub fn set_lease(&mut self, lease: &[u8]) {
         self.leases.insert(&self.mapping.layout().leases, lease.to_vec(), key_bit(lease));
@@ -677,6 +685,11 @@ impl PageReader {
         let before = bound();
         let lease_deadline_ns = layout.lease_deadline_ns.load(Ordering::SeqCst);
         (before && bound()).then_some(lease_deadline_ns)
+    }
+
+    /// See [`PageWriter::expect_lease_until`].
+    pub fn lease_expected_until(&self) -> u64 {
+        self.mapping.layout().expected_until_ns.load(Ordering::SeqCst)
     }
 
     /// How often to check [`Self::serving_until`].

@@ -9,10 +9,10 @@
 //!
 //! # Timeouts
 //!
-//! A bound process waits without a timeout, because the fence will end it. An unbound process waits for
-//! [`UNBOUND_WAIT_MAX_NS`] and then refuses the store, so that the client gets an error if there is no
-//! sidecar. After one timeout, it refuses stores at once until the sidecar is back, because `smbd` makes
-//! several calls before it responds to a failed tree connect. It also refuses them at once for
+//! A bound process waits without a timeout, because the fence will end it. An unbound process resets the
+//! connection of its client as soon as no lease is in sight ([`fence::is_without_service`]). Its request
+//! fails after [`UNBOUND_WAIT_MAX_NS`]. After one timeout, it refuses stores at once until the sidecar is
+//! back, because `smbd` makes several calls before it exits. It also refuses them at once for
 //! [`REFUSAL_BACKOFF_NS`] after the sidecar has refused its hello.
 //!
 //! # Robustness
@@ -107,8 +107,13 @@ fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
 
 /// Connects if there is no connection, and closes a broken one. So a restarted sidecar finds all living
 /// processes. Only for the thread of [`fence`]. It neither waits nor allocates memory.
+///
+/// Also resets the client of a process that cannot serve it, whatever the other thread is waiting for.
 pub(crate) fn keep_connected() {
     let Some(process) = instance::current() else { return };
+    if fence::is_without_service() {
+        client::reset();
+    }
     // If another thread uses the connection, that thread notices when it breaks.
     let is_new = CONNECTION.try_with(|connection| {
         if connection.is_broken() {
@@ -135,7 +140,7 @@ pub(crate) fn begin() {
         main_pid: process.main_pid,
         pid: instance::pid(),
         samba_version: process.samba_version.to_bytes().to_vec(),
-        client: client::address(),
+        client: client::begin(),
     };
     // If the allocation fails, the hello stays empty, and the sidecar will not accept this process.
     let _ = hello.encode(HELLO_ID, &mut connection.hello);

@@ -68,6 +68,9 @@ const FENCE_TICK_DEFAULT_NS: u64 = 100_000_000;
 /// any useful lease.
 const FENCE_TICK_NS: std::ops::RangeInclusive<u64> = 1_000_000..=NS_PER_SEC;
 
+/// How long a running sidecar may take to notice a new `smbd`. Clients are held meanwhile.
+const FIRST_CONTACT_TIMEOUT_NS: u64 = NS_PER_SEC;
+
 /// The minimum number of checks during a lease, in case the lease is short compared with the interval.
 const CHECKS_IN_A_LEASE: u64 = 4;
 
@@ -100,6 +103,9 @@ static TIMER: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
 
 /// Whether the valid page has named this instance.
 static BOUND: AtomicBool = AtomicBool::new(false);
+
+/// Whether this process has had a lease. Unlike [`BOUND`], it stays set if the page is replaced.
+static HAS_SERVED: AtomicBool = AtomicBool::new(false);
 
 /// Whether this process has both its timer and its thread.
 static ARMED: AtomicBool = AtomicBool::new(false);
@@ -136,6 +142,15 @@ pub(crate) fn is_armed() -> bool {
 /// Whether the service lease applies to this process.
 pub(crate) fn is_bound() -> bool {
     BOUND.load(Ordering::Relaxed)
+}
+
+/// Whether this process has never had a lease, and none is in sight: the sidecar is absent or hangs, has no
+/// quorum, or has refused this `smbd`. Its client is better off with another node.
+pub(crate) fn is_without_service() -> bool {
+    let Some(process) = instance::current() else { return false };
+    let promised_ns = page().map_or(0, PageReader::lease_expected_until);
+    let expected_until_ns = promised_ns.max(process.started_at_ns + FIRST_CONTACT_TIMEOUT_NS);
+    !HAS_SERVED.load(Ordering::Relaxed) && now_ns() >= expected_until_ns
 }
 
 /// The valid shared page.
@@ -203,6 +218,7 @@ fn follow_lease() -> Option<u64> {
             *set_to = deadline_ns;
         }
         BOUND.store(true, Ordering::Relaxed);
+        HAS_SERVED.store(true, Ordering::Relaxed);
         Some(left_ns)
     })
 }

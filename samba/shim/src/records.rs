@@ -349,13 +349,8 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     }
     keeping_errno(|| {
         let database = file.database;
-        let concerns_nobody = match database {
-            // An existing record means that the tree connect is ending, or was already admitted.
-            Database::TconGlobal => is_there(database, key),
-            // Without CTDB, a missing record means that no open has this id, as with a newly drawn id.
-            _ => !file.is_clustered && !is_there(database, key),
-        };
-        if concerns_nobody {
+        // Without CTDB, a missing record means that no open has this id, as with a newly drawn id.
+        if !file.is_clustered && !is_there(database, key) {
             return false;
         }
         let error =

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use frame::frame::HEADER_LEN;
 use frame::{Database, NodeSlot, Prelude, Record, RecordKey, Reply, Request, TdbError};
-use support::{CTDB_HEADER, FENCE_TICK, Program, Rig, clustered, service, store};
+use support::{CTDB_HEADER, FENCE_TICK, Program, Rig, TRACKED, clustered, service, store};
 
 /// A lease that is longer than any test.
 const LONG: Duration = Duration::from_secs(60);
@@ -20,7 +20,6 @@ const SIGKILL: i32 = 9;
 const SIGSTOP: i32 = 19;
 
 const FILE_ID: &str = "0102030405060708090a0b0c0d0e0f101112131415161718";
-const TCON: Database = Database::TconGlobal;
 const OPEN: Database = Database::OpenGlobal;
 
 fn main() -> std::process::ExitCode {
@@ -28,20 +27,20 @@ fn main() -> std::process::ExitCode {
 }
 
 #[test(Libtdb)]
-fn a_tree_connect_is_stored_only_after_proceed() {
+fn a_record_is_stored_only_after_proceed() {
     let rig = Rig::start();
     let (mut program, mut observer) = (rig.program(), rig.observer());
-    program.begin(&store(TCON, "00000001", "aabb"));
+    program.begin(&store(TRACKED, "00000001", "aabb"));
     rig.sidecar.welcome();
     let asked = rig.sidecar.next();
-    let expected = Request::Store { database: TCON, key: vec![0, 0, 0, 1], value: vec![0xaa, 0xbb] };
+    let expected = Request::Store { database: TRACKED, key: vec![0, 0, 0, 1], value: vec![0xaa, 0xbb] };
     assert_eq!(asked.request, expected);
     assert_eq!(program.answer_so_far(), None);
-    assert_eq!(observer.call(&format!("fetch {TCON} 00000001")), "-");
+    assert_eq!(observer.call(&format!("fetch {TRACKED} 00000001")), "-");
 
     asked.connection.reply(asked.request_id, Reply::Proceed);
     assert_eq!(program.answer(), "ok");
-    assert_eq!(observer.call(&format!("fetch {TCON} 00000001")), "aabb");
+    assert_eq!(observer.call(&format!("fetch {TRACKED} 00000001")), "aabb");
 }
 
 #[test(Libtdb)]
@@ -49,28 +48,28 @@ fn a_delete_is_made_only_after_proceed() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let mut observer = rig.observer();
-    program.begin(&format!("delete {TCON} 00000001"));
+    program.begin(&format!("delete {TRACKED} 00000001"));
     let asked = rig.sidecar.next();
-    assert_eq!(asked.request, Request::Delete { database: TCON, key: vec![0, 0, 0, 1] });
-    assert_eq!(observer.call(&format!("fetch {TCON} 00000001")), "aa");
+    assert_eq!(asked.request, Request::Delete { database: TRACKED, key: vec![0, 0, 0, 1] });
+    assert_eq!(observer.call(&format!("fetch {TRACKED} 00000001")), "aa");
     asked.connection.reply(asked.request_id, Reply::Proceed);
     assert_eq!(program.answer(), "ok");
-    assert_eq!(observer.call(&format!("fetch {TCON} 00000001")), "-");
+    assert_eq!(observer.call(&format!("fetch {TRACKED} 00000001")), "-");
 }
 
 #[test(Libtdb)]
 fn a_value_in_pieces_is_asked_about_as_one() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
-    program.begin(&format!("storev {TCON} 00000002 01 - 020304"));
+    program.begin(&format!("storev {TRACKED} 00000002 01 - 020304"));
     let asked = rig.sidecar.next();
     assert_eq!(
         asked.request,
-        Request::Store { database: TCON, key: vec![0, 0, 0, 2], value: vec![1, 2, 3, 4] }
+        Request::Store { database: TRACKED, key: vec![0, 0, 0, 2], value: vec![1, 2, 3, 4] }
     );
     asked.connection.reply(asked.request_id, Reply::Proceed);
     assert_eq!(program.answer(), "ok");
-    assert_eq!(program.call(&format!("fetch {TCON} 00000002")), "01020304");
+    assert_eq!(program.call(&format!("fetch {TRACKED} 00000002")), "01020304");
 }
 
 #[test(Libtdb)]
@@ -78,13 +77,13 @@ fn a_refused_store_is_not_made_and_tdb_error_says_why() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     for tdb_error in TdbError::ALL {
-        program.begin(&store(TCON, "00000009", "ff"));
+        program.begin(&store(TRACKED, "00000009", "ff"));
         let asked = rig.sidecar.next();
         asked.connection.reply(asked.request_id, Reply::Refuse { tdb_error });
         assert_eq!(program.answer(), format!("error {}", tdb_error as u8));
-        assert_eq!(program.call(&format!("fetch {TCON} 00000009")), "-");
+        assert_eq!(program.call(&format!("fetch {TRACKED} 00000009")), "-");
     }
-    assert_eq!(rig.sidecar.proceed(&mut program, &store(TCON, "00000009", "ff")), "ok");
+    assert_eq!(rig.sidecar.proceed(&mut program, &store(TRACKED, "00000009", "ff")), "ok");
 }
 
 #[test(Libtdb)]
@@ -114,8 +113,8 @@ fn what_does_not_concern_the_cluster_is_never_asked_about() {
         assert_eq!(program.call(&format!("delete {database} {FILE_ID}")), "ok");
     }
     // The first request concerns the first such call.
-    program.begin(&store(TCON, "00000003", "aa"));
-    assert!(matches!(rig.sidecar.next().request, Request::Store { database: TCON, .. }));
+    program.begin(&store(TRACKED, "00000003", "aa"));
+    assert!(matches!(rig.sidecar.next().request, Request::Store { database: TRACKED, .. }));
 }
 
 #[test(Libtdb)]
@@ -234,15 +233,18 @@ fn a_value_that_fits_no_frame_is_refused() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let too_long = "00".repeat(frame::frame::MAX_FRAME);
-    assert_eq!(program.call(&store(TCON, "00000005", &too_long)), format!("error {}", TdbError::Oom as u8));
-    assert_eq!(program.call(&format!("fetch {TCON} 00000005")), "-");
+    assert_eq!(
+        program.call(&store(TRACKED, "00000005", &too_long)),
+        format!("error {}", TdbError::Oom as u8)
+    );
+    assert_eq!(program.call(&format!("fetch {TRACKED} 00000005")), "-");
 }
 
 #[test(Libtdb)]
 fn a_lost_connection_is_made_again_and_the_request_repeated() {
     let mut rig = Rig::start();
     let (mut program, connection) = rig.bound_program(LONG);
-    program.begin(&store(TCON, "00000004", "aa"));
+    program.begin(&store(TRACKED, "00000004", "aa"));
     let first = rig.sidecar.next();
     connection.close();
     let hello = rig.sidecar.welcome();
@@ -258,7 +260,7 @@ fn a_lost_connection_is_made_again_and_the_request_repeated() {
 fn a_reply_cut_short_or_damaged_is_a_lost_connection() {
     let mut rig = Rig::start();
     let (mut program, connection) = rig.bound_program(LONG);
-    program.begin(&store(TCON, "00000004", "aa"));
+    program.begin(&store(TRACKED, "00000004", "aa"));
     let asked = rig.sidecar.next();
     let mut proceed = Vec::new();
     Reply::Proceed.encode(asked.request_id, &mut proceed).expect("small enough");
@@ -284,7 +286,7 @@ fn a_reply_cut_short_or_damaged_is_a_lost_connection() {
 fn a_reply_to_another_request_is_ignored() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
-    program.begin(&store(TCON, "00000004", "aa"));
+    program.begin(&store(TRACKED, "00000004", "aa"));
     let asked = rig.sidecar.next();
     asked.connection.reply(asked.request_id - 1, Reply::Proceed);
     asked.connection.reply(asked.request_id + 1, Reply::Proceed);
@@ -296,7 +298,7 @@ fn a_reply_to_another_request_is_ignored() {
 fn a_process_that_was_refused_the_hello_refuses_its_stores() {
     let rig = Rig::start();
     let mut program = rig.program();
-    program.begin(&store(TCON, "00000004", "aa"));
+    program.begin(&store(TRACKED, "00000004", "aa"));
     // The fence's thread says hello too, and its refusals are ignored. In the end, the call gets a refusal.
     let answer = loop {
         if let Some(answer) = program.answer_so_far() {
@@ -316,7 +318,7 @@ fn an_idle_process_finds_a_restarted_sidecar() {
     rig.sidecar.listen();
     let hello = rig.sidecar.welcome();
     assert!(matches!(hello.request, Request::Hello { pid, .. } if pid == program.pid()));
-    assert_eq!(rig.sidecar.proceed(&mut program, &store(TCON, "00000002", "bb")), "ok");
+    assert_eq!(rig.sidecar.proceed(&mut program, &store(TRACKED, "00000002", "bb")), "ok");
 }
 
 #[test(Libtdb)]
@@ -324,7 +326,7 @@ fn a_process_started_before_its_sidecar_finds_it() {
     let mut rig = Rig::start();
     rig.sidecar.stop();
     let mut program = rig.program();
-    program.begin(&store(TCON, "00000002", "bb"));
+    program.begin(&store(TRACKED, "00000002", "bb"));
     rig.sidecar.listen();
     rig.sidecar.bind(LONG);
     let asked = rig.sidecar.next();
@@ -338,18 +340,15 @@ fn a_process_that_is_not_bound_gives_up_after_a_while_and_then_at_once() {
     rig.sidecar.stop();
     let mut program = rig.program();
     let io = format!("error {}", TdbError::Io as u8);
-    assert_eq!(program.call(&store(TCON, "00000002", "bb")), io);
+    assert_eq!(program.call(&store(TRACKED, "00000002", "bb")), io);
 
     let began = Instant::now();
-    assert_eq!(program.call(&store(TCON, "00000002", "bb")), io);
-    // The tree connect was never admitted, so its delete needs no answer. Libtdb finds nothing to delete.
-    let no_exist = format!("error {}", TdbError::NoExist as u8);
-    assert_eq!(program.call(&format!("delete {TCON} 00000002")), no_exist);
+    assert_eq!(program.call(&store(TRACKED, "00000002", "bb")), io);
     assert!(began.elapsed() < Duration::from_secs(5), "waited again");
 
     rig.sidecar.listen();
     rig.sidecar.bind(LONG);
-    assert_eq!(rig.sidecar.proceed(&mut program, &store(TCON, "00000002", "bb")), "ok");
+    assert_eq!(rig.sidecar.proceed(&mut program, &store(TRACKED, "00000002", "bb")), "ok");
 }
 
 /// A client that reconnects at once must not be faster than the end of its old process's connection.
@@ -383,9 +382,9 @@ fn a_process_without_its_sidecar_ends_at_its_deadline() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(SHORT);
     rig.sidecar.stop();
-    program.begin(&store(TCON, "00000002", "bb"));
+    program.begin(&store(TRACKED, "00000002", "bb"));
     assert_eq!(program.ended_by(), Some(SIGKILL));
-    assert_eq!(rig.observer().call(&format!("fetch {TCON} 00000002")), "-");
+    assert_eq!(rig.observer().call(&format!("fetch {TRACKED} 00000002")), "-");
 }
 
 #[test(Libtdb)]
@@ -446,7 +445,7 @@ fn a_process_that_has_become_another_user_connects_again() {
         rig.sidecar.stop();
         rig.sidecar.listen();
         rig.sidecar.welcome();
-        assert_eq!(rig.sidecar.proceed(&mut program, &store(TCON, "00000002", "bb")), "ok");
+        assert_eq!(rig.sidecar.proceed(&mut program, &store(TRACKED, "00000002", "bb")), "ok");
         assert_eq!(program.call(&format!("open {}", private.display())), "failed", "it is root again");
     }
 }
@@ -471,11 +470,11 @@ fn a_process_ends_when_its_lease_is_withdrawn() {
 fn a_process_that_is_told_to_end_stores_nothing_more() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
-    program.begin(&store(TCON, "00000002", "bb"));
+    program.begin(&store(TRACKED, "00000002", "bb"));
     let asked = rig.sidecar.next();
     asked.connection.reply(asked.request_id, Reply::Fence);
     assert_eq!(program.ended_by(), Some(SIGKILL));
-    assert_eq!(rig.observer().call(&format!("fetch {TCON} 00000002")), "-");
+    assert_eq!(rig.observer().call(&format!("fetch {TRACKED} 00000002")), "-");
 }
 
 #[test(Libtdb)]
@@ -507,7 +506,7 @@ fn a_forked_child_has_its_own_connection_and_the_same_instance() {
     let Request::Hello { main_pid, pid, .. } = hello.request else { unreachable!("checked in welcome") };
     assert_eq!((main_pid, pid.to_string()), (program.pid(), child));
 
-    program.begin(&store(TCON, "00000002", "bb"));
+    program.begin(&store(TRACKED, "00000002", "bb"));
     let asked = rig.sidecar.next();
     assert!(asked.connection.is(&hello.connection));
     asked.connection.reply(asked.request_id, Reply::Proceed);
@@ -536,7 +535,7 @@ fn ids_of_other_nodes_and_ids_in_use_look_taken() {
         assert_eq!(program.call(&format!("{lookup} {OPEN} 00000003")), "-", "free");
         assert_eq!(program.call(&format!("{lookup} {OPEN} 00000013")), "0a0b0c", "tracked");
         assert_eq!(program.call(&format!("{lookup} {OPEN} {FILE_ID}")), "-", "not an open");
-        assert_eq!(program.call(&format!("{lookup} {TCON} 00000004")), "-", "not an open");
+        assert_eq!(program.call(&format!("{lookup} {TRACKED} 00000004")), "-", "not an open");
     }
     assert_eq!(program.call(&store(OPEN, "00000004", "dd")), "ok");
     assert_eq!(program.call(&format!("parse {OPEN} 00000004")), "dd", "what is there is shown");
@@ -547,7 +546,7 @@ fn needed_records_are_the_real_ones() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     rig.sidecar.page.set_allocator(NodeSlot::new(3).expect("slot"), b"in use").expect("fits");
-    program.begin(&store(TCON, "00000002", "bb"));
+    program.begin(&store(TRACKED, "00000002", "bb"));
     let asked = rig.sidecar.next();
     let key = vec![0, 0, 0, 4];
     let keys = vec![RecordKey { database: OPEN, key: key.clone() }];
@@ -610,7 +609,7 @@ fn needed_records_come_without_what_ctdb_puts_before_them() {
     let open = clustered(OPEN);
     assert_eq!(program.call(&format!("store {open} 00000001 {CTDB_HEADER}dd")), "ok");
     assert_eq!(program.call(&format!("store {open} 00000002 {CTDB_HEADER}")), "ok");
-    program.begin(&format!("store {} 00000002 {CTDB_HEADER}bb", clustered(TCON)));
+    program.begin(&format!("store {} 00000002 {CTDB_HEADER}bb", clustered(TRACKED)));
     let asked = rig.sidecar.next();
     let key = |id: u8| RecordKey { database: OPEN, key: vec![0, 0, 0, id] };
     asked.connection.reply(asked.request_id, Reply::Need { keys: vec![key(1), key(2), key(3)] });
@@ -643,22 +642,16 @@ fn the_record_of_an_open_that_others_may_have_is_locked_only_after_proceed() {
     assert_eq!((program.call(&lock), program.call(&unlock)), ("ok".into(), "ok".into()), "its own");
 }
 
+/// Samba stores the record before its access checks.
 #[test(Libtdb)]
-fn a_new_tree_connect_of_a_ctdb_cluster_is_asked_about_before_its_lock_is_taken() {
+fn the_record_of_a_tree_connect_is_changed_without_a_request() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_clustered_program(LONG);
-    let tcon = clustered(TCON);
-    let (lock, unlock) = (format!("lock {tcon} 00000007"), format!("unlock {tcon} 00000007"));
-    program.begin(&lock);
-    let asked = rig.sidecar.next();
-    assert_eq!(asked.request, Request::Look { database: TCON, key: vec![0, 0, 0, 7] });
-    asked.connection.reply(asked.request_id, Reply::Proceed);
-    assert_eq!(program.answer(), "ok");
-    let store = format!("store {tcon} 00000007 {CTDB_HEADER}aabb");
-    assert_eq!(rig.sidecar.proceed(&mut program, &store), "ok");
-    assert_eq!(program.call(&unlock), "ok");
-
-    assert_eq!((program.call(&lock), program.call(&unlock)), ("ok".into(), "ok".into()), "it is there");
+    let tcon = clustered(Database::TconGlobal);
+    for call in ["lock", "store", "delete", "unlock"] {
+        let value = if call == "store" { format!(" {CTDB_HEADER}aabb") } else { String::new() };
+        assert_eq!(program.call(&format!("{call} {tcon} 00000007{value}")), "ok", "{call}");
+    }
 }
 
 #[test(Libtdb)]
@@ -743,10 +736,10 @@ fn a_program_that_is_executed_belongs_to_no_instance() {
 fn without_a_run_directory_everything_passes() {
     let rig = Rig::start();
     let mut program = Program::start_unprotected();
-    let path = rig.path().join(TCON.file_name());
+    let path = rig.path().join(TRACKED.file_name());
     assert_eq!(program.call(&format!("open {}", path.display())), "ok");
-    assert_eq!(program.call(&store(TCON, "00000001", "aa")), "ok");
-    assert_eq!(program.call(&format!("fetch {TCON} 00000001")), "aa");
+    assert_eq!(program.call(&store(TRACKED, "00000001", "aa")), "ok");
+    assert_eq!(program.call(&format!("fetch {TRACKED} 00000001")), "aa");
 }
 
 #[test(Libtdb)]
@@ -754,10 +747,10 @@ fn with_an_unusable_run_directory_no_client_is_served() {
     let rig = Rig::start();
     for run_dir in ["", "not/absolute", &format!("/{}", "too-long/".repeat(20))] {
         let mut program = Program::start(run_dir.as_ref());
-        let path = rig.path().join(TCON.file_name());
+        let path = rig.path().join(Database::TconGlobal.file_name());
         assert_eq!(program.call(&format!("open {}", path.display())), "ok");
         let refused = format!("error {}", TdbError::Io as u8);
-        assert_eq!(program.call(&store(TCON, "00000001", "aa")), refused, "{run_dir:?}");
+        assert_eq!(program.call(&store(Database::TconGlobal, "00000001", "aa")), refused, "{run_dir:?}");
     }
 }
 

@@ -42,12 +42,6 @@ pub fn open_of_key(key: &[u8]) -> Option<DurableFileId> {
     Some(DurableFileId(u64::from(id)))
 }
 
-/// The TreeId of the tree connect whose record has this key in `smbXsrv_tcon_global.tdb`.
-#[must_use]
-pub fn tree_id_of_key(key: &[u8]) -> Option<u32> {
-    key.try_into().ok().map(u32::from_be_bytes)
-}
-
 /// The length of a file id: the key of `locking.tdb` and `brlock.tdb`.
 const FILE_KEY_LEN: usize = 24;
 

@@ -103,7 +103,21 @@ pub fn seeds() -> Vec<Seed> {
             Request::Changing { file, opens: vec![9], until_ns: 5, changes_data: true, is_dirty: true },
         ),
         ("synced", Request::Synced { file, opens: vec![9], until_ns: 5, synced: file_state.synced }),
-        ("enter_share", Request::EnterShare { tree_id: 9, directory: b"/srv/data".to_vec(), device: 0xFD01 }),
+        (
+            "tree_connect",
+            Request::TreeConnect { tree_id: 9, share: b"data".to_vec(), is_home: true, is_smb1: false },
+        ),
+        (
+            "enter_share",
+            Request::EnterShare {
+                tree_id: 9,
+                directory: b"/srv/data".to_vec(),
+                device: 0xFD01,
+                grants_durable_handles: true,
+                follows_wide_links: false,
+            },
+        ),
+        ("leave_share", Request::LeaveShare { tree_id: 9 }),
         ("delete", Request::Delete { database: Database::TconGlobal, key: vec![1, 2, 3, 4] }),
         ("records", Request::Records { records: vec![record(None), record(Some(vec![1, 2]))] }),
         ("abandon", Request::Abandon { tdb_error: TdbError::Oom }),

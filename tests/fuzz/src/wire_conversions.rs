@@ -300,7 +300,7 @@ fn add_others(seeds: &mut Seeds) {
     let report = ops::NodeReport { role: "leader".to_owned(), disk_bytes: 7, ..Default::default() };
     seeds.add("sample", &raft::ReportResponse { report: Some(report) });
     seeds.add("sample", &raft::HandOverRequest { envelope, to: Some(2) });
-    let clients = vec![raft::ConnectedClients { server: vec![1; 6], clients: vec![2; 12] }];
+    let clients = vec![raft::ConnectedClients { server: vec![1; 6], clients: vec![2; 12], channel: None }];
     seeds.add("sample", &raft::ListClientsRequest { envelope, clients });
 
     let share = ops::ShareStatus { share: "data".to_owned(), owner, opens: 1 };

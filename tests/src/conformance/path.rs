@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_tree_connect_is_beside_another_only_while_that_stands() {
-        let refused = NtStatus::FILE_LOCK_CONFLICT;
+        let refused = NtStatus::SHARE_UNAVAILABLE;
         let path = Path(vec![
             routed(1, 0),
             tree_connect(1, NtStatus::SUCCESS),

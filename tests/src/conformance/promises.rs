@@ -8,7 +8,7 @@ use super::{
 use crate::{cluster::Clustering, proxy::Mode, smb_client::NtStatus};
 
 /// The answer to a tree connect at a node while another one serves the share.
-const SERVED_ELSEWHERE: NtStatus = NtStatus::FILE_LOCK_CONFLICT;
+const SERVED_ELSEWHERE: NtStatus = NtStatus::SHARE_UNAVAILABLE;
 
 /// A promise, and whether it was kept.
 #[derive(Clone, Debug)]
@@ -158,19 +158,17 @@ impl<'a> Results<'a> {
         for cell in &cells {
             for beside in cell.path.tree_connects_beside() {
                 match beside.status {
-                    Some(SERVED_ELSEWHERE) => refused += 1,
-                    status => broken.push(format!(
+                    // The connection of a client that names a previous session is reset instead.
+                    Some(SERVED_ELSEWHERE) | None => refused += 1,
+                    Some(status) => broken.push(format!(
                         "{}: node {} answered the tree connect of c{} with {}",
-                        cell.test,
-                        beside.backend,
-                        beside.connection,
-                        status.map_or("nothing".to_owned(), |status| status.to_string()),
+                        cell.test, beside.backend, beside.connection, status,
                     )),
                 }
             }
         }
         let text = format!(
-            "{mode}: while one node serves the share, a tree connect at another is answered {SERVED_ELSEWHERE}"
+            "{mode}: while one node serves the share, a tree connect at another is answered {SERVED_ELSEWHERE}, or reset"
         );
         (refused + broken.len() > 0).then(|| Promise { text, seen: format!("{refused} refused"), broken })
     }

@@ -88,7 +88,7 @@ mod tests {
     fn answers_to_tree_connects_are_found_however_the_bytes_arrive() {
         let stream = [
             message(1, NtStatus::MORE_PROCESSING_REQUIRED, 300),
-            message(TREE_CONNECT, NtStatus::FILE_LOCK_CONFLICT, 9),
+            message(TREE_CONNECT, NtStatus::SHARE_UNAVAILABLE, 9),
             // A keep-alive message of the transport.
             vec![0; PREFIX_LEN],
             vec![0, 0, 0, 2, 0xFE, b'S'],
@@ -100,7 +100,7 @@ mod tests {
         for chunk_len in [1, 3, 67, 68, 69, 1000, stream.len()] {
             let mut responses = Responses::default();
             let answers: Vec<_> = stream.chunks(chunk_len).flat_map(|chunk| responses.read(chunk)).collect();
-            let expected = [NtStatus::FILE_LOCK_CONFLICT, NtStatus::SUCCESS, NtStatus::ACCESS_DENIED];
+            let expected = [NtStatus::SHARE_UNAVAILABLE, NtStatus::SUCCESS, NtStatus::ACCESS_DENIED];
             assert_eq!(answers, expected, "in chunks of {chunk_len}");
         }
     }

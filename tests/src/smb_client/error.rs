@@ -135,8 +135,7 @@ statuses! {
     OBJECT_NAME_COLLISION = 0xC000_0035;
     /// Another open excludes this one.
     SHARING_VIOLATION = 0xC000_0043;
-    /// A byte-range lock conflicts with a read or write. Also the answer to a tree connect at a node that
-    /// does not serve the share.
+    /// A byte-range lock conflicts with a read or write.
     FILE_LOCK_CONFLICT = 0xC000_0054;
     /// A byte-range lock conflicts with another one.
     LOCK_NOT_GRANTED = 0xC000_0055;
@@ -160,6 +159,8 @@ statuses! {
     USER_SESSION_DELETED = 0xC000_0203;
     /// The file is not available now. For a persistent handle: its client may still reclaim it.
     FILE_NOT_AVAILABLE = 0xC000_0467;
+    /// The share is not available now: the answer to a tree connect at a node that does not serve it.
+    SHARE_UNAVAILABLE = 0xC000_0480;
 }
 
 impl NtStatus {

@@ -300,7 +300,7 @@ async fn a_client_does_not_wait_at_a_node_that_has_not_got_the_share() {
     };
     let entered = tokio::join!(enter(1), enter(2));
     let ((Ok(_), Err(refusal)) | (Err(refusal), Ok(_))) = entered else { panic!("{entered:?}") };
-    assert_eq!(refusal.status(), Some(NtStatus::FILE_LOCK_CONFLICT), "{refusal}");
+    assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{refusal}");
     assert!(began.elapsed() < HELD_MAX, "it has waited for a node that serves no client");
 }
 

@@ -140,8 +140,7 @@ async fn an_smbd_that_cannot_be_protected_serves_no_client() {
         let smbd = cluster.smbd_mut(0);
         smbd.replace_env(vec![shim.clone(), with(run_dir, value)]);
         smbd.start().await.unwrap();
-        let session = client.connect(cluster.smb_address(0)).await.unwrap();
-        assert!(session.tree_connect(&cluster.share(0)).await.is_err(), "served with {value:?}");
+        assert!(cluster.connect(&client, 0).await.is_err(), "served with {value:?}");
         let said = format!("HOLDFAST_RUN_DIR={value},");
         cluster.wait_until(&said, 0, |status| status.warnings.concat().contains(&said)).await.unwrap();
         cluster.smbd_mut(0).stop().await.unwrap();

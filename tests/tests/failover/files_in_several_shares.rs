@@ -123,14 +123,14 @@ async fn shares_with_the_same_files_have_one_serving_node() {
     enter(&cluster, &second, 1, "apart").await.unwrap();
     let refused = WAYS.map(async |(share, _)| {
         let refusal = enter(&cluster, &second, 1, share).await.expect_err(share);
-        assert_eq!(refusal.status(), Some(NtStatus::FILE_LOCK_CONFLICT), "{share}: {refusal}");
+        assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{share}: {refusal}");
     });
     join_all(refused).await;
 
     data.disconnect().await.unwrap();
     let above = enter(&cluster, &second, 1, "above").await.unwrap();
     let refusal = enter(&cluster, &first, 0, "data").await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::FILE_LOCK_CONFLICT), "{refusal}");
+    assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{refusal}");
     above.disconnect().await.unwrap();
 
     // Both connect at once: at most one succeeds, and neither is refused for ever.

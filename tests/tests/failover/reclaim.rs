@@ -146,7 +146,7 @@ async fn every_acknowledged_open_survives_the_kill_of_its_node() {
     }
     let elsewhere = Client::new(credentials).connect(cluster.smb_address(bystander)).await.unwrap();
     let refusal = elsewhere.tree_connect(&cluster.share(bystander)).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::FILE_LOCK_CONFLICT), "{refusal}");
+    assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{refusal}");
     let status = cluster.status(survivor).await.unwrap();
     assert_eq!(status.opens - status.disconnected_opens, promised as u64, "{status:?}");
     assert_eq!((status.contradictions, status.conflicts_refused), (0, 0), "{status:?}");

@@ -203,7 +203,7 @@ async fn a_second_node_does_not_serve_a_share_until_the_first_is_unused() {
 
     let second = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
     let refusal = second.tree_connect(&cluster.share(1)).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::FILE_LOCK_CONFLICT), "{refusal}");
+    assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{refusal}");
 
     first.drop_connection().await;
     enter_when_free(&second, &cluster.share(1)).await;
@@ -313,7 +313,7 @@ async fn a_restarted_sidecar_knows_the_clients_of_a_share() {
 
     let elsewhere = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
     let refusal = elsewhere.tree_connect(&cluster.share(1)).await.unwrap_err();
-    assert_eq!(refusal.status(), Some(NtStatus::FILE_LOCK_CONFLICT), "{refusal}");
+    assert_eq!(refusal.status(), Some(NtStatus::SHARE_UNAVAILABLE), "{refusal}");
     enter_when_free(&elsewhere, &second_share(&cluster, 1)).await;
 
     silent.drop_connection().await;

@@ -3,6 +3,7 @@
 mod domain_members;
 mod idle_clients;
 mod public_addresses;
+mod stranded_clients;
 
 use std::{
     fs,

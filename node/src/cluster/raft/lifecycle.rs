@@ -445,7 +445,7 @@ pub(super) fn open(
     // The log first: if another process uses the directory, its error is the clearest.
     let log = LogStore::open(&data_dir.join("log"))?;
     let boot = os::boot_id().map_err(failed("read the machine's boot id for"))?;
-    let left = memory_dir.as_deref().map(LeftTail::open).transpose()?;
+    let left = unless_full(memory_dir.as_deref().map(LeftTail::open))?;
     memory_dir.as_deref().into_iter().for_each(make_private);
     let log_is_restored = match &left {
         Some(left) => {
@@ -461,8 +461,8 @@ pub(super) fn open(
     let election =
         ElectionStore::open(&data_dir, boot, rand::random(), &log_state, log_is_restored, peers.clone())?;
     let voting = recovery::voting_at_start(election, peers);
-    let tail =
-        left.map(|left| left.replace(Writer { boot, nonce: voting.store().start().nonce() })).transpose()?;
+    let writer = Writer { boot, nonce: voting.store().start().nonce() };
+    let tail = unless_full(left.map(|left| left.replace(writer)))?;
     Ok((log, state_machine, voting, tail))
 }
 
@@ -478,6 +478,17 @@ fn make_private(dir: &Path) {
     });
     if let Err(error) = made {
         warn!(path = %dir.display(), %error, "other users may read this directory; run `chmod 700` on it");
+    }
+}
+
+/// A node with a full `memory_dir` works like one that has none.
+fn unless_full<T>(opened: Option<Result<T, StoreError>>) -> Result<Option<T>, StoreError> {
+    match opened.transpose() {
+        Err(StoreError::Io { path, source, .. }) if source.kind() == io::ErrorKind::StorageFull => {
+            warn!(path = %path.display(), "memory_dir is full; disabling early acknowledgement");
+            Ok(None)
+        }
+        opened => opened,
     }
 }
 

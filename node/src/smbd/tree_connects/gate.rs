@@ -25,8 +25,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use statedb::{Directory, NodeId, Outcome, Owner, Rejection, Request, ShareName, State};
 use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, sleep, timeout};
-use tracing::{debug, error, info, warn};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::{debug, info, warn};
 
 use super::super::HELD_MAX;
 use super::super::connection::Root;
@@ -34,13 +34,11 @@ use super::super::context::Context;
 use super::super::installation::SmbdSetup;
 use super::super::local_opens::LocalOpens;
 use super::super::orphans::progress::Reconciled;
-use super::mounts::Mounts;
+use super::mounts::MountTable;
 use super::{TreeConnect, TreeConnects};
 use crate::cluster::proposer::{Proposer, RequestError};
 use crate::cluster::replica::Replica;
-use crate::history::History;
 use crate::smbd::hooks::{HookEvent, Hooks};
-use crate::support::os;
 
 /// How long a client waits if another node has taken the share during its wait. A short-lived client of that
 /// node, such as a monitoring probe, has left by then.
@@ -85,8 +83,10 @@ pub(crate) struct Gate {
     reconciled: Reconciled,
     smbd: Arc<SmbdSetup>,
     hooks: Arc<Hooks>,
-    history: Arc<History>,
+    mounts: Arc<MountTable>,
     tree_connects: SyncMutex<TreeConnects>,
+    /// The processes whose tree connect waits for the storage.
+    held: SyncMutex<BTreeSet<u32>>,
     share_gates: SyncMutex<BTreeMap<ShareName, Arc<Mutex<ShareGate>>>>,
     /// The newest drain in which this node has begun to disconnect its clients: its
     /// [`drained_at`](statedb::Node::drained_at). 0 if there is none.
@@ -105,6 +105,17 @@ struct ShareGate {
     has_storage: bool,
     /// Since when clients wait for the storage to be mounted.
     not_mounted_since: Option<Instant>,
+    /// When the hooks may run again after a failure, however many clients ask.
+    retry_at: Option<Instant>,
+}
+
+/// Counts a process as held until this is dropped.
+pub(crate) struct HeldProcess<'a>(&'a Gate, u32);
+
+impl Drop for HeldProcess<'_> {
+    fn drop(&mut self) {
+        self.0.held().remove(&self.1);
+    }
 }
 
 /// A client that waits for its share.
@@ -138,6 +149,7 @@ impl Gate {
         opens: Arc<LocalOpens>,
         reconciled: Reconciled,
         context: &Context,
+        mounts: Arc<MountTable>,
         tree_connects: TreeConnects,
     ) -> Self {
         // An SMB service that starts on a drained node gets no clients at all. If only the sidecar was
@@ -153,7 +165,8 @@ impl Gate {
             smbd: Arc::clone(&opens.smbd),
             opens,
             hooks: Arc::clone(&context.hooks),
-            history: Arc::clone(&context.history),
+            mounts,
+            held: SyncMutex::default(),
             tree_connects: SyncMutex::new(tree_connects),
             share_gates: SyncMutex::default(),
         }
@@ -209,30 +222,30 @@ impl Gate {
             if share_gate.has_storage {
                 return Ok(GateDecision::Enter);
             }
-            // The time may have run out while this client waited behind the hooks of other clients.
-            if held.since.elapsed() >= HELD_MAX {
+            // A failed hook is retried: the storage may still be leaving another machine.
+            let retry_at = share_gate.retry_at.filter(|retry_at| *retry_at > Instant::now());
+            if retry_at.unwrap_or_else(Instant::now) >= held.since + HELD_MAX {
+                warn!(%share, "refusing a tree connect: the hooks have not brought the storage in time");
                 return Ok(GateDecision::Undecided);
+            }
+            if let Some(retry_at) = retry_at {
+                drop(share_gate);
+                sleep_until(retry_at).await;
+                continue;
             }
             let (log_id, outcome) = self.proposer.propose(Request::ServeShare(share.clone())).await?;
             match outcome {
                 Outcome::ShareServed => {
                     let event = HookEvent::TakeOver(share.clone(), self.proposer.owner().incarnation);
-                    // A failed hook is retried: the storage may still be leaving another machine.
-                    while !self.hooks.run(&event).await {
-                        if held.since.elapsed() + TAKE_OVER_RETRY_INTERVAL >= HELD_MAX {
-                            warn!(%share, "refusing a tree connect: a hook has failed");
-                            drop(share_gate);
-                            self.release([share.clone()].into()).await?;
-                            return Ok(GateDecision::Undecided);
-                        }
-                        sleep(TAKE_OVER_RETRY_INTERVAL).await;
-                        // The next incarnation may have the storage by now.
-                        if self.proposer.ended().is_cancelled() {
-                            return Err(RequestError::Ended);
-                        }
+                    if self.hooks.run(&event).await {
+                        share_gate.has_storage = true;
+                        return Ok(GateDecision::Enter);
                     }
-                    share_gate.has_storage = true;
-                    return Ok(GateDecision::Enter);
+                    share_gate.retry_at = Some(Instant::now() + TAKE_OVER_RETRY_INTERVAL);
+                    drop(share_gate);
+                    // A node whose hooks work may serve the share meanwhile.
+                    self.replica.applied_through(log_id.index).await;
+                    self.release([share.clone()].into()).await?;
                 }
                 other => {
                     drop(share_gate);
@@ -255,65 +268,49 @@ impl Gate {
         }
     }
 
-    /// Records a tree connect before the directory of its share is known.
-    pub(crate) fn admit_early(&self, connect: TreeConnect, share: &ShareName) -> GateDecision {
-        self.admit(connect, share, Some(&Directory::new("/")))
+    /// Counts a process as one with a client while its tree connect waits for the storage.
+    pub(crate) fn hold(&self, process: u32) -> HeldProcess<'_> {
+        self.held().insert(process);
+        HeldProcess(self, process)
     }
 
-    /// Holds a tree connect until the cluster has decided.
+    /// Holds a recorded tree connect until the cluster has decided.
     ///
     /// A share without durable handles needs no serving node, unless another share may lead to its files.
-    pub(crate) async fn enter(
-        &self,
-        connect: TreeConnect,
-        share: &ShareName,
-        root: &Root,
-    ) -> Result<GateDecision, RequestError> {
+    pub(crate) async fn enter(&self, share: &ShareName, root: &Root) -> Result<GateDecision, RequestError> {
         if !self.smbd.topology.has_serving_nodes() {
-            return Ok(self.admit(connect, share, None));
+            return Ok(GateDecision::Enter);
         }
-        let Some(directories) = self.directories_of(share, root).await else {
-            return Ok(GateDecision::Undecided);
-        };
-        if !self.smbd.shares.grant_durable_handles(share)
+        let top = if root.follows_wide_links { Directory::new("/") } else { root.directory.clone() };
+        if self.share_gate(share).try_lock().is_ok_and(|share_gate| share_gate.served_at.contains(&top)) {
+            return Ok(GateDecision::Enter);
+        }
+        let (directories, are_current) = self.mounts.ways_to(&top).await;
+        if !root.grants_durable_handles
             && !self.smbd.shares.others_may_lead_to(&directories, share)
             && self.replica.read(|state| state.shares_at(&directories).is_empty())
         {
-            return Ok(self.admit(connect, share, Some(&root.directory)));
-        }
-        self.enter_served(connect, share, root, &directories).await
-    }
-
-    /// Makes sure that this node serves the share of a tree connect, before `smbd` grants a durable handle
-    /// there. Only needed if the share allowed no durable handles when the client entered.
-    pub(crate) async fn ensure_served(&self, connect: &TreeConnect) -> Result<GateDecision, RequestError> {
-        let unserved_at = self.tree_connects().unserved_at(connect);
-        let has_serving_nodes = self.smbd.topology.has_serving_nodes();
-        let Some((share, directory)) = unserved_at.filter(|_| has_serving_nodes) else {
             return Ok(GateDecision::Enter);
-        };
-        let root = Root { directory, device: None };
-        let Some(directories) = self.directories_of(&share, &root).await else {
-            return Ok(GateDecision::Undecided);
-        };
-        self.enter_served(*connect, &share, &root, &directories).await
+        }
+        self.enter_served(share, root, &directories, are_current.then_some(top)).await
     }
 
-    /// `directories` are all the directories in which the files at `root` can be found.
+    /// `directories` are all the directories in which the files at `root` can be found. Later tree connects
+    /// to `top` pass at once. It is `None` if there may be more directories.
     async fn enter_served(
         &self,
-        connect: TreeConnect,
         share: &ShareName,
         root: &Root,
         directories: &BTreeSet<Directory>,
+        top: Option<Directory>,
     ) -> Result<GateDecision, RequestError> {
         let (share_gate, mut held) = (self.share_gate(share), Held::new());
         // The lock is taken again for each attempt, so that other tree connects can pass while this one
         // waits.
         loop {
             let mut share_gate = share_gate.lock().await;
-            if share_gate.served_at.contains(&root.directory) {
-                return Ok(self.admit(connect, share, None));
+            if top.as_ref().is_some_and(|top| share_gate.served_at.contains(top)) {
+                return Ok(GateDecision::Enter);
             }
             let serve = Request::ServeShareAt { share: share.clone(), directories: directories.clone() };
             let (log_id, outcome) = self.proposer.propose(serve).await?;
@@ -334,8 +331,8 @@ impl Gate {
                     if !self.orphans_are_placed(&together, log_id.index, held.since).await {
                         return Ok(GateDecision::Undecided);
                     }
-                    share_gate.served_at.insert(root.directory.clone());
-                    return Ok(self.admit(connect, share, None));
+                    share_gate.served_at.extend(top);
+                    return Ok(GateDecision::Enter);
                 }
                 other => {
                     drop(share_gate);
@@ -401,14 +398,19 @@ impl Gate {
     /// Ends when a client must not wait for `owner` any longer.
     async fn wait_for_refusal(&self, owner: Owner, held: &Held) -> GateDecision {
         let mut waits_since = held.owner.map_or(held.since, |(_, since)| since);
+        let mut fewest_opens = None;
         loop {
-            let (is_up, is_drained) =
-                self.replica.read(|state| (state.is_up(owner), state.is_drained(owner.node)));
+            let (is_up, is_drained, opens) = self.replica.read(|state| {
+                (state.is_up(owner), state.is_drained(owner.node), state.open_counts(owner).connected)
+            });
+            let loses_clients = fewest_opens.is_some_and(|fewest| opens < fewest);
+            fewest_opens = Some(opens.min(fewest_opens.unwrap_or(opens)));
             if held.since.elapsed() >= HELD_MAX {
                 return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
             }
-            // A drained node releases the share soon, even if the drain ends meanwhile, so keep waiting.
-            if is_drained {
+            // A drained node releases the share soon, even if the drain ends meanwhile, so keep waiting. So
+            // may a node that is losing its clients, because its address has moved here.
+            if is_drained || loses_clients {
                 waits_since = Instant::now();
             }
             // Waits until a silent node would have been declared down. A client that arrives within that time
@@ -420,21 +422,6 @@ impl Gate {
             }
             sleep(OWNER_CHECK_INTERVAL).await;
         }
-    }
-
-    /// The directories in which the files of a share can be found. `None` if the kernel's list of mounts
-    /// cannot be read.
-    async fn directories_of(&self, share: &ShareName, root: &Root) -> Option<BTreeSet<Directory>> {
-        if self.smbd.shares.follows_wide_links(share) {
-            return Some([Directory::new("/")].into());
-        }
-        // On another thread, because there may be thousands of mounts.
-        let directory = root.directory.clone();
-        let ways = os::run_blocking(move || Mounts::read().map(|mounts| mounts.ways_to(&directory))).await;
-        ways.inspect_err(
-            |error| error!(%share, %error, "refusing a tree connect: cannot read the mounts of this node"),
-        )
-        .ok()
     }
 
     /// Whether a share has orphans or files to delete, and all of them recorded another root device.
@@ -472,29 +459,15 @@ impl Gate {
         are_placed
     }
 
-    /// Records a tree connect and lets the client enter. Refuses if the record cannot be written, since the
-    /// next run of this sidecar needs it. `unserved_at` is the directory of a share that no node serves.
-    fn admit(
-        &self,
-        connect: TreeConnect,
-        share: &ShareName,
-        unserved_at: Option<&Directory>,
-    ) -> GateDecision {
+    /// Records a tree connect, before the directory of its share is known.
+    pub(crate) fn admit(&self, connect: TreeConnect, share: &ShareName) -> GateDecision {
         let mut tree_connects = self.tree_connects();
         // Checked under the lock, because a drain releases the storage once there are no tree connects.
-        if tree_connects.share_of(&connect).is_none() && self.keeps_clients_out() {
+        if self.keeps_clients_out() {
             return GateDecision::Drained;
         }
-        match tree_connects.insert(connect, share, unserved_at) {
-            Ok(()) => {
-                self.history.failovers.admitted();
-                GateDecision::Enter
-            }
-            Err(error) => {
-                error!(%share, %error, "refusing a tree connect: cannot record it in the run directory ([samba] run_dir)");
-                GateDecision::Undecided
-            }
-        }
+        tree_connects.insert(connect, share);
+        GateDecision::Enter
     }
 
     /// Handles a tree disconnect. While this node is drained, its shares are released when the processes of
@@ -555,6 +528,13 @@ impl Gate {
         self.tree_connects().processes()
     }
 
+    /// The processes that have tree connects, or wait for one.
+    pub(crate) fn clients(&self) -> BTreeSet<u32> {
+        let mut clients = self.processes();
+        clients.extend(self.held().iter());
+        clients
+    }
+
     /// Releases those of these shares that this node serves and that have no tree connects.
     async fn release(&self, shares: BTreeSet<ShareName>) -> Result<(), RequestError> {
         if !self.smbd.topology.has_serving_nodes() {
@@ -578,7 +558,7 @@ impl Gate {
             {
                 let (_, outcome) = self.proposer.propose(Request::ReleaseShare(share.clone())).await?;
                 // The next tree connect requests the share again.
-                *share_gate = ShareGate::default();
+                *share_gate = ShareGate { retry_at: share_gate.retry_at, ..ShareGate::default() };
                 // Refused while the share has opens. Then this node goes on serving it.
                 if outcome == Outcome::ShareReleased {
                     info!(%share, "released a share after its last tree connect");
@@ -591,6 +571,10 @@ impl Gate {
     fn share_gate(&self, share: &ShareName) -> Arc<Mutex<ShareGate>> {
         let mut share_gates = self.share_gates.lock().expect("no holder of this lock can panic");
         Arc::clone(share_gates.entry(share.clone()).or_default())
+    }
+
+    fn held(&self) -> MutexGuard<'_, BTreeSet<u32>> {
+        self.held.lock().expect("no holder of this lock can panic")
     }
 
     fn tree_connects(&self) -> MutexGuard<'_, TreeConnects> {

@@ -4,15 +4,90 @@
 //! the list only identify mounts of the same file system; files may report other devices (btrfs).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs::{self, File};
+use std::io;
 use std::path::Path;
-use std::{fs, io};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use nix::sys::stat::makedev;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use statedb::Directory;
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use crate::support::os;
+
+/// The kernel's list.
+const MOUNTINFO: &str = "/proc/self/mountinfo";
+
+/// How often the list is checked for changes while no client needs it.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a client waits for a list that has just changed, for example by its own `root preexec`. Reading
+/// ten thousand mounts takes tens of milliseconds.
+const READ_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// A copy of the kernel's list that follows its changes.
+#[derive(Debug)]
+pub(crate) struct MountTable {
+    /// Reports each change once, to poll(2).
+    watched: File,
+    /// How many changes were noticed.
+    changes: AtomicU64,
+    /// The newest copy, and the number of changes that it includes.
+    copy: watch::Sender<(u64, Arc<Mounts>)>,
+    is_wanted: Notify,
+}
+
+impl MountTable {
+    /// Reads the list for the first time. Blocks.
+    pub(crate) fn read() -> io::Result<Self> {
+        let watched = File::open(MOUNTINFO)?;
+        let copy = watch::Sender::new((0, Arc::new(Mounts::read()?)));
+        Ok(Self { watched, changes: AtomicU64::new(0), copy, is_wanted: Notify::new() })
+    }
+
+    /// Reads the list again after each change, until `stop` is cancelled.
+    pub(crate) async fn follow(self: Arc<Self>, stop: CancellationToken) {
+        while stop.run_until_cancelled(timeout(POLL_INTERVAL, self.is_wanted.notified())).await.is_some() {
+            let changes = self.changes();
+            if self.copy.borrow().0 == changes {
+                continue;
+            }
+            match os::run_blocking(Mounts::read).await {
+                Ok(mounts) => drop(self.copy.send_replace((changes, Arc::new(mounts)))),
+                Err(error) => warn!(%error, "cannot read {MOUNTINFO}; using the previous list of mounts"),
+            }
+        }
+    }
+
+    /// See [`Mounts::ways_to`]. Also returns whether the copy was current.
+    pub(super) async fn ways_to(&self, directory: &Directory) -> (BTreeSet<Directory>, bool) {
+        let (changes, mut copy) = (self.changes(), self.copy.subscribe());
+        if copy.borrow().0 < changes {
+            self.is_wanted.notify_one();
+            let _ = timeout(READ_TIMEOUT, copy.wait_for(|(included, _)| *included >= changes)).await;
+        }
+        let ((included, mounts), directory) = (copy.borrow().clone(), directory.clone());
+        // On another thread, because there may be thousands of mounts.
+        (os::run_blocking(move || mounts.ways_to(&directory)).await, included >= changes)
+    }
+
+    /// The number of changes until now. Does not block.
+    fn changes(&self) -> u64 {
+        let mut polled = [PollFd::new(&self.watched, PollFlags::PRI)];
+        let has_changed = poll(&mut polled, Some(&Timespec::default())) != Ok(0);
+        self.changes.fetch_add(u64::from(has_changed), Ordering::Relaxed) + u64::from(has_changed)
+    }
+}
 
 /// The mounts, the oldest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Mounts(Vec<Mount>);
+struct Mounts(Vec<Mount>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Mount {
@@ -24,8 +99,8 @@ struct Mount {
 
 impl Mounts {
     /// Reads the kernel's list.
-    pub(super) fn read() -> io::Result<Self> {
-        fs::read("/proc/self/mountinfo").map(|mounts| Self::parse(&mounts))
+    fn read() -> io::Result<Self> {
+        fs::read(MOUNTINFO).map(|mounts| Self::parse(&mounts))
     }
 
     /// Parses the format of `proc_pid_mountinfo(5)`. Ignores lines of another form.
@@ -48,7 +123,7 @@ impl Mounts {
     ///
     /// Each part of a file system is followed once, so the time does not grow faster than the number of
     /// mounts times the number of different parts.
-    pub(super) fn ways_to(&self, directory: &Directory) -> BTreeSet<Directory> {
+    fn ways_to(&self, directory: &Directory) -> BTreeSet<Directory> {
         let mut at_point: BTreeMap<&str, Vec<&Mount>> = BTreeMap::new();
         let mut of_device: BTreeMap<u64, Vec<&Mount>> = BTreeMap::new();
         for mount in &self.0 {

@@ -44,7 +44,7 @@ pub(super) fn encode(connections: &BTreeSet<Connection>) -> Vec<ConnectedClients
         let (server, client) = (bytes(server), bytes(client));
         match groups.last_mut().filter(|group| group.server == server) {
             Some(group) => group.clients.extend(client),
-            None => groups.push(ConnectedClients { server, clients: client }),
+            None => groups.push(ConnectedClients { server, clients: client, channel: None }),
         }
     }
     groups
@@ -54,7 +54,7 @@ pub(super) fn encode(connections: &BTreeSet<Connection>) -> Vec<ConnectedClients
 pub(super) fn decode(groups: &[ConnectedClients]) -> Result<Vec<Connection>, WireError> {
     let invalid = |field, what: &str| WireError::invalid("ConnectedClients", field, what);
     let mut connections = Vec::new();
-    for ConnectedClients { server, clients } in groups {
+    for ConnectedClients { server, clients, .. } in groups {
         let address_len = server.len();
         let server = address(server).ok_or_else(|| invalid("server", "is not an address"))?;
         if !clients.len().is_multiple_of(address_len) {
@@ -70,7 +70,7 @@ pub(super) fn decode(groups: &[ConnectedClients]) -> Result<Vec<Connection>, Wir
 }
 
 /// An address followed by its port, in network byte order.
-fn bytes(address: &SocketAddr) -> Vec<u8> {
+pub(super) fn bytes(address: &SocketAddr) -> Vec<u8> {
     let port = address.port().to_be_bytes();
     match address.ip() {
         IpAddr::V4(ip) => [&ip.octets()[..], &port].concat(),
@@ -78,7 +78,7 @@ fn bytes(address: &SocketAddr) -> Vec<u8> {
     }
 }
 
-fn address(bytes: &[u8]) -> Option<SocketAddr> {
+pub(super) fn address(bytes: &[u8]) -> Option<SocketAddr> {
     let (ip, port) = bytes.split_last_chunk()?;
     let ipv4 = <[u8; 4]>::try_from(ip).map(IpAddr::from);
     let ip = ipv4.or_else(|_| <[u8; 16]>::try_from(ip).map(IpAddr::from)).ok()?;
@@ -122,7 +122,8 @@ mod tests {
         for (server, clients, field) in
             [(0, 0, "server"), (5, 0, "server"), (17, 17, "server"), (6, 7, "clients")]
         {
-            let group = ConnectedClients { server: vec![1; server], clients: vec![1; clients] };
+            let group =
+                ConnectedClients { server: vec![1; server], clients: vec![1; clients], channel: None };
             assert_eq!(decode(&[group]).expect_err("it is damaged").field, field, "{server} {clients}");
         }
     }

@@ -1,8 +1,11 @@
-//! The tickle ACK: a TCP ACK with a wrong sequence number, sent from the address of the dead server.
+//! The packets that end connections of a dead server.
 //!
-//! The client responds with an ACK of its own (RFC 9293, 3.10.7.4). The local kernel does not know the
+//! The tickle ACK is a TCP ACK with a wrong sequence number, sent from the address of the dead server. The
+//! client responds with an ACK of its own (RFC 9293, 3.10.7.4). The local kernel does not know the
 //! connection, and responds with a RST. So only the machine that now has the address can reset the
 //! connection, and a live connection is unharmed. CTDB does the same.
+//!
+//! The other [channels](super::channels) of its client get a RST.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,6 +15,7 @@ use etherparse::PacketBuilder;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tracing::debug;
 
+use super::channels::Channel;
 use super::connection::Connection;
 
 /// Packets per socket. A packet occupies the send buffer until ARP resolves its destination, so clients that
@@ -21,15 +25,19 @@ const PACKETS_OF_SOCKET: usize = 128;
 /// The usual IP TTL (hop limit).
 const HOPS: u8 = 64;
 
-/// Sends a tickle ACK for each connection. Packets may be lost, so the caller retries.
+/// Sends a tickle ACK for each connection, and a RST for each channel. Packets may be lost, so the caller
+/// retries.
 ///
 /// # Errors
 ///
 /// If this process cannot open raw sockets, even if there are no connections.
-pub(super) fn send(connections: &BTreeSet<Connection>) -> io::Result<()> {
+pub(super) fn send(connections: &BTreeSet<Connection>, channels: &[Channel]) -> io::Result<()> {
     let mut sockets = Sockets::open()?;
-    for (number, connection) in (1..).zip(connections) {
-        if let Err(error) = sockets.send(connection) {
+    // The RSTs come first, so that the client has no channel left on which it would repeat its requests.
+    let resets = channels.iter().map(|channel| (&channel.connection, Some(channel.next_sequence)));
+    let tickles = connections.iter().map(|connection| (connection, None));
+    for (number, (connection, reset_at)) in (1..).zip(resets.chain(tickles)) {
+        if let Err(error) = sockets.send(connection, reset_at) {
             debug!(client = %connection.client, %error, "failed to send tickle ACK");
         }
         if number % PACKETS_OF_SOCKET == 0 {
@@ -56,7 +64,8 @@ impl Sockets {
         Ok(Self { ipv4: raw(Domain::IPV4)?, ipv6: raw(Domain::IPV6).ok() })
     }
 
-    fn send(&self, connection: &Connection) -> io::Result<()> {
+    /// Sends a RST with the sequence number `reset_at`, or else a tickle ACK.
+    fn send(&self, connection: &Connection, reset_at: Option<u32>) -> io::Result<()> {
         let Connection { server, client } = connection;
         let (socket, packet) = match (server.ip(), client.ip()) {
             (IpAddr::V4(from), IpAddr::V4(to)) => {
@@ -68,8 +77,11 @@ impl Sockets {
             _ => (None, PacketBuilder::ipv4([0; 4], [0; 4], HOPS)),
         };
         let socket = socket.ok_or(io::ErrorKind::Unsupported)?;
-        // The client ignores a sequence number inside its receive window, so each retry draws a new one.
-        let packet = packet.tcp(server.port(), client.port(), rand::random(), 0).ack(0);
+        let packet = match reset_at {
+            Some(sequence) => packet.tcp(server.port(), client.port(), sequence, 0).rst(),
+            // The client ignores a sequence number inside its receive window, so each retry draws a new one.
+            None => packet.tcp(server.port(), client.port(), rand::random(), 0).ack(0),
+        };
         let mut bytes = Vec::with_capacity(packet.size(0));
         packet.write(&mut bytes, &[]).map_err(io::Error::other)?;
         // The port is in the packet. A raw socket would read it here as a protocol number.
@@ -105,7 +117,7 @@ mod tests {
             client.set_read_timeout(Some(Duration::from_millis(100))).expect("a valid time");
             let error = client.read(&mut [0]).expect_err("nothing was sent");
             assert_eq!(error.kind(), io::ErrorKind::WouldBlock, "{address}");
-            send(&[connection].into()).expect("root may do this");
+            send(&[connection].into(), &[]).expect("root may do this");
             client.set_read_timeout(Some(Duration::from_secs(30))).expect("a valid time");
             let error = client.read(&mut [0]).expect_err("the server is gone");
             assert_eq!(error.kind(), io::ErrorKind::ConnectionReset, "{address}");

@@ -150,7 +150,7 @@ impl Name {
 struct ConnStart {
     list: [Opaque; 2],
     server: Opaque,
-    tcon: Opaque,
+    tcon: *const TconStart,
     tree_id: u32,
     share_number: *const c_int,
     force_user: bool,
@@ -167,6 +167,23 @@ struct ConnStart {
     tcon_done: bool,
     vfs_handles: NonNull<c_void>,
     session_info: Opaque,
+}
+
+/// The first members of `struct smbXsrv_tcon`.
+#[repr(C)]
+struct TconStart {
+    table: Opaque,
+    record: Opaque,
+    local_id: u32,
+    global: *const TconGlobalStart,
+}
+
+/// The first members of `struct smbXsrv_tcon_global0`.
+#[repr(C)]
+struct TconGlobalStart {
+    record: Opaque,
+    global_id: u32,
+    wire_id: u32,
 }
 
 /// A `struct connection_struct`: a tree connect, or a connection to a share that `smbd` has made for itself.
@@ -200,6 +217,37 @@ impl Conn {
         self.get(|conn| conn.tree_id)
     }
 
+    /// Whether this is a tree connect of SMB1. With SMB2, the TreeId is the key of the tree connect's record.
+    pub(crate) fn is_smb1(self) -> bool {
+        // SAFETY: both structures exist as long as the connection.
+        let global = unsafe { self.get(|conn| conn.tcon).as_ref().and_then(|tcon| tcon.global.as_ref()) };
+        global.is_some_and(|global| global.global_id != global.wire_id)
+    }
+
+    fn share_number(self) -> c_int {
+        // SAFETY: Samba sets it before it loads the modules.
+        unsafe { self.get(|conn| conn.share_number).read() }
+    }
+
+    /// Whether Samba has made the share from `[homes]`.
+    pub(crate) fn is_home(self) -> bool {
+        // SAFETY: it takes any number.
+        unsafe { lp_autoloaded(self.share_number()) }
+    }
+
+    /// Whether the options of the share allow durable handles, as Samba's default module decides it.
+    pub(crate) fn grants_durable_handles(self) -> bool {
+        let share = self.share_number();
+        // SAFETY: they take any number.
+        unsafe { lp_durable_handles(share) && !lp_kernel_share_modes(share) && !lp_kernel_oplocks(share) }
+    }
+
+    /// Whether clients can follow links out of the share.
+    pub(crate) fn follows_wide_links(self) -> bool {
+        // SAFETY: it takes any number.
+        unsafe { lp_widelinks(self.share_number()) }
+    }
+
     pub(crate) fn is_read_only(self) -> bool {
         self.get(|conn| conn.read_only)
     }
@@ -219,7 +267,7 @@ impl Conn {
     pub(crate) fn option<'a>(self, name: &CStr) -> &'a CStr {
         // SAFETY: all are C strings, and so is the result.
         unsafe {
-            let share = self.get(|conn| conn.share_number).read();
+            let share = self.share_number();
             CStr::from_ptr(lp_parm_const_string(share, c"holdfast".as_ptr(), name.as_ptr(), c"".as_ptr()))
         }
     }
@@ -232,7 +280,7 @@ impl Conn {
     /// Whether `vfs objects` names a module for the share.
     pub(crate) fn has_module(self, module: &CStr) -> bool {
         // SAFETY: the connection exists.
-        unsafe { modules_of(self.get(|conn| conn.share_number).read()) }.any(|name| name == module)
+        unsafe { modules_of(self.share_number()) }.any(|name| name == module)
     }
 
     /// The id that the modules of the share give a file.
@@ -443,6 +491,11 @@ pub(crate) type Sid = [u32; 17];
 
 real! {
     fn lp_vfs_objects(share: c_int) -> *const *const c_char, else ptr::null();
+    fn lp_autoloaded(share: c_int) -> bool, else false;
+    fn lp_durable_handles(share: c_int) -> bool, else true;
+    fn lp_kernel_share_modes(share: c_int) -> bool, else false;
+    fn lp_kernel_oplocks(share: c_int) -> bool, else false;
+    fn lp_widelinks(share: c_int) -> bool, else true;
     fn lp_parm_const_string(
         share: c_int, module: *const c_char, name: *const c_char, default: *const c_char
     ) -> *const c_char, else default;

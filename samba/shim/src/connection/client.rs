@@ -1,25 +1,91 @@
-//! The client of this process.
+//! The client of this process, and the end of its connection.
 //!
 //! No record that the shim sees has the address of a client. But `smbd` forks a process for each connection,
 //! and the process begins with the client's socket.
 
 use std::ffi::c_int;
 use std::mem;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU16, Ordering};
 
 /// Descriptors from this number on are not searched. `smbd` opens some dozens of files before it accepts a
 /// client.
 const DESCRIPTORS_MAX: c_int = 500;
 
-/// The address of the client: 4 or 16 bytes, or none if this process has no client.
+/// The local port of the client's connection, in network order. 0 if this process has no client.
+static PORT: AtomicU16 = AtomicU16::new(0);
+
+/// Prepares the socket of the client, and returns its address: 4 or 16 bytes, or none if this process has no
+/// client.
 ///
 /// Call this directly after the fork, while the process still has its parent's listening sockets. The
 /// client's socket is recognised by having the local port of a listener, unlike a connection to LDAP.
-pub(crate) fn address() -> Vec<u8> {
-    let port = |fd| Some(end_of(fd, libc::getsockname)?.port);
-    let accepting: Vec<_> = (0..DESCRIPTORS_MAX).filter(|fd| accepts(*fd)).filter_map(port).collect();
-    let is_accepted = |fd: &c_int| port(*fd).is_some_and(|port| accepting.contains(&port));
-    let client = (0..DESCRIPTORS_MAX).filter(is_accepted).find_map(|fd| end_of(fd, libc::getpeername));
-    client.map(|client| client.address).unwrap_or_default()
+pub(crate) fn begin() -> Vec<u8> {
+    let accepting: Vec<_> = (0..DESCRIPTORS_MAX).filter(|fd| accepts(*fd)).filter_map(port_of).collect();
+    let is_accepted = |fd: &c_int| port_of(*fd).is_some_and(|port| accepting.contains(&port));
+    let with_peer = |fd| Some((fd, end_of(fd, libc::getpeername)?));
+    let client = (0..DESCRIPTORS_MAX).filter(is_accepted).find_map(with_peer);
+    PORT.store(client.as_ref().and_then(|(fd, _)| port_of(*fd)).unwrap_or_default(), Ordering::Relaxed);
+    let Some((fd, peer)) = client else { return Vec::new() };
+    // Lets the kernel send the FIN or RST even if the server's address has left this machine by then.
+    // Otherwise a client that waits for a response would wait until its own timeout. Needs root.
+    set_option(fd, libc::SOL_IP, libc::IP_TRANSPARENT, 1);
+    show_sequence(fd);
+    match peer.address {
+        IpAddr::V4(address) => address.octets().into(),
+        IpAddr::V6(address) => address.octets().into(),
+    }
+}
+
+/// Lets the sidecar read the sequence number of the connection (TCP_QUEUE_SEQ), with which another node can
+/// reset it after the death of this one. The kernel shows it once the send queue is selected, which needs the
+/// repair mode. That mode would swallow data, so it is used only now, before anything is sent. Needs root.
+fn show_sequence(fd: c_int) {
+    const TCP_SEND_QUEUE: c_int = 2;
+    const TCP_REPAIR_ON: c_int = 1;
+    /// Ends the mode without a window probe.
+    const TCP_REPAIR_OFF_NO_WP: c_int = -1;
+
+    if set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR, TCP_REPAIR_ON) {
+        set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR_QUEUE, TCP_SEND_QUEUE);
+        let _ = set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR, TCP_REPAIR_OFF_NO_WP)
+            || set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR, 0);
+        // The mode has cleared this option. Without it, a closing socket keeps the next `smbd` from
+        // listening.
+        set_option(fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, 1);
+    }
+}
+
+/// Resets the connection of a client that has no open files. Samba notices that, and ends the process as
+/// after any lost connection. Does not allocate memory.
+pub(crate) fn reset() {
+    let port = PORT.swap(0, Ordering::Relaxed);
+    if port == 0 {
+        return;
+    }
+    let is_channel = |fd: &c_int| port_of(*fd) == Some(port) && end_of(*fd, libc::getpeername).is_some();
+    for fd in (0..DESCRIPTORS_MAX).filter(is_channel) {
+        // SAFETY: all-zero bytes are an address of the family AF_UNSPEC, with which connect(2) aborts a
+        // connection. The descriptor stays open.
+        unsafe {
+            let nowhere: libc::sockaddr = mem::zeroed();
+            if libc::connect(fd, &nowhere, mem::size_of_val(&nowhere) as libc::socklen_t) != 0 {
+                libc::shutdown(fd, libc::SHUT_RDWR);
+            }
+        }
+    }
+}
+
+/// Sets an option of a socket. False if the kernel refuses.
+fn set_option(fd: c_int, level: c_int, name: c_int, value: c_int) -> bool {
+    let len = mem::size_of::<c_int>() as libc::socklen_t;
+    // SAFETY: `value` is readable for `len` bytes.
+    unsafe { libc::setsockopt(fd, level, name, (&raw const value).cast(), len) == 0 }
+}
+
+/// The local port of an internet socket, in network order.
+fn port_of(fd: c_int) -> Option<u16> {
+    Some(end_of(fd, libc::getsockname)?.port)
 }
 
 /// Closes the listening sockets of the parent, in a process that does not do so itself.
@@ -33,8 +99,7 @@ pub(crate) fn close_listeners() {
 /// One end of an internet socket.
 #[derive(Debug, PartialEq, Eq)]
 struct End {
-    /// 4 or 16 bytes.
-    address: Vec<u8>,
+    address: IpAddr,
     /// In network order.
     port: u16,
 }
@@ -57,12 +122,12 @@ fn end_of(
             // SAFETY: the family says which type the storage has, and it is large and aligned enough.
             let end = unsafe { &*(&raw const end).cast::<libc::sockaddr_in>() };
             // The number is in network order in memory.
-            Some(End { address: end.sin_addr.s_addr.to_ne_bytes().to_vec(), port: end.sin_port })
+            Some(End { address: end.sin_addr.s_addr.to_ne_bytes().into(), port: end.sin_port })
         }
         libc::AF_INET6 => {
             // SAFETY: as above.
             let end = unsafe { &*(&raw const end).cast::<libc::sockaddr_in6>() };
-            Some(End { address: end.sin6_addr.s6_addr.to_vec(), port: end.sin6_port })
+            Some(End { address: end.sin6_addr.s6_addr.into(), port: end.sin6_port })
         }
         _ => None,
     }
@@ -97,14 +162,14 @@ mod tests {
         let _local = UnixStream::pair().unwrap();
         // Another process listens at the address of the LDAP server.
         let _to_ldap_server = connect(&TcpListener::bind("127.0.0.5:0").unwrap());
-        assert_eq!(address(), Vec::<u8>::new());
+        assert_eq!(begin(), Vec::<u8>::new());
         for (listening, bytes) in
             [("127.0.0.1:0", vec![127, 0, 0, 1]), ("[::1]:0", [vec![0; 15], vec![1]].concat())]
         {
             // A machine may have no IPv6.
             let Ok(listener) = TcpListener::bind(listening) else { continue };
             let _client = connect(&listener);
-            assert_eq!(address(), bytes);
+            assert_eq!(begin(), bytes);
         }
     }
 }

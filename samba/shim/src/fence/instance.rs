@@ -22,6 +22,8 @@ pub(crate) struct Process {
     pub(crate) instance: [u8; 16],
     /// The process that generated them.
     pub(crate) main_pid: u32,
+    /// When it generated them, on the clock of the lease.
+    pub(crate) started_at_ns: u64,
     /// The path of the shared page.
     pub(crate) page_path: CString,
     /// The address of the sidecar's socket.
@@ -102,6 +104,7 @@ impl Process {
         Ok(Self {
             instance,
             main_pid: pid(),
+            started_at_ns: frame::page::now_ns(),
             page_path: file(frame::PAGE_FILE)?,
             socket,
             user,

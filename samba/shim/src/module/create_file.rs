@@ -180,7 +180,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
     if status != SUCCESS {
         return status;
     }
-    let file_state = match tree_connect::entered(fsp.conn()) {
+    let file_state = match tree_connect::entered_for_durable_open(fsp.conn()) {
         Ok(Some(share)) => durability::protect(fsp, STORED.get(), share, CREATOR.get() == Some(fsp)).ok(),
         Ok(None) => Some(FileState::default()),
         Err(_) => None,

@@ -14,8 +14,10 @@ use crate::abi::smbd::{self, Fsp};
 use crate::abi::status::{SUCCESS, Status};
 use crate::abi::tevent;
 use crate::connection;
+use crate::fence::instance;
 
 const TREE_CONNECT: &CStr = c"struct smbd_smb2_tree_connect_state";
+const PREVIOUS_SESSION: &CStr = c"struct smb2srv_session_close_previous_state";
 const CREATE: &CStr = c"struct smbd_smb2_create_state";
 const SET_INFO: &CStr = c"struct smbd_smb2_setinfo_state";
 
@@ -45,6 +47,9 @@ pub(super) fn examines(fsp: Fsp) {
 unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const c_char) {
     let is_protecting = create_file::is_in_progress() || files::all(|files| !files.is_empty());
     let kind = if is_protecting { request.kind() } else { c"" };
+    if instance::current().is_some() && !tree_connect::any() && request.kind() == PREVIOUS_SESSION {
+        tree_connect::client_reconnects();
+    }
     if kind == CREATE {
         // The open exists, so the CREATE must succeed. A failed sync marks the open as dirty instead.
         let _ = durability::sync_owed();
@@ -78,7 +83,7 @@ unsafe extern "C" fn _tevent_req_nterror(
     if kind == CREATE {
         create_file::end_create();
     }
-    let refusal = if kind == TREE_CONNECT { tree_connect::take_refusal() } else { None };
+    let refusal = if kind == TREE_CONNECT { tree_connect::failed() } else { None };
     // SAFETY: passed through.
     unsafe { tevent::_tevent_req_nterror(request, refusal.unwrap_or(status), location) }
 }

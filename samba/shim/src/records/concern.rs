@@ -34,9 +34,8 @@ pub(crate) fn must_ask(page: Option<&PageReader>, database: Database, key: &[u8]
         }),
         Database::Locking | Database::Brlock => page.may_track_file(key),
         Database::Leases => page.may_track_lease(key),
-        // The gate: the sidecar decides whether this node may serve the share, and needs to know when it
-        // stops.
-        Database::TconGlobal => true,
+        // The VFS module asks about a tree connect, after Samba has admitted the client.
+        Database::TconGlobal => false,
     }
 }
 
@@ -45,8 +44,6 @@ pub(crate) fn must_ask(page: Option<&PageReader>, database: Database, key: &[u8]
 ///
 /// - Under CTDB, this concerns opens that another node may have had.
 /// - Otherwise, it concerns tracked opens, except for those that this process has stored itself (`is_own`).
-/// - Under CTDB, it also concerns new tree connects, which may have to wait. They cannot wait when they are
-///   stored, because CTDB does not recover while a process holds a lock.
 ///
 /// Without a page, no client is connected to a share yet, so there is nothing to reclaim.
 pub(crate) fn must_ask_before_read(
@@ -56,10 +53,8 @@ pub(crate) fn must_ask_before_read(
     is_own: impl Fn(u32) -> bool,
 ) -> bool {
     let (Some(page), Some(id)) = (page, global_id(key)) else { return false };
-    match file.database {
-        Database::OpenGlobal => {}
-        Database::TconGlobal => return file.is_clustered,
-        Database::Locking | Database::Brlock | Database::Leases => return false,
+    if file.database != Database::OpenGlobal {
+        return false;
     }
     if file.is_clustered { page.must_ask_before_read(id) } else { page.may_track_id(id) && !is_own(id) }
 }
@@ -260,10 +255,10 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_connect_always_concerns_the_cluster() {
+    fn the_record_of_a_tree_connect_does_not_concern_the_cluster() {
         let pages = Pages::new();
-        assert!(pages.asks(Database::TconGlobal, &[0; 4], STORE));
-        assert!(pages.asks(Database::TconGlobal, &[0; 4], TdbWrite::Delete));
+        assert!(!pages.asks(Database::TconGlobal, &[0; 4], STORE));
+        assert!(!pages.asks(Database::TconGlobal, &[0; 4], TdbWrite::Delete));
     }
 
     #[test]
@@ -285,11 +280,7 @@ mod tests {
         assert!(looks(&pages, clustered, &78_u32.to_be_bytes()));
         assert!(!looks(&pages, clustered, &[0; 32]), "a replay cache entry");
         assert!(!looks(&pages, file(Database::Locking, true), &key), "not an open");
-        assert!(looks(&pages, file(Database::TconGlobal, true), &key), "a tree connect");
-        assert!(
-            !looks(&pages, file(Database::TconGlobal, false), &key),
-            "the request is sent when it is stored"
-        );
+        assert!(!looks(&pages, file(Database::TconGlobal, true), &key), "a tree connect");
         assert!(!must_ask_before_read(None, clustered, &key, |_| false), "no client is connected yet");
     }
 

@@ -21,6 +21,9 @@ pub(crate) const FENCE_TICK: Duration = Duration::from_millis(20);
 /// The minimum length of a durable open's record.
 pub(crate) const DURABLE_LEN: u32 = 64;
 
+/// The database in which the keys 00000001 to 00000009 are tracked, so that each change needs a request.
+pub(crate) const TRACKED: Database = Database::Brlock;
+
 /// The directory of a test, with a fake sidecar.
 pub(crate) struct Rig {
     pub(crate) sidecar: FakeSidecar,
@@ -57,8 +60,8 @@ impl Rig {
             assert_eq!(program.call(&format!("open {}", path.display())), "ok");
         }
         let connection = self.sidecar.bind(lease);
-        let tree_connect = format!("store {} 00000001 {CTDB_HEADER}aa", clustered(Database::TconGlobal));
-        assert_eq!(self.sidecar.proceed(&mut program, &tree_connect), "ok");
+        let first_store = format!("store {} 00000001 {CTDB_HEADER}aa", clustered(TRACKED));
+        assert_eq!(self.sidecar.proceed(&mut program, &first_store), "ok");
         (program, connection)
     }
 
@@ -67,7 +70,7 @@ impl Rig {
         let mut program = self.program();
         let connection = self.sidecar.bind(lease);
         // The reply comes after the page names the instance, so the program is bound from here on.
-        assert_eq!(self.sidecar.proceed(&mut program, &store(Database::TconGlobal, "00000001", "aa")), "ok");
+        assert_eq!(self.sidecar.proceed(&mut program, &store(TRACKED, "00000001", "aa")), "ok");
         (program, connection)
     }
 
@@ -167,7 +170,8 @@ impl FakeSidecar {
     fn start(run_dir: &Path) -> Self {
         let limits = Limits { fence_tick_ns: nanos(FENCE_TICK), open_global_durable_min_len: DURABLE_LEN };
         frame::make_private_dir(run_dir).expect("private directory");
-        let page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits).expect("page");
+        let mut page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits).expect("page");
+        (1..=9).for_each(|key| page.set_file(&[0, 0, 0, key]));
         let (sender, asked) = mpsc::channel();
         let socket = run_dir.join(frame::SOCKET_FILE);
         let sidecar = Self { page, socket, sender, asked, open: Arc::default() };

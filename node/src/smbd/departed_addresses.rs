@@ -1,0 +1,157 @@
+//! Disconnects the clients whose server address has left this machine, whoever has moved it.
+//!
+//! The kernel keeps such a connection until its keepalive fails, two hours later. The client's process would
+//! keep its opens and its share meanwhile, and the node that has the address now could serve nobody.
+//!
+//! So the process is ended as in a drain: `smbd` closes all channels of the client, and keeps its durable
+//! opens. That costs the non-durable opens, which survive a short absence of the address in plain Samba.
+//! Therefore it happens only after [`ABSENT_MAX`], or as soon as a client of another node waits for a share
+//! of this one. Clients that use only unprotected shares stay.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+
+use super::drain::all_exit;
+use super::registrar::Registrar;
+use crate::steering::idle_clients::own_addresses;
+use crate::support::tcp_table::{TcpTable, sockets_of};
+use crate::support::{os, tasks};
+
+/// How long an address may be absent if no other node wants a share, as during a restart of the network's
+/// configuration.
+const ABSENT_MAX: Duration = Duration::from_secs(5);
+
+/// How often the addresses are read.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The same while a client of another node may be waiting. That node may get the address a moment before this
+/// one loses it.
+const WANTED_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Runs until `stop` is cancelled.
+pub(super) async fn run(registrar: Arc<Registrar>, stop: CancellationToken) {
+    let (node, mut wanted_from) =
+        (registrar.context.replica.id(), registrar.context.history.wanted_from.subscribe());
+    let (mut addresses, mut is_wanted) = (Addresses::default(), false);
+    loop {
+        let pause = if is_wanted { WANTED_POLL_INTERVAL } else { POLL_INTERVAL };
+        // While a share is wanted, more requests do not shorten the pause.
+        let newly_wanted =
+            async { if is_wanted { std::future::pending().await } else { wanted_from.changed().await } };
+        if stop.run_until_cancelled(timeout(pause, newly_wanted)).await.is_none() {
+            return;
+        }
+        let held_for = registrar.context.replica.timeouts().now().verdict_within();
+        is_wanted = wanted_from.borrow_and_update().get(&node).is_some_and(|at| at.elapsed() < held_for);
+        let Some(incarnation) = registrar.running() else { continue };
+        let (gate, absent_max) =
+            (Arc::clone(&incarnation.gate), if is_wanted { Duration::ZERO } else { ABSENT_MAX });
+        let stranded;
+        (stranded, addresses) =
+            os::run_blocking(move || (addresses.stranded(absent_max, || gate.clients()), addresses)).await;
+        let stranded =
+            stranded.inspect_err(|error| debug!(%error, "cannot read the addresses and connections"));
+        for (address, clients) in stranded.unwrap_or_default() {
+            info!(%address, clients = clients.len(), "address has left this machine; disconnecting its clients");
+            incarnation.processes.send(Signal::TERM, |process| clients.contains(&process));
+            let (incarnation, rules) = (Arc::clone(&incarnation), registrar.smbd.topology.drain_rules());
+            tasks::spawn("departed-clients", async move { all_exit(&incarnation, clients, rules).await });
+        }
+    }
+}
+
+/// The addresses of this machine over time.
+#[derive(Debug, Default)]
+struct Addresses {
+    /// `None` before the first poll.
+    present: Option<BTreeSet<IpAddr>>,
+    /// The addresses that have left and whose clients are not disconnected yet, and since when.
+    absent: BTreeMap<IpAddr, Instant>,
+}
+
+impl Addresses {
+    /// Those of the processes `clients` that have a connection at an address that is absent for `absent_max`.
+    /// Returns each address once. Blocks.
+    fn stranded(
+        &mut self,
+        absent_max: Duration,
+        clients: impl FnOnce() -> BTreeSet<u32>,
+    ) -> io::Result<BTreeMap<IpAddr, Vec<u32>>> {
+        let connections = || TcpTable::of(std::process::id());
+        if self.present.is_none() {
+            // An address may have left while no sidecar was running. One that can be bound is still local,
+            // by a route.
+            let used: BTreeSet<_> = connections()?.accepted_by(|_| true).map(|it| it.local.ip()).collect();
+            let is_gone = |address: &IpAddr| {
+                UdpSocket::bind((*address, 0))
+                    .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+            };
+            self.present = Some(used.into_iter().filter(is_gone).collect());
+        }
+        let due = self.due(own_addresses()?, Instant::now(), absent_max);
+        let mut stranded: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        if due.is_empty() {
+            return Ok(stranded);
+        }
+        let table = connections()?;
+        let at_due = table.iter().filter(|socket| due.contains(&socket.local.ip()));
+        let address_of: BTreeMap<_, _> = at_due.map(|socket| (socket.inode, socket.local.ip())).collect();
+        let accepted: BTreeSet<_> = table.accepted_by(|_| true).map(|socket| socket.inode).collect();
+        for process in clients().into_iter().filter(|_| !address_of.is_empty()) {
+            // A process that has just exited has no sockets.
+            let sockets = sockets_of(process).unwrap_or_default();
+            if let Some(address) = sockets.intersection(&accepted).find_map(|inode| address_of.get(inode)) {
+                stranded.entry(*address).or_default().push(process);
+            }
+        }
+        self.absent.retain(|address, _| !due.contains(address));
+        Ok(stranded)
+    }
+
+    /// Notes the addresses that are present now, and returns those that are absent for `absent_max`.
+    fn due(&mut self, present: BTreeSet<IpAddr>, now: Instant, absent_max: Duration) -> BTreeSet<IpAddr> {
+        let left = self.present.iter().flatten().filter(|address| !present.contains(address));
+        self.absent.extend(left.map(|address| (*address, now)));
+        self.absent.retain(|address, _| !present.contains(address));
+        self.present = Some(present);
+        let due = self.absent.iter().filter(|(_, since)| now - **since >= absent_max);
+        due.map(|(address, _)| *address).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_due_if_it_stays_away_or_a_share_is_wanted() {
+        let (mut addresses, start) = (Addresses::default(), Instant::now());
+        let [fixed, floating]: [IpAddr; 2] = ["192.0.2.1", "2001:db8::10"].map(|text| text.parse().unwrap());
+        for (second, is_present, is_wanted, is_due) in [
+            (0, false, true, false),
+            (1, true, true, false),
+            (2, false, false, false),
+            (6, false, false, false),
+            // It was away for a moment, and the time counts anew.
+            (7, true, false, false),
+            (8, false, false, false),
+            (12, false, false, false),
+            (13, false, false, true),
+            (14, true, false, false),
+            (15, false, true, true),
+        ] {
+            let present = [fixed].into_iter().chain(is_present.then_some(floating)).collect();
+            let absent_max = if is_wanted { Duration::ZERO } else { ABSENT_MAX };
+            let due = addresses.due(present, start + Duration::from_secs(second), absent_max);
+            assert_eq!(due, is_due.then_some(floating).into_iter().collect(), "second {second}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The two steps of a tree connect: before `smbd` uses the storage of the share, and before the client gets
+//! its response. Both come after Samba's access checks, and under no lock of a record.
+
+use frame::{Reply, TdbError};
+use statedb::ShareName;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::super::HELD_MAX;
+use super::super::connection::{Admitted, Root};
+use super::super::tree_connects::TreeConnect;
+use super::super::tree_connects::gate::GateDecision;
+use super::Incarnation;
+use crate::cluster::proposer::RequestError;
+
+impl Incarnation {
+    /// Holds a tree connect until the storage of its share is here.
+    pub(super) async fn tree_connect(
+        &self,
+        process: u32,
+        admitted: &Admitted,
+    ) -> Result<Reply, RequestError> {
+        let (connect, share) = (TreeConnect { process, tree_id: admitted.tree_id }, &admitted.share);
+        let shares = &self.opens.smbd.shares;
+        let reply = if shares.is_unprotected(share, admitted.is_home) {
+            Reply::Skip
+        } else if admitted.is_smb1 {
+            // The requests of SMB1 bypass the functions that the shim intercepts.
+            warn!(%share, pid = process, "refusing a client that speaks SMB1, which may see outdated files here; name the share in unprotected_shares to let it in");
+            Reply::Refuse { tdb_error: TdbError::Io }
+        } else {
+            shares.note_use(share);
+            let _held = self.gate.hold(process);
+            reply_to(&self.bring_storage(connect, share).await?)
+        };
+        // After a restart, this sidecar knows the tree connect from its record. `smbd` will not report its
+        // end.
+        if reply != Reply::Proceed && self.gate.share_of(&connect).is_some() {
+            self.gate.leave(&connect).await?;
+        }
+        Ok(reply)
+    }
+
+    async fn bring_storage(
+        &self,
+        connect: TreeConnect,
+        share: &ShareName,
+    ) -> Result<GateDecision, RequestError> {
+        self.gate.wait_while_drained(share).await;
+        if self.gate.keeps_clients_out() {
+            return Ok(GateDecision::Drained);
+        }
+        self.ctdb.wait_for_deletions().await;
+        Ok(match self.gate.take_over(share).await? {
+            GateDecision::Enter => self.gate.admit(connect, share),
+            refusal => refusal,
+        })
+    }
+
+    /// Holds a tree connect until this node serves its directory, and has placed the orphans.
+    pub(super) async fn enter_share(&self, connect: TreeConnect, root: &Root) -> Result<Reply, RequestError> {
+        let Some(share) = self.gate.share_of(&connect) else { return Ok(reply_to(&GateDecision::Undecided)) };
+        self.entered_devices.note(&share, root.device);
+        let started_at = Instant::now();
+        // The gate comes first, because only the serving node may close an orphan that it cannot place.
+        let decision = self.gate.enter(&share, root).await?;
+        if decision != GateDecision::Enter {
+            return Ok(reply_to(&decision));
+        }
+        if !self.crashed_opens_ready(&share, HELD_MAX.saturating_sub(started_at.elapsed())).await {
+            warn!(%share, pid = connect.process, "refusing a tree connect: the opens of a crashed process are not placed yet; see the errors above");
+            return Ok(reply_to(&GateDecision::Undecided));
+        }
+        self.deletions.finish_in(&share).await;
+        self.history.failovers.admitted();
+        Ok(Reply::Proceed)
+    }
+}
+
+/// The reply to `smbd` about a tree connect. The shim chooses between a status and a reset, by what the
+/// client has to lose.
+fn reply_to(decision: &GateDecision) -> Reply {
+    match decision {
+        GateDecision::Enter => Reply::Proceed,
+        GateDecision::NotMounted => Reply::Retry,
+        GateDecision::ServedBy(_) => Reply::Unavailable { is_served_elsewhere: true },
+        GateDecision::Drained => {
+            info!("refusing a tree connect: this node is drained; `holdfast nodes undrain` ends that");
+            Reply::Unavailable { is_served_elsewhere: false }
+        }
+        GateDecision::Undecided => Reply::Unavailable { is_served_elsewhere: false },
+    }
+}

@@ -1,0 +1,134 @@
+//! No client is left with a connection that nobody serves, and no such connection keeps a share.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use harness::{
+    cluster::{Cluster, ClusterOptions, Release},
+    machines::Machine,
+    samba::{SHARE, SMB_PORT},
+    smb_client::{Client, CreateRequest, Opened, Session, SmbError},
+    workload::reclaim,
+};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    PROGRAM,
+    moved_addresses::{LIST_TIMEOUT, TIMEOUT, at_all_addresses, connect, on_machines, share_at, started_by},
+    samba,
+};
+
+/// Shorter than the time for which a tree connect is held at most.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(12);
+
+async fn start(machines: &[Arc<Machine>], release: Release) -> Cluster {
+    let options = ClusterOptions::with_samba(PROGRAM, samba()).patient().on(machines);
+    Cluster::start(ClusterOptions { smbd: at_all_addresses(), release, ..options }).await.unwrap()
+}
+
+/// A client with a handle at a floating address of node 0, and a second channel to the node's fixed address.
+/// Samba gives both connections to one process, because they have the same ClientGuid.
+async fn with_two_channels(cluster: &Cluster, address: IpAddr) -> (Client, [Session; 2], Opened) {
+    let client = Client::new(cluster.credentials());
+    let (first, share) = connect(&client, address, SHARE).await.unwrap();
+    let open = share.create(CreateRequest::durable_v2_with_lease(format!("{}", address.is_ipv4()))).await;
+    let second = client.connect(cluster.smb_address(0)).await.unwrap();
+    (client, [first, second], open.unwrap())
+}
+
+async fn assert_ended(channels: &[Session], cluster: &Cluster) {
+    for channel in channels {
+        let ended = timeout(NOTICE_TIMEOUT, channel.ended()).await;
+        assert!(ended.is_ok(), "{} is silent:\n{}", channel.server(), cluster.sidecar_log(0));
+    }
+}
+
+/// As at keepalived's failback. In plain Samba the newcomer gets in at once, and a short absence of the
+/// address costs nothing.
+#[test(Samba, Networks)]
+fn a_share_follows_an_address_that_leaves_a_living_node() {
+    on_machines(3, async |machines| {
+        let cluster = start(machines, Release::Current).await;
+        for address in [Machine::free_address(), Machine::free_ipv6_address()] {
+            machines[0].add_address(address);
+            let (client, channels, open) = with_two_channels(&cluster, address).await;
+            // Only while no client of another node has asked for a share.
+            if address.is_ipv4() {
+                machines[0].remove_address(address);
+                sleep(Duration::from_millis(1200)).await;
+                machines[0].add_address(address);
+            }
+            open.write(0, b"still connected").await.unwrap();
+
+            machines[0].remove_address(address);
+            machines[1].add_address(address);
+            let (newcomer, _) = connect(&Client::new(cluster.credentials()), address, SHARE).await.unwrap();
+            assert_ended(&channels, &cluster).await;
+            let (session, share) = connect(&client, address, SHARE).await.unwrap();
+            reclaim(&share, &open).await.unwrap().close().await.unwrap();
+            newcomer.drop_connection().await;
+            session.drop_connection().await;
+        }
+    });
+}
+
+/// No other machine gets the address, so only the node itself can tell the client.
+#[test(Samba, Networks)]
+fn all_channels_end_when_an_address_stays_away() {
+    on_machines(3, async |machines| {
+        let cluster = start(machines, Release::Current).await;
+        let address = Machine::free_address();
+        machines[0].add_address(address);
+        let (client, channels, open) = with_two_channels(&cluster, address).await;
+        machines[0].remove_address(address);
+        assert_ended(&channels, &cluster).await;
+        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        reclaim(&share, &open).await.unwrap();
+    });
+}
+
+/// The control is a client whose other channel has not moved.
+#[test(Samba, Networks)]
+fn all_channels_of_an_idle_client_are_reset_after_the_death_of_its_machine() {
+    on_machines(3, async |machines| {
+        let mut cluster = start(machines, Release::Current).await;
+        let (address, staying) = (Machine::free_address(), Machine::free_ipv6_address());
+        [address, staying].into_iter().for_each(|address| machines[0].add_address(address));
+        let (client, channels, open) = with_two_channels(&cluster, address).await;
+        let (_, [_, control], _) = with_two_channels(&cluster, staying).await;
+        sleep(LIST_TIMEOUT).await;
+        machines[0].unplug();
+        cluster.kill(0).unwrap();
+        machines[1].add_address(address);
+        assert_ended(&channels, &cluster).await;
+        let (_session, share) = connect(&client, address, SHARE).await.unwrap();
+        reclaim(&share, &open).await.unwrap();
+        assert!(timeout(Duration::ZERO, control.ended()).await.is_err(), "something else has reset it");
+    });
+}
+
+/// The sidecar hangs, so it cannot list the connection, and the fence ends `smbd` after the address has left.
+/// No node can send a tickle ACK.
+#[test(Samba, Networks)]
+fn a_held_tree_connect_ends_although_its_address_has_left() {
+    on_machines(3, async |machines| {
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = start(machines, started_by("setpriv --bounding-set=-net_raw", dir.path())).await;
+        let address = Machine::free_address();
+        machines[0].add_address(address);
+        let client = Client { request_timeout: TIMEOUT, ..Client::new(cluster.credentials()) };
+        let session = client.connect(SocketAddr::new(address, SMB_PORT)).await.unwrap();
+        cluster.pause_sidecar(0);
+        let share = share_at(address, SHARE);
+        let (held, ()) = tokio::join!(timeout(NOTICE_TIMEOUT, session.tree_connect(&share)), async {
+            sleep(Duration::from_millis(200)).await;
+            machines[0].remove_address(address);
+            machines[1].add_address(address);
+        });
+        cluster.resume_sidecar(0);
+        assert!(matches!(held, Ok(Err(SmbError::Disconnected { .. }))), "{held:?}");
+    });
+}

@@ -1,0 +1,3 @@
+//! Holdfast is never worse than plain Samba.
+
+mod tree_connects;

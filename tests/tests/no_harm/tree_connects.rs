@@ -1,0 +1,248 @@
+//! A tree connect costs no more than in plain Samba, a stranger's changes nothing, and a refusal is one that
+//! clients retry.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    samba::{SHARE, SmbdOptions},
+    smb_client::{Client, CreateRequest, NtStatus, SmbError},
+    storage::{Storage, private_mounts},
+    workload::reclaim,
+};
+use tokio::time::{sleep, timeout};
+
+use crate::{PROGRAM, samba};
+
+/// Far shorter than the 15 s for which a tree connect is held at most.
+const AT_ONCE: Duration = Duration::from_secs(5);
+
+fn options() -> ClusterOptions {
+    ClusterOptions::with_samba(PROGRAM, samba()).patient()
+}
+
+fn write_program(path: &Path, script: &str) {
+    fs::write(path, format!("#!/bin/sh\n{script}\n")).unwrap();
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+}
+
+/// Installs a hook that ends with `status` at a `takeover`. Returns a function that counts these runs.
+fn count_takeovers(cluster: &Cluster, node: usize, status: u8) -> impl Fn() -> usize + use<> {
+    let hook = cluster.hooks_dir(node).join("50-count");
+    fs::create_dir_all(cluster.hooks_dir(node)).unwrap();
+    write_program(&hook, &format!("test $1 = takeover || exit 0\necho >>$0.runs\nexit {status}"));
+    move || fs::read(hook.with_extension("runs")).unwrap_or_default().len()
+}
+
+/// The value of a path in a node's configuration.
+fn configured(cluster: &Cluster, node: usize, name: &str) -> PathBuf {
+    let config = fs::read_to_string(cluster.config_file(node)).unwrap();
+    let value = config.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(" = "));
+    value.unwrap().trim_matches('"').into()
+}
+
+/// Changes a path in a node's configuration, for its next start.
+fn reconfigure(cluster: &Cluster, node: usize, name: &str, path: &Path) {
+    let line = |path: &Path| format!("{name} = \"{}\"", path.display());
+    let config = fs::read_to_string(cluster.config_file(node)).unwrap();
+    let config = config.replace(&line(&configured(cluster, node, name)), &line(path));
+    fs::write(cluster.config_file(node), config).unwrap();
+}
+
+#[test(EverySamba, Long)]
+async fn a_client_that_samba_refuses_moves_no_share_and_runs_no_hook() {
+    let closed = [
+        ("users", "valid users = nobody"),
+        ("hosts", "hosts deny = ALL"),
+        ("encrypted", "server smb encrypt = required"),
+        ("invalid", "invalid users = %U"),
+    ];
+    let mut options = options();
+    options.smbd.shares_apart = closed.map(|(name, _)| name.to_owned()).into();
+    options.smbd.more_lines = closed.map(|(name, option)| format!("[{name}]\n{option}\n")).concat();
+    let cluster = Cluster::start(options).await.unwrap();
+    let takeovers = count_takeovers(&cluster, 1, 0);
+    let session = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
+    for (share, _) in closed {
+        let refusal = session.tree_connect(&cluster.smbd(1).share_called(share)).await.unwrap_err();
+        assert_eq!(refusal.status(), Some(NtStatus::ACCESS_DENIED), "{share}: {refusal}");
+    }
+    assert_eq!(takeovers(), 0);
+    assert!(!cluster.sidecar_log(1).contains("released a share"), "{}", cluster.sidecar_log(1));
+
+    // The control.
+    session.tree_connect(&cluster.share(1)).await.unwrap();
+    assert_eq!(takeovers(), 1);
+}
+
+#[test(Samba, Long)]
+async fn a_failing_hook_runs_seldom_and_keeps_no_other_node_from_the_share() {
+    const CLIENTS: usize = 8;
+    let cluster = Cluster::start(options()).await.unwrap();
+    let takeovers = count_takeovers(&cluster, 1, 1);
+    let began = Instant::now();
+    let connect = async |node| cluster.connect(&Client::new(cluster.credentials()), node).await;
+    let at_broken_node = futures::future::join_all((0..CLIENTS).map(|_| connect(1)));
+    let (refused, served) = tokio::join!(at_broken_node, async {
+        while takeovers() < 2 {
+            sleep(Duration::from_millis(20)).await;
+        }
+        connect(0).await
+    });
+    served.unwrap();
+    assert!(refused.iter().all(Result::is_err));
+    assert!(
+        takeovers() as u64 <= 1 + began.elapsed().as_secs() / 2,
+        "{} in {:?}",
+        takeovers(),
+        began.elapsed()
+    );
+}
+
+/// Windows retries after this status. macOS unmounts a volume after any status during a reconnect.
+#[test(EverySamba, Long)]
+async fn a_node_that_does_not_serve_a_share_refuses_in_a_way_that_clients_retry() {
+    let mut options = options();
+    options.smbd.shares_apart.push("other".to_owned());
+    let cluster = Cluster::start(options).await.unwrap();
+    let (previous, _share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+    let refusal = async |previous_session, has_other_share| {
+        let client = Client::new(cluster.credentials());
+        let session = client.reconnect(cluster.smb_address(1), previous_session).await.unwrap();
+        if has_other_share {
+            session.tree_connect(&cluster.smbd(1).share_called("other")).await.unwrap();
+        }
+        session.tree_connect(&cluster.share(1)).await.unwrap_err()
+    };
+    let (new, reconnecting, busy) =
+        tokio::join!(refusal(0, false), refusal(previous.id(), false), refusal(previous.id(), true));
+    assert_eq!([new.status(), busy.status()], [Some(NtStatus::SHARE_UNAVAILABLE); 2], "{new}; {busy}");
+    assert!(matches!(reconnecting, SmbError::Disconnected { .. }), "{reconnecting}");
+}
+
+/// The fence has ended `smbd`, and its service manager has started it again.
+#[test(Samba, Long)]
+async fn an_smbd_whose_sidecar_hangs_resets_connections_at_once() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    let client = Client::new(cluster.credentials());
+    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    cluster.pause_sidecar(0);
+    session.ended().await;
+    cluster.kill_smbd(0).unwrap();
+    cluster.smbd_mut(0).start().await.unwrap();
+    for _ in 0..3 {
+        let lost =
+            timeout(AT_ONCE, cluster.connect(&client, 0)).await.expect("the client is held").unwrap_err();
+        assert!(matches!(lost, SmbError::Disconnected { .. } | SmbError::Connect { .. }), "{lost}");
+    }
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    reclaim(&share, &open).await.unwrap();
+    cluster.resume_sidecar(0);
+}
+
+/// The new sidecar waits for the lease of the previous `smbd` to end, which takes seconds. Windows would use
+/// up its three retries meanwhile.
+#[test(Samba, Long)]
+async fn an_smbd_that_is_being_registered_holds_its_clients() {
+    let options = ClusterOptions { nodes: 1, ..options() };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    cluster.kill(0).unwrap();
+    cluster.start_sidecar(0).unwrap();
+    while cluster.sidecar_log(0).matches("waiting for smbd").count() < 2 {
+        sleep(Duration::from_millis(20)).await;
+    }
+    cluster.smbd_mut(0).start().await.unwrap();
+    cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+}
+
+/// Both directories of a node are on a small file system that is full. The sidecar is restarted meanwhile.
+#[test(Samba, Mounts)]
+fn thousands_of_tree_connects_need_no_space_in_a_full_run_directory() {
+    const TREE_CONNECTS: usize = 4200;
+    private_mounts().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let options = ClusterOptions::with_samba(PROGRAM, samba()).with_time_for_sidecars();
+        let mut cluster = Cluster::start(options).await.unwrap();
+        cluster.kill_smbd(0).unwrap();
+        cluster.wait_until("its smbd is down", 1, |status| !status.nodes[0].up).await.unwrap();
+        cluster.kill_sidecar(0).unwrap();
+        let run_dir = configured(&cluster, 0, "run_dir");
+        let run = Storage::mount_small(&run_dir, 1).unwrap();
+        reconfigure(&cluster, 0, "memory_dir", &run_dir.join("log"));
+        cluster.start_node(0).await.unwrap();
+        run.fill().unwrap();
+
+        let client = Client::new(cluster.credentials());
+        let (session, share) = cluster.connect(&client, 0).await.unwrap();
+        let path = cluster.share(0);
+        let connects = stream::iter(0..TREE_CONNECTS).then(|_| session.tree_connect(&path));
+        let last = connects.try_collect::<Vec<_>>().await.unwrap().pop().unwrap();
+        let mut opens = Vec::new();
+        while !cluster.sidecar_log(0).contains("disabling early acknowledgement") {
+            opens.push(
+                share.create(CreateRequest::durable_v2_with_lease(opens.len().to_string())).await.unwrap(),
+            );
+        }
+        cluster.kill_sidecar(0).unwrap();
+        run.make_space().unwrap();
+        run.fill().unwrap();
+        cluster.start_sidecar(0).unwrap();
+        opens.push(last.create(CreateRequest::durable_v2_with_lease("last")).await.unwrap());
+
+        cluster.kill_smbd(0).unwrap();
+        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        for open in &opens {
+            reclaim(&share, open).await.unwrap();
+        }
+        cluster.kill(0).unwrap();
+    });
+}
+
+/// `testparm` hangs, so the sidecar never learns of the share. By the options that it knows, the name would
+/// be that of a home share, which is not protected.
+#[test(Samba, Long)]
+async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
+    let smbd = SmbdOptions { more_lines: "[homes]\n".to_owned(), ..SmbdOptions::default() };
+    let options =
+        ClusterOptions { smbd, ..ClusterOptions::with_samba(PROGRAM, samba()).with_time_for_sidecars() };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let (site, testparm) = (cluster.site(), configured(&cluster, 0, "testparm"));
+    let slow = site.dir().join("testparm");
+    let script = format!("while test -e $0.hangs; do sleep 0.1; done\nexec {} \"$@\"", testparm.display());
+    write_program(&slow, &script);
+    reconfigure(&cluster, 0, "testparm", &slow);
+    let config = fs::read_to_string(cluster.config_file(0)).unwrap();
+    let config = config.replace("unprotected_shares = []", r#"unprotected_shares = ["homes"]"#);
+    fs::write(cluster.config_file(0), config).unwrap();
+    cluster.kill_sidecar(0).unwrap();
+    cluster.start_sidecar(0).unwrap();
+    let client = Client::new(cluster.credentials());
+    let (session, _share) = cluster.connect(&client, 0).await.unwrap();
+    fs::write(slow.with_extension("hangs"), "").unwrap();
+
+    let names: Vec<_> = (0..5).map(|number| format!("new{number}")).collect();
+    let section = |name| format!("[{name}]\ncopy = {SHARE}\n");
+    cluster.smbd(0).configure(&names.iter().map(section).collect::<String>()).unwrap();
+    session.drop_connection().await;
+    sleep(Duration::from_secs(1)).await;
+    let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
+    let began = Instant::now();
+    for name in &names {
+        let share = session.tree_connect(&cluster.smbd(0).share_called(name)).await.unwrap();
+        share.create(CreateRequest::durable_v2_with_lease(name)).await.unwrap();
+    }
+    assert!(began.elapsed() < AT_ONCE, "it took {:?}", began.elapsed());
+    cluster
+        .wait_until("the opens are protected", 0, |status| status.opens == names.len() as u64)
+        .await
+        .unwrap();
+    fs::remove_file(slow.with_extension("hangs")).unwrap();
+}
