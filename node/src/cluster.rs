@@ -7,6 +7,7 @@ pub mod identity;
 pub mod leader_tasks;
 pub mod liveness;
 pub mod net;
+pub(crate) mod pauses;
 pub mod proposer;
 pub mod raft;
 pub mod registration;

@@ -46,6 +46,9 @@ pub struct ClusterConfig {
     /// The floating IP addresses that Holdfast moves between the nodes. Empty if another tool moves them.
     #[serde(default)]
     pub public_addresses: Vec<PublicAddressConfig>,
+    /// Whether a new cluster only observes.
+    #[serde(default)]
+    pub observe: bool,
     /// The initial timeouts of a new cluster.
     #[serde(default)]
     pub timing: TimingConfig,

@@ -17,7 +17,7 @@ use statedb::{ClusterVersion, DurableFileId, NodeId, Owner};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Endpoint;
+use tonic::transport::{Endpoint, Server};
 use tracing::{debug, info, warn};
 
 use crate::api::parts::Parts;
@@ -38,13 +38,17 @@ use crate::cluster::service_lease::ServiceLease;
 use crate::config::Config;
 use crate::history::History;
 use crate::smbd::hooks::Hooks;
+use crate::smbd::mode::{ModeFiles, Switch};
+use crate::smbd::observed::Observed;
 use crate::smbd::processes::Processes;
 use crate::smbd::service::{self, SmbService};
 use crate::steering::dfs;
 use crate::steering::public_addresses::{self, OwnAddresses};
 use crate::support::config::is_loopback;
 use crate::support::health_warning::HealthWarning;
+use crate::support::log_queue::LOG;
 use crate::support::pending::Pending;
+use crate::support::ports::Ports;
 use crate::support::tasks::{self, spawn_lasting};
 use crate::support::{metrics, os};
 
@@ -64,6 +68,7 @@ const LEASE_PAGE_MODE: u32 = 0o640;
 ///
 /// If the node cannot start or cannot continue. The error says what failed and what to do.
 pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()> {
+    let listeners = listen(&config)?;
     allow_all_descriptors();
     raise_priority();
     // One thread runs all tasks. An update of an open is a chain of short steps, and each handoff between
@@ -73,13 +78,17 @@ pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()>
     // multi-thread scheduler runs the newest task first, so each request would get its own write.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // As a task, so that a panic becomes an error.
-    let result = runtime.block_on(runtime.spawn(run_until_stopped(Arc::new(config), newest_version)));
+    let result =
+        runtime.block_on(runtime.spawn(run_until_stopped(Arc::new(config), listeners, newest_version)));
     // A thread that is still blocked must not delay the end of this process.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     match result?? {
         Ended::BySignal(_) => Ok(()),
+        // systemd has the ports, and passes them only to a process that it starts.
+        Ended::ForNextGeneration if std::env::var_os("NOTIFY_SOCKET").is_some() => Ok(()),
         // The same process, so that no service manager is needed. Nothing of the old state survives it.
         Ended::ForNextGeneration => {
+            LOG.finish(None);
             let error = Command::new(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec();
             Err(error).context("cannot restart this sidecar after a node was forced to serve alone; start it")
         }
@@ -116,17 +125,17 @@ fn allow_all_descriptors() {
     }
 }
 
-async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) -> anyhow::Result<Ended> {
+async fn run_until_stopped(
+    config: Arc<Config>,
+    (listener, http_listener): (TcpListener, Option<TcpListener>),
+    newest_version: ClusterVersion,
+) -> anyhow::Result<Ended> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     spawn_lasting("sighup", ignore_hang_ups(signal(SignalKind::hangup())?));
-    let listener = listen(&config)?;
     let transport = transport(&config)?;
     info!(node_id = config.node.id, address = %listener.local_addr()?, version = env!("HOLDFAST_VERSION"), "starting");
-    let http_listener = match config.node.http {
-        Some(address) => Some(http::listen(address).await?),
-        None => None,
-    };
+    let http_listener = http_listener.map(tokio::net::TcpListener::from_std).transpose()?;
 
     let lease = Arc::new(ServiceLease::new());
     let resumed = resume_lease(&config, &lease)?;
@@ -144,6 +153,7 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
         spawn_lasting("http", http::serve(listener, Arc::clone(&parts), stop.clone()));
     }
     start_tasks(&parts, &stop);
+    let switch = follow_mode(&parts, &stop);
     kept_addresses.inspect(JoinHandle::abort);
 
     let ended = tokio::select! {
@@ -156,7 +166,7 @@ async fn run_until_stopped(config: Arc<Config>, newest_version: ClusterVersion) 
         saved = parts.raft.next_generation() => {
             saved.map(|()| Ended::ForNextGeneration).context("cannot record the new generation of the cluster")
         }
-        error = serve_smb(&parts, &point, &stop) => Err(error),
+        error = serve_smb(&parts, &point, switch, &stop) => Err(error),
     };
     // The caller reports an error.
     if let Ok(Ended::BySignal(reason)) = &ended {
@@ -208,6 +218,7 @@ async fn start_parts(
         fingerprint: config.cluster.fingerprint(),
         limits: config.cluster.limits.into(),
         newest_version,
+        observes: config.cluster.observe,
         observers: vec![Arc::clone(&history) as _],
     })
     .await
@@ -217,6 +228,7 @@ async fn start_parts(
     let own_addresses =
         OwnAddresses::new(addresses, config.samba.is_some(), replica.clone(), Arc::clone(&lease));
     let hooks = Arc::new(Hooks::new(config.node.hooks_dir.clone(), &config.node.data_dir, replica.clone()));
+    let observed = Arc::new(Observed::load(&config.node.data_dir));
     let (problems, waits, requests) = (Arc::default(), metrics::latencies(), Pending::default());
     let (survey, entered_devices) = Default::default();
     Ok(Parts {
@@ -225,6 +237,7 @@ async fn start_parts(
             lease,
             history,
             hooks,
+            observed,
             problems,
             survey,
             entered_devices,
@@ -276,7 +289,7 @@ async fn serve_grpc(
     stop: &CancellationToken,
 ) -> anyhow::Result<Vec<JoinHandle<()>>> {
     let Parts { config, transport, raft, .. } = &**parts;
-    let Sorted { calls, peer_streams, beats } =
+    let Sorted { calls, outside_calls, peer_streams, beats } =
         listen::sorted(listener, transport.clone()).context("cannot start the listener thread")?;
     raft.liveness().serve(beats);
     let serve_peer_streams = Arc::clone(raft).serve_peer_streams(peer_streams);
@@ -288,8 +301,8 @@ async fn serve_grpc(
     let ops = OpsService::new(Arc::clone(parts), process_nonce).server();
     let health = readiness::grpc(Arc::clone(parts), stop.clone()).await;
     // The same services at each socket: the role of a caller decides what it may use.
-    let services = || {
-        listen::server()
+    let services = |mut server: Server<_>| {
+        server
             .add_service(rpc::reflection())
             .add_service(health.clone())
             .add_service(peers.clone())
@@ -298,17 +311,22 @@ async fn serve_grpc(
             .add_service(ops.clone())
     };
     let stopped = || stop.clone().cancelled_owned();
-    let at_port = services().serve_with_incoming_shutdown(listen::calls(calls), stopped());
-    let mut servers = vec![spawn_lasting("grpc-port", at_port)];
+    let at_port = services(listen::server()).serve_with_incoming_shutdown(listen::calls(calls), stopped());
+    let for_outsiders = services(listen::server_for_outsiders());
+    let for_outsiders = for_outsiders.serve_with_incoming_shutdown(listen::calls(outside_calls), stopped());
+    let mut servers =
+        vec![spawn_lasting("grpc-port", at_port), spawn_lasting("grpc-outsiders", for_outsiders)];
     require_to_be_alone(config, transport, process_nonce).await?;
     let operators = listen::incoming(listen::for_operators(&config.node.operator_socket)?, Role::Operator);
-    servers
-        .push(spawn_lasting("grpc-operators", services().serve_with_incoming_shutdown(operators, stopped())));
+    servers.push(spawn_lasting(
+        "grpc-operators",
+        services(listen::server()).serve_with_incoming_shutdown(operators, stopped()),
+    ));
     if let Some(path) = &config.node.handle_socket {
         let incoming = listen::incoming(listen::at_socket("handle_socket", path)?, Role::SmbServer);
         servers.push(spawn_lasting(
             "grpc-handles",
-            services().serve_with_incoming_shutdown(incoming, stopped()),
+            services(listen::server()).serve_with_incoming_shutdown(incoming, stopped()),
         ));
         info!(path = %path.display(), "serving SMB servers on this machine at a unix socket");
     }
@@ -331,6 +349,21 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_lasting("failover-reports", stop.clone().run_until_cancelled_owned(report));
 }
 
+/// Starts the tasks of observe mode. A node without Samba has them too, because protection waits for all
+/// nodes.
+fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
+    let Config { cluster, node, samba } = &*parts.config;
+    let files = |run_dir| ModeFiles { data_dir: node.data_dir.clone(), run_dir };
+    let files = samba.as_ref().map(|samba| files(samba.run_dir.clone()));
+    let switch = Arc::new(Switch::new(parts.smbd.clone(), cluster.nodes.len(), files));
+    let (running, context, observes) = (Arc::clone(&switch), parts.smbd.clone(), cluster.observe);
+    let follow = async move {
+        tokio::join!(running.run(observes), context.observed.run(&context.replica, &context.lease));
+    };
+    spawn_lasting("mode", stop.clone().run_until_cancelled_owned(follow));
+    switch
+}
+
 /// Logs each SIGHUP and ignores it. Tools send SIGHUP after they have rotated log files. By default it would
 /// end this process, and the SMB service with it.
 async fn ignore_hang_ups(mut hang_ups: Signal) {
@@ -342,7 +375,12 @@ async fn ignore_hang_ups(mut hang_ups: Signal) {
 }
 
 /// Serves the local SMB service, Samba or another SMB server. Returns only on failure.
-async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationToken) -> anyhow::Error {
+async fn serve_smb(
+    parts: &Arc<Parts>,
+    point: &AttachPoint,
+    switch: Arc<Switch>,
+    stop: &CancellationToken,
+) -> anyhow::Error {
     let lease = Arc::clone(&parts.smbd.lease);
     let Some(samba) = &parts.config.samba else {
         info!("no [samba] section: this node votes, and accepts an SMB server over gRPC");
@@ -371,7 +409,10 @@ async fn serve_smb(parts: &Arc<Parts>, point: &AttachPoint, stop: &CancellationT
     let fenced = Arc::clone(&service);
     let fence = async move { lease.run_fencing(|owner| fenced.fence(owner)).await };
     spawn_lasting("fence", stop.clone().run_until_cancelled_owned(fence));
-    spawn_lasting("smbd-socket", service.run(listener, Arc::clone(&parts.own_addresses), stop.clone()));
+    spawn_lasting(
+        "smbd-socket",
+        service.run(listener, Arc::clone(&parts.own_addresses), switch, stop.clone()),
+    );
     std::future::pending().await
 }
 
@@ -411,7 +452,9 @@ fn transport(config: &Config) -> anyhow::Result<Transport> {
     Ok(Transport::Tls(tls))
 }
 
-fn listen(config: &Config) -> anyhow::Result<TcpListener> {
+/// The port of this node, and the optional one for HTTP.
+fn listen(config: &Config) -> anyhow::Result<(TcpListener, Option<TcpListener>)> {
+    let mut ports = Ports::inherit();
     let node = config.own_entry().context("the configuration does not name its own node")?;
     let address: SocketAddr = match config.node.listen {
         Some(address) => address,
@@ -430,11 +473,15 @@ fn listen(config: &Config) -> anyhow::Result<TcpListener> {
             address
         }
     };
-    let listener = TcpListener::bind(address).with_context(|| {
+    let listener = ports.listen("port", address).with_context(|| {
         format!("cannot listen on {address}: is another holdfast running as node {}?", config.node.id)
     })?;
-    listener.set_nonblocking(true)?;
-    Ok(listener)
+    let http = config.node.http.map(|address| {
+        let listener = ports.listen("http", address);
+        listener.with_context(|| format!("cannot listen on {address}, the address of [node] http"))
+    });
+    ports.close_unused();
+    Ok((listener, http.transpose()?))
 }
 
 /// Fails if another process responds at this node's address. Two sidecars with the same id could vote twice

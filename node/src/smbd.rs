@@ -7,6 +7,7 @@
 //! | `service` | prepares the run directory, starts the tasks, and accepts the processes of `smbd` |
 //! | `startup`, `probes` | wait until Samba can be served; examine what must hold for a failover |
 //! | `departed_addresses` | disconnects the clients whose address has left this machine |
+//! | `mode`, `observer` | switch between observing and protecting; replicate the opens while observing |
 //! | `drain`, `storage` | empty a drained node; run the hooks that release the storage of a dead `smbd` |
 //! | `registrar` | registers, fences and declares down the incarnations of `smbd` |
 //! | `incarnation` | one registered start of `smbd`: dispatches its requests |
@@ -16,11 +17,11 @@
 //! | `orphans` | places orphans in this node's databases, and has `smbd` delete files for a dead one |
 //! | `local_opens`, `group_commit` | the opens of this `smbd`, and how their changes are replicated |
 //! | `connection`, `refused`, `file_state` | one process: its requests, and the replies to it |
-//! | `unprotected` | finds, reports and ends an `smbd` that runs without Holdfast |
+//! | `unprotected`, `strangers` | find an `smbd` that runs without Holdfast: this node's, or another one |
 //! | `installation`, `shares`, `topology` | version and configuration of `smbd`; separate, or CTDB |
 //! | `admission`, `processes`, `unconnected_processes` | which processes belong to `smbd`, and are alive |
 //! | `key_filter` | the shared page |
-//! | [`config`], `context`, `hooks`, `problems` | `[samba]`, and what the rest of the sidecar provides |
+//! | [`config`], `context`, `hooks`, `observed`, `problems` | `[samba]`, and what the other parts provide |
 //!
 //! Nothing here is stored. After a crash it is rebuilt from the log, from Samba's databases, and from the
 //! next requests of `smbd`.
@@ -40,6 +41,9 @@ mod incarnation;
 mod installation;
 mod key_filter;
 mod local_opens;
+pub(crate) mod mode;
+pub(crate) mod observed;
+mod observer;
 mod orphans;
 pub(crate) mod probes;
 mod problems;
@@ -50,6 +54,7 @@ pub(crate) mod service;
 mod shares;
 mod startup;
 mod storage;
+mod strangers;
 mod topology;
 mod tree_connects;
 mod unconnected_processes;

@@ -7,6 +7,7 @@ pub(crate) mod log_queue;
 pub(crate) mod metrics;
 pub(crate) mod os;
 pub(crate) mod pending;
+pub(crate) mod ports;
 pub(crate) mod survey;
 pub mod tasks;
 pub mod tcp_table;

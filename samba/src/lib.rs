@@ -39,6 +39,7 @@ mod process;
 mod record_store;
 pub mod records;
 pub mod running;
+pub mod strangers;
 pub mod tdb;
 pub mod tree_connects;
 pub mod user_names;

@@ -61,8 +61,7 @@ impl RunningSmbd {
         if !is_file(fs::read_link(file("exe"))?.as_os_str().as_bytes(), "smbd") {
             return Ok(None);
         }
-        let mut maps = Vec::new();
-        File::open(file("maps"))?.take(MAPS_LEN_MAX).read_to_end(&mut maps)?;
+        let maps = maps_of(pid)?;
         let environment = fs::read(file("environ"))?;
         let variable = |name: &str| {
             let mut variables = environment.split(|byte| *byte == 0);
@@ -79,6 +78,13 @@ impl RunningSmbd {
             run_dir: variable(frame::RUN_DIR_ENV).map(|path| OsString::from_vec(path.to_vec()).into()),
         }))
     }
+}
+
+/// The list of the files that a process has mapped.
+pub(crate) fn maps_of(pid: u32) -> io::Result<Vec<u8>> {
+    let mut maps = Vec::new();
+    File::open(format!("/proc/{pid}/maps"))?.take(MAPS_LEN_MAX).read_to_end(&mut maps)?;
+    Ok(maps)
 }
 
 /// Whether a path, or a line that ends with one, belongs to a file with this name.

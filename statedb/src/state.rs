@@ -32,6 +32,7 @@ mod ids;
 pub mod invariants;
 mod limits;
 mod lock_request;
+mod mode;
 mod node;
 mod open;
 mod open_table;
@@ -84,7 +85,7 @@ pub use oplock::{Lease, LeaseEpoch, LeaseState, LeaseVersion, Oplock, OplockLeve
 pub use outcome::{DurableResponse, Opened, OpenedHow, Outcome};
 pub use public_address::PublicAddress;
 pub use rejection::Rejection;
-pub use settings::{ChangeSettings, Settings, SettingsChange, Timing};
+pub use settings::{ChangeSettings, Mode, Settings, SettingsChange, Timing};
 pub use share::ServingNode;
 pub use snapshot::{Record, Snapshot, SnapshotError};
 pub use time::{Millis, Timestamp};

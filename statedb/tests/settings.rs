@@ -135,7 +135,10 @@ impl Cluster {
             changed_at: 0,
             lease_until: 0,
         };
-        let log = vec![change(None, SettingsChange::Set { timing: first, limits: Limits::DEFAULT })];
+        let log = vec![change(
+            None,
+            SettingsChange::Set { timing: first, limits: Limits::DEFAULT, observes: false },
+        )];
         let mut cluster = Self { broken, now: 0, nodes: vec![node; NODES], log };
         (0..NODES).for_each(|node| cluster.apply(node, 1));
         cluster
@@ -267,7 +270,10 @@ impl Cluster {
     fn set(&mut self, leader: usize, timing: Timing) {
         if self.can_commit(leader) {
             let after = self.nodes[leader].state.settings().map(|settings| settings.changed_at);
-            self.log.push(change(after, SettingsChange::Set { timing, limits: Limits::DEFAULT }));
+            self.log.push(change(
+                after,
+                SettingsChange::Set { timing, limits: Limits::DEFAULT, observes: false },
+            ));
         }
     }
 

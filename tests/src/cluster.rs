@@ -31,6 +31,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::{
     ctdb::{CtdbAddresses, CtdbError, Ctdbd},
+    log_pipe::LogPipe,
     machines::Machine,
     net,
     process::{ProcessError, ProcessGroup, last_lines},
@@ -178,8 +179,12 @@ pub struct ClusterOptions {
     pub timing: Vec<(&'static str, u64)>,
     /// Values in `[cluster.limits]` that differ from the defaults.
     pub limits: Vec<(&'static str, u64)>,
+    /// Whether the cluster begins in observe mode.
+    pub observe: bool,
     /// The log filter of the sidecars.
     pub log: String,
+    /// Whether the sidecars log through pipes, so that [`Cluster::block_log`] works.
+    pub log_pipes: bool,
 }
 
 impl ClusterOptions {
@@ -210,6 +215,8 @@ impl ClusterOptions {
             timing: Vec::new(),
             limits: Vec::new(),
             log: "info".to_owned(),
+            log_pipes: false,
+            observe: false,
         }
     }
 
@@ -385,6 +392,7 @@ struct Node {
     /// The unix socket for an SMB server without a shim.
     handle_socket: PathBuf,
     log: PathBuf,
+    log_pipe: Option<LogPipe>,
     /// `None`: this machine.
     machine: Option<Arc<Machine>>,
     release: Release,
@@ -616,6 +624,15 @@ impl Cluster {
         fs::read_to_string(&self.nodes[node].log).unwrap_or_default()
     }
 
+    /// Makes the reader of a sidecar's log hang, or continue.
+    ///
+    /// # Panics
+    /// In a cluster without [pipes](ClusterOptions::log_pipes).
+    pub fn block_log(&self, node: usize, is_blocked: bool) {
+        let pipe = self.nodes[node].log_pipe.as_ref().expect("this cluster was started without log pipes");
+        pipe.block(is_blocked).expect("the pipe is open");
+    }
+
     /// Copies the logs of all nodes into a directory, which is created if necessary.
     pub fn keep_logs(&self, dir: &Path) -> Result<(), ClusterError> {
         fs::create_dir_all(dir).map_err(prepare(dir))?;
@@ -720,7 +737,7 @@ impl Cluster {
     /// If the cluster has no Holdfast.
     pub fn start_sidecar(&mut self, node: usize) -> Result<(), ClusterError> {
         assert!(self.protected, "{NOT_PROTECTED}");
-        let Node { config, log, machine, release, sidecar, ctdbd, .. } = &mut self.nodes[node];
+        let Node { config, log, log_pipe, machine, release, sidecar, ctdbd, .. } = &mut self.nodes[node];
         if sidecar.as_mut().is_some_and(ProcessGroup::is_running) {
             return Ok(());
         }
@@ -738,6 +755,9 @@ impl Cluster {
             command.envs(ctdbd.environment());
         }
         command.stdout(output).stderr(errors);
+        if let Some(pipe) = log_pipe {
+            command.stderr(pipe.writer().map_err(prepare(log))?);
+        }
         let process = ProcessGroup::spawn(command)?;
         if let Some(wires) = &self.wires {
             wires.note_process(node, process.pid());
@@ -1167,6 +1187,8 @@ impl Node {
         smbd_options.shares_apart.extend(options.unprotected_shares.iter().cloned());
         if options.protected {
             smbd_options.env.extend(protecting(&run_dir)?);
+            let data_dir = (frame::DATA_DIR_ENV.to_owned(), dir.join("data").display().to_string());
+            smbd_options.env.extend(options.observe.then_some(data_dir));
         }
         let smbd = site.map(|site| site.smbd(&name, smbd_options)).transpose()?;
 
@@ -1174,7 +1196,8 @@ impl Node {
         for (node, address) in addresses.seen.iter().enumerate() {
             config += &format!("  {{ id = {}, address = \"{address}\" }},\n", node_id(node));
         }
-        config += &format!("]\npublic_addresses = [{}]\n[cluster.timing]\n", options.public_addresses);
+        config += &format!("]\nobserve = {}\n", options.observe);
+        config += &format!("public_addresses = [{}]\n[cluster.timing]\n", options.public_addresses);
         for (name, milliseconds) in &options.timing {
             config += &format!("{name} = {milliseconds}\n");
         }
@@ -1216,13 +1239,16 @@ impl Node {
         }
         let config_file = dir.join("holdfast.toml");
         fs::write(&config_file, config).map_err(prepare(&config_file))?;
+        let log = dir.join("log");
+        let pipe = || LogPipe::to(fs::File::options().create(true).append(true).open(&log)?);
         Ok(Self {
             address: addresses.own[index],
             http,
             config: config_file,
             operator_socket,
             handle_socket,
-            log: dir.join("log"),
+            log_pipe: options.log_pipes.then(pipe).transpose().map_err(prepare(&log))?,
+            log,
             machine,
             release: options.release.clone(),
             sidecar: None,

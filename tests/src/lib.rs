@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod conformance;
 pub mod ctdb;
 pub mod failover_demo;
+mod log_pipe;
 pub mod machines;
 pub mod many_clients;
 pub mod many_opens;

@@ -203,6 +203,12 @@ fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
                 let paths = [machine.path(from), machines[number].path(to)];
                 assert!(Command::new("cp").arg("-r").args(paths).status().unwrap().success(), "{command}");
             }
+            ["holdfast", "status"] if step.text.contains("only observes") => {
+                until("it observes", || {
+                    let printed = String::from_utf8_lossy(&machine.output(command).stdout).into_owned();
+                    (printed.matches("would have fenced").count() >= 2).then_some(())
+                });
+            }
             // The cluster needs a moment to form, and a sidecar to write the links.
             ["holdfast", "status"] | ["holdfast", "dfs", "show"] => {
                 until(&format!("`{command}` reports no problem"), || {
@@ -212,7 +218,7 @@ fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
             // These machines are virtual, too, and share their processors with other tests.
             ["holdfast", "init", ..] => drop(machine.run(&format!("{command} --profile vm"))),
             // So they have long times already. A change would take as long as these times.
-            ["holdfast", "settings", ..] => {}
+            ["holdfast", "settings", ..] if !command.contains("observe") => {}
             _ => drop(machine.run(command)),
         }
     }
@@ -320,6 +326,22 @@ async fn open_and_drain(
     open
 }
 
+/// The port is never free during a restart or after a crash, and a stopped sidecar stays stopped.
+fn restart_and_stop(machine: &Machine) {
+    let socket = || machine.run(&format!("ss -Hlte src {}:7400 | grep -o 'ino:[0-9]*'", machine.address));
+    let (before, smbd) = (socket(), machine.main_pid("smbd"));
+    for command in ["systemctl restart holdfast", "systemctl kill --signal KILL holdfast"] {
+        machine.run(command);
+        until("it protects again", || machine.output("holdfast status").status.success().then_some(()));
+        assert_eq!((socket(), machine.main_pid("smbd")), (before.clone(), smbd.clone()), "{command}");
+    }
+    machine.run("systemctl stop holdfast");
+    until("smbd is restarted", || (![&*smbd, "0\n"].contains(&&*machine.main_pid("smbd"))).then_some(()));
+    assert_eq!(machine.main_pid("holdfast"), "0\n");
+    machine.run("systemctl start holdfast");
+    until("it protects again", || machine.output("holdfast status").status.success().then_some(()));
+}
+
 async fn install_and_use(samba: SambaTools) {
     let site = SambaSite::new(samba).unwrap();
     package(site.dir());
@@ -349,9 +371,22 @@ async fn install_and_use(samba: SambaTools) {
         }
     }
 
+    // While Holdfast observes, smbd needs no sidecar.
+    let smbd = files1.main_pid("smbd");
+    files1.run("systemctl stop holdfast");
+    let (observed, share) = connect(&Client::new(site.credentials()), files1.address).await;
+    files1.run("systemctl start holdfast");
+    until("it answers", || files1.output("holdfast settings show").status.success().then_some(()));
+    steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
+    share.create(CreateRequest::new("observed")).await.unwrap();
+    assert_eq!(files1.main_pid("smbd"), smbd, "the switch does not restart smbd");
+    observed.drop_connection().await;
+
     // Other users cannot lock Samba's databases.
     let readable = "find /run/samba -perm /077 -name locking.tdb -o -perm /077 -name brlock.tdb";
     assert_eq!(files1.run(readable), "");
+
+    restart_and_stop(files1);
 
     // All machines can begin again without data.
     let again = steps("operating.md", "Add a node");

@@ -10,11 +10,10 @@
 //! prevent DNS rebinding, a loopback listener rejects requests whose `Host` is not a loopback name.
 
 use std::convert::Infallible;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, X_CONTENT_TYPE_OPTIONS};
@@ -46,16 +45,6 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// A response with an unstreamed body.
 pub(crate) type Answer = Response<Full<Bytes>>;
 
-/// Listens at the address of `[node] http`.
-///
-/// # Errors
-///
-/// If the address cannot be bound.
-pub(crate) async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    let listener = TcpListener::bind(address).await;
-    listener.with_context(|| format!("cannot listen on {address}, the address of [node] http"))
-}
-
 /// A request handler for one listener.
 pub(crate) trait Site: Send + Sync + 'static {
     /// The response to a GET or HEAD.
@@ -77,7 +66,7 @@ pub(crate) async fn serve(listener: TcpListener, site: impl Site, stop: Cancella
                 }
             };
             let (site, stop, permit) = (Arc::clone(&site), stop.clone(), limits.admit(remote.ip()));
-            tasks::spawn("http-connection", async move {
+            tasks::spawn_reader(async move {
                 tokio::select! {
                     _ = tokio::time::timeout(CONNECTION_TIMEOUT, converse(stream, site, is_loopback)) => {}
                     () = permit.lost() => debug!(%remote, "connection limit reached; closing an HTTP connection"),

@@ -77,6 +77,9 @@ pub(super) struct Init {
     /// The timeouts of the cluster.
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
+    /// Begins in observe mode: Holdfast protects nothing, disturbs nothing, and counts what it would do.
+    #[arg(long)]
+    observe: bool,
     /// The directory for all files.
     #[arg(long, value_name = "DIR", default_value = "/etc/holdfast")]
     dir: PathBuf,
@@ -151,6 +154,9 @@ impl Init {
         }
         set(&mut text, "name", &toml::Value::from(self.cluster.as_str()).to_string());
         set(&mut text, "id", &id.to_string());
+        if self.observe {
+            set(&mut text, "observe", "true");
+        }
         if self.profile == Profile::Vm {
             VM_TIMES.iter().for_each(|(name, time)| set(&mut text, name, &time.to_string()));
         }
@@ -273,6 +279,9 @@ fn next_steps(init: &Init, here: Option<u64>) -> String {
             .to_owned(),
     );
     steps.push("Restart Samba on one machine after the other:\n\n       systemctl restart smbd".to_owned());
+    steps.extend(init.observe.then(|| {
+        "Let it observe for some days. Then follow what `holdfast status` says, and switch to protection:\n\n       holdfast settings set observe=false".to_owned()
+    }));
     text += "\nNext:\n";
     for (number, step) in (1..).zip(steps) {
         text += &format!("\n{number}. {step}\n");

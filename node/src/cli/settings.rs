@@ -21,14 +21,16 @@ pub(super) enum Settings {
 pub(super) struct Set {
     #[command(flatten)]
     query: Query,
-    /// New values. Names that end in _ms take milliseconds. If one value is refused, none is changed.
+    /// New values. Names that end in _ms take milliseconds, and `observe` takes true or false. If one value
+    /// is refused, none is changed.
     #[arg(required = true, value_name = "NAME=VALUE", value_parser = setting)]
     values: Vec<(String, u64)>,
 }
 
 fn setting(text: &str) -> Result<(String, u64), String> {
     let (name, value) = text.split_once('=').ok_or("write it as NAME=VALUE")?;
-    let value = value.parse().map_err(|_| format!("{value:?} is not a whole number"))?;
+    let flag = value.parse::<bool>().ok().filter(|_| name == "observe").map(u64::from);
+    let value = flag.or(value.parse().ok()).ok_or_else(|| format!("{value:?} is not a whole number"))?;
     Ok((name.to_owned(), value))
 }
 

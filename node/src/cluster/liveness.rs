@@ -605,8 +605,8 @@ impl Shared {
             is_later
         });
         // Copied, because `fence` changes it.
-        let owner = *self.lease.owner().borrow();
-        owner.into_iter().for_each(|owner| self.lease.fence(owner));
+        let owner = *self.lease.renewed().owner().borrow();
+        owner.into_iter().for_each(|owner| self.lease.renewed().fence(owner));
     }
 
     fn note_stalls(&self, stalls: Stalls, now: LeaseInstant) {
@@ -627,7 +627,7 @@ impl Shared {
 
     /// The SMB service for which this node requests a lease.
     fn service(&self) -> Option<Owner> {
-        let owner = *self.lease.owner().borrow();
+        let owner = *self.lease.renewed().owner().borrow();
         owner.filter(|_| self.has_listened() && !self.is_left_behind.load(Ordering::Relaxed))
     }
 
@@ -685,11 +685,11 @@ impl Shared {
             LeaseResponse::LeaseGranted { quorum_age, lease } => {
                 *self.responded_at() = Some(LeaseInstant::now());
                 self.interim().granted(asked_at - quorum_age + lease);
-                self.lease.extend(owner, asked_at, quorum_age, lease);
+                self.lease.renewed().extend(owner, asked_at, quorum_age, lease);
             }
             LeaseResponse::Fenced => {
                 *self.responded_at() = Some(LeaseInstant::now());
-                self.lease.fence(owner);
+                self.lease.renewed().fence(owner);
             }
             LeaseResponse::RetryLater | LeaseResponse::NotLeader => {}
         }
@@ -712,7 +712,7 @@ impl Shared {
         let is_led = raft.as_ref().is_some_and(|raft| raft.leading().is_some());
         let has_quorum = self.has_quorum();
         let is_passive = raft.as_ref().is_none_or(|raft| !self.campaigns(&**raft));
-        let has_service = self.lease.runs();
+        let has_service = self.lease.renewed().runs();
         let table = self.table();
         let is_recovering = raft.as_ref().is_none_or(|raft| !raft.state_is_intact());
         let votes = !is_led && table.leader(now).is_none() && raft.as_ref().is_some_and(|raft| raft.votes());

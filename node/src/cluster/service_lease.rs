@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use frame::page::now_ns;
-use frame::{BoundService, LeaseWriter, PageError};
+use frame::{BoundService, LeaseWriter, Mode, PageError};
 use nix::time::{ClockId, clock_gettime};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -26,6 +26,8 @@ use samba::proc_stat::ProcStat;
 use statedb::{Incarnation, Instance, NodeId, Owner};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
+
+use super::pauses::Pauses;
 
 /// How long restarted sidecars may keep renewing the lease of an SMB service without serving it. Loading a
 /// million opens takes 10 s. If the sidecar cannot start, another node has to take over.
@@ -119,6 +121,9 @@ pub struct ServiceLease {
     /// The page from which the SMB service reads its lease. `None` until there is a service.
     page: Mutex<Option<Page>>,
     resumed: OnceLock<Resumed>,
+    pauses: Mutex<Pauses>,
+    /// See [`Self::trial`].
+    trial: OnceLock<Box<Self>>,
 }
 
 /// A marker file that records when restarted sidecars began to renew a lease without serving the service. It
@@ -192,7 +197,24 @@ impl ServiceLease {
             times_fenced: Counter::default(),
             page: Mutex::new(None),
             resumed: OnceLock::new(),
+            pauses: Mutex::default(),
+            trial: OnceLock::new(),
         }
+    }
+
+    /// The lease that an observed `smbd` would have. It is renewed in the same way, but nothing obeys it. To
+    /// all other parts of the sidecar, this node has no SMB service meanwhile.
+    pub(crate) fn trial(&self) -> &Self {
+        self.trial.get_or_init(Box::default)
+    }
+
+    /// The lease that the liveness thread renews.
+    pub(crate) fn renewed(&self) -> &Self {
+        self.trial.get().filter(|_| self.owner.borrow().is_none()).map_or(self, |trial| trial)
+    }
+
+    pub(crate) fn pauses(&self) -> MutexGuard<'_, Pauses> {
+        self.pauses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Continues the lease in the page at `path`, which an earlier run of this process has left, if its SMB
@@ -206,14 +228,27 @@ impl ServiceLease {
         let resumed = self.resumed.get_or_init(|| Resumed::beside(path));
         let Some(writer) = LeaseWriter::open(path)? else { return Ok(None) };
         self.times_fenced.inc_by(writer.times_fenced());
-        let Some(lease) = writer.current() else { return Ok(None) };
+        if writer.mode() == Some(Mode::Observe) {
+            self.trial().resume_from(writer, node, resumed);
+            return Ok(None);
+        }
+        Ok(self.resume_from(writer, node, resumed))
+    }
+
+    fn resume_from(&self, writer: LeaseWriter, node: NodeId, resumed: &Resumed) -> Option<(Owner, u32)> {
+        let lease = writer.current()?;
         let until = LeaseInstant(lease.deadline_ns);
         // Process ids are reused, so the start time must match, too.
         let main_process = ProcStat::of(lease.main_process.into()).ok().flatten();
         let lives = main_process
             .is_some_and(|stat| !stat.has_ended && stat.started_at == lease.main_process_started_at);
+        if lives {
+            self.pauses().renewed(0, until.0);
+        }
         let is_fenced = if until.left().is_zero() {
-            warn!("the SMB service was fenced while no sidecar was running");
+            if writer.mode() != Some(Mode::Observe) {
+                warn!("the SMB service was fenced while no sidecar was running");
+            }
             true
         } else if lives && !resumed.may_continue(LeaseInstant::now()) {
             error!(
@@ -229,14 +264,14 @@ impl ServiceLease {
         if is_fenced || !lives {
             // So that the next start does not count it again.
             writer.unbind();
-            return Ok(None);
+            return None;
         }
         let owner = Owner { node, incarnation: Incarnation(lease.incarnation) };
         *self.page() = Some(Page { writer, bound: Some(owner), has_lapsed: false });
         self.until.send_replace(Some(until));
         self.owner.send_replace(Some(owner));
         info!(incarnation = %owner.incarnation, "resumed the lease of an SMB service that outlived the previous sidecar");
-        Ok(Some((owner, lease.main_process)))
+        Some((owner, lease.main_process))
     }
 
     /// Notes that this process serves the SMB service again.
@@ -284,7 +319,12 @@ impl ServiceLease {
     /// process is unknown.
     #[must_use]
     pub fn main_process(&self) -> Option<u32> {
-        let lease = self.page().as_ref()?.writer.current()?;
+        let lease = self
+            .page()
+            .as_ref()
+            .filter(|page| page.writer.mode() != Some(Mode::Observe))?
+            .writer
+            .current()?;
         Some(lease.main_process).filter(|pid| *pid != 0)
     }
 
@@ -325,6 +365,10 @@ impl ServiceLease {
     }
 
     fn count_fence(&self, page: Option<&LeaseWriter>) {
+        // Nothing ends with a lease while the cluster observes.
+        if page.and_then(LeaseWriter::mode) == Some(Mode::Observe) {
+            return;
+        }
         self.times_fenced.inc();
         page.into_iter().for_each(LeaseWriter::count_fence);
     }
@@ -386,6 +430,7 @@ impl ServiceLease {
             let is_later = Some(offered) > *until;
             if is_later {
                 *until = Some(offered);
+                self.pauses().renewed(now_ns(), offered.0);
             }
             is_later
         });

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use statedb::{ClusterVersion, Millis, Settings, SettingsChange, Timing};
+use statedb::{ClusterVersion, Millis, Mode, Settings, SettingsChange, Timing};
 use tokio::sync::watch;
 use tracing::info;
 
@@ -23,18 +23,25 @@ pub struct Values {
     pub timing: config::TimingConfig,
     /// `[cluster.limits]`.
     pub limits: LimitsConfig,
+    /// `[cluster] observe`, as 0 or 1.
+    pub observe: u64,
 }
 
 impl Values {
     /// The values on which the cluster has agreed.
     #[must_use]
     pub fn of_cluster(settings: &Settings) -> Self {
-        Self { timing: settings.timing.into(), limits: settings.limits.into() }
+        Self {
+            timing: settings.timing.into(),
+            limits: settings.limits.into(),
+            observe: (settings.mode == Mode::Observe).into(),
+        }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 13] {
-        let Self { timing, limits } = self;
+    fn fields(&mut self) -> [(&'static str, &mut u64); 14] {
+        let Self { timing, limits, observe } = self;
         [
+            ("observe", observe),
             ("heartbeat_interval_ms", &mut timing.heartbeat_interval_ms),
             ("leader_lease_ms", &mut timing.leader_lease_ms),
             ("disk_sync_max_ms", &mut timing.disk_sync_max_ms),
@@ -71,6 +78,7 @@ impl Values {
                     .push(format!("{name}: there is no such setting; `holdfast settings show` lists them")),
             }
         }
+        problems.extend((self.observe > 1).then(|| "observe: must be true or false".to_owned()));
         self.timing.problems(&mut problems);
         self.limits.problems(&mut problems);
         if problems.is_empty() { Ok(self) } else { Err(Problems(problems)) }
@@ -90,7 +98,11 @@ impl Values {
 
 impl From<Values> for SettingsChange {
     fn from(values: Values) -> Self {
-        Self::Set { timing: values.timing.into(), limits: values.limits.into() }
+        Self::Set {
+            timing: values.timing.into(),
+            limits: values.limits.into(),
+            observes: values.observe != 0,
+        }
     }
 }
 
@@ -243,17 +255,18 @@ mod tests {
     use super::*;
 
     fn defaults() -> Values {
-        Values { timing: config::TimingConfig::default(), limits: LimitsConfig::default() }
+        Values { timing: config::TimingConfig::default(), limits: LimitsConfig::default(), observe: 0 }
     }
 
     #[test]
     fn every_setting_of_the_file_has_a_name_here() {
         let text: String =
             defaults().named().iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
+        let text = text.strip_prefix("observe = 0\n").expect("the mode is first");
         let (timing, limits) = text.split_at(text.find("opens_max").expect("the first limit"));
         let timing: config::TimingConfig = toml::from_str(timing).expect("all of them are timeouts");
         let limits: LimitsConfig = toml::from_str(limits).expect("all of them are limits");
-        assert_eq!(Values { timing, limits }, defaults());
+        assert_eq!(Values { timing, limits, observe: 0 }, defaults());
     }
 
     #[test]

@@ -85,6 +85,7 @@ impl Process {
             fingerprint: 7,
             limits: Limits::DEFAULT,
             newest_version: ClusterVersion::NEWEST,
+            observes: false,
             observers: Vec::new(),
         };
         let (runtime, started_at) = machine.run(now_ms, || {
@@ -190,7 +191,7 @@ async fn run(
             return;
         }
     };
-    let (Sorted { calls, peer_streams, beats }, sort) = listen::sort_all(listener, Transport::PlainText);
+    let (Sorted { calls, peer_streams, beats, .. }, sort) = listen::sort_all(listener, Transport::PlainText);
     tokio::spawn(sort);
     raft.liveness().serve(beats);
     tokio::spawn(Arc::clone(&raft).serve_peer_streams(peer_streams));

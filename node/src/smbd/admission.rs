@@ -4,8 +4,13 @@
 //! belongs to one of them. This module checks that it is a process of `smbd`: such processes are killed when
 //! the lease ends.
 
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
 use samba::SambaVersion;
 use samba::proc_stat::ProcStat;
+use samba::running::{self, RunningSmbd};
 
 /// The largest number of forks between `smbd` and one of its processes. `smbd` forks once for a client.
 const GENERATIONS_MAX: usize = 8;
@@ -66,6 +71,22 @@ pub(crate) enum Refusal {
 /// Whether processes of a user can belong to `smbd`: the user is root, or the sidecar's own user.
 pub(crate) fn is_trusted(uid: u32) -> bool {
     uid == 0 || uid == nix::unistd::geteuid().as_raw()
+}
+
+/// Whether an `smbd` with this main process uses another file than `ours` as its `smb.conf`. May wait for the
+/// storage.
+pub(crate) fn has_other_smb_conf(main_process: u32, theirs: &Path, ours: &Path) -> bool {
+    let id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    // It may run in another container.
+    let theirs = id(Path::new(&format!("/proc/{main_process}/root{}", theirs.display()))).or(id(theirs));
+    theirs.is_some() && theirs != id(ours)
+}
+
+/// Whether another `smbd` than the one with this main process has this node's PID file. A restarted `smbd`
+/// writes the file before it connects.
+pub(crate) fn is_second_smbd(main_process: u32, pid_directory: &Path) -> bool {
+    let first = running::pid_in(pid_directory).filter(|pid| *pid != main_process);
+    first.is_some_and(|pid| matches!(RunningSmbd::of(pid), Ok(Some(_))))
 }
 
 /// Whether a process is `ancestor` or descends from it. A process that has exited descends from none.

@@ -3,12 +3,16 @@
 //! A process sends one request at a time, so a connection is a plain loop. While a request is being decided,
 //! the sidecar may ask for records ([`SmbdConnection::fetch`]). The process sends them before anything else.
 
+use std::ffi::OsString;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::net::UnixStream as StdUnixStream;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use frame::frame::NOTICE_ID;
 use frame::{
     Database, Deleted, FrameBuffer, FrameError, HandleState, Record, RecordKey, Refusal, Reply, Request,
 };
@@ -86,6 +90,17 @@ pub(crate) struct Hello {
     pub pid: u32,
     /// Its version of Samba; empty if Samba does not say.
     pub samba_version: String,
+    /// The absolute path of its `smb.conf`; empty if Samba does not say.
+    pub smb_conf: PathBuf,
+}
+
+impl Hello {
+    /// Makes an `smbd` that has lived through an observation a new instance, because the cluster refuses the
+    /// old one. The page names an instance by the other half of its bytes.
+    pub(crate) fn since(mut self, armed_at: u64) -> Self {
+        self.instance[8..].iter_mut().zip(armed_at.to_le_bytes()).for_each(|(byte, other)| *byte ^= other);
+        self
+    }
 }
 
 /// A step for which a process asks permission.
@@ -271,6 +286,20 @@ impl ShimRequest {
     }
 }
 
+/// What an observing process reports.
+#[derive(Debug)]
+pub(crate) enum Notice {
+    /// It stores the record of an open that may be durable.
+    Stored {
+        /// The new value.
+        value: Vec<u8>,
+        /// The other records that probably belong to the open.
+        records: Vec<Record>,
+    },
+    /// It deletes the record of such an open.
+    Deleted(DurableFileId),
+}
+
 /// The decision about a request.
 #[derive(Debug)]
 pub(crate) enum Decision {
@@ -418,11 +447,15 @@ impl SmbdConnection {
     /// Waits for the hello.
     pub(crate) async fn hello(&mut self) -> Result<Hello, ConnectionError> {
         match self.receive_within(HELLO_TIMEOUT).await? {
-            (request_id, Request::Hello { protocol, instance, main_pid, pid, samba_version, client }) => {
+            (
+                request_id,
+                Request::Hello { protocol, instance, main_pid, pid, samba_version, client, smb_conf },
+            ) => {
                 self.request_id = request_id;
                 self.client_address = text_of_address(&client).into();
                 let samba_version = String::from_utf8_lossy(&samba_version).into_owned();
-                Ok(Hello { protocol, instance, main_process: main_pid, pid, samba_version })
+                let smb_conf = OsString::from_vec(smb_conf).into();
+                Ok(Hello { protocol, instance, main_process: main_pid, pid, samba_version, smb_conf })
             }
             (_, other) => Err(self.unexpected(name_of(&other), "a hello")),
         }
@@ -433,6 +466,8 @@ impl SmbdConnection {
         let mut ahead = None;
         while let Some((request_id, request)) = self.receive().await? {
             let request = match request {
+                // The process still observes, because another node has not armed its fence.
+                _ if request_id == NOTICE_ID => continue,
                 Request::Records { records } if ahead.is_none() => {
                     ahead = Some((request_id, records));
                     continue;
@@ -450,6 +485,20 @@ impl SmbdConnection {
                     return Ok(Some(request));
                 }
                 None => self.reply(&Reply::Proceed).await?,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Waits for the next notice of an observing process; `None` when it has closed the connection.
+    pub(crate) async fn next_notice(&mut self) -> Result<Option<Notice>, ConnectionError> {
+        let mut records = Vec::new();
+        while let Some((_, request)) = self.receive().await? {
+            match request {
+                Request::Records { records: ahead } => records = ahead,
+                Request::StoreOpen { value, .. } => return Ok(Some(Notice::Stored { value, records })),
+                Request::Delete { key, .. } => return Ok(open_of_key(&key).map(Notice::Deleted)),
+                other => return Err(self.unexpected(name_of(&other), "a notice")),
             }
         }
         Ok(None)

@@ -10,6 +10,7 @@ use prometheus_client::registry::Registry;
 use statedb::ShareName;
 
 use super::hooks::Hooks;
+use super::observed::Observed;
 use super::problems::Problems;
 use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
@@ -37,6 +38,8 @@ pub(crate) struct Context {
     pub survey: Arc<Survey>,
     /// The devices that `smbd` has reported for the roots of shares.
     pub entered_devices: Arc<EnteredDevices>,
+    /// What this node would have done, in observe mode.
+    pub observed: Arc<Observed>,
     /// Records how long each request of `smbd` waits, in seconds.
     pub waits: Histogram,
     /// The requests of `smbd` that have no response yet.
@@ -55,6 +58,7 @@ impl Context {
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+        self.observed.register_metrics(registry, self.replica.read(statedb::State::protects));
         let help = "How long smbd waits for a response of this sidecar. Tree connects and reclaims may be held for seconds";
         registry.register("smbd_wait_seconds", help, self.waits.clone());
         let help = "The age of the oldest request of smbd that this sidecar has not answered";

@@ -83,7 +83,8 @@ impl Ctdb {
         let Some(Member { socket, open_lookup }) = &self.0 else { return };
         let Context { replica, lease, .. } = context.clone();
         spawn_lasting("ctdb-open-lookup", Arc::clone(open_lookup).run(stop.clone()));
-        let stale_records = stale_records::watch(socket.to_path_buf(), Arc::clone(&lease), stop.clone());
+        let stale_records =
+            stale_records::watch(socket.to_path_buf(), replica.clone(), Arc::clone(&lease), stop.clone());
         spawn_lasting("ctdb-stale-records", stale_records);
         spawn_lasting("ctdb-dead-peers", dead_peers::watch(replica, socket.to_path_buf(), stop.clone()));
         let on_loss = move |loss: Loss| {

@@ -184,6 +184,10 @@ impl Hooks {
     }
 
     async fn run_all(&self, event: &HookEvent) -> bool {
+        // While the cluster observes, the storage is the administrator's. An earlier drain is still undone.
+        if *event != HookEvent::Undrained && !self.replica.read(statedb::State::protects) {
+            return true;
+        }
         let deadline = Instant::now() + event.timeout();
         let (arguments, mut results) = (event.arguments(), Vec::new());
         for program in programs(&self.dir) {

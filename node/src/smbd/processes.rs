@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fs, io};
@@ -31,12 +32,19 @@ pub(crate) struct Processes {
     living: Mutex<BTreeMap<u32, Arc<OwnedFd>>>,
     /// The number of living processes. Changes wake the waiting tasks.
     count: watch::Sender<usize>,
+    /// See [`Self::spare`].
+    is_spared: AtomicBool,
 }
 
 impl Processes {
     /// Starts without processes, for an `smbd` with this main process.
     pub(crate) fn new(main_process: u32) -> Self {
-        Self { main_process, living: Mutex::default(), count: watch::Sender::default() }
+        Self {
+            main_process,
+            living: Mutex::default(),
+            count: watch::Sender::default(),
+            is_spared: AtomicBool::new(false),
+        }
     }
 
     /// Watches a process from now on. Returns a future that resolves when it has exited, or `None` if it is
@@ -123,6 +131,11 @@ impl Processes {
         while tokio::time::timeout(timeout, count.changed()).await.is_ok() {}
     }
 
+    /// Lets the processes outlive their incarnation: they get no signal from now on.
+    pub(crate) fn spare(&self) {
+        self.is_spared.store(true, Ordering::Relaxed);
+    }
+
     /// Sends SIGKILL to all: they must not serve clients any more.
     pub(crate) fn kill_all(&self) {
         self.send(Signal::KILL, |_| true);
@@ -130,7 +143,8 @@ impl Processes {
 
     /// Sends a signal to the processes for which `is_wanted` is true.
     pub(crate) fn send(&self, signal: Signal, is_wanted: impl Fn(u32) -> bool) {
-        for (pid, pidfd) in self.living().iter().filter(|(pid, _)| is_wanted(**pid)) {
+        let is_spared = self.is_spared.load(Ordering::Relaxed);
+        for (pid, pidfd) in self.living().iter().filter(|(pid, _)| !is_spared && is_wanted(**pid)) {
             if let Err(error) = pidfd_send_signal(pidfd, signal) {
                 debug!(pid, %error, "the process has already exited");
             }

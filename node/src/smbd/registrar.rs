@@ -200,6 +200,17 @@ impl Registrar {
         }
     }
 
+    /// Ends the incarnation, but not its processes, which only observe now. No further one may join.
+    pub(super) async fn release(&self) {
+        let _registration = self.registration.lock().await;
+        if let Phase::Registered(current) = self.phase.send_replace(Phase::Unregistered) {
+            current.processes.spare();
+        }
+        // It may be one whose lease this sidecar has resumed, or whose registration was cancelled.
+        let owner = *self.context.lease.owner().borrow();
+        owner.into_iter().for_each(|owner| self.end_incarnation(owner));
+    }
+
     /// The incarnation of a process, registered now if it is new. `None` if the process must exit.
     pub(super) async fn join(
         self: &Arc<Self>,

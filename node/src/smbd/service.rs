@@ -13,23 +13,26 @@ use frame::{NodeSlot, PageWriter, Reply, TdbError};
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
 use statedb::{DurableFileId, Owner, State};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use super::config::SambaConfig;
-use super::connection::{ConnectionError, SmbdConnection};
+use super::connection::{ConnectionError, Hello, SmbdConnection};
 pub(crate) use super::context::Context;
 use super::drain::Drainer;
 use super::incarnation::Incarnation;
 use super::installation::{SmbServiceError, SmbdSetup};
 use super::key_filter::KeyFilter;
+use super::mode::{Route, Switch};
 use super::orphans::databases::with_databases;
+use super::processes::is_ending;
 use super::registrar::Registrar;
 use super::tree_connects::mounts::MountTable;
-use super::{admission, departed_addresses, probes, startup, storage, unprotected};
+use super::{admission, departed_addresses, probes, startup, storage, strangers, unprotected};
 use crate::steering::public_addresses::OwnAddresses;
 use crate::support::error_chain::chain;
+use crate::support::health_warning::HealthWarning;
 use crate::support::{os, tasks};
 
 /// Pause after a connection could not be accepted.
@@ -54,8 +57,9 @@ pub(crate) struct SmbService {
     registrar: Arc<Registrar>,
     /// See [`Self::emptied_for`].
     emptied_for: Arc<AtomicU64>,
-    /// See [`SambaConfig::end_unprotected_smbd`].
-    end_unprotected_smbd: bool,
+    config: SambaConfig,
+    /// See [`Self::strangers`].
+    strangers: Arc<HealthWarning>,
     /// Locked as long as this service exists: a second sidecar must not write to the same page.
     _run_dir_lock: File,
 }
@@ -109,7 +113,8 @@ impl SmbService {
         let service = Self {
             registrar: Arc::new(registrar),
             emptied_for: Arc::default(),
-            end_unprotected_smbd: samba.end_unprotected_smbd,
+            config: samba.clone(),
+            strangers: Arc::default(),
             _run_dir_lock: run_dir_lock,
         };
         Ok((Arc::new(service), listener))
@@ -120,8 +125,10 @@ impl SmbService {
         self: Arc<Self>,
         listener: UnixListener,
         addresses: Arc<OwnAddresses>,
+        switch: Arc<Switch>,
         stop: CancellationToken,
     ) {
+        let route = switch.serve(Arc::clone(&self.registrar));
         self.start_tasks(addresses, &stop);
         let pending_hello = Arc::new(Semaphore::new(PENDING_HELLO_MAX));
         let accept = async || {
@@ -135,9 +142,9 @@ impl SmbService {
             };
             match accepted {
                 Ok((stream, _)) => {
-                    let service = Arc::clone(&self);
+                    let (service, route) = (Arc::clone(&self), route.clone());
                     tasks::spawn("smbd-connection", async move {
-                        if let Err(error) = service.serve(stream, permit).await {
+                        if let Err(error) = service.serve(stream, permit, route).await {
                             warn!(error = %chain(&error), "closing a connection of smbd");
                         }
                     });
@@ -163,17 +170,25 @@ impl SmbService {
         tasks::spawn_lasting("watch-mounts", Arc::clone(&self.registrar.mounts).follow(stop.clone()));
         let ending = registrar();
         ctdb.start(context, crashed_processes, move |owner| ending.end_incarnation(owner), stop);
+        let search =
+            strangers::watch(self.config.clone(), Arc::clone(&smbd.shares), Arc::clone(&self.strangers));
+        tasks::spawn_lasting("other-smbds", stop.clone().run_until_cancelled_owned(search));
         if smbd.shares.protect_any() {
             let (registrar, replica) = (registrar(), context.replica.clone());
             let watch = unprotected::Watch {
                 pid_directory: smbd.shares.config().pid_directory.clone(),
                 run_dir: run_dir.clone(),
-                may_end: self.end_unprotected_smbd,
+                may_end: self.config.end_unprotected_smbd,
                 is_registered: move |pid| registrar.may_know(pid),
             };
-            let was_protected = move || replica.read(|state| state.node(replica.id()).is_some());
+            let standing = move || {
+                replica.read(|state| unprotected::Standing {
+                    protects: state.protects(),
+                    was_protected: state.node(replica.id()).is_some(),
+                })
+            };
             let problems = Arc::clone(&context.problems);
-            tasks::spawn_lasting("unprotected-smbd", watch.run(was_protected, problems, stop.clone()));
+            tasks::spawn_lasting("unprotected-smbd", watch.run(standing, problems, stop.clone()));
         }
     }
 
@@ -202,6 +217,11 @@ impl SmbService {
         let failed =
             |error: &PlaceError| warn!(error = %chain(error), "cannot list the non-durable opens of smbd");
         opens.inspect_err(failed).ok()
+    }
+
+    /// The other `smbd`s of this machine that serve protected files, a sentence for each.
+    pub(crate) fn strangers(&self) -> Vec<String> {
+        self.strangers.get()
     }
 
     /// The protected shares that acknowledge changes before they are on stable storage.
@@ -235,11 +255,35 @@ impl SmbService {
         self.registrar.end_incarnation(owner);
     }
 
+    /// The reply to an `smbd` that is not this node's. Registering it would end the one that is.
+    async fn reply_to_stranger(&self, hello: &Hello) -> Option<Reply> {
+        let (main_process, theirs) = (hello.main_process, hello.smb_conf.clone());
+        if self.registrar.running().is_some_and(|running| running.processes.main_process == main_process) {
+            return None;
+        }
+        let ours = self.config.smb_conf.clone();
+        let may_differ = !theirs.as_os_str().is_empty() && theirs != ours;
+        let pid_directory = self.registrar.smbd.shares.config().pid_directory.clone();
+        os::run_blocking(move || {
+            if may_differ && admission::has_other_smb_conf(main_process, &theirs, &ours) {
+                info!(main_process, smb_conf = %theirs.display(), "ignoring an smbd with another smb.conf than [samba] smb_conf");
+                return Some(Reply::Stranger);
+            }
+            // It has the same shares, so it must not serve. The processes of an old smbd are told to end.
+            (!is_ending(main_process) && admission::is_second_smbd(main_process, &pid_directory)).then(|| {
+                warn!(main_process, "refusing a second smbd with this node's smb.conf and another pid directory");
+                Reply::Refuse { tdb_error: TdbError::Io }
+            })
+        })
+        .await
+    }
+
     /// Serves one process. `pending_hello` is released when the process has been welcomed.
     async fn serve(
         &self,
         stream: UnixStream,
         pending_hello: OwnedSemaphorePermit,
+        mut routes: watch::Receiver<Route>,
     ) -> Result<(), ConnectionError> {
         let mut connection = SmbdConnection::new(stream)?;
         let (pid, uid) = (connection.pid(), connection.uid());
@@ -249,6 +293,39 @@ impl SmbService {
             return Ok(());
         }
         let hello = connection.hello().await?;
+        if let Some(reply) = self.reply_to_stranger(&hello).await {
+            return connection.reply(&reply).await;
+        }
+        let route =
+            routes.wait_for(|route| !matches!(route, Route::Nowhere)).await.map(|route| route.clone());
+        let served = async {
+            match route {
+                Ok(Route::Registrar { armed_at }) => {
+                    self.protect(&mut connection, hello.since(armed_at), pending_hello).await
+                }
+                Ok(Route::Observer(observer)) => {
+                    drop(pending_hello);
+                    observer.serve(&mut connection, &hello).await
+                }
+                Ok(Route::Nowhere) | Err(_) => Ok(()),
+            }
+        };
+        // The process connects again.
+        tokio::select! {
+            biased;
+            Ok(()) = routes.changed() => Ok(()),
+            served = served => served,
+        }
+    }
+
+    /// Registers a process, and serves its requests.
+    async fn protect(
+        &self,
+        connection: &mut SmbdConnection,
+        hello: Hello,
+        pending_hello: OwnedSemaphorePermit,
+    ) -> Result<(), ConnectionError> {
+        let pid = connection.pid();
         let incarnation = match self.registrar.join(&hello, pid).await {
             Ok(Some(incarnation)) => incarnation,
             Ok(None) => return connection.reply(&Reply::Fence).await,
@@ -260,7 +337,7 @@ impl SmbService {
         connection.reply(&Reply::Welcome).await?;
         drop(pending_hello);
         incarnation.unconnected.connected(pid);
-        let served = serve_requests(&incarnation, &mut connection, &self.registrar.context).await;
+        let served = serve_requests(&incarnation, connection, &self.registrar.context).await;
         incarnation.unconnected.closed(pid);
         // The last request may have been decided after the process exited, which leaves an open without a
         // process. If the process is still exiting, its records are still those of a living process; its exit

@@ -94,6 +94,14 @@ impl fmt::Display for Flaw {
     }
 }
 
+/// What the cluster expects of this node's `smbd`.
+pub(super) struct Standing {
+    /// Otherwise the cluster observes, and no `smbd` is registered or ended.
+    pub(super) protects: bool,
+    /// Whether this node has ever had an `smbd` with the library.
+    pub(super) was_protected: bool,
+}
+
 /// Looks for an unprotected `smbd`.
 pub(super) struct Watch<F> {
     /// The directory where `smbd` writes its process id.
@@ -107,18 +115,19 @@ pub(super) struct Watch<F> {
 }
 
 impl<F: Fn(u32) -> bool> Watch<F> {
-    /// Checks until `stop` is cancelled. `was_protected` says whether this node has ever had a protected
-    /// `smbd`.
+    /// Checks until `stop` is cancelled.
     pub(super) async fn run(
         self,
-        was_protected: impl Fn() -> bool,
+        standing: impl Fn() -> Standing,
         problems: Arc<Problems>,
         stop: CancellationToken,
     ) {
         let mut before: Option<RunningSmbd> = None;
         let mut asked_to_end = false;
         while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
-            let found = self.unregistered();
+            let Standing { protects, was_protected } = standing();
+            let found =
+                self.unregistered().filter(|smbd| protects || Flaw::of(smbd, &self.run_dir).is_some());
             // A new `smbd` may still be loading its libraries, or be about to send its hello.
             if found.is_none() || found != before {
                 (before, asked_to_end) = (found, false);
@@ -133,7 +142,7 @@ impl<F: Fn(u32) -> bool> Watch<F> {
                 continue;
             };
             let should_be_protected =
-                smbd.has_shim || smbd.preloads_shim || smbd.run_dir.is_some() || was_protected();
+                protects && (smbd.has_shim || smbd.preloads_shim || smbd.run_dir.is_some() || was_protected);
             let consequence = match flaw.lets_clients_in() {
                 false => "it refuses its clients",
                 true if !should_be_protected => "its clients are not protected until it is restarted",

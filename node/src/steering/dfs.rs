@@ -142,7 +142,9 @@ impl Services {
     fn in_state(state: &State, dfs: &DfsConfig) -> Self {
         let is_up = |node: &u64| {
             let node = state.node(NodeId(*node));
-            node.is_some_and(|node| node.state == NodeState::Up && node.drained_at.is_none())
+            // While the cluster observes, no verdict changes the order.
+            !state.protects()
+                || node.is_some_and(|node| node.state == NodeState::Up && node.drained_at.is_none())
         };
         let serving = |link: &DfsLink| {
             let share = ShareName::new(link.share());

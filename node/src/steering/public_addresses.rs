@@ -15,6 +15,9 @@
 //! on a node that is partitioned or has lost its sidecar. That takes a few seconds, during which two nodes
 //! may have the address. This is safe: the old node is fenced, and the new one announces the address for
 //! longer than the overlap. A duplicate that remains must be removed by an administrator.
+//!
+//! While the cluster observes, each address stays where it is, without a lifetime. When protection begins,
+//! the node that has an address on an interface acquires it first.
 
 mod announce;
 pub(crate) mod config;
@@ -30,7 +33,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prometheus_client::registry::Registry;
-use statedb::{Arbiter, Command, NodeState, Owner, ShareName, State};
+use statedb::{Arbiter, Command, Mode, NodeState, Owner, ShareName, State};
 use tokio::select;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
@@ -56,6 +59,9 @@ const EXTEND_INTERVAL: Duration = Duration::from_secs(1);
 /// The margin in seconds of an address's lifetime over the longest lease: one until the next renewal, one for
 /// `ip` on a busy machine, and one for the kernel's rounding.
 const LIFETIME_SPARE_SECONDS: u64 = 3;
+
+/// The lifetime that the kernel treats as infinite.
+const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// The delay per rank before a node acquires a free address.
 const NEXT_TAKES_AFTER: Duration = Duration::from_millis(500);
@@ -269,6 +275,17 @@ impl OwnAddresses {
         let Machine { held, is_withdrawn, failed, .. } = machine;
         let is_drained = self.replica.read(|state| state.is_drained(self.replica.id()));
         let mut wanted = if *is_withdrawn { BTreeSet::new() } else { self.own() };
+        if self.replica.read(State::mode) == Mode::Observe {
+            for address in held.keys().copied().collect::<Vec<_>>() {
+                match extend(address, FOREVER).await {
+                    Ok(_) => drop(held.remove(&address)),
+                    Err(error) => {
+                        debug!(%address, %error, "failed to make a public address permanent; retrying")
+                    }
+                }
+            }
+            return;
+        }
         // After a restart during a drain, do not add an address again that was already withdrawn.
         wanted.retain(|address| !is_drained || held.contains_key(address));
         for address in held.keys().filter(|address| !wanted.contains(*address)).copied().collect::<Vec<_>>() {
@@ -406,6 +423,15 @@ impl OwnAddresses {
         };
         let fitness = *self.fitness.borrow();
         self.replica.read(|state| {
+            if !state.protects() {
+                let address = machine.foreign.keys().find(|address| owner_of(state, address).is_none())?;
+                let is_armed = state.mode() == Mode::Arming && !state.is_drained(own.node);
+                return is_armed.then(|| Command::MoveAddress {
+                    address: key(address),
+                    from: None,
+                    to: Some(own),
+                });
+            }
             let is_drained = state.is_drained(own.node);
             let groups = groups(state, &self.configured);
             let has_failed = |group: &AddressGroup| {

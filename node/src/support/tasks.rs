@@ -2,6 +2,7 @@
 //!
 //! A sidecar that has lost a task would keep its lease and report ready, so no other node would take over.
 //! Therefore the process exits when any task panics or a lasting task ends: the daemon waits for `failed`.
+//! The only exception is `spawn_reader`.
 //! The supervisor is process-wide, and covers all threads and runtimes. Clippy forbids `tokio::spawn`
 //! elsewhere in this crate.
 
@@ -46,6 +47,13 @@ pub(crate) fn spawn<T: Send + 'static>(
     task: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
     tokio::spawn(supervised(name, task))
+}
+
+/// Starts a task that serves one outside caller, and changes no shared state. Its panic is logged, and ends
+/// only that connection or call. Otherwise a caller who finds such a bug could stop `smbd`.
+#[expect(clippy::disallowed_methods, reason = "nothing else depends on the task")]
+pub(crate) fn spawn_reader(task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(task);
 }
 
 /// Supervises a future that the caller starts itself, in a `JoinSet` or on another runtime. It may end.

@@ -49,6 +49,21 @@ fn a_second_sidecar_with_the_same_configuration_cannot_listen() {
     running.assert_lives();
 }
 
+/// As systemd passes the sockets of a socket unit, or those that it has kept during a restart.
+#[test]
+fn a_port_that_the_service_manager_holds_is_used() {
+    let site = Site::alone();
+    let held = std::net::TcpListener::bind(site.address()).expect("a free port");
+    for _ in 0..2 {
+        // The socket is passed as standard error, which the shell then moves.
+        let command = site.run_after("exec 3<&2 2>&1; export LISTEN_FDS=1 LISTEN_PID=$$");
+        let socket = std::os::fd::OwnedFd::from(held.try_clone().expect("a descriptor"));
+        let sidecar = Sidecar::spawn_logging_to(command, Some(socket.into()));
+        crate::sidecar::wait_until(|| site.try_status().is_ok(), || sidecar.output());
+        sidecar.stop();
+    }
+}
+
 #[test]
 fn a_second_sidecar_with_the_same_id_is_refused() {
     let first = Site::alone();

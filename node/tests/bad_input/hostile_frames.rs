@@ -114,6 +114,7 @@ fn a_process_with_a_false_hello_is_refused_with_a_remedy() {
             pid,
             samba_version,
             client: Vec::new(),
+            smb_conf: Vec::new(),
         }
     };
     for (hello, remedy) in [
@@ -135,6 +136,7 @@ fn a_process_with_a_false_hello_is_refused_with_a_remedy() {
         pid: this,
         samba_version: b"4.22.6".to_vec(),
         client: Vec::new(),
+        smb_conf: Vec::new(),
     };
     let refused = Smbd::connect(&site.run_dir).expect("it listens").ask(&upgraded);
     assert_eq!(refused.expect("an answer"), Some(Reply::Refuse { tdb_error: TdbError::Io }));

@@ -119,7 +119,15 @@ pub(crate) fn encoded(request: &Request, request_id: u32) -> Vec<u8> {
 pub(crate) fn hello(protocol: u16) -> Request {
     let pid = std::process::id();
     let (samba_version, client) = (Vec::new(), Vec::new());
-    Request::Hello { protocol, instance: INSTANCE, main_pid: pid, pid, samba_version, client }
+    Request::Hello {
+        protocol,
+        instance: INSTANCE,
+        main_pid: pid,
+        pid,
+        samba_version,
+        client,
+        smb_conf: Vec::new(),
+    }
 }
 
 fn invalid(error: frame::FrameError) -> io::Error {

@@ -2,8 +2,8 @@
 
 use statedb::store::log::Position;
 use statedb::{
-    ChangeSettings, Command, Limits, LogId, Observation, ObservationKind, Origin, Settings, SettingsChange,
-    Silence, Timing,
+    ChangeSettings, Command, Limits, LogId, Mode, Observation, ObservationKind, Origin, Settings,
+    SettingsChange, Silence, Timing,
 };
 
 use super::field::*;
@@ -36,6 +36,25 @@ impl From<pb::LogId> for Position {
     }
 }
 
+/// `Protect` is not encoded, so that a cluster that has never observed stores nothing about it.
+impl Field<i32> for Mode {
+    fn encode(&self) -> i32 {
+        i32::from(match self {
+            Self::Protect => pb::Mode::Unspecified,
+            Self::Observe => pb::Mode::Observe,
+            Self::Arming => pb::Mode::Arming,
+        })
+    }
+
+    fn decode(value: i32, at: At) -> Result<Self, WireError> {
+        Ok(match pb::Mode::try_from(value).map_err(|error| invalid(at, error.to_string()))? {
+            pb::Mode::Unspecified => Self::Protect,
+            pb::Mode::Observe => Self::Observe,
+            pb::Mode::Arming => Self::Arming,
+        })
+    }
+}
+
 oneofs! {
     Command = PbCommand {
         empty: ExpireOpens ComputeDigest Barrier Canary;
@@ -57,7 +76,8 @@ oneofs! {
     SettingsChange = Change {
         empty: Settle;
         value: Upgrade;
-        message: Set = pb::SetSettings { timing, limits }
+        message: Set = pb::SetSettings { timing, limits, observes }
+            Armed = pb::Armed { rank, nodes }
     }
 }
 oneof_messages! { Command = pb::Command { command } }
@@ -67,7 +87,8 @@ messages! {
     Observation = pb::Observation { failover, kind; node = node_id }
     Silence = pb::Silence { ; lasted = lasted_ms, leader = leader_id, led_for = led_for_ms }
     Settings = pb::SettingsRecord {
-        changed_at, timing, earlier, limits, version; leader_lease_min = leader_lease_min_ms
+        changed_at, timing, earlier, limits, version, mode, armed_at, armed_nodes;
+        leader_lease_min = leader_lease_min_ms
     }
     Timing = pb::Timing {
         ;

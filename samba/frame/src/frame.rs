@@ -24,6 +24,9 @@
 //! After a lost connection, the process sends Hello again and retries its request. So the sidecar may get a
 //! request that it has already handled. A new request id cancels the previous request.
 //!
+//! While a process [observes](crate::Mode), it sends only *notices*: [`Request::StoreOpen`] with its records,
+//! and the [`Request::Delete`] of such an open. They have the id [`NOTICE_ID`], and get no reply.
+//!
 //! # Obligations of the sidecar
 //!
 //! - It creates its page before it listens, because a process maps the page before it connects.
@@ -31,8 +34,7 @@
 //!   record. So a reply that waits for another process or for that lock may never come, and the records of
 //!   [`Reply::Need`] may take as long as the reply to another process. Only [`Request::Look`],
 //!   [`Request::ReclaimRefused`] and the requests about tree connects are certainly sent without any lock,
-//! and
-//!   their replies may wait for a lock.
+//!   and their replies may wait for a lock.
 //! - It replies `Proceed` only after the page names the instance of the process
 //!   ([`crate::LeaseWriter::bind`]) and contains the bits of what was granted.
 //! - It treats a reset connection like a closed one: a process may end with an unread reply.
@@ -42,6 +44,9 @@ use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
 pub const PROTOCOL: u16 = 7;
+
+/// The request id of frames that get no reply.
+pub const NOTICE_ID: u32 = u32::MAX;
 
 /// Bytes before the payload.
 pub const HEADER_LEN: usize = 12;
@@ -92,6 +97,8 @@ pub enum Request {
         samba_version: Vec<u8>,
         /// The address of the client that this process serves, 4 or 16 bytes. Empty if it serves none.
         client: Vec<u8>,
+        /// The absolute path of its `smb.conf`; empty if it is unknown.
+        smb_conf: Vec<u8>,
     },
     /// Asks whether this record, which does not describe an open, may be stored. It is stored only after
     /// [`Reply::Proceed`].
@@ -282,6 +289,8 @@ pub enum Request {
 pub enum Reply {
     /// Hello was accepted.
     Welcome,
+    /// The reply to the Hello of an `smbd` that is not this node's. It works as without the shim from now on.
+    Stranger,
     /// Make the call: everything that had to be committed is committed.
     Proceed,
     /// Do not make the call. It fails, and `tdb_error()` returns this error.
@@ -424,7 +433,7 @@ macro_rules! messages {
 
 // The numbers of the kinds are never reused. Replies have the high bit set.
 messages!(Request {
-    0x01 => Hello { protocol, instance, main_pid, pid, samba_version, client },
+    0x01 => Hello { protocol, instance, main_pid, pid, samba_version, client, smb_conf },
     0x02 => Store { database, key, value },
     0x03 => Delete { database, key },
     0x04 => Records { records },
@@ -448,6 +457,7 @@ messages!(Request {
 
 messages!(Reply {
     0x81 => Welcome,
+    0xC0 => Stranger,
     0x82 => Proceed,
     0x83 => Refuse { tdb_error },
     0x84 => Need { keys },
@@ -728,6 +738,7 @@ mod tests {
                 pid: 4711,
                 samba_version: b"4.17.12".to_vec(),
                 client: vec![192, 0, 2, 7],
+                smb_conf: b"/etc/samba/smb.conf".to_vec(),
             },
             Request::Store { database: Database::OpenGlobal, key: vec![0, 0, 0, 9], value: vec![3; 648] },
             Request::Store { database: Database::Locking, key: Vec::new(), value: Vec::new() },
@@ -783,6 +794,7 @@ mod tests {
         let wanted = |database| RecordKey { database, key: vec![5; 24] };
         vec![
             Reply::Welcome,
+            Reply::Stranger,
             Reply::Proceed,
             Reply::Refuse { tdb_error: TdbError::Lock },
             Reply::Skip,

@@ -35,13 +35,26 @@ mod tdb;
 pub use file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, time_of_day_ns};
 pub use frame::{FrameBuffer, FrameError, Record, RecordKey, Reply, Request};
 pub use page::{
-    BoundService, LeaseWriter, Limits, NodeSlot, PageError, PageLease, PageReader, PageWriter, Prelude,
+    BoundService, LeaseWriter, Limits, Mode, NodeSlot, PageError, PageLease, PageReader, PageWriter, Prelude,
 };
 pub use run_dir::make_private_dir;
 pub use tdb::{CTDB_HEADER_LEN, Database, DatabaseFile, TdbError};
 
 /// The environment variable with the run directory. If it is not set, the shim passes all calls to libtdb.
 pub const RUN_DIR_ENV: &str = "HOLDFAST_RUN_DIR";
+
+/// The environment variable with the sidecar's data directory, if that is not [`DEFAULT_DATA_DIR`].
+pub const DATA_DIR_ENV: &str = "HOLDFAST_DATA_DIR";
+
+/// The usual data directory of the sidecar.
+pub const DEFAULT_DATA_DIR: &str = "/var/lib/holdfast";
+
+/// A symbolic link to the run directory, in the data directory. While it exists, and no page has a mode, the
+/// mode is [`Mode::Observe`]. So `smbd` knows the mode after a boot, without a sidecar.
+pub const OBSERVE_LINK: &str = "observe";
+
+/// The name of the shim's thread in `ps -T`. An `smbd` with this thread obeys a sidecar.
+pub const THREAD_NAME: &std::ffi::CStr = c"holdfast-fence";
 
 /// The directory in the run directory for files that only `smbd` and the sidecar may access.
 pub const PRIVATE_DIR: &str = "private";

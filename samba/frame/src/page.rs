@@ -25,7 +25,7 @@
 //!    1112        4  lock_len                     bytes of one lock in brlock.tdb; 0 until it is known
 //!    1116        4  deleters_wanted              grows by one for each process that smbd is to fork
 //!    1120        8  expected_until_ns            until when an smbd without a lease holds its clients
-//!    1128     2960  (zero)
+//!    2048        4  mode                         see Mode; 0 until it is known
 //!    4088        8  times_fenced                 how often an instance was fenced, for restarted sidecars
 //!    4096   131072  ids                          2^20 bits; bit (id xor id / 2^20) mod 2^20 per tracked id
 //!  135168    32768  files                        2^18 bits; bit (key_hash mod 2^18) per tracked file id,
@@ -109,7 +109,9 @@ struct PageLayout {
     lock_len: AtomicU32,
     deleters_wanted: AtomicU32,
     expected_until_ns: AtomicU64,
-    zero_to_page_end: [u8; 2960],
+    zero_to_mode: [u8; 920],
+    mode: AtomicU32,
+    zero_to_page_end: [u8; 2036],
     times_fenced: AtomicU64,
     ids: [AtomicU64; ID_BITS / 64],
     files: [AtomicU64; KEY_BITS / 64],
@@ -129,6 +131,24 @@ const _: () = {
     assert!(mem::offset_of!(PageLayout, elsewhere) == 200_704);
     assert!(PAGE_LEN == 331_776);
 };
+
+/// What the processes of `smbd` do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// They work as without the shim, whatever the lease says, and only notify the sidecar.
+    Observe = 1,
+    /// The same, but only under a lease.
+    Arming = 2,
+    /// They need a lease, and ask the sidecar.
+    Protect = 3,
+}
+
+impl PageLayout {
+    fn mode(&self) -> Option<Mode> {
+        let number = self.mode.load(Ordering::SeqCst);
+        [Mode::Observe, Mode::Arming, Mode::Protect].into_iter().find(|mode| *mode as u32 == number)
+    }
+}
 
 /// Parameters that the sidecar sets once, when it opens the page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -581,6 +601,16 @@ impl LeaseWriter {
         self.mapping.layout().times_fenced.load(Ordering::SeqCst)
     }
 
+    /// Sets what the processes do.
+    pub fn set_mode(&self, mode: Mode) {
+        self.mapping.layout().mode.store(mode as u32, Ordering::SeqCst);
+    }
+
+    /// The mode, if a sidecar has set one.
+    pub fn mode(&self) -> Option<Mode> {
+        self.mapping.layout().mode()
+    }
+
     /// The present lease; `None` if no instance may serve.
     pub fn current(&self) -> Option<PageLease> {
         let layout = self.mapping.layout();
@@ -690,6 +720,16 @@ impl PageReader {
     /// See [`PageWriter::expect_lease_until`].
     pub fn lease_expected_until(&self) -> u64 {
         self.mapping.layout().expected_until_ns.load(Ordering::SeqCst)
+    }
+
+    /// The mode, if a sidecar has set one.
+    pub fn mode(&self) -> Option<Mode> {
+        self.mapping.layout().mode()
+    }
+
+    /// The incarnation that was bound last.
+    pub fn incarnation(&self) -> u64 {
+        self.mapping.layout().incarnation.load(Ordering::SeqCst)
     }
 
     /// How often to check [`Self::serving_until`].

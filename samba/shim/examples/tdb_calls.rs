@@ -66,6 +66,13 @@ fn main() {
     if libtdb.is_null() {
         std::process::exit(NO_LIBTDB);
     }
+    // SAFETY: takes two C strings. Only the shim has this function, and recognises `smbd` by its call.
+    unsafe {
+        if let Some(create) = symbol::<unsafe extern "C" fn(*const c_char, *const c_char)>(c"pidfile_create")
+        {
+            create(c"/nowhere".as_ptr(), c"smbd".as_ptr());
+        }
+    }
     let mut databases = HashMap::new();
     let mut line = String::new();
     while std::io::stdin().read_line(&mut line).is_ok_and(|length| length > 0) {

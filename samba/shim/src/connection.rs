@@ -29,7 +29,7 @@ use std::ffi::c_int;
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use frame::frame::{HEADER_LEN, PROTOCOL};
+use frame::frame::{HEADER_LEN, NOTICE_ID, PROTOCOL};
 use frame::page::now_ns;
 use frame::{FrameBuffer, Record, RecordKey, Reply, Request, TdbError};
 
@@ -69,7 +69,43 @@ const HELLO_ID: u32 = 0;
 
 /// Sends a request and waits for the reply. Does not return if this process is fenced. `expected` are records
 /// that the sidecar will probably need. Returns `None` if an unbound process times out.
+///
+/// A [passive](fence::is_passive) process asks nothing, and may always proceed.
 pub(crate) fn ask(request: &Request, expected: Vec<Record>) -> Option<Reply> {
+    if !fence::is_passive() {
+        let reply = ask_sidecar(request, expected);
+        // The mode may have changed meanwhile.
+        if !fence::is_passive() {
+            return reply;
+        }
+    }
+    fence::serves_passively();
+    Some(Reply::Proceed)
+}
+
+/// Sends a notice if that is possible at once. If not, the connection is closed, so that the sidecar forgets
+/// the earlier notices, too.
+pub(crate) fn notify(request: &Request, records: Vec<Record>) {
+    let Some(frame) = frame_of(request, records, NOTICE_ID) else { return };
+    CONNECTION.with(|connection| {
+        if connection.fd < 0 || !connection.is_own() || connection.send_some(&frame) != Some(frame.len()) {
+            connection.disconnect();
+        }
+    });
+}
+
+/// A request, after the records that go with it. `None` if there is not enough memory.
+fn frame_of(request: &Request, records: Vec<Record>, request_id: u32) -> Option<Vec<u8>> {
+    let mut frame = Vec::new();
+    if !records.is_empty() {
+        // Records that do not fit are left out. The sidecar will ask for them.
+        let _ = Request::Records { records }.encode(request_id, &mut frame);
+    }
+    request.encode(request_id, &mut frame).ok()?;
+    Some(frame)
+}
+
+fn ask_sidecar(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     // `smbd` should be protected, but the run directory is unusable, so there is no sidecar to ask.
     instance::current()?;
     if !fence::is_armed() {
@@ -97,6 +133,9 @@ fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
             Err(Failure::Lost) => wait.for_connection(connections).is_ok(),
             Err(Failure::TimedOut) => false,
         };
+        if fence::is_passive() {
+            return None;
+        }
         if !waits_on {
             TIMED_OUT.store(true, Ordering::Relaxed);
             Problem::NoReply.log_once();
@@ -141,6 +180,7 @@ pub(crate) fn begin() {
         pid: instance::pid(),
         samba_version: process.samba_version.to_bytes().to_vec(),
         client: client::begin(),
+        smb_conf: process.smb_conf.clone(),
     };
     // If the allocation fails, the hello stays empty, and the sidecar will not accept this process.
     let _ = hello.encode(HELLO_ID, &mut connection.hello);
@@ -190,14 +230,8 @@ enum Failure {
 impl Connection {
     /// Gives a request its id, and returns the id and the frame; `None` if there is not enough memory.
     fn encode(&mut self, request: &Request, expected: Vec<Record>) -> Option<(u32, Vec<u8>)> {
-        self.request_id = self.request_id.checked_add(1).unwrap_or(HELLO_ID + 1);
-        let mut frame = Vec::new();
-        if !expected.is_empty() {
-            // Records that do not fit are left out. The sidecar will ask for them.
-            let _ = Request::Records { records: expected }.encode(self.request_id, &mut frame);
-        }
-        request.encode(self.request_id, &mut frame).ok()?;
-        Some((self.request_id, frame))
+        self.request_id = Some(self.request_id + 1).filter(|id| *id != NOTICE_ID).unwrap_or(HELLO_ID + 1);
+        Some((self.request_id, frame_of(request, expected, self.request_id)?))
     }
 
     /// Sends a request and waits for the reply. Closes the connection if there is none.
@@ -220,6 +254,10 @@ impl Connection {
         if !self.welcomed {
             match self.receive(HELLO_ID, wait)? {
                 Reply::Welcome => self.welcome(),
+                Reply::Stranger => {
+                    fence::become_stranger();
+                    return Err(Failure::Lost);
+                }
                 Reply::Refuse { tdb_error } => {
                     self.refused = Some((tdb_error, now_ns()));
                     return Err(Failure::Lost);
@@ -227,6 +265,7 @@ impl Connection {
                 _ => return Err(Failure::Lost),
             }
         }
+        wait.check()?;
         self.send(frame, wait)?;
         loop {
             match self.receive(request_id, wait)? {
@@ -330,7 +369,11 @@ impl Connection {
         }
         if !self.welcomed {
             match self.hello_response() {
-                Some(Reply::Fence) => fence::end_process(),
+                Some(Reply::Fence) if !fence::is_passive() => fence::end_process(),
+                Some(Reply::Stranger) => {
+                    fence::become_stranger();
+                    return true;
+                }
                 Some(Reply::Welcome) => self.welcome(),
                 Some(Reply::Refuse { tdb_error }) => {
                     self.refused = Some((tdb_error, now_ns()));
@@ -400,7 +443,7 @@ impl Connection {
             wait.check()?;
             if let Some(frame) = self.received.take_frame().map_err(|_| Failure::Lost)? {
                 match Reply::decode(&frame).map_err(|_| Failure::Lost)? {
-                    (_, Reply::Fence) => fence::end_process(),
+                    (_, Reply::Fence) if !fence::is_passive() => fence::end_process(),
                     (answered, reply) if answered == request_id => return Ok(reply),
                     _ => continue,
                 }
@@ -481,10 +524,11 @@ impl Wait {
         Self { began_ns: now_ns() }
     }
 
-    /// Fails if the timeout has passed. Ends the process if the lease has ended.
+    /// Fails if the timeout has passed, or the process has become passive. Ends the process if the lease has
+    /// ended.
     fn check(&self) -> Result<(), Failure> {
         fence::check();
-        if !fence::is_bound() && now_ns() - self.began_ns >= UNBOUND_WAIT_MAX_NS {
+        if fence::is_passive() || (!fence::is_bound() && now_ns() - self.began_ns >= UNBOUND_WAIT_MAX_NS) {
             return Err(Failure::TimedOut);
         }
         Ok(())

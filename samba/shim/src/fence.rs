@@ -18,6 +18,8 @@
 //! can exist before, because every tree connect waits for the sidecar. From then on, the timer is always set.
 //! If a bound process loses its page, it keeps the last deadline.
 //!
+//! While the cluster observes, there is no timer ([`mode`]).
+//!
 //! # The thread
 //!
 //! The thread also maintains the connection to the sidecar, through a callback. All signals are blocked
@@ -46,6 +48,7 @@
 pub(crate) mod event;
 pub(crate) mod exclusive;
 pub(crate) mod instance;
+mod mode;
 mod priority;
 
 use std::cell::UnsafeCell;
@@ -54,8 +57,8 @@ use std::mem::{self, MaybeUninit};
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 
-use frame::PageReader;
 use frame::page::{now_ns, on_own_clock};
+use frame::{Mode, PageReader};
 
 use self::event::{Event, NS_PER_SEC, timespec};
 use self::exclusive::Exclusive;
@@ -81,9 +84,6 @@ const NICENESS: c_int = -20;
 /// processor.
 const STACK_LEN: usize = 64 * 1024;
 
-/// The name of the thread in `ps -T`.
-const THREAD_NAME: &CStr = c"holdfast-fence";
-
 /// The maximum number of pages that a process maps in its life. Usually it is one. Another one is only needed
 /// if the run directory was emptied, or if a new sidecar has another page layout.
 const PAGES_MAX: usize = 8;
@@ -107,6 +107,9 @@ static BOUND: AtomicBool = AtomicBool::new(false);
 /// Whether this process has had a lease. Unlike [`BOUND`], it stays set if the page is replaced.
 static HAS_SERVED: AtomicBool = AtomicBool::new(false);
 
+/// Whether this process may have a client, and no lease. It ends if it has none when the mode changes.
+static SERVES_UNBOUND: AtomicBool = AtomicBool::new(false);
+
 /// Whether this process has both its timer and its thread.
 static ARMED: AtomicBool = AtomicBool::new(false);
 
@@ -121,6 +124,10 @@ pub(crate) fn begin(after_check: fn()) {
     // SAFETY: no other thread of this process uses it. This process was just forked, or did not belong to an
     // instance before.
     *unsafe { DEADLINE_NS.take_over() } = 0;
+    if mode::is_stranger() {
+        return;
+    }
+    mode::refresh(page());
     let is_armed = create_timer().is_some_and(|timer| {
         TIMER.store(timer, Ordering::Relaxed);
         // A child of a bound process is bound too, and must always have a deadline.
@@ -150,12 +157,61 @@ pub(crate) fn is_without_service() -> bool {
     let Some(process) = instance::current() else { return false };
     let promised_ns = page().map_or(0, PageReader::lease_expected_until);
     let expected_until_ns = promised_ns.max(process.started_at_ns + FIRST_CONTACT_TIMEOUT_NS);
-    !HAS_SERVED.load(Ordering::Relaxed) && now_ns() >= expected_until_ns
+    !is_passive() && !HAS_SERVED.load(Ordering::Relaxed) && now_ns() >= expected_until_ns
+}
+
+/// Whether this process works as without this library. See [`mode`].
+pub(crate) fn is_passive() -> bool {
+    match mode::current(page()) {
+        Mode::Observe => true,
+        Mode::Arming => matches!(lease(), Lease::Until(_)),
+        Mode::Protect => false,
+    }
+}
+
+/// The incarnation whose sidecar decides about this process. `None` if the process is passive.
+pub(crate) fn incarnation() -> Option<u64> {
+    page().filter(|_| !is_passive()).map(PageReader::incarnation)
+}
+
+/// Notes that this process serves a client without having asked the sidecar.
+pub(crate) fn serves_passively() {
+    SERVES_UNBOUND.store(true, Ordering::Relaxed);
+    check();
+}
+
+/// Makes this process passive for good, unless it is bound: then it has protected opens.
+pub(crate) fn become_stranger() {
+    if !is_bound() {
+        mode::set_stranger();
+    }
 }
 
 /// The valid shared page.
 pub(crate) fn page() -> Option<&'static PageReader> {
-    PAGES.newest()
+    PAGES.newest().filter(|_| !mode::is_stranger())
+}
+
+/// What the page allows this process.
+enum Lease {
+    NotNeeded,
+    Until(u64),
+    Missing,
+}
+
+fn lease() -> Lease {
+    let page = page();
+    let before = mode::current(page);
+    let until = page.zip(instance::current()).and_then(|(page, it)| page.serving_until(&it.instance));
+    // Read twice: the sidecar binds before it leaves this mode, and unbinds after it has entered it.
+    if [before, mode::current(page)].contains(&Mode::Observe) {
+        return Lease::NotNeeded;
+    }
+    until.map_or(Lease::Missing, Lease::Until)
+}
+
+fn needs_lease() -> bool {
+    is_bound() || SERVES_UNBOUND.load(Ordering::Relaxed)
 }
 
 /// Maps the page at `path`, unless it is mapped already. Returns whether that page is now the valid page.
@@ -175,14 +231,12 @@ pub(crate) fn follow_page(path: &CStr) -> bool {
 /// Ends this process if it must not continue. If this returns and the page names this instance, the kernel
 /// will end the process at the end of the lease at the latest.
 pub(crate) fn check() {
-    let (Some(page), Some(process)) = (page(), instance::current()) else { return };
-    match page.serving_until(&process.instance) {
-        Some(deadline_ns) if now_ns() >= deadline_ns => end_process(),
-        // The timer is set, and the thread updates it.
-        Some(_) if is_bound() => {}
-        Some(_) => drop(follow_lease()),
-        None if is_bound() => end_process(),
-        None => {}
+    match lease() {
+        Lease::Until(deadline_ns) if now_ns() >= deadline_ns => end_process(),
+        Lease::Until(_) if !is_bound() => drop(follow_lease()),
+        Lease::Missing if needs_lease() => end_process(),
+        // If there is a timer, the thread updates it.
+        Lease::Until(_) | Lease::Missing | Lease::NotNeeded => {}
     }
 }
 
@@ -205,20 +259,30 @@ pub(crate) fn end_process() -> ! {
 fn follow_lease() -> Option<u64> {
     DEADLINE_NS.with(|set_to| {
         // The page is read under the lock, so that the last thread to set the timer uses the newest deadline.
-        let (page, process) = page().zip(instance::current())?;
-        let Some(deadline_ns) = page.serving_until(&process.instance) else {
-            return if is_bound() { end_process() } else { None };
+        let deadline_ns = match lease() {
+            Lease::Until(deadline_ns) => deadline_ns,
+            Lease::Missing if needs_lease() => end_process(),
+            Lease::Missing => return None,
+            Lease::NotNeeded => {
+                if mem::take(set_to) != 0 {
+                    set_timer(None);
+                    BOUND.store(false, Ordering::Relaxed);
+                    SERVES_UNBOUND.store(true, Ordering::Relaxed);
+                }
+                return None;
+            }
         };
         let left_ns = deadline_ns.saturating_sub(now_ns());
         if left_ns == 0 {
             end_process();
         }
         if *set_to != deadline_ns {
-            set_timer(deadline_ns);
+            set_timer(Some(deadline_ns));
             *set_to = deadline_ns;
         }
         BOUND.store(true, Ordering::Relaxed);
         HAS_SERVED.store(true, Ordering::Relaxed);
+        SERVES_UNBOUND.store(false, Ordering::Relaxed);
         Some(left_ns)
     })
 }
@@ -230,15 +294,17 @@ extern "C" fn run_thread(after_check: *mut c_void) -> *mut c_void {
     // SAFETY: the first takes a C string. Both apply only to this thread. An ordinary user may not raise the
     // priority; then it does not change.
     unsafe {
-        libc::prctl(libc::PR_SET_NAME, THREAD_NAME.as_ptr());
+        libc::prctl(libc::PR_SET_NAME, frame::THREAD_NAME.as_ptr());
         libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS);
     }
-    loop {
+    while !mode::is_stranger() {
         let wanted = WAKE.times();
+        mode::refresh(page());
         let lease_ns = follow_lease().unwrap_or(u64::MAX);
         after_check();
         WAKE.wait(wanted, tick_ns(lease_ns));
     }
+    ptr::null_mut()
 }
 
 fn start_thread(after_check: fn()) -> bool {
@@ -273,8 +339,12 @@ fn create_timer() -> Option<libc::timer_t> {
     }
 }
 
-fn set_timer(deadline_ns: u64) {
-    let time = libc::itimerspec { it_interval: timespec(0), it_value: timespec(on_own_clock(deadline_ns)) };
+/// `None` stops the timer.
+fn set_timer(deadline_ns: Option<u64>) {
+    let time = libc::itimerspec {
+        it_interval: timespec(0),
+        it_value: timespec(deadline_ns.map_or(0, on_own_clock)),
+    };
     // SAFETY: the timer exists in this process, and `time` outlives the call.
     unsafe {
         libc::timer_settime(TIMER.load(Ordering::Relaxed), libc::TIMER_ABSTIME, &time, ptr::null_mut())

@@ -39,7 +39,7 @@ use std::cell::RefCell;
 use std::ffi::{CStr, c_char, c_int};
 use std::mem::ManuallyDrop;
 use std::ptr;
-use std::sync::Once;
+use std::sync::{Once, OnceLock};
 
 pub(crate) use self::create_file::{NewOpen, new_open, open_is_refused, open_is_stored};
 pub(crate) use self::files::closes_only_open;
@@ -47,7 +47,7 @@ use crate::abi::smbd;
 use crate::abi::syslog::Problem;
 use crate::abi::version::Version;
 use crate::abi::vfs::Table;
-use crate::fence::instance;
+use crate::fence::{self, instance};
 
 const NAME: &CStr = c"holdfast";
 
@@ -78,17 +78,22 @@ pub(crate) fn start() {
 /// As for Samba's function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
-    static REGISTER: Once = Once::new();
+    static IS_REGISTERED: OnceLock<bool> = OnceLock::new();
     // A negative number stands for the defaults in `[global]`.
     if share < 0 || instance::current().is_none() {
         // SAFETY: passed through.
         return unsafe { smbd::lp_vfs_objects(share) };
     }
-    REGISTER.call_once(|| {
-        if !Version::known().zip(table()).is_some_and(|(version, table)| table.register(NAME, version)) {
-            Problem::NoModule.log_once();
+    let register =
+        || Version::known().zip(table()).is_some_and(|(version, table)| table.register(NAME, version));
+    if !IS_REGISTERED.get_or_init(register) {
+        if fence::is_passive() {
+            fence::serves_passively();
+            // SAFETY: passed through.
+            return unsafe { smbd::lp_vfs_objects(share) };
         }
-    });
+        Problem::NoModule.log_once();
+    }
     // SAFETY: the names are valid as long as those in Samba's own result.
     let configured = unsafe { smbd::modules_of(share) }.map(CStr::as_ptr);
     MODULES.with(|modules| {

@@ -7,6 +7,7 @@
 mod chain_locks;
 mod concern;
 mod messages;
+mod notices;
 mod nt_status;
 mod own_opens;
 mod recent;
@@ -48,7 +49,8 @@ unsafe extern "C" fn tdb_open_ex(
     // SAFETY: the name of a database is a C string, or null for one in memory.
     let path = (!name.is_null()).then(|| unsafe { CStr::from_ptr(name) }.to_bytes());
     let file_name = path.and_then(|path| path.rsplit(|byte| *byte == b'/').next());
-    let file = file_name.and_then(DatabaseFile::from_name);
+    let file =
+        file_name.and_then(DatabaseFile::from_name).filter(|_| keeping_errno(|| instance::join(begin)));
     let hash_size = if hash_size == 0 && file.is_some() { HASH_SIZE } else { hash_size };
     // SAFETY: passed through.
     let context =
@@ -57,7 +59,6 @@ unsafe extern "C" fn tdb_open_ex(
         databases::forget(context);
         if let Some(file) = file
             && !context.is_null()
-            && instance::join(begin)
         {
             // Samba lets all users read some of these files. A user who can read a file can also lock it, and
             // so stop every process that uses it.
@@ -375,6 +376,11 @@ fn instead_of(
     const DONE: c_int = 0;
 
     databases::set_refused(database, None);
+    if fence::is_passive() {
+        fence::serves_passively();
+        keeping_errno(|| notices::tell(database, key, change, request));
+        return None;
+    }
     if !concern::must_ask(fence::page(), database, key, change) || is_part_of_close(database, key) {
         return None;
     }

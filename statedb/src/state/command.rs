@@ -442,7 +442,7 @@ impl Command {
         match self {
             Self::ChangeSettings(change) => match change.change {
                 SettingsChange::Upgrade(version) => Some(version),
-                SettingsChange::Set { .. } | SettingsChange::Settle => None,
+                SettingsChange::Set { .. } | SettingsChange::Settle | SettingsChange::Armed { .. } => None,
             },
             _ => None,
         }
@@ -668,7 +668,11 @@ mod tests {
             (
                 Command::ChangeSettings(Box::new(ChangeSettings {
                     after: Some(3),
-                    change: SettingsChange::Set { timing: fixtures::TIMING, limits: Limits::DEFAULT },
+                    change: SettingsChange::Set {
+                        timing: fixtures::TIMING,
+                        limits: Limits::DEFAULT,
+                        observes: false,
+                    },
                 })),
                 "change-settings after=3 heartbeat=40ms leader-lease=120ms disk=100ms fence=530ms skew=50ms \
                  down=600ms",

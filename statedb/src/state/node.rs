@@ -216,6 +216,10 @@ impl State {
         self.release_shares_of(owner);
         self.free_addresses_of(owner);
         self.forget_waiting_of(owner);
+        // No event says so, because nothing may follow: no hook, and no report of a failover.
+        if !self.protects() && self.arbiter_of(owner) != Arbiter::Cluster {
+            return Outcome::NodeDown { disconnected, closed: self.forget_opens_of(owner) };
+        }
         let mut left = self.opens.counts(owner).len() as u64;
         if left <= self.limits.opens_per_entry_max {
             left = 0;

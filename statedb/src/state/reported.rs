@@ -19,12 +19,17 @@ impl State {
     ) -> Result<Outcome, Rejection> {
         let id = description.durable_file_id;
         self.check_id_is_free(id)?;
-        self.check_serving_node(owner, &description.share)?;
+        if self.protects() {
+            self.check_serving_node(owner, &description.share)?;
+        }
         self.check_limits(description, 0)?;
         self.check_opens_max()?;
         let arbiter = self.arbiter_of(owner);
-        self.refuse_conflict(owner, arbiter, description)?;
-        self.record_contradictions(owner, arbiter, description);
+        // An observed open is recorded once, so a later break of its lease is unknown.
+        if self.protects() {
+            self.refuse_conflict(owner, arbiter, description)?;
+            self.record_contradictions(owner, arbiter, description);
+        }
         let state = OpenState::Connected { owner, session: None };
         self.keep_reopened_file(description.file);
         self.put_open(Open { description: description.clone(), arbiter, state, opened_at: self.now });

@@ -119,6 +119,18 @@ impl Timing {
     }
 }
 
+/// Whether the cluster protects handles.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Mode {
+    /// It keeps all its promises.
+    #[default]
+    Protect,
+    /// It only records and counts.
+    Observe,
+    /// It is told to protect, and waits until no node serves without a lease any more.
+    Arming,
+}
+
 /// The settings on which the cluster has agreed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
@@ -135,6 +147,12 @@ pub struct Settings {
     pub limits: Limits,
     /// The commands, rules and fields that may be used.
     pub version: ClusterVersion,
+    /// Whether handles are protected.
+    pub mode: Mode,
+    /// The log index at which the mode last became [`Mode::Arming`]; 0 if it never did.
+    pub armed_at: u64,
+    /// The nodes that have armed their fence since then: a bit for each, by the rank of its id.
+    pub armed_nodes: u32,
 }
 
 impl Settings {
@@ -176,6 +194,15 @@ pub enum SettingsChange {
         timing: Timing,
         /// The limits.
         limits: Limits,
+        /// Whether the cluster is to observe. Otherwise it protects, once all nodes are armed.
+        observes: bool,
+    },
+    /// No `smbd` of a node serves without a lease any more.
+    Armed {
+        /// The rank of the node's id, from 0.
+        rank: u32,
+        /// The number of nodes.
+        nodes: u32,
     },
     /// From now on only the new timeouts apply, because every promise made with earlier ones has expired.
     /// Only the leader can know that: see the module's documentation.
@@ -196,7 +223,7 @@ impl State {
             return Err(Rejection::SettingsOutdated);
         }
         let settings = match (change.change, self.settings) {
-            (SettingsChange::Set { timing, limits }, before) => {
+            (SettingsChange::Set { timing, limits, observes }, before) => {
                 if !timing.is_safe() {
                     return Err(Rejection::UnsafeTiming);
                 }
@@ -205,13 +232,40 @@ impl State {
                 let leader_lease_min = before.map_or(timing.leader_lease, |before| before.leader_lease_min);
                 let leader_lease_min = leader_lease_min.min(timing.leader_lease);
                 let version = before.map(|before| before.version).unwrap_or_default();
-                Settings { changed_at, timing, earlier, leader_lease_min, limits, version }
+                let armed = before.map(|before| (before.armed_at, before.armed_nodes)).unwrap_or_default();
+                let (mode, (armed_at, armed_nodes)) = match self.mode() {
+                    _ if observes => (Mode::Observe, armed),
+                    Mode::Observe => (Mode::Arming, (changed_at, 0)),
+                    mode => (mode, armed),
+                };
+                if observes && self.protects() {
+                    self.end_protection();
+                }
+                Settings {
+                    changed_at,
+                    timing,
+                    earlier,
+                    leader_lease_min,
+                    limits,
+                    version,
+                    mode,
+                    armed_at,
+                    armed_nodes,
+                }
+            }
+            (SettingsChange::Armed { rank, nodes }, Some(before)) if before.mode == Mode::Arming => {
+                let armed_nodes = before.armed_nodes | 1_u32.checked_shl(rank).unwrap_or_default();
+                let mode = if armed_nodes.count_ones() < nodes { Mode::Arming } else { Mode::Protect };
+                if mode == Mode::Protect {
+                    self.prepare_protection(before.armed_at);
+                }
+                Settings { mode, armed_nodes, ..before }
             }
             (SettingsChange::Settle, Some(before)) => Settings { earlier: None, ..before },
             (SettingsChange::Upgrade(version), Some(before)) if version > before.version => {
                 Settings { version, ..before }
             }
-            (SettingsChange::Settle | SettingsChange::Upgrade(_), _) => {
+            (SettingsChange::Settle | SettingsChange::Upgrade(_) | SettingsChange::Armed { .. }, _) => {
                 return Err(Rejection::SettingsOutdated);
             }
         };
@@ -231,13 +285,16 @@ impl fmt::Display for ChangeSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verb = match self.change {
             SettingsChange::Set { .. } => "change-settings",
+            SettingsChange::Armed { .. } => "armed",
             SettingsChange::Settle => "settle-settings",
             SettingsChange::Upgrade(_) => "upgrade-cluster",
         };
         f.write_str(verb)?;
         self.after.map_or(Ok(()), |after| write!(f, " after={after}"))?;
         match self.change {
-            SettingsChange::Set { timing, .. } => write!(f, " {timing}"),
+            SettingsChange::Set { timing, observes: false, .. } => write!(f, " {timing}"),
+            SettingsChange::Set { timing, observes: true, .. } => write!(f, " {timing} observe=1"),
+            SettingsChange::Armed { rank, nodes } => write!(f, " rank={rank} nodes={nodes}"),
             SettingsChange::Settle => Ok(()),
             SettingsChange::Upgrade(version) => write!(f, " version={version}"),
         }
@@ -270,7 +327,7 @@ mod tests {
     }
 
     fn set(timing: Timing) -> SettingsChange {
-        SettingsChange::Set { timing, limits: Limits { opens_max: 7, ..Limits::DEFAULT } }
+        SettingsChange::Set { timing, limits: Limits { opens_max: 7, ..Limits::DEFAULT }, observes: false }
     }
 
     #[test]

@@ -318,8 +318,14 @@ impl Runner {
                 let opens_max = args.take("opens", number)?.unwrap_or(limits.opens_max);
                 let locks_max = args.take("locks", number)?.unwrap_or(limits.locks_max);
                 let limits = Limits { opens_max, locks_max, ..limits };
-                let change = SettingsChange::Set { timing, limits };
+                let observes = args.take("observe", number)? == Some(1);
+                let change = SettingsChange::Set { timing, limits, observes };
                 change_settings(args, change)?
+            }
+            "armed" => {
+                let rank = args.required("rank", |value| Ok(value.parse()?))?;
+                let nodes = args.required("nodes", |value| Ok(value.parse()?))?;
+                change_settings(args, SettingsChange::Armed { rank, nodes })?
             }
             "settle-settings" => change_settings(args, SettingsChange::Settle)?,
             "upgrade-cluster" => {

@@ -84,6 +84,7 @@ pub fn seeds() -> Vec<Seed> {
         pid: 4711,
         samba_version: b"4.17.12".to_vec(),
         client: vec![192, 0, 2, 7],
+        smb_conf: Vec::new(),
     };
     let requests = [
         ("hello", hello),

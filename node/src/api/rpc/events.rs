@@ -57,9 +57,14 @@ impl Rpc for EventService {
         }
         let server = incarnation.map(|incarnation| self.point.attached(incarnation)).transpose()?;
         let (responses, stream) = mpsc::channel(RESPONSES_LEN);
+        let is_reader = server.is_none();
         let teller =
             EventSender { raft: Arc::clone(&self.raft), point: self.point.clone(), server, responses };
-        tasks::spawn("event-stream", teller.run(after_sequence));
+        match is_reader {
+            true => tasks::spawn_reader(teller.run(after_sequence)),
+            // An SMB server would keep its lease without hearing of breaks.
+            false => drop(tasks::spawn("event-stream", teller.run(after_sequence))),
+        }
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

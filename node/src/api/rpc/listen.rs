@@ -31,7 +31,7 @@ use tower::layer::util::{Identity, Stack};
 use tracing::{debug, error, warn};
 
 use super::authorize::Authorize;
-use crate::cluster::net::access::{Caller, Role};
+use crate::cluster::net::access::{CALLS_MAX, Caller, Role};
 use crate::cluster::net::audit;
 use crate::cluster::net::connection_limits::{ConnectionLimits, Permit};
 use crate::cluster::net::peer_stream::{HEARTBEATS_PREFACE, PREFACE};
@@ -92,6 +92,13 @@ pub fn server() -> Server<Stack<Authorize, Identity>> {
         .layer(Authorize)
 }
 
+/// The same for [outsiders](Caller::is_outsider). HTTP/2 itself has to refuse their further streams: a
+/// refusal by the service is a response, which stays in memory until the caller reads it.
+#[must_use]
+pub fn server_for_outsiders() -> Server<Stack<Authorize, Identity>> {
+    server().max_concurrent_streams(u32::from(CALLS_MAX))
+}
+
 /// Connection limit of a unix socket, which leaves file descriptors for peers. Further connections wait.
 const AT_SOCKET_MAX: usize = 256;
 
@@ -127,6 +134,8 @@ pub fn incoming(
 pub struct Sorted {
     /// gRPC connections. [`calls`] prepares them for a gRPC server.
     pub calls: mpsc::Receiver<Arrival>,
+    /// Those of outsiders, for [`server_for_outsiders`].
+    pub outside_calls: mpsc::Receiver<Arrival>,
     /// Peer streams for log entries and proposals.
     pub peer_streams: mpsc::Receiver<Arrival>,
     /// Peer streams for heartbeats.
@@ -163,9 +172,15 @@ pub(crate) fn sort_all<L: Listener<Stream: Into<os::TcpStream> + Send>>(
     transport: Transport,
 ) -> (Sorted, impl Future<Output = ()> + Send) {
     let (to_calls, calls) = mpsc::channel(SORTED_MAX);
+    let (to_outside_calls, outside_calls) = mpsc::channel(SORTED_MAX);
     let (to_peer_streams, peer_streams) = mpsc::channel(SORTED_MAX);
     let (to_beats, beats) = mpsc::channel(SORTED_MAX);
-    let queues = Queues { calls: to_calls, peer_streams: to_peer_streams, beats: to_beats };
+    let queues = Queues {
+        calls: to_calls,
+        outside_calls: to_outside_calls,
+        peer_streams: to_peer_streams,
+        beats: to_beats,
+    };
     let accept = async move {
         let limits = ConnectionLimits::default();
         let mut accepted = std::pin::pin!(accepted(listener));
@@ -180,7 +195,7 @@ pub(crate) fn sort_all<L: Listener<Stream: Into<os::TcpStream> + Send>>(
             let Ok(remote) = stream.peer_addr() else { continue };
             let permit = limits.admit(remote.ip());
             let (transport, queues) = (transport.clone(), queues.clone());
-            tasks::spawn("handshake", async move {
+            tasks::spawn_reader(async move {
                 if let Err(error) = sort(stream, permit, &transport, queues).await
                     && !has_left(&error)
                 {
@@ -189,13 +204,14 @@ pub(crate) fn sort_all<L: Listener<Stream: Into<os::TcpStream> + Send>>(
             });
         }
     };
-    (Sorted { calls, peer_streams, beats }, accept)
+    (Sorted { calls, outside_calls, peer_streams, beats }, accept)
 }
 
 /// The queue for each kind of connection.
 #[derive(Clone)]
 struct Queues {
     calls: mpsc::Sender<Arrival>,
+    outside_calls: mpsc::Sender<Arrival>,
     peer_streams: mpsc::Sender<Arrival>,
     beats: mpsc::Sender<Arrival>,
 }
@@ -213,7 +229,7 @@ async fn sort(
             return Err(io::Error::other("too many unauthenticated connections; closed the oldest"));
         }
     };
-    let permit = permit.keep(caller.is_node()).map_err(io::Error::other)?;
+    let permit = permit.keep(caller.certificate()).map_err(io::Error::other)?;
     let mut stream = stream.at(permit);
     let Some(first) = within_handshake(stream.first_byte()).await? else { return Ok(()) };
     let queue = match first {
@@ -225,6 +241,7 @@ async fn sort(
             }
             if byte == PREFACE[0] { queues.peer_streams } else { queues.beats }
         }
+        _ if caller.is_outsider() => queues.outside_calls,
         _ => queues.calls,
     };
     // Fails if this node is shutting down.
@@ -493,7 +510,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
         listener.set_nonblocking(true).expect("a socket");
         let address = listener.local_addr().expect("an address");
-        let Sorted { calls, mut peer_streams, mut beats } =
+        let Sorted { calls, mut peer_streams, mut beats, .. } =
             sorted(listener, Transport::PlainText).expect("a thread");
         let mut calls = std::pin::pin!(super::calls(calls));
         let mut silent = TcpStream::connect(address).await.expect("it listens");

@@ -107,10 +107,14 @@ impl Listings {
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
         };
         let (messages, receiver) = mpsc::channel(1);
-        tasks::spawn(
-            "list-opens",
-            list(Arc::clone(&self.raft), filter, (only, limit), self.read_within, messages, room),
-        );
+        tasks::spawn_reader(list(
+            Arc::clone(&self.raft),
+            filter,
+            (only, limit),
+            self.read_within,
+            messages,
+            room,
+        ));
         Ok(receiver)
     }
 }

@@ -62,7 +62,11 @@ impl OpsService {
     /// Notes that need no action.
     fn notes(&self, state: &State) -> Vec<String> {
         let Some(settings) = state.settings() else { return Vec::new() };
-        let here = Values { timing: self.config.cluster.timing, limits: self.config.cluster.limits };
+        let here = Values {
+            timing: self.config.cluster.timing,
+            limits: self.config.cluster.limits,
+            observe: self.config.cluster.observe.into(),
+        };
         let difference = here.difference_from(Values::of_cluster(settings));
         let difference = difference.map(|difference| {
             format!(
@@ -287,6 +291,9 @@ impl Ops for OpsService {
     ) -> Result<Response<pb::DrainNodeResponse>, Status> {
         let pb::DrainNodeRequest { node_id, dry_run, force, opens_are_checked } = request.into_inner();
         let id = NodeId(node_id);
+        if !self.raft.read(State::protects) {
+            return Err(Status::failed_precondition("the cluster only observes, and moves no client"));
+        }
         // Finding the non-durable opens takes seconds on a busy node, so a forced drain skips it.
         let looks_for_opens = !force && !opens_are_checked;
         let non_durable_opens = if looks_for_opens { self.non_durable_opens(id).await } else { None };

@@ -100,9 +100,19 @@ impl Parts {
         add(Cost::Service, self.smbd.problems.of_smbd());
         add(Cost::Protection, self.smbd.problems.of_shares());
         add(Cost::Protection, Vec::from_iter(self.smbd.hanging_request()));
+        add(Cost::Protection, Vec::from_iter(self.observation()));
+        add(Cost::Protection, self.smb_service.get().map(|service| service.strangers()).unwrap_or_default());
         add(Cost::Attention, self.warnings());
         findings.extend(self.smbd.survey.findings());
         findings
+    }
+
+    /// What observe mode has found. `None` while the cluster protects.
+    fn observation(&self) -> Option<String> {
+        let settings = self.raft.read(|state| state.settings().copied())?;
+        let mut nodes: Vec<_> = self.config.cluster.nodes.iter().map(|node| node.id).collect();
+        nodes.sort_unstable();
+        self.smbd.observed.finding(&settings, &nodes, self.config.samba.is_some())
     }
 
     fn warnings(&self) -> Vec<String> {

@@ -79,6 +79,7 @@ impl Sidecar {
             fingerprint: 7,
             limits,
             newest_version: ClusterVersion::NEWEST,
+            observes: false,
             observers: Vec::new(),
         })
         .await

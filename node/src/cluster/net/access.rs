@@ -129,7 +129,7 @@ impl FromStr for CertificateName {
 }
 
 /// How many calls of an operator or viewer may be in progress on one connection. A command needs one or two.
-const CALLS_MAX: usize = 32;
+pub(crate) const CALLS_MAX: u16 = 32;
 
 /// The other end of a connection. It is attached to every gRPC request.
 #[derive(Clone, Debug)]
@@ -154,7 +154,7 @@ enum Who {
 
 impl Caller {
     fn new(who: Who, remote: Option<SocketAddr>, is_on_this_machine: bool) -> Self {
-        Self { who, remote, is_on_this_machine, calls: Arc::new(Semaphore::new(CALLS_MAX)) }
+        Self { who, remote, is_on_this_machine, calls: Arc::new(Semaphore::new(CALLS_MAX.into())) }
     }
 
     /// A caller in plain text.
@@ -202,6 +202,26 @@ impl Caller {
     #[must_use]
     pub fn is_local(&self) -> bool {
         !matches!(self.who, Who::Certificate(_))
+    }
+
+    /// The name in the caller's certificate, if it has one.
+    #[must_use]
+    pub fn certificate(&self) -> Option<&CertificateName> {
+        match &self.who {
+            Who::Certificate(name) => Some(name),
+            Who::Anyone | Who::Process { .. } => None,
+        }
+    }
+
+    /// Whether this caller has no reason for more than a few calls at a time: it is neither a node nor an SMB
+    /// server on this machine.
+    #[must_use]
+    pub fn is_outsider(&self) -> bool {
+        match self.role() {
+            None | Some(Role::Node) => false,
+            Some(Role::SmbServer) => !self.is_on_this_machine,
+            Some(Role::Operator | Role::Viewer) => true,
+        }
     }
 
     /// The role of this caller. `None` in plain text.

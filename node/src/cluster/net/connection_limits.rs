@@ -5,12 +5,16 @@
 //! is always admitted: at the limit, the oldest unauthenticated one is closed. So a flood of connections from
 //! one host cannot keep a peer out, because a peer is authenticated after one round trip. A flood from many
 //! hosts can: then a peer has to retry.
+//!
+//! Each certificate then has a limit of its own, so one caller cannot use up the memory or the connections.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+use super::access::{CertificateName, Role};
 
 /// The most unauthenticated connections. Each takes a file descriptor and some kilobytes.
 const UNAUTHENTICATED_MAX: usize = 256;
@@ -22,6 +26,12 @@ const UNAUTHENTICATED_OF_HOST_MAX: usize = 64;
 /// The limit on authenticated connections, not counting those of nodes. An SMB server needs a few, and an
 /// operator needs one for each command.
 const KNOWN_MAX: usize = 1024;
+
+/// The most connections with one certificate that is not a node's. Each command needs one.
+const OF_CERTIFICATE_MAX: usize = 16;
+
+/// The same for a node, which needs seven. Those of its previous starts stay until TCP notices their end.
+const OF_NODE_MAX: usize = 128;
 
 /// The length in bits of the prefix that all addresses of one IPv6 host share (RFC 4291, 2.5.1).
 const IPV6_HOST_PREFIX: u32 = 64;
@@ -41,7 +51,9 @@ pub struct ConnectionLimits(Arc<Mutex<Taken>>);
 
 #[derive(Debug, Default)]
 struct Taken {
+    /// The authenticated connections that are not those of nodes.
     known: usize,
+    of_certificates: BTreeMap<String, usize>,
     /// By number, the oldest first.
     strangers: BTreeMap<u64, Unauthenticated>,
     came: u64,
@@ -91,15 +103,27 @@ pub struct Permit {
 
 #[derive(Debug)]
 enum Kind {
-    Unauthenticated { number: u64, leaves: CancellationToken },
-    Known,
-    Node,
+    Unauthenticated {
+        number: u64,
+        leaves: CancellationToken,
+    },
+    /// There is no certificate in plain text.
+    Known {
+        certificate: Option<String>,
+        is_node: bool,
+    },
 }
 
 /// There are too many connections of known callers.
 #[derive(Debug, thiserror::Error)]
-#[error("there are already {KNOWN_MAX} connections")]
-pub struct TooMany;
+pub enum TooMany {
+    /// Of all callers.
+    #[error("there are already {KNOWN_MAX} connections")]
+    OfAll,
+    /// With this certificate.
+    #[error("{0} already has {1} connections; close some, or issue a certificate for each caller")]
+    OfCertificate(String, usize),
+}
 
 impl Permit {
     /// Resolves when this connection must be closed to make room for another. Never resolves for a known
@@ -107,45 +131,53 @@ impl Permit {
     pub fn lost(&self) -> WaitForCancellationFutureOwned {
         match &self.kind {
             Kind::Unauthenticated { leaves, .. } => leaves.clone(),
-            Kind::Known | Kind::Node => CancellationToken::new(),
+            Kind::Known { .. } => CancellationToken::new(),
         }
         .cancelled_owned()
     }
 
-    /// Notes that the caller is known, and whether it is a node.
+    /// Notes that the caller is known, and its certificate if it has one.
     ///
     /// # Errors
     ///
-    /// If there are too many connections. The limit does not apply to nodes.
-    pub fn keep(mut self, is_node: bool) -> Result<Self, TooMany> {
+    /// If there are too many connections. Other callers cannot keep a node out.
+    pub fn keep(self, certificate: Option<&CertificateName>) -> Result<Self, TooMany> {
+        let is_node = certificate.is_some_and(|certificate| certificate.role == Role::Node);
+        let certificate = certificate.map(ToString::to_string);
         let limits = self.limits.clone();
+        drop(self);
         let mut taken = limits.lock();
-        if let Kind::Unauthenticated { number, .. } = self.kind {
-            taken.strangers.remove(&number);
-            self.kind = Kind::Node;
+        if !is_node && taken.known >= KNOWN_MAX {
+            return Err(TooMany::OfAll);
         }
-        if !is_node {
-            if taken.known >= KNOWN_MAX {
-                // Dropping `self` takes the lock.
-                drop(taken);
-                return Err(TooMany);
+        if let Some(name) = &certificate {
+            let max = if is_node { OF_NODE_MAX } else { OF_CERTIFICATE_MAX };
+            let count = taken.of_certificates.entry(name.clone()).or_default();
+            if *count >= max {
+                return Err(TooMany::OfCertificate(name.clone(), max));
             }
-            taken.known += 1;
-            self.kind = Kind::Known;
+            *count += 1;
         }
+        taken.known += usize::from(!is_node);
         drop(taken);
-        Ok(self)
+        Ok(Self { limits, kind: Kind::Known { certificate, is_node } })
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
         let mut taken = self.limits.lock();
-        match self.kind {
+        match &self.kind {
             // The entry may be gone: the connection was displaced.
-            Kind::Unauthenticated { number, .. } => drop(taken.strangers.remove(&number)),
-            Kind::Known => taken.known -= 1,
-            Kind::Node => {}
+            Kind::Unauthenticated { number, .. } => drop(taken.strangers.remove(number)),
+            Kind::Known { certificate, is_node } => {
+                taken.known -= usize::from(!is_node);
+                if let Some(count) = certificate.as_ref().and_then(|name| taken.of_certificates.get_mut(name))
+                {
+                    *count -= 1;
+                }
+                taken.of_certificates.retain(|_, count| *count > 0);
+            }
         }
     }
 }
@@ -160,6 +192,23 @@ mod tests {
         limits.admit(remote.parse().expect("an address"))
     }
 
+    fn known(limits: &ConnectionLimits, name: &str) -> Result<Permit, TooMany> {
+        admit(limits, "10.1.0.2").keep(Some(&name.parse().expect("a name")))
+    }
+
+    #[test]
+    fn each_certificate_has_a_limit_of_its_own() {
+        let limits = ConnectionLimits::default();
+        for (name, max) in [("viewer-x", OF_CERTIFICATE_MAX), ("node-2", OF_NODE_MAX)] {
+            let mut all: Vec<_> = (0..max).map(|_| known(&limits, name).expect("room")).collect();
+            known(&limits, name).expect_err("no room");
+            known(&limits, "viewer-y").expect("another certificate");
+            all.pop();
+            known(&limits, name).expect("room again");
+        }
+        assert!(limits.lock().of_certificates.is_empty());
+    }
+
     fn is_lost(permit: &Permit) -> bool {
         permit.lost().now_or_never().is_some()
     }
@@ -169,7 +218,7 @@ mod tests {
     #[test]
     fn a_new_stranger_displaces_the_oldest_one_but_never_a_known_caller() {
         let limits = ConnectionLimits::default();
-        let known = [true, false].map(|is_node| admit(&limits, "10.1.0.2").keep(is_node).expect("room"));
+        let known = ["node-2", "viewer-x"].map(|name| known(&limits, name).expect("room"));
 
         let greedy: Vec<_> = (0..=UNAUTHENTICATED_OF_HOST_MAX).map(|_| admit(&limits, "10.9.0.1")).collect();
         assert!(is_lost(&greedy[0]));
@@ -201,11 +250,12 @@ mod tests {
     #[test]
     fn places_are_free_again_when_connections_end() {
         let limits = ConnectionLimits::default();
-        let known = |is_node| admit(&limits, "127.0.0.1").keep(is_node);
         for _ in 0..3 {
-            let all: Vec<_> = (0..KNOWN_MAX).map(|_| known(false).expect("room")).collect();
-            known(false).expect_err("no room");
-            drop(known(true).expect("a node always has room"));
+            let all: Vec<_> = (0..KNOWN_MAX)
+                .map(|number| known(&limits, &format!("viewer-{number}")).expect("room"))
+                .collect();
+            known(&limits, "viewer-x").expect_err("no room");
+            drop(known(&limits, "node-2").expect("a node always has room"));
             drop(all);
         }
         drop((0..UNAUTHENTICATED_MAX).map(|_| admit(&limits, "10.1.0.2")).collect::<Vec<_>>());

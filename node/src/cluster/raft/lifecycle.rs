@@ -84,6 +84,8 @@ pub struct RaftNodeConfig {
     pub fingerprint: u64,
     /// The limits of the state until the cluster has settings.
     pub limits: Limits,
+    /// Whether a new cluster only observes.
+    pub observes: bool,
     /// The newest cluster version that this node supports.
     pub newest_version: ClusterVersion,
     /// The observers, which see every applied entry.
@@ -261,7 +263,11 @@ impl RaftNode {
         let node = || Arc::clone(self);
         self.liveness.participate(Arc::<Self>::downgrade(self));
         tasks::spawn_lasting("progress", self.liveness.report_progress());
-        let first = SettingsChange::Set { timing: config.timing.into(), limits: config.limits };
+        let first = SettingsChange::Set {
+            timing: config.timing.into(),
+            limits: config.limits,
+            observes: config.observes,
+        };
         self.spawn_lasting("settings", node().propose_settings(first));
         self.spawn_lasting("recovery", node().participate());
         self.spawn_lasting("compare-starts", node().compare_starts());

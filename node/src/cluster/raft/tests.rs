@@ -198,6 +198,7 @@ impl Cluster {
             fingerprint: 7,
             limits: Limits::DEFAULT,
             newest_version: self.newest_version,
+            observes: false,
             observers: Vec::new(),
         }
     }
@@ -220,7 +221,7 @@ impl Cluster {
         let started = runtime.spawn(async move {
             let node = RaftNode::start(config).await.expect("starts");
             let service = node.server(NoPeerRequests);
-            let Sorted { calls, peer_streams, beats } =
+            let Sorted { calls, peer_streams, beats, .. } =
                 listen::sorted(listener, Transport::PlainText).expect("a thread");
             node.liveness().serve(beats);
             tokio::spawn(Arc::clone(&node).serve_peer_streams(peer_streams));

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
 use super::{RESPONSE_TIMEOUT, call};
+use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
 
 /// Pause between two requests while the records may be stale. After the ctdbds see each other again, it takes
@@ -36,7 +37,12 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BAN: Duration = Duration::from_secs(5);
 
 /// Checks the ctdbd with this socket until `stop` is cancelled.
-pub(super) async fn watch(socket: PathBuf, lease: Arc<ServiceLease>, stop: CancellationToken) {
+pub(super) async fn watch(
+    socket: PathBuf,
+    replica: Replica,
+    lease: Arc<ServiceLease>,
+    stop: CancellationToken,
+) {
     let mut until = lease.until();
     let mut is_doubtful = true;
     let mut bans = 0_u32;
@@ -44,6 +50,8 @@ pub(super) async fn watch(socket: PathBuf, lease: Arc<ServiceLease>, stop: Cance
         let leased = until.borrow_and_update().filter(|until| !until.left().is_zero());
         let pause = match leased {
             Some(until) if !is_doubtful => until.left(),
+            // An observed smbd serves without a lease.
+            _ if !replica.read(statedb::State::protects) => SLOW_POLL_INTERVAL,
             _ => {
                 let membership = ban_if_stale(&socket).await;
                 // On an error nothing is known: ctdbd may hang, or not run.

@@ -311,8 +311,19 @@ fn commands() -> Named<Command> {
         ("orphan-opens", Command::OrphanOpens { opens: vec![OPEN, OTHER_OPEN] }),
         (
             "change-settings",
-            change_settings(None, SettingsChange::Set { timing: timing(0), limits: limits() }),
+            change_settings(
+                None,
+                SettingsChange::Set { timing: timing(0), limits: limits(), observes: false },
+            ),
         ),
+        (
+            "observe",
+            change_settings(
+                Some(96),
+                SettingsChange::Set { timing: timing(0), limits: limits(), observes: true },
+            ),
+        ),
+        ("armed", change_settings(Some(96), SettingsChange::Armed { rank: 2, nodes: 3 })),
         ("settle-settings", change_settings(Some(96), SettingsChange::Settle)),
         ("close-open", Command::CloseOpen { open: OPEN }),
         ("compute-digest", Command::ComputeDigest),
@@ -559,6 +570,9 @@ fn settings(earlier: Option<Timing>, version: u32) -> Record {
         leader_lease_min,
         limits: limits(),
         version: ClusterVersion(version),
+        mode: statedb::Mode::Protect,
+        armed_at: 0,
+        armed_nodes: 0,
     })
 }
 

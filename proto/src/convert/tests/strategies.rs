@@ -465,21 +465,33 @@ fn limits() -> impl Strategy<Value = Limits> {
 }
 
 fn settings() -> impl Strategy<Value = Settings> {
-    (any::<(u64, u32)>(), timing(), option::of(timing()), millis(), limits()).prop_map(
-        |((changed_at, version), timing, earlier, leader_lease_min, limits)| Settings {
-            changed_at,
-            timing,
-            earlier,
-            leader_lease_min,
-            limits,
-            version: ClusterVersion(version),
+    let mode =
+        prop_oneof![Just(statedb::Mode::Protect), Just(statedb::Mode::Observe), Just(statedb::Mode::Arming)];
+    (any::<(u64, u32, u64, u32)>(), timing(), option::of(timing()), millis(), limits(), mode).prop_map(
+        |((changed_at, version, armed_at, armed_nodes), timing, earlier, leader_lease_min, limits, mode)| {
+            Settings {
+                changed_at,
+                timing,
+                earlier,
+                leader_lease_min,
+                limits,
+                version: ClusterVersion(version),
+                mode,
+                armed_at,
+                armed_nodes,
+            }
         },
     )
 }
 
 fn change_settings() -> impl Strategy<Value = ChangeSettings> {
     let change = prop_oneof![
-        (timing(), limits()).prop_map(|(timing, limits)| SettingsChange::Set { timing, limits }),
+        (timing(), limits(), any::<bool>()).prop_map(|(timing, limits, observes)| SettingsChange::Set {
+            timing,
+            limits,
+            observes
+        }),
+        any::<(u32, u32)>().prop_map(|(rank, nodes)| SettingsChange::Armed { rank, nodes }),
         Just(SettingsChange::Settle),
         any::<u32>().prop_map(|version| SettingsChange::Upgrade(ClusterVersion(version))),
     ];

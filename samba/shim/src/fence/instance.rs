@@ -1,20 +1,26 @@
-//! The instance: the process that opens the databases first, and all processes that it forks.
+//! The instance: the main process of `smbd`, and all processes that it forks.
 //!
-//! Its random id is generated once and inherited by fork, so all these processes use the same one. A program
-//! that one of them executes, such as a script, does not belong to it. It must not become an instance of its
-//! own either, because the sidecar would mistake that for a restart of `smbd` and end the first instance.
-//! Therefore the run directory is removed from the environment when the id is generated.
+//! Only the daemon `smbd` becomes an instance, once it has locked its PID file. In every other program that
+//! has this library and its environment, all calls pass through: in `smbstatus`, in a second `smbd` that is
+//! about to exit, in an `smbd` of inetd. The sidecar would mistake an instance for a restart of `smbd`, and
+//! end the first one.
+//!
+//! The random id is generated once and inherited by fork, so all processes of the instance use the same one.
+//! The run directory is removed from the environment then, because a script does not belong to it.
 //!
 //! With an unusable run directory, there is no instance. The database calls are still interposed, so that
 //! tree connects are refused: an `smbd` that should be protected does not serve without protection.
 
-use std::ffi::{CStr, CString};
-use std::mem;
+use std::ffi::{CStr, CString, OsStr, c_char};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{self, Path, PathBuf};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{env, mem};
 
 use super::priority;
 use crate::abi::syslog::Problem;
-use crate::abi::version;
+use crate::abi::{smbd, version};
 
 /// What all processes of an instance have in common.
 pub(crate) struct Process {
@@ -32,9 +38,30 @@ pub(crate) struct Process {
     user: libc::uid_t,
     /// The version of the running Samba, which may differ from the installed one. Empty if it is unknown.
     pub(crate) samba_version: &'static CStr,
+    /// The absolute path of its `smb.conf`. Empty if it is unknown.
+    pub(crate) smb_conf: Vec<u8>,
+    /// The path of [`frame::OBSERVE_LINK`], and the target that it must have.
+    observe_link: (CString, PathBuf),
 }
 
 static PROCESS: OnceLock<Process> = OnceLock::new();
+
+/// Whether this process is the daemon `smbd`, or was forked by it.
+static IS_SMBD: AtomicBool = AtomicBool::new(false);
+
+/// Notes that this process is `smbd`. Samba's function exits if another `smbd` has the PID file.
+///
+/// # Safety
+///
+/// As for Samba's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn pidfile_create(directory: *const c_char, name: *const c_char) {
+    // SAFETY: passed through. The name is a C string.
+    unsafe {
+        smbd::pidfile_create(directory, name);
+        IS_SMBD.store(CStr::from_ptr(name) == c"smbd", Ordering::Relaxed);
+    }
+}
 
 /// The instance of this process; `None` until it has opened one of the databases with a usable run directory.
 pub(crate) fn current() -> Option<&'static Process> {
@@ -46,29 +73,32 @@ pub(crate) fn pid() -> u32 {
     std::process::id()
 }
 
-/// Makes this process and its future children an instance, if a run directory is set. Only the first call has
-/// an effect. That call comes when `smbd` opens its first database, after it has daemonised and before it
-/// forks for clients. Returns whether `smbd` should be protected.
+/// Makes this process and its future children an instance, if it is `smbd` and has a run directory. Only the
+/// first call has an effect. That call comes when `smbd` opens its first database, after it has daemonised
+/// and before it forks for clients. Returns whether `smbd` should be protected.
 ///
 /// `begin` initialises a process of the instance: the first one now, the others directly after the fork, when
 /// the descriptors are still the parent's and there is no timer. It must call [`super::begin`], which
 /// restores the priority of the thread.
 pub(crate) fn join(begin: extern "C" fn()) -> bool {
     static IS_MEANT_TO_BE_PROTECTED: OnceLock<bool> = OnceLock::new();
-    *IS_MEANT_TO_BE_PROTECTED.get_or_init(|| {
-        let Some(run_dir) = take_run_dir() else { return false };
-        match Process::new(&run_dir) {
-            Ok(process) => {
-                let _ = PROCESS.set(process);
-                // SAFETY: the handlers are functions that live as long as the process.
-                unsafe { libc::pthread_atfork(Some(priority::raise), Some(priority::restore), Some(begin)) };
-                priority::raise();
-                begin();
+    IS_SMBD.load(Ordering::Relaxed)
+        && *IS_MEANT_TO_BE_PROTECTED.get_or_init(|| {
+            let Some(run_dir) = take_run_dir() else { return false };
+            match Process::new(&run_dir) {
+                Ok(process) => {
+                    let _ = PROCESS.set(process);
+                    // SAFETY: the handlers are functions that live as long as the process.
+                    unsafe {
+                        libc::pthread_atfork(Some(priority::raise), Some(priority::restore), Some(begin))
+                    };
+                    priority::raise();
+                    begin();
+                }
+                Err(problem) => problem.log_once(),
             }
-            Err(problem) => problem.log_once(),
-        }
-        true
-    })
+            true
+        })
 }
 
 /// Returns the run directory from the environment, and removes it there.
@@ -101,7 +131,14 @@ impl Process {
         let instance = random_bytes().ok_or(Problem::NoRandom)?;
         // SAFETY: takes nothing.
         let user = unsafe { libc::geteuid() };
+        let data_dir = env::var_os(frame::DATA_DIR_ENV).unwrap_or_else(|| frame::DEFAULT_DATA_DIR.into());
+        let link = Path::new(&data_dir).join(frame::OBSERVE_LINK).into_os_string().into_vec();
         Ok(Self {
+            smb_conf: smb_conf().map(|path| path.into_os_string().into_vec()).unwrap_or_default(),
+            observe_link: (
+                CString::new(link).unwrap_or_default(),
+                OsStr::from_bytes(run_dir.to_bytes()).into(),
+            ),
             instance,
             main_pid: pid(),
             started_at_ns: frame::page::now_ns(),
@@ -112,6 +149,15 @@ impl Process {
         })
     }
 
+    /// Whether the sidecar with this run directory has left word that it observes. Does not allocate memory.
+    pub(super) fn has_observe_link(&self) -> bool {
+        let ((link, run_dir), mut target) = (&self.observe_link, [0_u8; 256]);
+        // SAFETY: takes a C string, and a buffer that is writable for its length.
+        let len = unsafe { libc::readlink(link.as_ptr(), target.as_mut_ptr().cast(), target.len()) };
+        let target = usize::try_from(len).ok().and_then(|len| target.get(..len));
+        target.is_some_and(|target| Path::new(OsStr::from_bytes(target)) == run_dir)
+    }
+
     /// Switches only the calling thread back to the user that started `smbd`. This matters only if a module
     /// of `smbd` has changed the user of all threads with the C library's `setuid`.
     pub(crate) fn regain_user(&self) {
@@ -120,6 +166,12 @@ impl Process {
         // thread.
         unsafe { libc::syscall(libc::SYS_setresuid, UNCHANGED, self.user, UNCHANGED) };
     }
+}
+
+fn smb_conf() -> Option<PathBuf> {
+    // SAFETY: takes nothing, and returns a C string. It is null only if the function is missing.
+    let path = unsafe { CStr::from_ptr(smbd::get_dyn_CONFIGFILE().as_ref()?) };
+    path::absolute(OsStr::from_bytes(path.to_bytes())).ok()
 }
 
 /// The address of a unix socket; `None` if the path is too long.

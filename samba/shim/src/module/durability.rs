@@ -285,7 +285,7 @@ fn is_unsynced(file: FileId) -> bool {
 }
 
 fn is_strict(file: FileId) -> bool {
-    files::with(file, |known| known.is_strict) == Some(true)
+    files::with(file, |known| known.is_strict) == Some(true) && !fence::is_passive()
 }
 
 /// Announces a change that takes up to `within_ns`, unless an earlier announcement covers it.

@@ -9,22 +9,30 @@
 //! ```
 //!
 //! So the sidecar never hears of a client that Samba's checks refuse. Printers have no VFS modules.
+//!
+//! While the cluster observes, no share is protected, and the sidecar knows no tree connect. When protection
+//! begins, each process enters its shares again. If another node serves one of them, the client is reset.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, c_char, c_int};
+use std::mem::ManuallyDrop;
 use std::time::Duration;
 
 use frame::{Reply, Request};
 
 use crate::abi::smbd::{Conn, Name};
 use crate::abi::status::{SHARE_UNAVAILABLE, Status};
-use crate::abi::tevent::Frame;
+use crate::abi::tevent::{Events, Frame};
 use crate::abi::vfs::{self, Handle, Word};
 use crate::abi::{Opaque, keeping_errno, set_errno};
 use crate::connection::{self, client};
+use crate::fence;
 
 /// The pause before the module checks again for storage that is not mounted yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often an idle process checks whether protection has begun.
+const MODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A share whose durable opens the cluster knows.
 #[derive(Clone, Copy)]
@@ -49,20 +57,43 @@ enum Gate {
 /// A client's tree connect to a file share. Samba drops it with its connection.
 struct TreeConnect {
     tree_id: u32,
+    share: Vec<u8>,
     gate: Cell<Gate>,
+    /// The incarnation that has decided `gate`. `None` if this process was passive.
+    known_to: Cell<Option<u64>>,
 }
 
 impl TreeConnect {
-    fn new(tree_id: u32, gate: Gate) -> Self {
-        TREE_CONNECTS.set(TREE_CONNECTS.get() + 1);
-        Self { tree_id, gate: Cell::new(gate) }
+    fn new(conn: Conn, share: &CStr) -> Self {
+        let (tree_id, share) = (conn.tree_id(), share.to_bytes().into());
+        TREE_CONNECTS.with(|all| all.borrow_mut().push((tree_id, conn)));
+        Self { tree_id, share, gate: Cell::new(Gate::Unprotected), known_to: Cell::new(None) }
+    }
+
+    /// Tells the sidecar of the tree connect, and waits for the storage.
+    fn announce(&self, conn: Conn) -> Result<(), Unavailable> {
+        let (tree_id, share, was_passive) = (self.tree_id, self.share.clone(), fence::is_passive());
+        let request =
+            Request::TreeConnect { tree_id, share, is_home: conn.is_home(), is_smb1: conn.is_smb1() };
+        self.gate.set(match connection::ask(&request, Vec::new()) {
+            Some(Reply::Proceed) => Gate::Connected,
+            Some(Reply::Skip) => Gate::Unprotected,
+            refusal => return Err(Unavailable::of(refusal.as_ref())),
+        });
+        self.known_to.set(fence::incarnation().filter(|_| !was_passive));
+        Ok(())
+    }
+
+    /// Whether the incarnation that decides now has not heard of the tree connect.
+    fn is_unknown(&self) -> bool {
+        fence::incarnation().is_some_and(|now| self.known_to.get() != Some(now))
     }
 }
 
 impl Drop for TreeConnect {
     fn drop(&mut self) {
-        TREE_CONNECTS.set(TREE_CONNECTS.get().saturating_sub(1));
-        if !matches!(self.gate.get(), Gate::Unprotected) {
+        TREE_CONNECTS.with(|all| all.borrow_mut().retain(|(tree_id, _)| *tree_id != self.tree_id));
+        if !matches!(self.gate.get(), Gate::Unprotected) && !self.is_unknown() {
             keeping_errno(|| connection::ask(&Request::LeaveShare { tree_id: self.tree_id }, Vec::new()));
         }
     }
@@ -96,15 +127,16 @@ impl Unavailable {
 thread_local! {
     /// Why the sidecar has refused the tree connect in progress.
     static REFUSAL: Cell<Option<Unavailable>> = const { Cell::new(None) };
-    /// How many [`TreeConnect`]s this process has.
-    static TREE_CONNECTS: Cell<usize> = const { Cell::new(0) };
+    /// The [`TreeConnect`]s of this process. Never dropped: Samba may end them while the process exits.
+    static TREE_CONNECTS: ManuallyDrop<RefCell<Vec<(u32, Conn)>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
+    static IS_POLLING: Cell<bool> = const { Cell::new(false) };
     /// Whether the client has named a previous session.
     static IS_RECONNECTING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Whether the client has a tree connect to a file share.
 pub(super) fn any() -> bool {
-    TREE_CONNECTS.get() > 0
+    TREE_CONNECTS.with(|all| !all.borrow().is_empty())
 }
 
 /// Notes that the client has named a previous session (MS-SMB2 3.3.5.5.3).
@@ -124,8 +156,23 @@ pub(super) fn failed() -> Option<Status> {
 
 /// The gate of a connection. `None` unless it is a client's tree connect to a file share.
 fn gate_of<'a>(conn: Conn) -> Option<&'a Cell<Gate>> {
+    tree_connect_of(conn).map(|connect| &connect.gate)
+}
+
+fn tree_connect_of<'a>(conn: Conn) -> Option<&'a TreeConnect> {
     // SAFETY: this module is the first one, and `connect` sets this type.
-    unsafe { conn.top().data::<TreeConnect>() }.map(|connect| &connect.gate)
+    unsafe { conn.top().data() }
+}
+
+/// Enters the shares again that the present incarnation does not know, also for an idle client.
+fn poll_mode() {
+    let all = TREE_CONNECTS.with(|all| all.borrow().clone());
+    let mut unknown =
+        all.into_iter().filter(|(_, conn)| tree_connect_of(*conn).is_some_and(TreeConnect::is_unknown));
+    if unknown.any(|(_, conn)| entered(conn).is_err()) {
+        client::reset();
+    }
+    IS_POLLING.set(Events::main().is_some_and(|events| events.after(MODE_POLL_INTERVAL, poll_mode)));
 }
 
 /// Whether this is a client's tree connect to a file share, protected or not.
@@ -136,7 +183,16 @@ pub(super) fn serves_files(conn: Conn) -> bool {
 /// The share of a connection, if it is protected. Every open calls this function, so it also enforces the
 /// gate if Samba has not resolved the path twice as expected.
 pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
-    let Some(gate) = gate_of(conn) else { return Ok(None) };
+    let Some(connect) = tree_connect_of(conn).filter(|_| !fence::is_passive()) else { return Ok(None) };
+    let gate = &connect.gate;
+    if connect.is_unknown() {
+        connect.announce(conn).map_err(|_| SHARE_UNAVAILABLE)?;
+        if !matches!(gate.get(), Gate::Unprotected) && enter(conn, gate, conn.directory()).is_err() {
+            // It has open files in a share that this node does not serve.
+            client::reset();
+            return Err(SHARE_UNAVAILABLE);
+        }
+    }
     match gate.get() {
         Gate::Unprotected => Ok(None),
         Gate::Entered(share) => Ok(Some(share)),
@@ -160,21 +216,17 @@ pub(super) fn entered_for_durable_open(conn: Conn) -> Result<Option<Protected>, 
 pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, user: Word) -> c_int {
     let mut connect = None;
     if let Some(conn) = handle.conn().filter(|conn| conn.serves_files()) {
-        let tree_id = conn.tree_id();
         // SAFETY: Samba passes the name of the share.
-        let share = unsafe { CStr::from_ptr(share) }.to_bytes().into();
-        let request =
-            Request::TreeConnect { tree_id, share, is_home: conn.is_home(), is_smb1: conn.is_smb1() };
-        let gate = match connection::ask(&request, Vec::new()) {
-            Some(Reply::Proceed) => Gate::Connected,
-            Some(Reply::Skip) => Gate::Unprotected,
-            refusal => {
-                REFUSAL.set(Some(Unavailable::of(refusal.as_ref())));
-                set_errno(libc::EAGAIN);
-                return -1;
-            }
-        };
-        connect = Some(TreeConnect::new(tree_id, gate));
+        let new = TreeConnect::new(conn, unsafe { CStr::from_ptr(share) });
+        if let Err(refusal) = new.announce(conn) {
+            REFUSAL.set(Some(refusal));
+            set_errno(libc::EAGAIN);
+            return -1;
+        }
+        if !IS_POLLING.get() {
+            IS_POLLING.set(Events::main().is_some_and(|events| events.after(MODE_POLL_INTERVAL, poll_mode)));
+        }
+        connect = Some(new);
     }
     // SAFETY: passed through.
     let result = unsafe { vfs::smb_vfs_call_connect(handle.next(), share as Word, user) };

@@ -1,0 +1,213 @@
+//! What this node would have done if the cluster had not only observed, and the timeouts that follow.
+//!
+//! The counts are in the data directory, because an observation lasts for days, and for several restarts.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{fs, io};
+
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use serde::{Deserialize, Serialize};
+use statedb::{Command, Millis, Mode, Outcome, Settings, State, Timing};
+use tokio::sync::broadcast::error::TryRecvError;
+use tracing::warn;
+
+use crate::cluster::pauses::Found;
+use crate::cluster::raft::StateChange;
+use crate::cluster::replica::Replica;
+use crate::cluster::service_lease::{LeaseInstant, ServiceLease};
+use crate::support::metrics::gauge;
+use crate::support::os;
+
+/// How often the counts are updated.
+const COUNT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A longer pause is an outage, which no timeout should cover: clients are held for 15 s at most.
+const COVERED_MAX_MS: u64 = 6000;
+
+/// The recommended lease, as a multiple of the longest pause.
+const MARGIN: u64 = 2;
+
+/// The counts of this node since the observation began.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Counts {
+    /// How often the service lease has ended.
+    fences: u64,
+    /// The longest time from the start of a lease to its renewal.
+    longest_pause_ms: u64,
+    /// The same, without those over [`COVERED_MAX_MS`].
+    longest_covered_ms: u64,
+    /// Durable opens that would have waited noticeably for their commit.
+    pub(super) held: u64,
+    /// Durable opens in a share that another node uses, too.
+    pub(super) refused: u64,
+    /// Durable opens for which the cluster had no room.
+    pub(super) not_durable: u64,
+    /// Handles of any node that was declared down.
+    kept: u64,
+}
+
+impl Counts {
+    fn add(&mut self, found: Found, lease: Duration) {
+        self.fences += found.ends;
+        let lease = Millis::from(lease).0;
+        let ended = found.latest_renewal.map(|late_ns| lease.saturating_add_signed(late_ns / 1_000_000));
+        let lasting = found.overdue.map(|overdue| lease + Millis::from(overdue).0);
+        self.longest_pause_ms = self.longest_pause_ms.max(ended.max(lasting).unwrap_or_default());
+        let covered = ended.filter(|pause| *pause <= COVERED_MAX_MS);
+        self.longest_covered_ms = self.longest_covered_ms.max(covered.unwrap_or_default());
+    }
+
+    /// The command for timeouts with which this node would have been fenced only in outages.
+    fn recommendation(&self, timing: &Timing) -> Option<String> {
+        let fence = (MARGIN * self.longest_covered_ms).next_multiple_of(100);
+        let down = fence + timing.node_down_after.0.saturating_sub(timing.self_fence_after.0);
+        (fence > timing.self_fence_after.0)
+            .then(|| format!("holdfast settings set self_fence_after_ms={fence} node_down_after_ms={down}"))
+    }
+
+    fn sentence(&self, timing: &Timing) -> String {
+        let Self { fences, held, refused, not_durable, kept, .. } = self;
+        let times = if *fences == 1 { "time" } else { "times" };
+        let pause = Duration::from_millis(self.longest_pause_ms).as_secs_f64();
+        let advice = match self.recommendation(timing) {
+            Some(command) => format!("the timeouts are too short for it: `{command}`"),
+            None => format!("the timeouts cover its pauses of up to {} s", COVERED_MAX_MS / 1000),
+        };
+        format!(
+            "would have fenced {fences} {times}; the longest pause was {pause:.1} s; would have held {held} opens, refused {refused}, granted {not_durable} without durability, and given back {kept} handles of dead nodes; {advice}"
+        )
+    }
+}
+
+/// The observation of this node.
+#[derive(Debug)]
+pub(crate) struct Observed {
+    file: PathBuf,
+    counts: Mutex<Counts>,
+}
+
+impl Observed {
+    /// Continues the counts in a data directory. A missing or damaged file counts as empty.
+    pub(crate) fn load(data_dir: &Path) -> Self {
+        let file = data_dir.join("observed.json");
+        let counts = fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        Self { file, counts: Mutex::new(counts.unwrap_or_default()) }
+    }
+
+    pub(super) fn counts(&self) -> MutexGuard<'_, Counts> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts and saves while the cluster observes. The counts end with the observation. Never returns.
+    pub(crate) async fn run(&self, replica: &Replica, lease: &ServiceLease) {
+        let mut saved = *self.counts();
+        loop {
+            replica.changed(&true, State::protects).await;
+            let mut changes = replica.state_changes();
+            while !replica.read(State::protects) {
+                tokio::time::sleep(COUNT_INTERVAL).await;
+                let found = lease.trial().pauses().take(LeaseInstant::now().as_ns());
+                self.counts().add(found, replica.timeouts().now().self_fence_after());
+                loop {
+                    match changes.try_recv() {
+                        Ok(change) => self.counts().kept += handles_of_dead_nodes(&change),
+                        Err(TryRecvError::Lagged(_)) => {}
+                        Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+                    }
+                }
+                self.save(&mut saved).await;
+            }
+            *self.counts() = Counts::default();
+            self.save(&mut saved).await;
+        }
+    }
+
+    async fn save(&self, saved: &mut Counts) {
+        let (file, counts) = (self.file.clone(), *self.counts());
+        if std::mem::replace(saved, counts) == counts {
+            return;
+        }
+        let write = move || -> io::Result<()> {
+            let new = file.with_extension("new");
+            fs::write(&new, serde_json::to_vec(&counts)?)?;
+            fs::rename(new, file)
+        };
+        if let Err(error) = os::run_blocking(write).await {
+            warn!(path = %self.file.display(), %error, "cannot save the counts of observe mode");
+        }
+    }
+
+    /// Why no handle is protected, for the status. `None` if the cluster protects. `nodes` are all ids.
+    pub(crate) fn finding(&self, settings: &Settings, nodes: &[u64], has_samba: bool) -> Option<String> {
+        match settings.mode {
+            Mode::Protect => None,
+            Mode::Observe if has_samba => {
+                Some(format!("it only observes, and {}", self.counts().sentence(&settings.timing)))
+            }
+            Mode::Observe => Some("it only observes, until `holdfast settings set observe=false`".to_owned()),
+            Mode::Arming => {
+                let unarmed = (0..).zip(nodes).filter(|(rank, _)| settings.armed_nodes >> rank & 1 == 0);
+                let unarmed: Vec<_> = unarmed.map(|(_, id): (u32, _)| id.to_string()).collect();
+                Some(format!(
+                    "protection begins when node {} has armed its fence, which takes seconds; otherwise start its sidecar, or read its log",
+                    unarmed.join(", ")
+                ))
+            }
+        }
+    }
+
+    pub(crate) fn register_metrics(&self, registry: &mut Registry, protects: bool) {
+        registry.register("observing", "1 while the cluster only observes", gauge(!protects));
+        let Counts { fences, longest_pause_ms, held, refused, not_durable, kept, .. } = *self.counts();
+        let pause = ConstGauge::new(Duration::from_millis(longest_pause_ms).as_secs_f64());
+        registry.register("observed_longest_pause_seconds", "The longest wait for a lease renewal", pause);
+        let mut count = |name, help, count| registry.register(name, help, ConstCounter::new(count));
+        count("observed_fences", "How often this node would have fenced smbd", fences);
+        count("observed_held_opens", "Durable opens that would have waited for over 100 ms", held);
+        count("observed_refused_opens", "Durable opens in a share that another node uses, too", refused);
+        count("observed_unprotected_opens", "Opens that would not have been durable", not_durable);
+        count("observed_kept_handles", "Handles of dead nodes that would have been given back", kept);
+    }
+}
+
+fn handles_of_dead_nodes(change: &StateChange) -> u64 {
+    let StateChange::Applied { entries, .. } = change else { return 0 };
+    let forgotten = entries.iter().map(|entry| match (entry.command(), &entry.outcome) {
+        (Command::NodeDown { .. }, Outcome::NodeDown { closed, .. }) => closed.len() as u64,
+        _ => 0,
+    });
+    forgotten.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::config::TimingConfig;
+
+    #[test]
+    fn the_recommended_timeouts_cover_pauses_but_no_outages() {
+        let timing: Timing = TimingConfig::default().into();
+        for (late_ms, pause, recommended) in [
+            (-450, "0.1 s", None),
+            (-130, "0.4 s", Some("self_fence_after_ms=800 node_down_after_ms=870")),
+            (670, "1.2 s", Some("self_fence_after_ms=2400 node_down_after_ms=2470")),
+            (59_470, "60.0 s", None),
+        ] {
+            let (mut counts, latest_renewal) = (Counts::default(), Some(late_ms * 1_000_000));
+            counts.add(Found { latest_renewal, ..Found::default() }, Duration::from_millis(530));
+            assert!(
+                counts.sentence(&timing).contains(&format!("the longest pause was {pause}")),
+                "{counts:?}"
+            );
+            assert_eq!(
+                counts.recommendation(&timing),
+                recommended.map(|it| format!("holdfast settings set {it}"))
+            );
+        }
+    }
+}

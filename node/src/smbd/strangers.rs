@@ -1,0 +1,101 @@
+//! Reports other `smbd`s on this machine that serve protected files without Holdfast.
+//!
+//! Such an `smbd` has databases of its own, so it grants leases that conflict with those of this node. It is
+//! not ended, because it may have other shares, too. [`super::unprotected`] handles the `smbd` of this node.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use samba::config::ShareSection;
+use samba::running;
+use samba::strangers::{Lineage, Search, Stranger};
+
+use super::config::SambaConfig;
+use super::shares::Shares;
+use crate::support::health_warning::HealthWarning;
+use crate::support::os;
+
+/// Pause between two searches.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a search relies on what earlier ones have found, such as the `smb.conf` of a stranger.
+const REMEMBERED_FOR: Duration = Duration::from_secs(10);
+
+/// How many strangers are examined. Under inetd there is one for each client, and each costs a `testparm`.
+const STRANGERS_MAX: usize = 8;
+
+/// Where Debian's Samba has its configuration.
+const DEFAULT_SMB_CONF: &str = "/etc/samba/smb.conf";
+
+/// Keeps a sentence for each such `smbd` in `found`. Never returns.
+pub(super) async fn watch(config: SambaConfig, shares: Arc<Shares>, found: Arc<HealthWarning>) {
+    let (search, directories) = Default::default();
+    let mut watch = Watch { config, shares, search, directories, since: Instant::now() };
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        // On a blocking thread, because the storage may hang.
+        let sentences;
+        (sentences, watch) = os::run_blocking(move || (watch.look(), watch)).await;
+        found.set(sentences);
+    }
+}
+
+struct Watch {
+    config: SambaConfig,
+    shares: Arc<Shares>,
+    search: Search,
+    /// The directories of the shares of each stranger.
+    directories: BTreeMap<u32, Vec<PathBuf>>,
+    since: Instant,
+}
+
+impl Watch {
+    fn look(&mut self) -> Vec<String> {
+        if self.since.elapsed() >= REMEMBERED_FOR {
+            self.search.forget();
+            (self.directories, self.since) = (BTreeMap::new(), Instant::now());
+        }
+        let (config, mut strangers) = (self.shares.config(), self.search.find());
+        let own = running::pid_in(&config.pid_directory);
+        // `unprotected` knows the smbd in the PID file only under its usual name.
+        strangers.retain(|it| Some(it.pid) != own || matches!(running::RunningSmbd::of(it.pid), Ok(None)));
+        if strangers.is_empty() {
+            return Vec::new();
+        }
+        let protected = config.shares.iter().filter(|share| !self.shares.is_named_unprotected(&share.name));
+        let protected: Vec<_> =
+            protected.filter_map(|share| Some((&share.name, Lineage::of(&directory_of(share))?))).collect();
+        let sentence = |stranger: &Stranger| {
+            let configured = self.directories.entry(stranger.pid);
+            let configured = configured.or_insert_with(|| directories_of(stranger, &self.config.testparm));
+            let configured: Vec<_> = configured.iter().filter_map(|path| Lineage::of(path)).collect();
+            // These also show the shares that its configuration hides, such as usershares.
+            let used: Vec<_> =
+                stranger.processes.iter().filter_map(|pid| Lineage::of_process(*pid)).collect();
+            let (share, _) = protected.iter().find(|(_, own)| {
+                configured.iter().any(|other| other.contains(own) || own.contains(other))
+                    || used.iter().any(|other| own.contains(other))
+            })?;
+            Some(format!(
+                "another smbd (process {}) serves the files of the share {share} without Holdfast, and may grant conflicting leases: stop that smbd, or remove its share",
+                stranger.pid
+            ))
+        };
+        strangers.iter().take(STRANGERS_MAX).filter_map(sentence).collect()
+    }
+}
+
+/// The directory that contains the files of a share for all users. Without one, as for `[homes]`, the usual
+/// parent of home directories.
+fn directory_of(share: &ShareSection) -> PathBuf {
+    share.fixed_directory().map_or_else(|| "/home".into(), |directory| directory.as_str().into())
+}
+
+/// The directories of a stranger's shares. None if its configuration cannot be read.
+fn directories_of(stranger: &Stranger, testparm: &Path) -> Vec<PathBuf> {
+    let smb_conf = stranger.smb_conf().unwrap_or_else(|| stranger.path(Path::new(DEFAULT_SMB_CONF)));
+    let shares = samba::config::SambaConfig::read(testparm, &smb_conf).map(|config| config.shares);
+    shares.iter().flatten().map(|share| stranger.path(&directory_of(share))).collect()
+}

@@ -1,0 +1,219 @@
+//! Finds every `smbd` on this machine that obeys no sidecar, however it was started.
+//!
+//! Neither the name of its program nor a PID file is needed. A process is an `smbd` if it has loaded the
+//! library with the file server, and has opened a database that only the file server uses. Processes of other
+//! users than root and this one are ignored: anybody could imitate an `smbd`, and have its configuration
+//! read.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use crate::proc_stat::ProcStat;
+use crate::running::maps_of;
+
+/// The library with the file server. `smbstatus`, `net` and the RPC daemons have it, too.
+const SERVER_LIBRARY: &[u8] = b"/libsmbd-base";
+
+/// A database that only `smbd` keeps open. CTDB appends a number to its name.
+const SERVER_DATABASE: &str = "smbXsrv_client_global.tdb";
+
+/// How many descriptors are searched for the database, which `smbd` opens when it starts.
+const DESCRIPTORS_MAX: usize = 256;
+
+/// Device and inode.
+type FileId = (u64, u64);
+
+/// An `smbd` that obeys no sidecar.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stranger {
+    /// Its main process, or under inetd its only one.
+    pub pid: u32,
+    /// The processes that serve its clients. Their working directories are the roots of shares.
+    pub processes: Vec<u32>,
+}
+
+impl Stranger {
+    /// A path of its file system, which may be a container's, as this process can use it.
+    #[must_use]
+    pub fn path(&self, path: &Path) -> PathBuf {
+        let start = if path.is_absolute() { "root" } else { "cwd" };
+        of_process(self.pid, start).join(path.strip_prefix("/").unwrap_or(path))
+    }
+
+    /// The `smb.conf` in its arguments. `None` if it uses the default, or has overwritten its arguments.
+    #[must_use]
+    pub fn smb_conf(&self) -> Option<PathBuf> {
+        smb_conf_in(&fs::read(of_process(self.pid, "cmdline")).ok()?).map(|path| self.path(path))
+    }
+}
+
+/// The search, and what it has learnt in earlier rounds.
+#[derive(Debug, Default)]
+pub struct Search {
+    /// Whether each program may be `smbd`.
+    programs: BTreeMap<FileId, bool>,
+    /// The processes that obey a sidecar. There may be thousands.
+    obeying: BTreeSet<u32>,
+}
+
+impl Search {
+    /// The strangers that run now. Reads `/proc`, which takes milliseconds.
+    pub fn find(&mut self) -> Vec<Stranger> {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let all: BTreeSet<u32> =
+            entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+        self.obeying.retain(|pid| all.contains(pid));
+        let (mut programs, mut parents) = (BTreeMap::new(), BTreeMap::new());
+        for pid in all.difference(&self.obeying) {
+            let Ok(program) = fs::metadata(of_process(*pid, "exe")) else { continue };
+            let program = (program.dev(), program.ino());
+            let known = programs.get(&program).or(self.programs.get(&program)).copied();
+            let Some(may_be_smbd) = known.or_else(|| has_server_library(*pid)) else { continue };
+            programs.insert(program, may_be_smbd);
+            if may_be_smbd && let Ok(Some(stat)) = ProcStat::of((*pid).into()) {
+                parents.insert(*pid, stat.parent);
+            }
+        }
+        self.programs = programs;
+        let mut families = BTreeMap::<u32, Vec<u32>>::new();
+        for (pid, parent) in &parents {
+            if self.obeying.contains(parent) || has_shim_thread(*pid) {
+                self.obeying.insert(*pid);
+            } else if is_trusted(*pid) && has_server_database(*pid) {
+                families
+                    .entry(if parents.contains_key(parent) { *parent } else { *pid })
+                    .or_default()
+                    .push(*pid);
+            }
+        }
+        // A process that was just forked has no thread yet.
+        families.retain(|main, _| !self.obeying.contains(main));
+        families.into_iter().map(|(pid, processes)| Stranger { pid, processes }).collect()
+    }
+
+    /// Forgets which processes obey a sidecar, and which programs were examined. A sidecar may have rejected
+    /// an `smbd` since.
+    pub fn forget(&mut self) {
+        *self = Self::default();
+    }
+}
+
+fn of_process(pid: u32, name: &str) -> PathBuf {
+    format!("/proc/{pid}/{name}").into()
+}
+
+/// `None` if it is unknown, because the process has ended or is still loading its libraries.
+fn has_server_library(pid: u32) -> Option<bool> {
+    let maps = maps_of(pid).ok()?;
+    let has = |name: &[u8]| maps.windows(name.len()).any(|part| part == name);
+    let is_named = fs::read_link(of_process(pid, "exe")).ok()?.file_name()?.as_bytes().starts_with(b"smbd");
+    let may_be_smbd = is_named || has(SERVER_LIBRARY);
+    (may_be_smbd || has(b"/libc.so") || !has(b"/ld-")).then_some(may_be_smbd)
+}
+
+fn has_server_database(pid: u32) -> bool {
+    let descriptors = fs::read_dir(of_process(pid, "fd")).into_iter().flatten().flatten();
+    let mut files = descriptors.take(DESCRIPTORS_MAX).filter_map(|entry| fs::read_link(entry.path()).ok());
+    files.any(|file| file.to_string_lossy().contains(SERVER_DATABASE))
+}
+
+fn has_shim_thread(pid: u32) -> bool {
+    let threads = fs::read_dir(of_process(pid, "task")).into_iter().flatten().flatten();
+    let mut names = threads.filter_map(|thread| fs::read(thread.path().join("comm")).ok());
+    names.any(|name| name.trim_ascii_end() == frame::THREAD_NAME.to_bytes())
+}
+
+/// Whether root or this user has started a process. Its saved user id stays while it acts for a client.
+fn is_trusted(pid: u32) -> bool {
+    let status = fs::read_to_string(of_process(pid, "status")).unwrap_or_default();
+    let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"));
+    let saved = ids.and_then(|ids| ids.split_whitespace().nth(2)?.parse::<u32>().ok());
+    saved.is_some_and(|saved| saved == 0 || saved == rustix::process::geteuid().as_raw())
+}
+
+/// The value of `-s` or `--configfile` in arguments that are separated by zero bytes.
+fn smb_conf_in(arguments: &[u8]) -> Option<&Path> {
+    let mut arguments = arguments.split(|byte| *byte == 0).skip(1);
+    let path = loop {
+        let argument = arguments.next()?;
+        // Options without a value may come first, as in `-Fs`.
+        let short = argument.strip_prefix(b"-").and_then(|options| {
+            options[options.iter().take_while(|option| b"DFi".contains(option)).count()..].strip_prefix(b"s")
+        });
+        match short.or(argument.strip_prefix(b"--configfile")) {
+            Some([]) => break arguments.next()?,
+            Some(value) => break value.strip_prefix(b"=").unwrap_or(value),
+            None => {}
+        }
+    };
+    Some(Path::new(OsStr::from_bytes(path)))
+}
+
+/// A directory and those above it, by identity, so that links, bind mounts and containers do not matter.
+#[derive(Clone, Debug)]
+pub struct Lineage(Vec<FileId>);
+
+impl Lineage {
+    /// `None` if the directory does not exist. Waits while its storage hangs.
+    #[must_use]
+    pub fn of(directory: &Path) -> Option<Self> {
+        let (mut path, mut ids) = (directory.to_owned(), Vec::new());
+        // The parent of the root is the root.
+        while let Ok(found) = fs::metadata(&path)
+            && ids.last() != Some(&(found.dev(), found.ino()))
+        {
+            ids.push((found.dev(), found.ino()));
+            path.push("..");
+        }
+        (!ids.is_empty()).then_some(Self(ids))
+    }
+
+    /// The working directory of a process.
+    #[must_use]
+    pub fn of_process(pid: u32) -> Option<Self> {
+        Self::of(&of_process(pid, "cwd"))
+    }
+
+    /// Whether `other` is this directory or lies below it.
+    #[must_use]
+    pub fn contains(&self, other: &Self) -> bool {
+        other.0.contains(&self.0[0])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_configuration_is_found_in_each_form_of_the_option() {
+        for (arguments, expected) in [
+            ("smbd -F -s /a", Some("/a")),
+            ("smbd -s/a", Some("/a")),
+            ("smbd -Fs /a", Some("/a")),
+            ("smbd --configfile=/a -F", Some("/a")),
+            ("smbd --configfile a", Some("a")),
+            ("smbd --foreground --debug-stdout -l/logs", None),
+            ("smbd: client", None),
+        ] {
+            let arguments = arguments.replace(' ', "\0");
+            assert_eq!(smb_conf_in(arguments.as_bytes()), expected.map(Path::new), "{arguments:?}");
+        }
+    }
+
+    #[test]
+    fn directories_are_compared_by_identity() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("share/below")).unwrap();
+        fs::create_dir(dir.path().join("beside")).unwrap();
+        std::os::unix::fs::symlink("share/below", dir.path().join("link")).unwrap();
+        let of = |name| Lineage::of(&dir.path().join(name)).unwrap();
+        assert!(of("share").contains(&of("share")) && of("share").contains(&of("link")));
+        assert!(!of("link").contains(&of("share")) && !of("share").contains(&of("beside")));
+        assert!(Lineage::of(&dir.path().join("missing")).is_none());
+    }
+}

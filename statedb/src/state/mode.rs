@@ -1,0 +1,82 @@
+//! Observe mode: the cluster records opens, and acts on none of them.
+//!
+//! ```text
+//!   Protect ──► Observe ──► Arming ── every node has armed its fence ──► Protect
+//!                  ▲───────────┘
+//! ```
+//!
+//! # What must stay true
+//!
+//! - Unless the mode is `Protect`, there are no orphans: the opens of a dead SMB server are forgotten. The
+//!   server may still have them, because nothing fences it. So no file is deleted for them either.
+//! - `Protect` begins without opens, and without an incarnation that has observed.
+//!
+//! SMB servers that let the cluster decide ([`Arbiter::Cluster`]) cannot work without it, so the mode does
+//! not apply to them.
+
+use crate::state::{Arbiter, CloseReason, DurableFileId, Mode, NodeState, Open, Owner, ShareName, State};
+
+/// How many forgotten opens the outcome of a verdict lists, so that it fits into a message.
+const LISTED_MAX: usize = 100_000;
+
+impl State {
+    /// The mode of the cluster.
+    #[must_use]
+    pub fn mode(&self) -> Mode {
+        self.settings.map(|settings| settings.mode).unwrap_or_default()
+    }
+
+    /// Whether the mode is [`Mode::Protect`].
+    #[must_use]
+    pub fn protects(&self) -> bool {
+        self.mode() == Mode::Protect
+    }
+
+    /// The SMB servers that have opens in a share.
+    pub fn holders_of_share(&self, share: &ShareName) -> impl Iterator<Item = Owner> {
+        self.opens.holders_in_share(share).map(|(holder, _)| holder)
+    }
+
+    /// Gives up what dead SMB servers have left. This entry is not bounded, but it is rare, and no lease
+    /// waits for it.
+    pub(super) fn end_protection(&mut self) {
+        for id in self.reported_opens(|open| open.holder().is_none_or(|holder| !self.is_up(holder))) {
+            self.close_open(id, Some(CloseReason::Operator));
+        }
+        let deletes = self.deletes_pending().filter(|(_, delete)| delete.arbiter != Arbiter::Cluster);
+        for file in deletes.map(|(file, _)| file).collect::<Vec<_>>() {
+            self.clear_delete_pending(file);
+        }
+    }
+
+    /// Forgets everything from before the entry `armed_at`. The mode is still `Arming`.
+    pub(super) fn prepare_protection(&mut self, armed_at: u64) {
+        let observers = self.nodes().filter(|(_, node)| {
+            node.state == NodeState::Up && node.registered_at < armed_at && node.arbiter != Arbiter::Cluster
+        });
+        for (id, incarnation) in observers.map(|(id, node)| (id, node.incarnation)).collect::<Vec<_>>() {
+            self.node_down(id, incarnation);
+        }
+        for id in self.reported_opens(|_| true) {
+            self.remove_open(id);
+        }
+    }
+
+    /// Forgets the opens of a dead SMB server, and returns their ids.
+    pub(super) fn forget_opens_of(&mut self, owner: Owner) -> Vec<DurableFileId> {
+        let mut ids = self.opens.held_by(owner);
+        for id in &ids {
+            self.remove_open(*id);
+        }
+        ids.truncate(LISTED_MAX);
+        ids
+    }
+
+    /// Ordered by id.
+    fn reported_opens(&self, is_wanted: impl Fn(&Open) -> bool) -> Vec<DurableFileId> {
+        let opens = self.opens.iter().filter(|open| open.arbiter != Arbiter::Cluster && is_wanted(open));
+        let mut ids: Vec<_> = opens.map(|open| open.description.durable_file_id).collect();
+        ids.sort_unstable();
+        ids
+    }
+}

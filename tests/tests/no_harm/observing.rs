@@ -1,0 +1,137 @@
+//! Observe mode disturbs nothing, counts what it would have done, and is left and entered while clients work.
+
+use std::{fs, time::Duration};
+
+use harness::{
+    cluster::{Cluster, ClusterOptions, node_id},
+    smb_client::{Client, CreateRequest, Opened, Tree},
+    workload::reclaim,
+};
+use proto::pb::ops::v1::StatusResponse;
+use tokio::time::{Instant, sleep};
+
+use crate::{PROGRAM, samba};
+
+/// Longer than a [`ClusterOptions::patient`] cluster takes to fence a node and to declare it down.
+const LONGER_THAN_A_LEASE: Duration = Duration::from_millis(3500);
+
+async fn cluster(observe: bool) -> (Cluster, Client) {
+    let options = ClusterOptions { observe, ..ClusterOptions::with_samba(PROGRAM, samba()).patient() };
+    let cluster = Cluster::start(options).await.unwrap();
+    let client = Client::new(cluster.credentials());
+    (cluster, client)
+}
+
+async fn open(share: &Tree, name: &str) -> Opened {
+    let open = share.create(CreateRequest::durable_v2_with_lease(name)).await.unwrap();
+    assert!(open.is_durable(), "{name}");
+    open.write(0, b"data").await.unwrap();
+    open
+}
+
+fn set(cluster: &Cluster, node: usize, setting: &str) {
+    assert!(cluster.holdfast(node, &["settings", "set", setting]).output().unwrap().status.success());
+}
+
+fn says(status: &StatusResponse, text: &str) -> bool {
+    status.warnings.concat().contains(text)
+}
+
+async fn wait_for_metric(cluster: &Cluster, node: usize, name: &str, value: f64) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while cluster.metric(node, name).await != value {
+        assert!(Instant::now() < deadline, "{name} is not {value}:\n{}", cluster.sidecar_log(node));
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[test(EverySamba, Long)]
+async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_fences_are_counted() {
+    let (mut cluster, client) = cluster(true).await;
+    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let first = open(&share, "first").await;
+    let status = cluster.wait_until("a replicated open", 1, |status| status.opens == 1).await.unwrap();
+    assert!(!status.is_protected && says(&status, "would have fenced 0 times"), "{status:?}");
+
+    cluster.pause_sidecar(0);
+    open(&share, "while it hangs").await;
+    sleep(LONGER_THAN_A_LEASE).await;
+    first.write(0, b"more").await.unwrap();
+    wait_for_metric(&cluster, 1, "holdfast_observed_kept_handles_total", 1.0).await;
+    cluster.resume_sidecar(0);
+    let is_counted = |status: &StatusResponse| says(status, "would have fenced 1 time;") && status.opens == 2;
+    cluster.wait_until("one fence", 0, is_counted).await.unwrap();
+    assert!(cluster.metric(0, "holdfast_observed_longest_pause_seconds").await >= 3.4);
+
+    // Samba's own reconnect works, without any sidecar.
+    (0..cluster.len()).for_each(|node| cluster.kill_sidecar(node).unwrap());
+    cluster.smbd(0).lose_client(&session).await.unwrap();
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    reclaim(&share, &first).await.unwrap();
+
+    // A boot empties the run directory.
+    cluster.kill_smbd(0).unwrap();
+    fs::remove_dir_all(cluster.config_file(0).with_file_name("run").join(frame::PRIVATE_DIR)).unwrap();
+    cluster.smbd_mut(0).start().await.unwrap();
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    open(&share, "after a boot").await;
+    cluster.start_sidecar(0).unwrap();
+    cluster.wait_until("the old count", 0, |status| says(status, "would have fenced 1 time;")).await.unwrap();
+    open(&share, "without a quorum").await;
+}
+
+#[test(Samba, Long)]
+async fn an_observing_cluster_refuses_no_second_node_and_gives_no_handle_back() {
+    let (mut cluster, client) = cluster(true).await;
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let first = open(&share, "first").await;
+    cluster.wait_until("a replicated open", 1, |status| status.opens == 1).await.unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    open(&share, "second").await;
+    wait_for_metric(&cluster, 1, "holdfast_observed_refused_opens_total", 1.0).await;
+
+    cluster.kill(0).unwrap();
+    wait_for_metric(&cluster, 1, "holdfast_observed_kept_handles_total", 1.0).await;
+    reclaim(&share, &first).await.unwrap_err();
+}
+
+#[test(EverySamba, Long)]
+async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens() {
+    let (mut cluster, client) = cluster(false).await;
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let before = open(&share, "before").await;
+
+    set(&cluster, 0, "observe=true");
+    cluster.wait_for_log(0, "observing: no handle").await.unwrap();
+    let observed = open(&share, "observed").await;
+    cluster.pause_sidecar(0);
+    sleep(LONGER_THAN_A_LEASE).await;
+    before.write(0, b"more").await.unwrap();
+
+    // The paused node may serve without a lease, so nothing is taken over from it.
+    set(&cluster, 1, "observe=false");
+    cluster.wait_until("two armed nodes", 1, |status| says(status, "when node 1 has armed")).await.unwrap();
+    let (other, _share) = cluster.connect(&client, 1).await.unwrap();
+    assert_eq!(cluster.status(1).await.unwrap().shares, []);
+    cluster.smbd(1).lose_client(&other).await.unwrap();
+
+    cluster.resume_sidecar(0);
+    let is_served_here = |status: &StatusResponse| {
+        status.shares.iter().any(|share| share.owner.is_some_and(|owner| owner.node_id == node_id(0)))
+    };
+    cluster.wait_until("the share of the idle client", 1, is_served_here).await.unwrap();
+    let after = open(&share, "after").await;
+    for open in [&before, &observed] {
+        open.write(0, b"last").await.unwrap();
+    }
+    assert_eq!(cluster.opens(0).await.unwrap().len(), 1);
+
+    // The fence ends smbd now.
+    cluster.kill_sidecar(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    assert!(cluster.smbd_mut(0).has_ended());
+    reclaim(&share, &after).await.unwrap();
+    for open in [&before, &observed] {
+        reclaim(&share, open).await.unwrap_err();
+    }
+}

@@ -1,0 +1,159 @@
+//! Other programs, other `smbd`s, callers and the reader of the log cannot stop a node.
+
+use std::{
+    fs,
+    process::{Command, Stdio},
+    time::{Duration, Instant, SystemTime},
+};
+
+use futures::future::join_all;
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    process::{ProcessGroup, peak_memory},
+    samba::SmbdOptions,
+    smb_client::{Client, CreateRequest, Tree},
+    workload::reclaim,
+};
+use node::cli::connect::Target;
+use proto::pb::ops::v1::{StatusRequest, StatusResponse};
+use tokio::time::{sleep, timeout};
+
+use crate::{PROGRAM, samba};
+
+/// Longer than the service lease of a [`ClusterOptions::patient`] cluster.
+const LONGER_THAN_A_LEASE: Duration = Duration::from_secs(3);
+
+fn options() -> ClusterOptions {
+    ClusterOptions::with_samba(PROGRAM, samba()).patient()
+}
+
+/// The environment of the `smbd` of node 0.
+fn environment(cluster: &mut Cluster) -> Vec<(String, String)> {
+    let env = cluster.smbd_mut(0).replace_env(Vec::new());
+    cluster.smbd_mut(0).replace_env(env.clone());
+    env
+}
+
+/// Asserts that no `smbd` was replaced, and that a client is still served.
+async fn assert_undisturbed(cluster: &Cluster, share: &Tree) {
+    assert!(share.create(CreateRequest::durable_v2_with_lease("last")).await.unwrap().is_durable());
+    let nodes = cluster.status(0).await.unwrap().nodes;
+    assert!(nodes.iter().all(|node| node.up && node.incarnation == 1), "{nodes:?}");
+}
+
+#[test(EverySamba, Long)]
+async fn other_programs_with_the_library_change_nothing() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    let (site, env, conf) = (cluster.site(), environment(&mut cluster), cluster.smbd(0).config_file());
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    // Their list is longer than a pipe, so `smbstatus` lives until it is read.
+    for number in 0..400 {
+        share.create(CreateRequest::new(format!("{number:0200}"))).await.unwrap();
+    }
+    let command = |name, arguments: &[&str]| {
+        let mut command = Command::new(site.tools().program(name).unwrap());
+        command.arg("--configfile").arg(&conf).args(arguments).envs(env.iter().cloned());
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        command
+    };
+    let smbstatus = command("smbstatus", &[]).spawn().unwrap();
+    for (name, arguments) in [("smbd", ["-F", "--no-process-group"]), ("net", ["status", "shares"])] {
+        command(name, &arguments).output().unwrap();
+    }
+    // This one gets past the PID file, and has databases of its own.
+    let elsewhere = tempfile::tempdir().unwrap();
+    let [pids, locks] =
+        ["pid", "lock"].map(|it| format!("--option={it} directory={}", elsewhere.path().display()));
+    let second = command("smbd", &["-F", "--no-process-group", "--port=4450", &pids, &locks]);
+    let _second = ProcessGroup::spawn(second).unwrap();
+    cluster.wait_for_log(0, "refusing a second smbd").await.unwrap();
+    assert!(smbstatus.wait_with_output().unwrap().stdout.len() > 65_536);
+    assert_undisturbed(&cluster, &share).await;
+}
+
+/// An `smbd` with another `smb.conf` serves as a plain one, also with the library. It matters only if it has
+/// the files of a protected share.
+#[test(EverySamba, Long)]
+async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    let (site, client) = (cluster.site(), Client::new(cluster.credentials()));
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let names_it = |status: &StatusResponse| status.warnings.concat().contains("another smbd");
+
+    for (name, env) in [("without", Vec::new()), ("with", environment(&mut cluster))] {
+        let mut other = site.smbd(name, SmbdOptions { env, ..SmbdOptions::default() }).unwrap();
+        other.start().await.unwrap();
+        let status = cluster.wait_until("a report of the other smbd", 0, names_it).await.unwrap();
+        assert!(!status.is_protected, "{name} the library");
+        let session = client.connect(other.address()).await.unwrap();
+        let its_share = session.tree_connect(&other.share()).await.unwrap();
+        assert!(its_share.create(CreateRequest::durable_v2_with_lease(name)).await.unwrap().is_durable());
+        other.kill().unwrap();
+        cluster.wait_until("no such report", 0, |status| !names_it(status)).await.unwrap();
+    }
+
+    let mut harmless = site.smbd("harmless", SmbdOptions::default()).unwrap();
+    let (conf, elsewhere) = (harmless.config_file(), tempfile::tempdir().unwrap());
+    let (from, to) = (site.share_dir().display().to_string(), elsewhere.path().display().to_string());
+    fs::write(&conf, fs::read_to_string(&conf).unwrap().replace(&from, &to)).unwrap();
+    harmless.start().await.unwrap();
+    sleep(Duration::from_millis(2500)).await;
+    assert!(!names_it(&cluster.status(0).await.unwrap()), "it has other files");
+    assert_undisturbed(&cluster, &share).await;
+}
+
+#[test(Samba, Long)]
+async fn handles_fail_over_while_no_log_is_read() {
+    let mut cluster = Cluster::start(ClusterOptions { log_pipes: true, ..options() }).await.unwrap();
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    (0..cluster.len()).for_each(|node| cluster.block_log(node, true));
+
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    reclaim(&share, &open).await.unwrap();
+    assert!(!cluster.sidecar_log(1).contains("placed an orphan"), "the log is not blocked");
+    cluster.block_log(1, false);
+    cluster.wait_for_log(1, "placed an orphan").await.unwrap();
+}
+
+#[test(Samba, Long)]
+async fn a_flood_of_calls_with_one_certificate_costs_little_memory_and_no_lease() {
+    const CONNECTIONS: usize = 60;
+    const CALLS: usize = 500;
+
+    let cluster = Cluster::start(options().with_tls()).await.unwrap();
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let target = |name: &str| {
+        let until = SystemTime::now() + Duration::from_secs(3600);
+        let tls = Some(cluster.authority().issue(&name.parse().unwrap(), until).unwrap());
+        Target { address: Some(cluster.address(0).to_string()), tls, config: Default::default() }
+    };
+    let (flooding, sidecar) = (target("viewer-flood"), cluster.sidecar_processes(0)[0]);
+    let mut admitted = Vec::new();
+    for _ in 0..CONNECTIONS {
+        if let Ok(node) = flooding.connect().await
+            && node.ops().status(StatusRequest::default()).await.is_ok()
+        {
+            admitted.push(node);
+        }
+    }
+    assert_eq!(admitted.len(), 16);
+
+    let (before, end) = (peak_memory(sidecar), Instant::now() + LONGER_THAN_A_LEASE);
+    let calls = admitted.iter().flat_map(|node| (0..CALLS).map(|_| node.ops())).map(async |mut ops| {
+        while Instant::now() < end {
+            // Further calls wait in the client, because the node allows no more streams.
+            ops.status(StatusRequest::default()).await.unwrap();
+        }
+    });
+    let _ = timeout(2 * LONGER_THAN_A_LEASE, join_all(calls)).await;
+    let grown = peak_memory(sidecar) - before;
+    assert!(grown < 100 << 20, "{grown} bytes");
+    let other = target("viewer-other").connect().await.unwrap();
+    other.ops().status(StatusRequest::default()).await.unwrap();
+    assert_undisturbed(&cluster, &share).await;
+}
