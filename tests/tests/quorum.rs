@@ -139,6 +139,8 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     cluster.kill(1).unwrap();
     cluster.kill(2).unwrap();
     cluster.rejoin(0);
+    // The wires still deliver old heartbeats.
+    time::sleep(Duration::from_secs(1)).await;
 
     let unconfirmed = holdfast(&cluster, 0, &FORCE[..2]).await.unwrap_err();
     assert!(unconfirmed.contains("powered off") && unconfirmed.contains("not confirmed"), "{unconfirmed}");

@@ -71,6 +71,7 @@ pub(crate) struct StoredGeneration {
     /// The settings of the previous generation, with which this one begins.
     pub(crate) timing: Option<TimingConfig>,
     pub(crate) limits: Option<LimitsConfig>,
+    pub(crate) observes: Option<bool>,
 }
 
 impl StoredGeneration {

@@ -523,6 +523,9 @@ impl Shared {
             self.table().note_term(raft.term());
         }
         self.listen(now);
+        if self.table().return_if_needed() {
+            self.aside_until.store(0, Ordering::Relaxed);
+        }
         self.note_stalls(raft.stalls(), now);
         if let Some(leading) = raft.leading() {
             let mut table = self.table();

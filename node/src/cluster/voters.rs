@@ -13,7 +13,7 @@ pub(crate) struct Voters(pub(crate) Vec<BTreeSet<u64>>);
 /// What the heartbeats show of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Presence {
-    /// It is unreachable, recovers, or catches up.
+    /// It is unreachable or stalled, recovers, or catches up.
     Absent,
     /// Its sidecar is being stopped, and still acknowledges entries.
     Leaving,

@@ -180,7 +180,18 @@ impl Table {
         }
     }
 
-    /// Whether the reachable peers are a quorum without this node. Otherwise it cannot step down.
+    /// Whether the other voters are no quorum, even if all of them run. Such a node must not stand aside.
+    fn is_needed(&self) -> bool {
+        !self.voters.is_quorum(|node| node != self.id)
+    }
+
+    /// Lets a node that has stepped down campaign again if the voters have changed so that nobody else can be
+    /// elected. Returns whether it has done so.
+    pub(super) fn return_if_needed(&mut self) -> bool {
+        self.is_needed() && self.aside_until.take().is_some()
+    }
+
+    /// Whether the reachable peers are a quorum without this node.
     pub(super) fn others_form_quorum(&self, now: LeaseInstant) -> bool {
         self.voters.is_quorum(|node| self.peers.get(&node).is_some_and(|peer| self.hears(peer, now)))
     }
@@ -433,7 +444,7 @@ impl Table {
         // Proposals that have waited for an earlier leader do not count against this one.
         let is_stalled = led_for >= self.timeouts.stalled_after() && self.has_replacement(now);
         let unfit = is_stalled.then_some(StepAside::Stalled);
-        let is_surpassed = self.is_surpassed(now) && self.others_form_quorum(now);
+        let is_surpassed = self.is_surpassed(now) && !self.is_needed();
         let unfit = unfit.or(is_surpassed.then_some(StepAside::Surpassed));
         self.unfit_since = unfit.map(|_| self.unfit_since.unwrap_or(now));
         let has_lasted = |since| now.since(since) >= STEP_ASIDE_AFTER_LEASES * self.timeouts.leader_lease();
@@ -569,6 +580,17 @@ mod tests {
     }
 
     #[test]
+    fn a_node_that_has_handed_over_campaigns_at_once_when_it_is_the_only_voter() {
+        let (mut table, start) = table(1, 3);
+        table.hand_over(None, start);
+        let now = start + HEARTBEAT;
+        assert_eq!(table.should_step_aside(LONG, now), Some(StepAside::HandOver));
+        assert!(!table.return_if_needed());
+        table.voters = Voters::of([1]);
+        assert!(table.return_if_needed() && table.should_campaign(entry(7), now));
+    }
+
+    #[test]
     fn a_leader_keeps_its_vote_while_a_majority_follows_it() {
         let (mut table, now) = table(1, 5);
         table.leads(5);
@@ -578,7 +600,11 @@ mod tests {
         table.followed(4, 4, now + ms(20));
         assert_eq!(table.quorum_followed_at(5, now), Some(now));
         table.followed(4, 5, now + ms(20));
-        assert_eq!(table.quorum_followed_at(5, now), Some(now + ms(10)), "the older of the newest two");
+        assert_eq!(
+            table.quorum_followed_at(5, now + ms(20)),
+            Some(now + ms(10)),
+            "the older of the newest two"
+        );
         assert!(!table.may_vote(6, now + ms(10) + LEASE - ms(1)));
         assert!(table.may_vote(6, now + ms(10) + LEASE));
         assert!(!table.may_lead(5, now + ms(10) + LEASE), "it has voted in term 6");

@@ -157,6 +157,7 @@ impl RaftNodeConfig {
         let stored = os::run_blocking(move || StoredGeneration::open(&data_dir)).await;
         let stored = stored.map_err(|source| self.failed("read the generation of the cluster in", source))?;
         self.timing = stored.timing.unwrap_or(self.timing);
+        self.observes = stored.observes.unwrap_or(self.observes);
         self.limits = stored.limits.map_or(self.limits, Into::into);
         Ok(stored)
     }

@@ -137,7 +137,8 @@ impl RaftNode {
             leads && !voters.contains(&node) && lacked.is_none_or(|lacked| lacked > ENTRIES_LACKED_MAX)
         };
         let peers = self.liveness.peers().into_iter().map(|peer| {
-            (peer.node, peer.is_reachable && !peer.is_recovering && !lags(peer.node.0), peer.is_leaving)
+            let works = peer.is_reachable && !peer.is_recovering && !peer.is_stalled;
+            (peer.node, works && !lags(peer.node.0), peer.is_leaving)
         });
         let own = (self.id(), self.voting.state_is_intact(), self.liveness.is_leaving());
         let presence = |(node, participates, is_leaving): (NodeId, bool, bool)| {
@@ -299,7 +300,8 @@ impl RaftNode {
         );
         let settings = self.read(|state| state.settings().map(Values::of_cluster));
         let (timing, limits) = settings.map(|values| (values.timing, values.limits)).unzip();
-        let stored = StoredGeneration { pending: Some(entry), generation, timing, limits };
+        let observes = settings.map(|values| values.observe != 0);
+        let stored = StoredGeneration { pending: Some(entry), generation, timing, limits, observes };
         let data_dir = self.storage.data_dir.clone();
         os::run_blocking(move || stored.save(&data_dir)).await
     }
