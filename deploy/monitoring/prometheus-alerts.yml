@@ -119,6 +119,21 @@ groups:
           summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           runbook: docs/operating/runbook.md#holdfastcertificateexpires
 
+      - alert: HoldfastOpensNotProtected
+        expr: increase(holdfast_degraded_opens_total[10m]) > 0 or holdfast_unprotected_opens > 0
+        labels: { severity: warning }
+        annotations:
+          summary: Some opens on {{ $labels.instance }} are not protected.
+          runbook: docs/operating/runbook.md#holdfastopensnotprotected
+
+      - alert: HoldfastDiskFull
+        expr: holdfast_disk_full == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The data directory of {{ $labels.instance }} has no space for new opens.
+          runbook: docs/operating/runbook.md#holdfastdiskfull
+
       - alert: HoldfastSlowDisk
         expr: histogram_quantile(0.99, rate(holdfast_log_sync_seconds_bucket[10m])) > 0.05
         for: 10m

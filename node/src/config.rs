@@ -287,7 +287,8 @@ mod tests {
     fn limits_out_of_range_are_refused_with_their_range() {
         let problems = config(|config| {
             config.cluster.limits = LimitsConfig {
-                opens_max: 0,
+                state_bytes_max: 0,
+                user_bytes_max: 1,
                 waiting_max: 0,
                 locks_max: 32_769,
                 break_timeout_ms: 0,
@@ -297,7 +298,7 @@ mod tests {
             }
         });
         for expected in [
-            "opens_max = 0: must be 1 to",
+            "state_bytes_max = 0: must be 1 to",
             "waiting_max = 0: must be 1 to",
             "locks_max = 32769: must be 1 to 32768",
             " break_timeout_ms = 0: must be 1 to 600000",
@@ -320,11 +321,12 @@ mod tests {
             config.cluster.limits.into()
         };
         assert_eq!(limits(""), Limits::DEFAULT);
-        let text = "opens_max = 1\nwaiting_max = 2\nlocks_max = 3\nbreak_timeout_ms = 4\n\
+        let text = "state_bytes_max = 1\nuser_bytes_max = 8\nwaiting_max = 2\nlocks_max = 3\nbreak_timeout_ms = 4\n\
                     persistent_oplock_break_timeout_ms = 5\npersistent_lease_break_timeout_ms = 6\n\
                     resiliency_timeout_max_ms = 7\n";
         let expected = Limits {
-            opens_max: 1,
+            state_bytes_max: 1,
+            user_bytes_max: 8,
             waiting_max: 2,
             locks_max: 3,
             break_timeout: Millis(4),

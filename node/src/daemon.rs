@@ -223,6 +223,7 @@ async fn start_parts(
     })
     .await
     .with_context(|| format!("cannot start on {}", config.node.data_dir.display()))?;
+    raft.watch_disk_space();
     let replica = Replica::of(&raft);
     let addresses = config.cluster.public_addresses.clone();
     let own_addresses =
@@ -231,6 +232,7 @@ async fn start_parts(
     let observed = Arc::new(Observed::load(&config.node.data_dir));
     let (problems, waits, requests) = (Arc::default(), metrics::latencies(), Pending::default());
     let (survey, entered_devices) = Default::default();
+    let degraded = Arc::new(service::Degraded::new(Arc::clone(&history)));
     Ok(Parts {
         smbd: service::Context {
             replica,
@@ -243,6 +245,7 @@ async fn start_parts(
             entered_devices,
             waits,
             requests,
+            degraded,
             slot: config.slot(),
         },
         config,

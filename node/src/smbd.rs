@@ -20,6 +20,7 @@
 //! | `unprotected`, `strangers` | find an `smbd` that runs without Holdfast: this node's, or another one |
 //! | `installation`, `shares`, `topology` | version and configuration of `smbd`; separate, or CTDB |
 //! | `admission`, `processes`, `unconnected_processes` | which processes belong to `smbd`, and are alive |
+//! | `degraded` | counts and reports the opens that are not protected |
 //! | `key_filter` | the shared page |
 //! | [`config`], `context`, `hooks`, `observed`, `problems` | `[samba]`, and what the other parts provide |
 //!
@@ -32,6 +33,7 @@ pub mod config;
 mod connection;
 mod context;
 mod ctdb;
+mod degraded;
 mod departed_addresses;
 mod drain;
 mod file_state;

@@ -238,7 +238,7 @@ fn findings_about(node: &NodeStatus, newest: u64, disk_sync_max: Duration) -> Ve
     }
     if report.disk_bytes != 0 && report.disk_free_bytes < DISK_FREE_MIN {
         let text = format!(
-            "node {id} has only {} MiB left for its data directory: the sidecar exits when the disk is full",
+            "node {id} has only {} MiB left for its data directory: on a full disk, new opens are not durable",
             report.disk_free_bytes >> 20
         );
         findings.push(finding(Cost::Attention, text));

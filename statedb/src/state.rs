@@ -150,6 +150,8 @@ pub struct State {
     breaks: BreakTable,
     waiting: WaitingTable,
     deletes: BTreeMap<FileKey, DeletePending>,
+    /// What `deletes` count against the budget.
+    bytes_of_deletes: u64,
     public_addresses: BTreeMap<PublicAddress, Owner>,
     next_event: u64,
 
@@ -178,6 +180,7 @@ impl PartialEq for State {
             && self.breaks == other.breaks
             && self.waiting == other.waiting
             && self.deletes == other.deletes
+            && self.bytes_of_deletes == other.bytes_of_deletes
             && self.public_addresses == other.public_addresses
             && self.next_event == other.next_event
     }
@@ -202,6 +205,7 @@ impl State {
             breaks: BreakTable::default(),
             waiting: WaitingTable::default(),
             deletes: BTreeMap::new(),
+            bytes_of_deletes: 0,
             public_addresses: BTreeMap::new(),
             next_event: FIRST_EVENT,
             changes: Changes::default(),
@@ -314,6 +318,7 @@ impl State {
             Request::Claim(claim) => self.claim(owner, claim),
             Request::GrantClaim { open, left } => self.grant_claim(owner, *open, *left),
             Request::RefuseClaim { open, reason } => self.refuse_claim(owner, *open, *reason),
+            Request::Unprotect { open, reason } => self.unprotect(owner, *open, *reason),
             Request::FileChanging(report) => Ok(self.file_changing(owner, report)),
             Request::FileSynced(report) => Ok(self.file_synced(owner, report)),
             Request::KeepFile(file) => self.keep_file(*file),

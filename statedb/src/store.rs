@@ -9,6 +9,7 @@
 //! - [`applied`] holds the stored copy of the applied state, so that a restart loads it instead of replaying
 //!   the log from its beginning. It may lag behind the log. After a crash of the machine it may also
 //!   be ahead of what is left of the log.
+//! - [`reserve`] keeps disk space for the time when the disk is full.
 //! - [`format`](mod@format) frames every stored value with a magic, a format version and a crc32.
 //!
 //! Nothing here knows what an open is, or what runs Raft.
@@ -29,6 +30,7 @@ pub mod election;
 mod error;
 pub mod format;
 pub mod log;
+pub mod reserve;
 mod slot_file;
 pub mod tail;
 

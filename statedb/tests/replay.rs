@@ -31,7 +31,8 @@ use crate::common::{self, random};
 
 /// Small enough to be reached.
 const LIMITS: Limits = Limits {
-    opens_max: 8,
+    state_bytes_max: 12_000,
+    user_bytes_max: 24_000,
     open_bytes_max: 150,
     durable_open_timeout_max: Millis(5_000),
     shares_max: 2,
@@ -227,7 +228,7 @@ fn random_logs_reach_every_answer() {
         "ShareServedElsewhere",
         "SharingViolation",
         "TimeoutTooLong",
-        "TooManyOpens",
+        "ClusterOverBudget",
         "TooManyOutstanding",
         "Updated",
         "WrongArbiter",

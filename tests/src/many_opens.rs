@@ -159,7 +159,10 @@ impl fmt::Display for Step {
 impl ManyOpens {
     /// Starts a cluster and its servers. Two of these open `opens` files.
     pub async fn make(mut options: ClusterOptions, opens: usize) -> Result<(Self, Step), ManyOpensError> {
-        options.limits.push(("opens_max", u64::try_from(opens + PIPELINED).unwrap_or(u64::MAX)));
+        // All opens are of one user. None counts more than 3 KiB, and new opens fill three quarters of a
+        // budget.
+        let budget = (opens + PIPELINED) as u64 * 4096;
+        options.limits.extend([("state_bytes_max", budget), ("user_bytes_max", budget)]);
         let mut cluster = Cluster::start(options).await?;
         let dying = cluster.leader().await?;
         let [restarting, taking] = [1, 2].map(|next| (dying + next) % cluster.len());

@@ -1,5 +1,5 @@
-//! The disks of all nodes are full at the same time. Nothing that was acknowledged is lost, and the cluster
-//! serves again when there is space. A service manager restarts the sidecars, and nobody else does anything.
+//! The disks of all nodes are full at the same time. New opens are refused, but no sidecar ends. Even
+//! after a restart of all sidecars on the full disks, every open is reclaimed.
 
 use std::{fs, sync::mpsc, time::Duration};
 
@@ -11,7 +11,7 @@ use harness::{
     storage::Storage,
 };
 use statedb::{
-    Create, DurableFileId, Instance, OpenedHow,
+    Create, DurableFileId, OpenedHow,
     store::log::{Entry, LogStore, Position},
 };
 use tokio::time;
@@ -22,17 +22,17 @@ use crate::PROGRAM;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The size of each disk, in MiB. The files of a new node and the entries of these tests need less.
-const DISK_MEBIBYTES: u32 = 64;
+const DISK_MEBIBYTES: u32 = 128;
 
 /// How long clients open files before the disks are full. After two seconds with all nodes, entries are
 /// acknowledged before they are on disk if the nodes have a `memory_dir`.
 const OPEN_FOR: Duration = Duration::from_secs(4);
 
-/// How long the disks stay full. Meanwhile each sidecar is restarted many times.
-const FULL_FOR: Duration = Duration::from_secs(3);
+/// STATUS_INSUFFICIENT_RESOURCES.
+const NO_SPACE: u32 = 0xC000_009A;
 
-/// The pause until a service manager restarts a sidecar.
-const RESTART_AFTER: Duration = Duration::from_millis(100);
+/// The pause between two attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many reclaims are in progress at the same time.
 const AT_ONCE: usize = 64;
@@ -47,52 +47,21 @@ async fn open_until_refused(
     loop {
         let create = machine.durable_create(&format!("file {} of node {node}", granted.len()), RWH);
         let answer = time::timeout(TIMEOUT, server.create(create.clone(), || {})).await;
-        match answer.expect("a CREATE is answered, or the lease ends") {
+        match answer.expect("a CREATE is answered") {
             Ok(answer) => granted.push((create, answer.opened.durable_file_id)),
-            Err(SmbServerError::Stopped | SmbServerError::AnswerLost) => return granted,
+            Err(SmbServerError::Rejected { ntstatus: NO_SPACE, .. }) => return granted,
             Err(other) => panic!("node {node}: {other}"),
         }
     }
 }
 
-/// Does what a service manager does.
-async fn restart_sidecars(cluster: &mut Cluster) {
-    loop {
-        (0..cluster.len()).for_each(|node| cluster.start_sidecar(node).unwrap());
-        time::sleep(RESTART_AFTER).await;
-    }
-}
-
-/// Reclaims opens through a sidecar, and opens one more file. If the disk of a sidecar was full, it may end
-/// only when it writes again. Then the server attaches once more, and goes on.
-async fn reclaim(sidecar: &str, machine: &SimulatedClient, mut waiting: Vec<(Create, DurableFileId)>) {
-    loop {
-        let Ok(server) = SmbServer::attach(sidecar, Instance(rand::random())).await else {
-            time::sleep(RESTART_AFTER).await;
-            continue;
-        };
-        let (server, machine) = (&server, &machine.in_new_session());
-        let reclaims = stream::iter(waiting).map(async |(create, id)| {
-            match server.create(machine.reconnect(&create, id), || {}).await {
-                Ok(granted) => {
-                    let reclaimed = (granted.opened.durable_file_id, granted.opened.how);
-                    assert_eq!(reclaimed, (id, OpenedHow::Reconnected), "it is lost");
-                    None
-                }
-                Err(SmbServerError::Stopped | SmbServerError::AnswerLost) => Some((create, id)),
-                Err(refusal) => panic!("{id} is lost: {refusal}"),
-            }
-        });
-        waiting = reclaims.buffer_unordered(AT_ONCE).filter_map(std::future::ready).collect().await;
-        if waiting.is_empty() {
-            let create = machine.durable_create(&format!("new file {}", rand::random::<u32>()), RWH);
-            match server.create(create, || {}).await {
-                Ok(_) => return,
-                Err(SmbServerError::Stopped | SmbServerError::AnswerLost) => {}
-                Err(refusal) => panic!("no file can be opened afterwards: {refusal}"),
-            }
-        }
-    }
+async fn reclaim(server: &SmbServer, machine: &SimulatedClient, granted: Vec<(Create, DurableFileId)>) {
+    let machine = &machine.in_new_session();
+    let reclaims = stream::iter(granted).for_each_concurrent(AT_ONCE, async |(create, id)| {
+        let reclaimed = server.create(machine.reconnect(&create, id), || {}).await.unwrap().opened;
+        assert_eq!((reclaimed.durable_file_id, reclaimed.how), (id, OpenedHow::Reconnected), "it is lost");
+    });
+    reclaims.await;
 }
 
 async fn fill_all_disks(options: ClusterOptions) {
@@ -116,23 +85,27 @@ async fn fill_all_disks(options: ClusterOptions) {
     };
     let (granted, ()) = tokio::join!(join_all(opening), filling);
     assert!(granted.iter().all(|granted| !granted.is_empty()), "each node has served");
-    drop(servers);
-    let _ = time::timeout(FULL_FOR, restart_sidecars(&mut cluster)).await;
-    // A node that has nothing to write when the others have ended may not notice it.
-    let says_what_to_do = |node| cluster.sidecar_log(node).contains("make space there");
-    assert!((0..cluster.len()).any(says_what_to_do), "no node says what to do");
+    assert!((0..cluster.len()).all(|node| cluster.sidecar_is_running(node)), "a sidecar has ended");
 
-    disks.iter().for_each(|disk| disk.make_space().unwrap());
-    let sidecars: Vec<_> = (0..cluster.len()).map(|node| cluster.sidecar(node)).collect();
+    cluster.kill_all().unwrap();
+    drop(servers);
+    cluster.start_all().await.unwrap();
+    let servers = time::timeout(TIMEOUT, cluster.attach_servers()).await.expect("in time").unwrap();
     let reclaims = granted.into_iter().enumerate().map(|(node, granted)| {
         // At another node than before.
-        let sidecar = &sidecars[(node + 1) % sidecars.len()];
-        reclaim(sidecar, &machine, granted)
+        reclaim(&servers[(node + 1) % servers.len()], &machine, granted)
     });
-    tokio::select! {
-        all = time::timeout(TIMEOUT, join_all(reclaims)) => drop(all.expect("the cluster recovers")),
-        () = restart_sidecars(&mut cluster) => {}
-    }
+    time::timeout(TIMEOUT, join_all(reclaims)).await.expect("in time");
+
+    disks.iter().for_each(|disk| disk.make_space().unwrap());
+    let (create, machine) =
+        (|machine: &SimulatedClient| machine.durable_create("new", RWH), machine.in_new_session());
+    let granted = async {
+        while servers[0].create(create(&machine), || {}).await.is_err() {
+            time::sleep(RETRY_INTERVAL).await;
+        }
+    };
+    time::timeout(TIMEOUT, granted).await.expect("new opens are granted again");
 }
 
 #[test(Mounts)]

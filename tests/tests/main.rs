@@ -23,7 +23,6 @@ mod grpc;
 mod harness_tests;
 mod installation;
 mod late_storage;
-mod limits;
 mod linux_client;
 mod many_clients;
 mod many_opens;

@@ -20,6 +20,11 @@ pub(super) fn close_reason(reason: events::CloseReason) -> Option<CloseReason> {
         events::CloseReason::OtherSharePath => CloseReason::OtherSharePath,
         events::CloseReason::SeveralOpens => CloseReason::SeveralOpens,
         events::CloseReason::SambaRefused => CloseReason::SambaRefused,
+        events::CloseReason::UserBudget => CloseReason::UserBudget,
+        events::CloseReason::ClusterBudget => CloseReason::ClusterBudget,
+        events::CloseReason::TooLarge => CloseReason::TooLarge,
+        events::CloseReason::DiskFull => CloseReason::DiskFull,
+        events::CloseReason::NotReplicated => CloseReason::NotReplicated,
     })
 }
 
@@ -48,6 +53,11 @@ pub(super) fn explained(reason: CloseReason) -> &'static str {
         CloseReason::SeveralOpens => {
             "its file has other opens, and Samba before 4.20.6 refuses a reclaim then"
         }
+        CloseReason::UserBudget => "the opens of its user had used up user_bytes_max",
+        CloseReason::ClusterBudget => "the opens of the cluster had used up state_bytes_max",
+        CloseReason::TooLarge => "it had more than locks_max locks, or its records were too large",
+        CloseReason::DiskFull => "the disks of the sidecars had no space",
+        CloseReason::NotReplicated => "its records could not be replicated; the log of its sidecar says why",
         CloseReason::SambaRefused => {
             "Samba has refused the reclaim; its client may no longer open the file, and the log of smbd says more"
         }

@@ -171,12 +171,12 @@ mod tests {
 
         let setting = |name: &str, value| Setting { name: name.to_owned(), value };
         let settings = SettingsResponse {
-            settings: vec![setting("node_down_after_ms", 900), setting("opens_max", 7)],
+            settings: vec![setting("node_down_after_ms", 900), setting("state_bytes_max", 7)],
             earlier_times_apply: false,
         };
         let values = effective(&config, &written, Some(&settings)).unwrap();
         let value = |name: &str| (values[name].0.to_string(), values[name].1);
         assert_eq!(value("cluster.timing.node_down_after_ms"), ("900".to_owned(), Origin::Cluster));
-        assert_eq!(value("cluster.limits.opens_max"), ("7".to_owned(), Origin::Cluster));
+        assert_eq!(value("cluster.limits.state_bytes_max"), ("7".to_owned(), Origin::Cluster));
     }
 }

@@ -388,8 +388,11 @@ impl Explanation {
             "its client has closed it, or was lost when the handle had no oplock or lease to keep it",
             explained,
         );
+        let is_unprotected = |reason| statedb::CloseReason::UNPROTECTED.contains(&reason);
+        let what =
+            if close_reason(closed.reason()).is_some_and(is_unprotected) { "not protected" } else { "gone" };
         format!(
-            "Handle {} of {}/{} is gone since {}: {why}.",
+            "Handle {} of {}/{} is {what} since {}: {why}.",
             self.id,
             subject.share,
             subject.path,

@@ -8,8 +8,8 @@ use statedb::{Limits, Millis};
 
 use crate::support::config::is_host_and_port;
 
-/// The largest `opens_max`. At 2 KiB each, so many opens take 8 GiB.
-const OPENS_MAX_MAX: u64 = 4_000_000;
+/// The largest budget. The smallest opens count 1 KiB, and a snapshot has at most 16 million records.
+const BYTES_MAX_MAX: u64 = 12 << 30;
 
 /// The largest `waiting_max`. At 2 KiB each, so many waiting CREATEs take 2 GiB.
 const WAITING_MAX_MAX: u64 = 1_000_000;
@@ -59,8 +59,10 @@ pub struct TimingConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitsConfig {
-    /// Opens in the cluster.
-    pub opens_max: u64,
+    /// Bytes of all opens in the cluster. New opens may fill three quarters.
+    pub state_bytes_max: u64,
+    /// The same for the opens of one user.
+    pub user_bytes_max: u64,
     /// CREATEs in the cluster that wait for a break.
     pub waiting_max: u64,
     /// Byte-range locks of one open.
@@ -136,7 +138,8 @@ impl LimitsConfig {
         let durable =
             (Limits::DEFAULT.durable_open_timeout_max.0, "no open outlives its connection for longer");
         for (name, value, (max, why)) in [
-            ("opens_max", self.opens_max, (OPENS_MAX_MAX, memory)),
+            ("state_bytes_max", self.state_bytes_max, (BYTES_MAX_MAX, memory)),
+            ("user_bytes_max", self.user_bytes_max, (BYTES_MAX_MAX, memory)),
             ("waiting_max", self.waiting_max, (WAITING_MAX_MAX, memory)),
             ("locks_max", self.locks_max, (LOCKS_MAX_MAX, "a message between nodes holds no more")),
             ("break_timeout_ms", self.break_timeout_ms, breaks),
@@ -225,7 +228,8 @@ impl From<statedb::Timing> for TimingConfig {
 impl From<LimitsConfig> for Limits {
     fn from(limits: LimitsConfig) -> Self {
         Self {
-            opens_max: limits.opens_max,
+            state_bytes_max: limits.state_bytes_max,
+            user_bytes_max: limits.user_bytes_max,
             waiting_max: limits.waiting_max,
             locks_max: limits.locks_max,
             break_timeout: Millis(limits.break_timeout_ms),
@@ -240,7 +244,8 @@ impl From<LimitsConfig> for Limits {
 impl From<Limits> for LimitsConfig {
     fn from(limits: Limits) -> Self {
         Self {
-            opens_max: limits.opens_max,
+            state_bytes_max: limits.state_bytes_max,
+            user_bytes_max: limits.user_bytes_max,
             waiting_max: limits.waiting_max,
             locks_max: limits.locks_max,
             break_timeout_ms: limits.break_timeout.0,

@@ -136,6 +136,9 @@ pub(crate) trait Consensus: Send + Sync {
     /// What is overdue on this node.
     fn stalls(&self) -> Stalls;
 
+    /// Whether the disk has too little space for new opens.
+    fn lacks_space(&self) -> bool;
+
     /// The newest digest of the replicated state.
     fn state_digest(&self) -> Option<StateDigest>;
 
@@ -153,6 +156,8 @@ pub struct PeerStatus {
     pub node: NodeId,
     /// Whether it has sent a message within the last few heartbeats.
     pub is_reachable: bool,
+    /// Whether its disk has too little space for new opens.
+    pub lacks_space: bool,
     /// Whether it is non-voting, by its last heartbeat.
     pub is_recovering: bool,
     /// Whether its sidecar is being stopped, by its last heartbeat.
@@ -432,6 +437,7 @@ impl Liveness {
         let status = |(id, peer): (&u64, &table::Peer)| PeerStatus {
             node: NodeId(*id),
             is_reachable: table.hears(peer, now),
+            lacks_space: peer.state.lacks_space,
             is_recovering: peer.state.is_recovering,
             is_leaving: peer.state.is_leaving,
             has_fewer_voters: peer.state.has_fewer_voters,
@@ -720,6 +726,7 @@ impl Shared {
         let is_recovering = raft.as_ref().is_none_or(|raft| !raft.state_is_intact());
         let votes = !is_led && table.leader(now).is_none() && raft.as_ref().is_some_and(|raft| raft.votes());
         pb::PeerState {
+            lacks_space: raft.as_ref().is_some_and(|raft| raft.lacks_space()),
             votes,
             last_log_id: raft.as_ref().and_then(|raft| raft.last_position()).map(Into::into),
             hears: table.reachable_nodes(now).into_iter().collect(),
@@ -747,6 +754,7 @@ impl Shared {
     fn update_peer_state(&self, peer: u64, state: pb::PeerState) {
         let successor = state.successor;
         let state = PeerState {
+            lacks_space: state.lacks_space,
             votes: state.votes,
             last: state.last_log_id.map(Into::into),
             hears: state.hears.into_iter().collect(),

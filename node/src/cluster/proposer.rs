@@ -185,6 +185,10 @@ impl Proposer {
     ///
     /// As [`Self::propose`].
     pub async fn ask(&self, request: Request) -> Result<ProposalResponse<'_>, RequestError> {
+        if request.adds_open() && !self.raft.has_space_for_opens() {
+            let refused = Outcome::Rejected(Rejection::DiskFull);
+            return Ok(ProposalResponse::Decided((self.newest_applied(LogId::default()), refused)));
+        }
         let outstanding = Outstanding::begin(self, &request);
         Ok(match self.first_response(outstanding.sequence, &request).await? {
             FirstResponse::Decided(decided) => {

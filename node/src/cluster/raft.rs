@@ -45,6 +45,7 @@ mod node;
 
 // What a node does: each module adds methods to `RaftNode`.
 mod canary;
+mod disk_space;
 mod hand_over;
 mod health;
 mod lifecycle;
@@ -76,8 +77,8 @@ pub use self::server::{PeerRequestHandler, RaftService};
 pub use self::state_machine::{AppliedEntry, LoadError, Observer, StateChange};
 pub use self::voting::RecoveryStatus;
 
-/// The longest command in bytes, encoded as a log entry. An open takes at most 64 KiB, and an update has the
-/// opens of one SMB request.
+/// The longest command in bytes, encoded as a log entry. An open takes at most 64 KiB and its locks, and
+/// larger updates are cut into several entries.
 pub const COMMAND_LEN_MAX: usize = 1024 * 1024;
 
 /// A log filter that suppresses messages which do not help an operator. openraft logs each step of an

@@ -38,7 +38,7 @@ impl Values {
         }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 14] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 15] {
         let Self { timing, limits, observe } = self;
         [
             ("observe", observe),
@@ -48,7 +48,8 @@ impl Values {
             ("self_fence_after_ms", &mut timing.self_fence_after_ms),
             ("clock_skew_max_ms", &mut timing.clock_skew_max_ms),
             ("node_down_after_ms", &mut timing.node_down_after_ms),
-            ("opens_max", &mut limits.opens_max),
+            ("state_bytes_max", &mut limits.state_bytes_max),
+            ("user_bytes_max", &mut limits.user_bytes_max),
             ("waiting_max", &mut limits.waiting_max),
             ("locks_max", &mut limits.locks_max),
             ("break_timeout_ms", &mut limits.break_timeout_ms),
@@ -263,7 +264,7 @@ mod tests {
         let text: String =
             defaults().named().iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
         let text = text.strip_prefix("observe = 0\n").expect("the mode is first");
-        let (timing, limits) = text.split_at(text.find("opens_max").expect("the first limit"));
+        let (timing, limits) = text.split_at(text.find("state_bytes_max").expect("the first limit"));
         let timing: config::TimingConfig = toml::from_str(timing).expect("all of them are timeouts");
         let limits: LimitsConfig = toml::from_str(limits).expect("all of them are limits");
         assert_eq!(Values { timing, limits, observe: 0 }, defaults());
@@ -272,9 +273,9 @@ mod tests {
     #[test]
     fn a_change_is_refused_as_a_whole_with_every_problem() {
         let Problems(problems) = defaults()
-            .with([("self_fence_after_ms", 550), ("opens_max", 0), ("election_timeout_max_ms", 1)])
+            .with([("self_fence_after_ms", 550), ("state_bytes_max", 0), ("election_timeout_max_ms", 1)])
             .expect_err("none of them is right");
-        for expected in ["election_timeout_max_ms: there is no such setting", "550", "opens_max = 0"] {
+        for expected in ["election_timeout_max_ms: there is no such setting", "550", "state_bytes_max = 0"] {
             assert!(problems.iter().any(|problem| problem.contains(expected)), "{expected}: {problems:?}");
         }
         assert_eq!(problems.len(), 3);

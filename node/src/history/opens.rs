@@ -17,6 +17,9 @@ use crate::support::os::unix_ms;
 /// How many entries of each kind are retained. They take a few megabytes.
 const KEPT_MAX: usize = 16_384;
 
+/// How many bytes the paths of the retained closed opens may have together.
+const PATH_BYTES_MAX: usize = 4 * 1024 * 1024;
+
 /// A reclaim attempt by a client of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked {
@@ -59,6 +62,8 @@ pub struct OpenHistory(Mutex<Kept>);
 #[derive(Debug, Default)]
 struct Kept {
     closed: VecDeque<Closed>,
+    /// The length of the paths in `closed`.
+    path_bytes: usize,
     asked: VecDeque<Asked>,
 }
 
@@ -82,15 +87,22 @@ impl OpenHistory {
         self.closed(closed);
     }
 
-    fn closed(&self, closed: impl Iterator<Item = Closed>) {
+    /// Adds closed opens, or opens that this node has not protected.
+    pub(crate) fn closed(&self, closed: impl Iterator<Item = Closed>) {
         let mut closed = closed.peekable();
         if closed.peek().is_none() {
             return;
         }
         let mut kept = self.kept();
-        kept.closed.extend(closed);
-        let surplus = kept.closed.len().saturating_sub(KEPT_MAX);
-        kept.closed.drain(..surplus);
+        for closed in closed {
+            kept.path_bytes += closed.subject.path.len();
+            kept.closed.push_back(closed);
+        }
+        while (kept.closed.len() > KEPT_MAX || kept.path_bytes > PATH_BYTES_MAX)
+            && let Some(oldest) = kept.closed.pop_front()
+        {
+            kept.path_bytes -= oldest.subject.path.len();
+        }
     }
 
     /// Records a reclaim attempt.

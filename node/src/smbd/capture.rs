@@ -9,6 +9,7 @@
 
 mod breaks;
 mod claims;
+mod degrade;
 mod file_changes;
 mod handle_state;
 mod locks;
@@ -21,15 +22,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use frame::{Database, RecordKey};
+use frame::{Database, RecordKey, Reply};
 use futures::{StreamExt, TryStreamExt, stream};
-use samba::records::{OpenGlobal, ServerId, open_global_key};
-use samba::{CaptureResult, ImageError, OpenImage};
-use statedb::{CreateOptions, DurableFileId, OpenDescription, Outcome, Rejection, Request};
+use samba::records::{OpenGlobal, open_global_key};
+use samba::{CaptureResult, OpenImage};
+use statedb::{CreateOptions, DurableFileId, OpenDescription, Outcome, Rejection, Request, Subject};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use super::connection::{ConnectionError, NewOpen, SmbdConnection};
+use super::degraded::Unprotected;
 use super::file_state;
 use super::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
 use super::orphans::crashed_processes::CrashedProcesses;
@@ -38,6 +40,7 @@ use super::refused::Refused;
 use super::tree_connects::TreeConnect;
 use super::tree_connects::gate::Gate;
 use crate::cluster::proposer::RequestError;
+use crate::support::error_chain::chain;
 use crate::support::tasks;
 
 /// The most fetch rounds for one new open: the share modes, then the lease, then a round that needs nothing.
@@ -55,6 +58,17 @@ const DELETED_FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pause before a grant that conflicts with a deleted file is retried. Each refusal is a cluster event.
 const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What a process does when it stores a connected durable open that the cluster does not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum UnknownOpen {
+    /// It makes a new open durable.
+    New,
+    /// It claims an open that is closed, or that was never protected.
+    Claimed,
+    /// It changes an open that it serves without protection.
+    Changed,
+}
 
 /// Turns changes of the opens' own records into requests.
 #[derive(Debug)]
@@ -154,26 +168,24 @@ impl Capture {
         value: &[u8],
         new_open: NewOpen,
         connection: &mut SmbdConnection,
-    ) -> Result<(), Refused> {
+    ) -> Result<Reply, Refused> {
         let record = OpenGlobal::decode(self.opens.smbd.layout, value)?;
         let id = record.open_persistent_id;
         let Some(cookie) = record.backend_cookie.as_ref().filter(|_| record.durable) else {
             // Not durable, or no longer durable. If smbd is about to delete the file, the open is closed only
             // when its record is deleted: if smbd dies before that, another node must delete the file.
             let is_tracked = self.opens.index().get(id).is_some();
-            return if is_tracked && !self.opens.deletes_its_file(id).await? {
-                Ok(self.opens.close(id).await?)
-            } else {
-                Ok(())
-            };
+            if is_tracked && !self.opens.deletes_its_file(id).await? {
+                self.opens.close(id).await?;
+            }
+            return Ok(Reply::Proceed);
         };
-        // A process cannot read a record that another process has locked, and that process may be waiting for
-        // this file. So the records are fetched before the file is locked.
-        let image = match self.is_new(&record, new_open, connection) {
-            true => Some(self.image_of_new(value, connection).await),
-            false => None,
-        };
-        let _in_order = self.opens.lock_file(cookie.file).await;
+        let is_local = self.opens.index().get(id).is_some();
+        let is_known = is_local || self.opens.replica.read(|state| state.open(id).is_some());
+        if !is_known && let Some(process) = process_of(record.holder()) {
+            return self.unknown_stored(&record, value, process, new_open, connection).await;
+        }
+        let in_order = self.opens.lock_file(cookie.file).await;
         let local = self.opens.index().get(id).cloned();
         if let Some(local) = &local
             && self.is_second_claim(local, &record)?
@@ -181,34 +193,26 @@ impl Capture {
             return Err(Refused::NotOwned(id));
         }
         match (local, process_of(record.holder())) {
-            (Some(local), Some(process)) => self.update_or_reclaim(local, value, process).await,
-            (Some(local), None) => self.disconnected(local, value, connection.pid()).await,
+            (Some(local), Some(process)) => self.update_or_reclaim(local, value, process).await?,
+            (Some(local), None) => self.disconnected(local, value, connection.pid()).await?,
             (None, Some(process)) => {
                 let known = self.opens.replica.read(|state| state.open(id).cloned());
                 let Some(open) = known else {
-                    return self.granted(value, image, process, new_open, connection).await;
+                    drop(in_order);
+                    return self.unknown_stored(&record, value, process, new_open, connection).await;
                 };
                 // The open may have been granted by a sidecar that was restarted before it could respond.
                 let is_granted = open.connected_through() == Some(self.opens.proposer.owner());
                 let local = LocalOpen::committed(open.description, is_granted.then_some(process));
-                self.update_or_reclaim(local, value, process).await
+                self.update_or_reclaim(local, value, process).await?;
             }
             // After a refused claim, smbd stores the record as disconnected. That would overwrite the record
             // of the open's owner if the nodes share it.
-            (None, None) if self.overwrites_other_holder(id) => Err(Refused::NotOwned(id)),
-            // The share is not protected, or the open has expired meanwhile.
-            (None, None) => Ok(()),
+            (None, None) if self.overwrites_other_holder(id) => return Err(Refused::NotOwned(id)),
+            // The open is not protected, or has expired meanwhile.
+            (None, None) => {}
         }
-    }
-
-    /// Whether a record is that of a new open in a protected share, as far as this node knows.
-    fn is_new(&self, record: &OpenGlobal, new_open: NewOpen, connection: &SmbdConnection) -> bool {
-        let id = record.open_persistent_id;
-        let connect = TreeConnect { process: connection.pid(), tree_id: new_open.tree_id };
-        process_of(record.holder()).is_some()
-            && self.opens.index().get(id).is_none()
-            && self.gate.share_of(&connect).is_some()
-            && self.opens.replica.read(|state| state.open(id).is_none())
+        Ok(Reply::Proceed)
     }
 
     /// Whether a record comes from a second claim of an open that is connected.
@@ -238,49 +242,81 @@ impl Capture {
         replica.read(|state| smbd.topology.overwrites_other_holder(state, id, proposer.owner()))
     }
 
-    /// Reports a new durable open, of which `image` may have been captured.
-    async fn granted(
+    /// Decides about a connected durable open that the cluster does not know.
+    async fn unknown_stored(
         &self,
+        record: &OpenGlobal,
         value: &[u8],
-        image: Option<Result<OpenImage, Refused>>,
         process: u32,
         new_open: NewOpen,
         connection: &mut SmbdConnection,
-    ) -> Result<(), Refused> {
-        if new_open.tree_id == NO_TREE_CONNECT {
-            return Err(Refused::NoTreeConnect);
+    ) -> Result<Reply, Refused> {
+        let id = record.open_persistent_id;
+        let closed = || Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id)));
+        let unknown = self.compare_with_stored(record, connection).await?;
+        match (unknown, new_open.tree_id) {
+            (UnknownOpen::Changed, _) => return Ok(Reply::Proceed),
+            (UnknownOpen::New, NO_TREE_CONNECT) => return Err(Refused::NoTreeConnect),
+            (UnknownOpen::Claimed, NO_TREE_CONNECT) => return Err(closed()),
+            _ => {}
         }
         let connect = TreeConnect { process: connection.pid(), tree_id: new_open.tree_id };
         let Some(share) = self.gate.share_of(&connect) else {
             debug!(tree_id = new_open.tree_id, "ignoring a durable open in an unprotected share");
-            return Ok(());
+            return Ok(Reply::Proceed);
         };
-        let image = match image {
-            Some(image) => image,
-            None => self.image_of_new(value, connection).await,
-        };
-        let image = match image {
-            // The open's share-mode entry or lease is missing or being removed. smbd would notice that in its
-            // next step, but until then a node that does not know of the purge might place them again.
-            Err(Refused::Image(ImageError::NoShareModeEntry { id, .. } | ImageError::NoLease { id, .. }))
-                if self.was_purged(id, connection).await? =>
-            {
-                debug!(durable_file_id = %id, "refusing the reclaim of a purged open");
-                return Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id))));
-            }
-            image => image?,
-        };
-        if image.entry().server_id == ServerId::DISCONNECTED {
-            // Not a new open: the cluster has closed it, and its records are still to be removed.
-            let gone = Rejection::OpenNotFound(image.durable_file_id());
-            return Err(Refused::Rejected(Outcome::Rejected(gone)));
+        if unknown == UnknownOpen::Claimed {
+            // Its records are still to be removed, or smbd has purged only its share-mode entry.
+            debug!(durable_file_id = %id, "refusing the reclaim of an open that the cluster has closed");
+            return Err(closed());
         }
+        // A process cannot read a record that another process has locked, and that process may be waiting for
+        // this file. So the records are fetched before the file is locked.
+        let image = self.image_of_new(value, connection).await?;
         let create_options =
             CreateOptions(if new_open.deletes_file { CreateOptions::DELETE_ON_CLOSE } else { 0 });
         let client_address = Arc::clone(connection.client_address());
         let file_state = Some(file_state::from_smbd(new_open.file_state));
         let description =
             OpenDescription { create_options, client_address, file_state, ..image.describe(share) };
+        let subject = Some(Subject::from(&description));
+        let Err(refused) = self.granted(description, process).await else { return Ok(Reply::Proceed) };
+        let Some(reason) = refused.cannot_protect() else { return Err(refused) };
+        self.opens
+            .degraded
+            .not_durable(Unprotected { open: id, reason, subject }, &chain(&refused).to_string());
+        Ok(Reply::NotDurable)
+    }
+
+    /// Finds out from the stored record of an open what the store of `record` means.
+    async fn compare_with_stored(
+        &self,
+        record: &OpenGlobal,
+        connection: &mut SmbdConnection,
+    ) -> Result<UnknownOpen, Refused> {
+        let key = open_global_key(record.open_persistent_id).to_vec();
+        let fetched = connection.fetch(vec![RecordKey { database: Database::OpenGlobal, key }]).await?;
+        let stored = fetched.into_iter().find_map(|record| record.value);
+        let stored = stored.map(|stored| OpenGlobal::decode(self.opens.smbd.layout, &stored)).transpose()?;
+        Ok(match stored.filter(|stored| stored.durable) {
+            None => UnknownOpen::New,
+            // Each claim gives the open a new volatile id.
+            Some(stored)
+                if (stored.server_id, stored.open_volatile_id)
+                    == (record.server_id, record.open_volatile_id) =>
+            {
+                UnknownOpen::Changed
+            }
+            Some(_) => UnknownOpen::Claimed,
+        })
+    }
+
+    /// Has the cluster protect a new open of `process`.
+    async fn granted(&self, description: OpenDescription, process: u32) -> Result<(), Refused> {
+        // The cluster checks this again. But a client that is over its budget must not fill the log.
+        let room = self.opens.replica.read(|state| state.check_room_for(&description));
+        room.map_err(|rejection| Refused::Rejected(Outcome::Rejected(rejection)))?;
+        let _in_order = self.opens.lock_file(description.file).await;
         // Tracked before the cluster grants it: the next change of the open can come as soon as smbd goes on.
         self.opens.key_filter.track(&description);
         let outcome = self.grant(&description).await?;
@@ -323,16 +359,6 @@ impl Capture {
                 opens.any(|open| open.description.deletes_its_file())
             })
         })
-    }
-
-    /// Whether `smbd` has purged an open. A purge removes only the share-mode entry, and leaves the open's
-    /// record as disconnected. `smbd` notices the missing entry only after this store of the claim.
-    async fn was_purged(&self, id: DurableFileId, connection: &mut SmbdConnection) -> Result<bool, Refused> {
-        let key = RecordKey { database: Database::OpenGlobal, key: open_global_key(id).to_vec() };
-        let fetched = connection.fetch(vec![key]).await?;
-        let Some(before) = fetched.into_iter().find_map(|record| record.value) else { return Ok(false) };
-        let before = OpenGlobal::decode(self.opens.smbd.layout, &before)?;
-        Ok(process_of(before.holder()).is_none())
     }
 
     async fn image_of_new(
@@ -385,7 +411,20 @@ impl Capture {
             };
             let report = self.opens.report(local.clone(), |image| image.update_open_global(value));
             let (granted, reported) = tokio::join!(granted, report);
-            granted.and(reported)?
+            match granted.and(reported) {
+                // A claim cannot go on without the cluster.
+                Err(Refused::Unprotected(id)) if is_back => {
+                    return Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id))));
+                }
+                // Another node has taken the protection away. The client still has its handle.
+                Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id))))
+                    if !is_back && !claims::grants_reclaim(&before, &image) =>
+                {
+                    self.opens.index().remove(id);
+                    return Ok(());
+                }
+                reported => reported?,
+            }
         };
         self.opens.index().insert(local);
         Ok(())

@@ -64,7 +64,7 @@ pub(crate) enum ConnectionError {
         /// The expected message.
         expected: &'static str,
     },
-    /// The process cannot read its records. It has refused the change to `smbd`, and expects no reply.
+    /// The process cannot read its records. It has cancelled its request, and expects no reply.
     #[error("the process has abandoned the change")]
     Abandoned,
     /// The process has timed out.
@@ -108,6 +108,8 @@ impl Hello {
 pub(crate) enum ShimRequest {
     /// May the record of an open be stored?
     StoreOpen {
+        /// The open. `None` if the key is not that of an open.
+        open: Option<DurableFileId>,
         /// The new value.
         value: Vec<u8>,
         /// Properties of a new open that the record does not contain.
@@ -188,6 +190,17 @@ pub(crate) enum ShimRequest {
         /// The NTSTATUS with which Samba has refused, or 0.
         status: u32,
     },
+    /// May a change be made that the process cannot report?
+    Unreported(Scope),
+}
+
+/// The opens whose images are outdated if the cluster does not learn of a step.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Scope {
+    /// One open.
+    Open(DurableFileId),
+    /// The opens that share a record.
+    Record(SharedRecord),
 }
 
 impl ShimRequest {
@@ -199,8 +212,15 @@ impl ShimRequest {
                 Self::about_record(database, &key, Some(value))
             }
             Request::Delete { database, key } => Self::about_record(database, &key, None),
-            Request::StoreOpen { value, tree_id, deletes_file, file_state, .. } => {
-                Some(Self::StoreOpen { value, new_open: NewOpen { tree_id, deletes_file, file_state } })
+            Request::StoreOpen { key, value, tree_id, deletes_file, file_state } => {
+                let new_open = NewOpen { tree_id, deletes_file, file_state };
+                Some(Self::StoreOpen { open: open_of_key(&key), value, new_open })
+            }
+            Request::Unreported { database: Database::OpenGlobal, key } => {
+                open_of_key(&key).map(Scope::Open).map(Self::Unreported)
+            }
+            Request::Unreported { database, key } => {
+                SharedRecord::of_key(database, &key).map(Scope::Record).map(Self::Unreported)
             }
             Request::Locks { key, released, taken } => {
                 file_of_key(&key).map(|file| Self::ChangeLocks { file, released, taken })
@@ -266,6 +286,30 @@ impl ShimRequest {
     /// Whether an open may end with this step.
     pub(crate) fn may_end_open(&self) -> bool {
         matches!(self, Self::DeleteOpen(_) | Self::ChangeShared { .. } | Self::ChangeLocks { .. })
+    }
+
+    /// The opens that lose their protection if this step cannot be replicated.
+    pub(crate) fn scope(&self) -> Option<Scope> {
+        let of_file = |file| Scope::Record(SharedRecord::ShareModes(file));
+        match self {
+            Self::StoreOpen { open, .. } => open.map(Scope::Open),
+            Self::DeleteOpen(open) | Self::Handle(open, _) => Some(Scope::Open(*open)),
+            Self::ChangeShared { record, .. } => Some(Scope::Record(*record)),
+            Self::ChangeLocks { file, .. } | Self::FileChanging(FileChanging { file, .. }) => {
+                Some(of_file(*file))
+            }
+            // The message begins with the key of its file.
+            Self::Break { message, .. } => file_of_key(message.first_chunk::<24>()?).map(of_file),
+            Self::Unreported(scope) => Some(*scope),
+            _ => None,
+        }
+    }
+
+    /// Whether `smbd` panics if this step is refused: it does if it cannot store share modes or locks.
+    pub(crate) fn must_not_be_refused(&self) -> bool {
+        let is_vital = |record: &SharedRecord| !matches!(record, SharedRecord::Lease(_));
+        matches!(self, Self::ChangeLocks { .. })
+            || matches!(self, Self::ChangeShared { record, .. } if is_vital(record))
     }
 
     /// The warning to log if the cluster does not learn of a step that `smbd` takes regardless of the reply.
@@ -351,7 +395,7 @@ pub(crate) struct NewOpen {
 fn name_of(request: &Request) -> &'static str {
     match request {
         Request::Hello { .. } => "a hello",
-        Request::Store { .. } | Request::StoreOpen { .. } => "a store",
+        Request::Store { .. } | Request::StoreOpen { .. } | Request::Unreported { .. } => "a store",
         Request::Locks { .. } => "a change of locks",
         Request::TreeConnect { .. } | Request::EnterShare { .. } | Request::LeaveShare { .. } => {
             "a tree connect"
@@ -472,7 +516,7 @@ impl SmbdConnection {
                     ahead = Some((request_id, records));
                     continue;
                 }
-                // The shim has already refused the change to smbd.
+                // The shim has already cancelled its request.
                 Request::Abandon { .. } => continue,
                 other => ShimRequest::of(other).map_err(|what| self.unexpected(what, "a request"))?,
             };

@@ -9,6 +9,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use statedb::ShareName;
 
+use super::degraded::Degraded;
 use super::hooks::Hooks;
 use super::observed::Observed;
 use super::problems::Problems;
@@ -40,6 +41,8 @@ pub(crate) struct Context {
     pub entered_devices: Arc<EnteredDevices>,
     /// What this node would have done, in observe mode.
     pub observed: Arc<Observed>,
+    /// Counts the opens that are not protected.
+    pub degraded: Arc<Degraded>,
     /// Records how long each request of `smbd` waits, in seconds.
     pub waits: Histogram,
     /// The requests of `smbd` that have no response yet.
@@ -61,6 +64,7 @@ impl Context {
         self.observed.register_metrics(registry, self.replica.read(statedb::State::protects));
         let help = "How long smbd waits for a response of this sidecar. Tree connects and reclaims may be held for seconds";
         registry.register("smbd_wait_seconds", help, self.waits.clone());
+        self.degraded.register_metrics(registry);
         let help = "The age of the oldest request of smbd that this sidecar has not answered";
         registry.register("smbd_pending_seconds", help, ConstGauge::new(self.requests.age().as_secs_f64()));
     }

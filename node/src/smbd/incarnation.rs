@@ -67,10 +67,21 @@ impl Incarnation {
         connection: &mut SmbdConnection,
     ) -> Result<Decision, ConnectionError> {
         let consequence = request.consequence_if_unknown();
-        match self.reply_to(request, connection).await {
-            Ok(reply) => Ok(Decision::Reply(reply)),
-            Err(refused) => refused.into_decision(connection.pid(), consequence),
-        }
+        let (scope, must_not_be_refused) = (request.scope(), request.must_not_be_refused());
+        let replied = match (self.reply_to(request, connection).await, scope) {
+            (Err(refused), Some(scope)) => self.opens.degrade(scope, refused, connection.pid()).await,
+            (replied, _) => replied,
+        };
+        let decision = match replied {
+            Ok(reply) => Decision::Reply(reply),
+            Err(refused) => refused.into_decision(connection.pid(), consequence)?,
+        };
+        Ok(match decision {
+            // The step would cause a split brain. The process ends without a panic, and its client
+            // reconnects.
+            Decision::Reply(Reply::Refuse { .. }) if must_not_be_refused => Decision::Reply(Reply::Fence),
+            decision => decision,
+        })
     }
 
     async fn reply_to(
@@ -83,9 +94,10 @@ impl Incarnation {
             return Ok(Reply::Skip);
         }
         match request {
-            ShimRequest::StoreOpen { value, new_open } => {
-                self.capture.open_stored(&value, new_open, connection).await?;
+            ShimRequest::StoreOpen { value, new_open, .. } => {
+                return self.capture.open_stored(&value, new_open, connection).await;
             }
+            ShimRequest::Unreported(_) => return Err(Refused::Unreported),
             ShimRequest::DeleteOpen(open) => self.capture.open_deleted(open, process).await?,
             ShimRequest::ChangeShared { record, value } => {
                 opens.shared_record_changed(record, value.as_deref(), connection).await?;

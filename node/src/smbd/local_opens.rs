@@ -9,24 +9,26 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex as SyncMutex, MutexGuard};
 
 use frame::{Database, RecordKey};
+use futures::{StreamExt, stream};
 use samba::records::{Holder, LockingRecord, OpenGlobal, ShareModes, SharedRecord, file_key};
 use samba::{ImageChange, ImageError, OpenImage};
 use statedb::{
-    DurableFileId, FileKey, ImageDigest, Open, OpenDescription, OpenState, Outcome, Rejection, Request,
-    State, Update,
+    CloseReason, DurableFileId, FileKey, ImageDigest, Open, OpenDescription, OpenState, Outcome, Rejection,
+    Request, State, Subject, Update,
 };
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tracing::{debug, warn};
 
 use super::connection::SmbdConnection;
+use super::degraded::{Degraded, Unprotected};
 use super::group_commit::GroupCommit;
 use super::installation::SmbdSetup;
 use super::key_filter::KeyFilter;
 use super::processes::{has_lost_client, is_ending_or_killed};
 use super::refused::Refused;
 use crate::cluster::proposer::{Decided, Proposer, RequestError};
-use crate::cluster::raft::StateChange;
+use crate::cluster::raft::{COMMAND_LEN_MAX, StateChange};
 use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
 
@@ -35,6 +37,13 @@ pub(crate) use self::index::{LocalOpen, OpenIndex};
 /// The number of lock stripes. A file's lock makes its changes reach the log in order. With this many
 /// stripes, concurrent changes of two files rarely share a lock.
 const STRIPES: usize = 64;
+
+/// How many bytes the opens of one update have at most, unless it has only one. All opens of a file change
+/// with its name or its write time, and each description has all its locks.
+const UPDATE_BYTES_MAX: u64 = COMMAND_LEN_MAX as u64 / 4;
+
+/// How many opens of a refused update are reported again at the same time.
+const RETRIED_AT_ONCE: usize = 64;
 
 /// The placeholder for a process that is not known yet. No process has this id.
 pub(super) const UNKNOWN_PROCESS: u32 = 0;
@@ -46,6 +55,7 @@ pub(crate) struct LocalOpens {
     pub(super) replica: Replica,
     pub(super) smbd: Arc<SmbdSetup>,
     pub(super) key_filter: Arc<KeyFilter>,
+    pub(super) degraded: Arc<Degraded>,
     index: SyncMutex<OpenIndex>,
     stripes: [Arc<Mutex<()>>; STRIPES],
     group_commit: GroupCommit,
@@ -59,6 +69,7 @@ impl LocalOpens {
         replica: Replica,
         smbd: Arc<SmbdSetup>,
         key_filter: Arc<KeyFilter>,
+        degraded: Arc<Degraded>,
         opens: Vec<Open>,
     ) -> Self {
         let mut index = OpenIndex::default();
@@ -72,7 +83,7 @@ impl LocalOpens {
         }
         let stripes = std::array::from_fn(|_| Arc::default());
         let (index, group_commit) = (SyncMutex::new(index), GroupCommit::default());
-        Self { proposer, replica, smbd, key_filter, index, stripes, group_commit }
+        Self { proposer, replica, smbd, key_filter, degraded, index, stripes, group_commit }
     }
 
     /// Makes one of the frequent requests, for a CREATE, a LOCK or a CLOSE, and waits for its decision. It
@@ -207,7 +218,7 @@ impl LocalOpens {
             if changed != ImageChange::Changed {
                 return Ok(LocalOpen { description, ..local });
             }
-            match self.update(vec![(local.committed, description.clone())]).await {
+            match self.update_one(local.committed, description.clone()).await {
                 Ok(()) => return Ok(LocalOpen::committed(description, local.process)),
                 Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => {
                     let known =
@@ -220,41 +231,107 @@ impl LocalOpens {
         }
     }
 
-    /// Reports changed opens, with the images that the cluster knows of them. If another node has changed one
-    /// first, this node has applied that change when this returns.
-    pub(super) async fn update(&self, changed: Vec<(ImageDigest, OpenDescription)>) -> Result<(), Refused> {
+    /// Like [`Self::update`], for one open. [`Refused::Unprotected`] if it has lost its protection.
+    pub(super) async fn update_one(&self, known: ImageDigest, now: OpenDescription) -> Result<(), Refused> {
+        let lost = self.update(vec![(known, now)]).await?;
+        lost.first().map_or(Ok(()), |id| Err(Refused::Unprotected(*id)))
+    }
+
+    /// Reports changed opens, with the images that the cluster knows of them. Returns those that have lost
+    /// their protection instead. If another node has changed one first, this node has applied that change
+    /// when this returns.
+    pub(super) async fn update(
+        &self,
+        changed: Vec<(ImageDigest, OpenDescription)>,
+    ) -> Result<BTreeSet<DurableFileId>, Refused> {
         for (_, description) in &changed {
             debug!(durable_file_id = %description.durable_file_id, "reporting a changed open");
             self.key_filter.track(description);
         }
-        let (mut replaces, opens): (Vec<_>, Vec<_>) = changed.into_iter().unzip();
-        if self.smbd.topology.is_only_writer() {
-            replaces.clear();
-        }
-        self.propose_update(Update { opens, replaces, locks: Vec::new() }).await
+        self.propose_changed(&changed, !self.smbd.topology.is_only_writer()).await
     }
 
     /// Reports changes of opens that this node does not have. False if another node has changed one of them
     /// first. This node has then applied that change, so the caller can retry on top of it.
     pub(super) async fn update_others(&self, changed: Update) -> Result<bool, Refused> {
-        if changed.opens.is_empty() {
-            return Ok(true);
-        }
-        match self.propose_update(changed).await {
+        let changed: Vec<_> = changed.replaces.into_iter().zip(changed.opens).collect();
+        match self.propose_changed(&changed, true).await {
             Err(Refused::Rejected(Outcome::Rejected(
                 Rejection::OpenChanged(_) | Rejection::OpenNotFound(_),
             ))) => Ok(false),
-            updated => updated.map(|()| true),
+            updated => updated.map(|_| true),
         }
     }
 
-    async fn propose_update(&self, update: Update) -> Result<(), Refused> {
+    /// Proposes changed opens in entries of bounded size. Only the opens that exceed a limit themselves lose
+    /// their protection, and they are returned.
+    async fn propose_changed(
+        &self,
+        changed: &[(ImageDigest, OpenDescription)],
+        compares: bool,
+    ) -> Result<BTreeSet<DurableFileId>, Refused> {
+        let mut lost = BTreeSet::new();
+        for batch in batches(changed) {
+            match self.propose_update(batch, compares).await {
+                Err(refused) if refused.cannot_protect().is_some() => {}
+                proposed => {
+                    proposed?;
+                    continue;
+                }
+            }
+            let singles: Vec<_> = batch.chunks(1).map(|one| self.propose_update(one, compares)).collect();
+            let results: Vec<_> = stream::iter(singles).buffered(RETRIED_AT_ONCE).collect().await;
+            let mut failed = Vec::new();
+            for ((_, description), result) in batch.iter().zip(results) {
+                let Err(refused) = result else { continue };
+                let Some(reason) = refused.cannot_protect() else { return Err(refused) };
+                failed.push((description.durable_file_id, reason, chain(&refused).to_string()));
+            }
+            lost.extend(failed.iter().map(|(id, ..)| *id));
+            self.unprotect(failed).await?;
+        }
+        Ok(lost)
+    }
+
+    async fn propose_update(
+        &self,
+        changed: &[(ImageDigest, OpenDescription)],
+        compares: bool,
+    ) -> Result<(), Refused> {
+        let (mut replaces, opens): (Vec<_>, Vec<_>) = changed.iter().cloned().unzip();
+        if !compares {
+            replaces.clear();
+        }
+        let update = Update { opens, replaces, locks: Vec::new() };
         let (log_id, outcome) = self.proposer.propose(Request::Update(update)).await?;
         if outcome == Outcome::Updated {
             return Ok(());
         }
         self.replica.applied_through(log_id.index).await;
         Err(Refused::Rejected(outcome))
+    }
+
+    /// Closes opens in the cluster whose changes cannot be replicated, each for a reason and with its cause.
+    /// Their clients go on using them. A quorum has synced the close of a reclaimable open when this returns.
+    pub(super) async fn unprotect(
+        &self,
+        opens: Vec<(DurableFileId, CloseReason, String)>,
+    ) -> Result<(), RequestError> {
+        let subject =
+            |id| self.replica.read(|state| state.open(id).map(|open| Subject::from(&open.description)));
+        let subjects: Vec<_> = opens.iter().map(|(open, ..)| subject(*open)).collect();
+        let requests = opens.iter().map(|&(open, reason, _)| Request::Unprotect { open, reason }).collect();
+        let decided = self.proposer.propose_all(requests).await?;
+        for (((open, reason, cause), subject), (log_id, outcome)) in
+            opens.into_iter().zip(subjects).zip(decided)
+        {
+            self.replica.applied_through(log_id.index).await;
+            self.index().remove(open);
+            if outcome == Outcome::Closed {
+                self.degraded.lost_protection(&Unprotected { open, reason, subject }, &cause);
+            }
+        }
+        Ok(())
     }
 
     /// Takes an open from the replicated state after another node has changed it or taken it over.
@@ -335,6 +412,20 @@ impl LocalOpens {
         }
         locked
     }
+}
+
+/// Cuts changed opens into batches of at most [`UPDATE_BYTES_MAX`] bytes. A larger open is a batch by itself.
+fn batches(changed: &[(ImageDigest, OpenDescription)]) -> Vec<&[(ImageDigest, OpenDescription)]> {
+    let (mut batches, mut start, mut bytes) = (Vec::new(), 0, 0);
+    for (at, (_, description)) in changed.iter().enumerate() {
+        bytes += description.held_bytes();
+        if bytes > UPDATE_BYTES_MAX && at > start {
+            batches.push(&changed[start..at]);
+            (start, bytes) = (at, description.held_bytes());
+        }
+    }
+    batches.extend(Some(&changed[start..]).filter(|rest| !rest.is_empty()));
+    batches
 }
 
 /// Files that are created together have consecutive inode numbers, which spreads them over the stripes.

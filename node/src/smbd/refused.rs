@@ -1,8 +1,11 @@
 //! Why a step of a process of `smbd` is not allowed, and what the process is told then.
+//!
+//! Most errors only mean that opens cannot be protected ([`Refused::cannot_protect`]), and the step is made
+//! anyway. A step is refused only if it could give an open or a file two owners.
 
 use frame::{Reply, TdbError};
 use samba::ImageError;
-use statedb::{DurableFileId, Outcome, Rejection};
+use statedb::{CloseReason, DurableFileId, Outcome, Rejection};
 use tracing::{debug, warn};
 
 use super::connection::{ConnectionError, Decision};
@@ -38,9 +41,50 @@ pub(crate) enum Refused {
     /// The step has no effect, because this process does not have the open.
     #[error("open {0} belongs to another connection, or is closed")]
     NotOwned(DurableFileId),
+    /// The process cannot send the change.
+    #[error("the change does not fit into a message")]
+    Unreported,
+    /// The open has just lost its protection, and this is counted already.
+    #[error("open {0} has lost its protection")]
+    Unprotected(DurableFileId),
 }
 
 impl Refused {
+    /// Why the opens of the step cannot be protected. `None` if the step has to be refused or retried.
+    pub(crate) fn cannot_protect(&self) -> Option<CloseReason> {
+        Some(match self {
+            Self::Rejected(Outcome::Rejected(rejection)) => match rejection {
+                Rejection::UserOverBudget { .. } => CloseReason::UserBudget,
+                Rejection::ClusterOverBudget { .. } => CloseReason::ClusterBudget,
+                Rejection::DiskFull => CloseReason::DiskFull,
+                Rejection::OpenTooLarge { .. }
+                | Rejection::TooManyLocks { .. }
+                | Rejection::TimeoutTooLong { .. } => CloseReason::TooLarge,
+                // The open or its file belongs to somebody else, or has changed meanwhile.
+                Rejection::OpenNotFound(_)
+                | Rejection::OpenConnected { .. }
+                | Rejection::OpenChanged(_)
+                | Rejection::NotOwner { .. }
+                | Rejection::CreateGuidMismatch(_)
+                | Rejection::SharingViolation { .. }
+                | Rejection::ShareServedElsewhere { .. }
+                | Rejection::NodeDrained(_) => return None,
+                _ => CloseReason::NotReplicated,
+            },
+            Self::Request(RequestError::Refused { .. }) | Self::Unreported => CloseReason::TooLarge,
+            Self::Request(RequestError::AnswerLost)
+            | Self::Rejected(_)
+            | Self::Record(_)
+            | Self::Image(_)
+            | Self::Message
+            | Self::NoTreeConnect => CloseReason::NotReplicated,
+            Self::Request(RequestError::Ended | RequestError::ShuttingDown)
+            | Self::Connection(_)
+            | Self::NotOwned(_)
+            | Self::Unprotected(_) => return None,
+        })
+    }
+
     /// The error for `smbd`. It determines the NTSTATUS that the client gets.
     fn tdb_error(&self) -> TdbError {
         match self {
@@ -50,9 +94,8 @@ impl Refused {
                 | Rejection::OpenConnected { .. }
                 | Rejection::NotOwner { .. }
                 | Rejection::CreateGuidMismatch(_) => TdbError::NoExist,
-                // A limit. For this error and all below, the shim says STATUS_FILE_NOT_AVAILABLE.
-                Rejection::TooManyOpens { .. } | Rejection::OpenTooLarge { .. } => TdbError::Oom,
-                // Another client has the file.
+                // Another client has the file. For this error and all below, the shim says
+                // STATUS_FILE_NOT_AVAILABLE.
                 _ => TdbError::Lock,
             },
             Self::Record(_) | Self::Image(_) => TdbError::Corrupt,
@@ -74,6 +117,7 @@ impl Refused {
             }
             Self::Connection(error) => return Err(error),
             Self::Request(RequestError::Ended) => return Ok(Decision::IncarnationOver),
+            Self::Unprotected(_) => return Ok(Decision::Reply(Reply::Proceed)),
             _ => {}
         }
         Ok(Decision::Reply(match (consequence, self.tdb_error()) {

@@ -342,6 +342,7 @@ impl Registrar {
             self.crashed_processes.clear();
         }
         self.ctdb.begin(main_process, Arc::clone(&incarnation.opens));
+        tasks::spawn("forget-unprotected", Arc::clone(&incarnation.opens).forget_unprotected());
         tasks::spawn("forget-closed", Arc::clone(&incarnation.opens).forget_closed());
         self.proposer.send_replace(Some(proposer));
         self.context.lease.begin(owner);
@@ -373,8 +374,10 @@ impl Registrar {
         // After a restart of this sidecar there may be hundreds of thousands of opens, and other tasks need
         // this thread.
         let (smbd, key_filter) = (Arc::clone(&self.smbd), Arc::clone(&self.key_filter));
+        let degraded = Arc::clone(&self.context.degraded);
         let opens = Arc::new(
-            os::run_blocking(move || LocalOpens::new(proposer, replica, smbd, key_filter, own)).await,
+            os::run_blocking(move || LocalOpens::new(proposer, replica, smbd, key_filter, degraded, own))
+                .await,
         );
         let (reconciled, mounts) = (self.reconciled.clone(), Arc::clone(&self.mounts));
         let gate = Arc::new(Gate::new(Arc::clone(&opens), reconciled, &self.context, mounts, tree_connects));

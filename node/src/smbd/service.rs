@@ -20,6 +20,7 @@ use tracing::{error, info, warn};
 use super::config::SambaConfig;
 use super::connection::{ConnectionError, Hello, SmbdConnection};
 pub(crate) use super::context::Context;
+pub(crate) use super::degraded::Degraded;
 use super::drain::Drainer;
 use super::incarnation::Incarnation;
 use super::installation::{SmbServiceError, SmbdSetup};

@@ -1,7 +1,7 @@
 //! Waits until the Samba of this node can be served. The sidecar votes meanwhile.
 //!
-//! `smb.conf` may be on the storage that moves with the service, so a standby does not have it. A sidecar that
-//! exited for such a reason would cost the cluster its spare vote.
+//! `smb.conf` may be on the storage that moves with the service, so a standby does not have it. A sidecar
+//! that exited for such a reason would cost the cluster its spare vote.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};

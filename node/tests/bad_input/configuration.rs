@@ -75,7 +75,7 @@ fn all_problems_are_reported_together() {
         heartbeat_interval_ms = 60
         leader_lease_ms = 100
         [cluster.limits]
-        opens_max = 0
+        state_bytes_max = 0
         [node]
         id = 9
         data_dir = ""
@@ -97,7 +97,7 @@ fn all_problems_are_reported_together() {
             "id 1 is given to nowhere and to :7400",
             "ids begin at 1",
             "3 × heartbeat_interval_ms (60) ≤ leader_lease_ms (100) does not hold",
-            "[cluster.limits] opens_max = 0",
+            "[cluster.limits] state_bytes_max = 0",
             "[node] id = 9: the cluster has no such node",
             "[node] data_dir: must not be empty",
             "[node] log = \"node=loud\"",

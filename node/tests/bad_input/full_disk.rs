@@ -1,5 +1,5 @@
-//! A full disk: the node ends and names the full directory. After a restart with free space, it still has all
-//! acknowledged entries.
+//! A full disk that is too small for a whole reserve: the node ends and names the full directory. After a
+//! restart with free space, it still has all acknowledged entries.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -66,7 +66,7 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
     assert_eq!(Smbd::welcome(&site.run_dir).tree_connect("first").expect("an answer"), Some(Reply::Proceed));
     disk.fill();
     let began = Instant::now();
-    let acknowledged = fill_log(&site, 64);
+    let acknowledged = fill_log(&site, 8000);
     assert_says_full(&site, &sidecar.wait_for_end(), "No space left on device");
     assert!(began.elapsed() < EXIT_TIMEOUT, "it took {:?}", began.elapsed());
 

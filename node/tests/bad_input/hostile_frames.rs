@@ -226,13 +226,13 @@ fn a_claim_of_a_purged_open_is_refused() {
         reply = smbd.give(records.collect());
     }
     assert_eq!(reply.expect("an answer"), Some(Reply::Refuse { tdb_error: TdbError::NoExist }));
-    assert!(asked_for.contains(&Database::Locking), "refused without a look: {asked_for:?}");
+    assert!(asked_for.contains(&Database::OpenGlobal), "refused without a look: {asked_for:?}");
     assert_serves(&mut sidecar, &site);
 }
 
 /// An open that the VFS module has not seen cannot be protected, and that must not stay unnoticed.
 #[test(Libtdb)]
-fn a_durable_open_without_a_tree_connect_is_refused() {
+fn a_durable_open_without_a_tree_connect_is_counted_as_not_protected() {
     let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let mut smbd = Smbd::welcome(&site.run_dir);
@@ -242,7 +242,8 @@ fn a_durable_open_without_a_tree_connect_is_refused() {
     let value = open.value.expect("it is there");
     let file_state = frame::FileState::default();
     let store = Request::StoreOpen { key: open.key, value, tree_id: 0, deletes_file: false, file_state };
-    assert_eq!(smbd.ask(&store).expect("an answer"), Some(Reply::Refuse { tdb_error: TdbError::Io }));
+    assert!(matches!(smbd.ask(&store).expect("an answer"), Some(Reply::Need { .. })));
+    assert_eq!(smbd.give(Vec::new()).expect("an answer"), Some(Reply::NotDurable));
     sidecar.wait_for_log("without the VFS module");
     assert_serves(&mut sidecar, &site);
 }

@@ -127,7 +127,8 @@ macro_rules! limits {
     };
 }
 limits! {
-    opens_max = opens_max,
+    state_bytes_max = state_bytes_max,
+    user_bytes_max = user_bytes_max,
     open_bytes_max = open_bytes_max,
     durable_open_timeout_max = durable_open_timeout_max_ms,
     shares_max = shares_max,

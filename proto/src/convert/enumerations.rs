@@ -47,7 +47,8 @@ enumerations! {
     Arbiter or SmbServer = pb::Arbiter { Cluster, SmbServer, SmbCluster }
     CloseReason = events::CloseReason {
         Expired, Purged, AppInstanceReplaced, Reclaimed, Operator, Dirty, FileChanged, FileRolledBack,
-        FileMissing, OtherDevice, OtherSharePath, SeveralOpens, SambaRefused
+        FileMissing, OtherDevice, OtherSharePath, SeveralOpens, SambaRefused, UserBudget, ClusterBudget,
+        TooLarge, DiskFull, NotReplicated
     }
     CreateAction or Opened = pb::CreateAction { Superseded, Opened, Created, Overwritten }
     Dialect = pb::Dialect { Smb202, Smb302, Smb311; Smb210 = Smb21, Smb300 = Smb30 }

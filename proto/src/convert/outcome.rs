@@ -34,7 +34,7 @@ oneofs! {
     Rejection = PbRejection {
         empty:
             Cancelled ContextsExcludeEachOther CreatePending NothingToReplay ResiliencyNotInDialect
-            SettingsOutdated UnsafeTiming WrongArbiter;
+            DiskFull SettingsOutdated UnsafeTiming WrongArbiter;
         value:
             // An open.
             AppInstanceNotLater ClientGuidMismatch CreateGuidInUse CreateGuidMismatch
@@ -55,7 +55,8 @@ oneofs! {
             ResiliencyTooLong { limit } = ResiliencyTooLongLimitMs,
             TooManyLocks { limit } = TooManyLocks,
             TooManyNodes { limit } = TooManyNodes,
-            TooManyOpens { limit } = TooManyOpens,
+            ClusterOverBudget { limit } = ClusterOverBudget,
+            UserOverBudget { limit } = UserOverBudget,
             TooManyOutstanding { limit } = TooManyOutstanding,
             TooManyShares { limit } = TooManyShares,
             TooManyWaiting { limit } = TooManyWaiting;

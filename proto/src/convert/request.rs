@@ -42,6 +42,7 @@ macro_rules! requests {
                     ServeShareAt = pb::ServeShareAt { share, directories }
                     GrantClaim = pb::GrantClaim { ; open = durable_file_id, left = left_ms }
                     RefuseClaim = pb::RefuseClaim { reason; open = durable_file_id }
+                    Unprotect = pb::Unprotect { reason; open = durable_file_id }
             }
         }
     )+};

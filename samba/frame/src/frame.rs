@@ -54,7 +54,7 @@ pub const HEADER_LEN: usize = 12;
 /// The largest frame. A `locking.tdb` record has 132 bytes for each open of the file, so 8 MiB hold 63,000
 /// opens of one file. A lock has 72 bytes. The largest change of locks happens when an open loses its client:
 /// all its locks are released and taken again. So 8 MiB hold such a change of 58,000 locks. A store that does
-/// not fit is refused.
+/// not fit is announced by [`Request::Unreported`].
 pub const MAX_FRAME: usize = 8 << 20;
 
 /// A record that the sidecar needs.
@@ -270,16 +270,24 @@ pub enum Request {
         /// The NTSTATUS with which Samba has refused, or 0.
         status: u32,
     },
+    /// A change of this record, or what the sidecar needs for it, does not fit into a frame or into memory.
+    /// `smbd` makes the change after the reply. Until then, the opens in the record lose their protection.
+    Unreported {
+        /// The database.
+        database: Database,
+        /// The key.
+        key: Vec<u8>,
+    },
     /// The reply to [`Reply::Need`], with the same keys in the same order. Or, ahead of a request, the
     /// records that the sidecar will probably need.
     Records {
         /// The records as they are stored now.
         records: Vec<Record>,
     },
-    /// The records of [`Reply::Need`] could not be read. The process has returned this error to `smbd`, and
+    /// The records of [`Reply::Need`] could not be read. The process has cancelled its request, and
     /// expects no reply.
     Abandon {
-        /// The error that `smbd` got.
+        /// Why not.
         tdb_error: TdbError,
     },
 }
@@ -324,6 +332,9 @@ pub enum Reply {
     },
     /// Delete this file, and report the result.
     Delete(Box<Deletion>),
+    /// The cluster does not protect the open of this record. A new open is granted without durability. Any
+    /// other store is made.
+    NotDurable,
 }
 
 /// Why bytes are not a valid frame, or a message does not fit into one.
@@ -450,6 +461,7 @@ messages!(Request {
     0x13 => Opening { file, path, may_write },
     0x14 => NextDeletion,
     0x15 => Deleted { file, result, status },
+    0x20 => Unreported { database, key },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
     0x31 => EnterShare { tree_id, directory, device, grants_durable_handles, follows_wide_links },
     0x32 => LeaveShare { tree_id },
@@ -467,6 +479,7 @@ messages!(Reply {
     0xB0 => Unavailable { is_served_elsewhere },
     0x88 => Compare { known },
     0x89 => Delete(deletion),
+    0xA0 => NotDurable,
 });
 
 /// Splits the byte stream of a connection into frames.
@@ -783,6 +796,7 @@ mod tests {
             Request::ReclaimRefused { open: 9, tree_id: 7, refusal: Refusal::NotTriedReadOnly },
             Request::Opening { file: [7; 24], path: b"a/b".to_vec(), may_write: true },
             Request::NextDeletion,
+            Request::Unreported { database: Database::Locking, key: vec![1; 24] },
             Request::Deleted { file: [7; 24], result: Deleted::Failed, status: 0xC000_0022 },
             Request::Records { records: Vec::new() },
             Request::Records { records: vec![record(None), record(Some(Vec::new())), record(Some(vec![1]))] },
@@ -802,6 +816,7 @@ mod tests {
             Reply::Fence,
             Reply::Retry,
             Reply::Unavailable { is_served_elsewhere: true },
+            Reply::NotDurable,
             Reply::Compare { known: FILE_STATE },
             Reply::Delete(Box::new(Deletion {
                 share: b"data".to_vec(),

@@ -41,7 +41,10 @@ use std::mem::ManuallyDrop;
 use std::ptr;
 use std::sync::{Once, OnceLock};
 
-pub(crate) use self::create_file::{NewOpen, new_open, open_is_refused, open_is_stored};
+pub(crate) use self::create_file::{
+    NewOpen, is_in_progress as create_is_in_progress, new_open, open_is_refused, open_is_stored,
+    withhold_durability,
+};
 pub(crate) use self::files::closes_only_open;
 use crate::abi::smbd;
 use crate::abi::syslog::Problem;

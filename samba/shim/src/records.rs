@@ -15,7 +15,7 @@ mod recent;
 use std::ffi::{CStr, c_char, c_int, c_void};
 
 use frame::page::IN_USE_RECORD_MAX;
-use frame::{Database, DatabaseFile, RecordKey, Reply, Request, TdbError};
+use frame::{Database, DatabaseFile, Record, RecordKey, Reply, Request, TdbError};
 
 use self::concern::TdbWrite;
 use crate::abi::libtdb::{self, Context, Data, Parser};
@@ -385,25 +385,21 @@ fn instead_of(
         return None;
     }
     keeping_errno(|| {
-        let Some(request) = copy_of(key).and_then(request) else {
-            databases::set_refused(database, Some(TdbError::Oom));
-            return Some(FAILED);
-        };
-        let request = match relevant_change(request) {
-            Ok(Some(request)) => request,
+        let reply = match copy_of(key).and_then(request).ok_or(TdbError::Oom).and_then(relevant_change) {
+            Ok(Some(request)) => connection::ask(&request, expected_records(database, key, change)),
             Ok(None) => return None,
-            Err(error) => {
-                databases::set_refused(database, Some(error));
-                return Some(FAILED);
-            }
+            Err(tdb_error) => Some(Reply::Refuse { tdb_error }),
         };
-        let expected = match (database, change) {
-            (Database::OpenGlobal, TdbWrite::Store { .. }) => {
-                connection::records_of(recent::keys()).unwrap_or_default()
-            }
-            _ => Vec::new(),
+        // The change is too large to report. `smbd` panics if it cannot store share modes or locks.
+        let reply = match reply == Some(Reply::Refuse { tdb_error: TdbError::Oom }) {
+            true => connection::ask(&Request::Unreported { database, key: key.to_vec() }, Vec::new()),
+            false => reply,
         };
-        let error = match (connection::ask(&request, expected), database, change) {
+        let error = match (reply, database, change) {
+            // The record of a new open stays as its CREATE has stored it first: not durable.
+            (Some(Reply::NotDurable), _, _) => {
+                return concern::global_id(key).is_some_and(module::withhold_durability).then_some(DONE);
+            }
             (Some(Reply::Proceed), _, _) => return None,
             (Some(Reply::Skip), _, _) => return Some(DONE),
             // A tree connect that was never admitted may be deleted without a reply. If the delete failed,
@@ -418,6 +414,18 @@ fn instead_of(
         databases::set_refused(database, Some(error));
         Some(FAILED)
     })
+}
+
+/// The records that the sidecar will need if this is the store that makes an open durable.
+fn expected_records(database: Database, key: &[u8], change: TdbWrite) -> Vec<Record> {
+    if database != Database::OpenGlobal || change == TdbWrite::Delete {
+        return Vec::new();
+    }
+    let mut keys = recent::keys();
+    if module::create_is_in_progress() {
+        keys.push(RecordKey { database, key: key.to_vec() });
+    }
+    connection::records_of(keys).unwrap_or_default()
 }
 
 /// Whether the sidecar need not know of a change of this record, because it will learn that the open is

@@ -76,7 +76,8 @@ fn a_value_in_pieces_is_asked_about_as_one() {
 fn a_refused_store_is_not_made_and_tdb_error_says_why() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
-    for tdb_error in TdbError::ALL {
+    // The sidecar never refuses with `Oom`, which stands for a change that does not fit into a frame.
+    for tdb_error in TdbError::ALL.into_iter().filter(|error| *error != TdbError::Oom) {
         program.begin(&store(TRACKED, "00000009", "ff"));
         let asked = rig.sidecar.next();
         asked.connection.reply(asked.request_id, Reply::Refuse { tdb_error });
@@ -210,7 +211,7 @@ fn share_modes_that_stay_the_same_are_stored_without_a_question() {
 }
 
 #[test(Libtdb, Long)]
-fn needed_records_that_fit_no_frame_make_the_store_fail() {
+fn a_store_whose_needed_records_fit_no_frame_is_made_after_the_sidecar_knows_that() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
     let half_a_frame = "00".repeat(frame::frame::MAX_FRAME / 2);
@@ -225,19 +226,24 @@ fn needed_records_that_fit_no_frame_make_the_store_fail() {
     ];
     asked.connection.reply(asked.request_id, Reply::Need { keys });
     assert_eq!(rig.sidecar.next().request, Request::Abandon { tdb_error: TdbError::Oom });
-    assert_eq!(program.answer(), format!("error {}", TdbError::Oom as u8));
+    let told = rig.sidecar.next();
+    assert_eq!(told.request, Request::Unreported { database: OPEN, key: vec![0, 0, 0, 7] });
+    told.connection.reply(told.request_id, Reply::NotDurable);
+    assert_eq!(program.answer(), "ok");
 }
 
+/// `smbd` would panic at a refusal.
 #[test(Libtdb, Long)]
-fn a_value_that_fits_no_frame_is_refused() {
+fn share_modes_that_fit_no_frame_are_stored_after_the_sidecar_knows_that() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
-    let too_long = "00".repeat(frame::frame::MAX_FRAME);
-    assert_eq!(
-        program.call(&store(TRACKED, "00000005", &too_long)),
-        format!("error {}", TdbError::Oom as u8)
-    );
-    assert_eq!(program.call(&format!("fetch {TRACKED} 00000005")), "-");
+    let key: Vec<u8> = (1..=24).collect();
+    rig.sidecar.page.set_file(&key);
+    program.begin(&store(Database::Locking, FILE_ID, &"11".repeat(frame::frame::MAX_FRAME)));
+    let told = rig.sidecar.next();
+    assert_eq!(told.request, Request::Unreported { database: Database::Locking, key });
+    told.connection.reply(told.request_id, Reply::Proceed);
+    assert_eq!(program.answer(), "ok");
 }
 
 #[test(Libtdb)]

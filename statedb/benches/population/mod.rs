@@ -67,7 +67,7 @@ impl Population {
 
     /// A cluster without opens, whose limits allow this many.
     pub(crate) fn empty(kind: Kind, opens: usize, image_len: usize) -> Self {
-        let limits = Limits { opens_max: opens as u64 + ROOM, ..Limits::DEFAULT };
+        let limits = Limits { state_bytes_max: u64::MAX, user_bytes_max: u64::MAX, ..Limits::DEFAULT };
         let mut population = Self {
             state: State::new(limits),
             kind,

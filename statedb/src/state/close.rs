@@ -16,8 +16,27 @@ impl State {
     }
 
     pub(super) fn close(&mut self, owner: Owner, id: DurableFileId) -> Result<Outcome, Rejection> {
+        let reason = self.reason_of_close_by(owner, id)?;
+        self.close_open(id, reason);
+        Ok(Outcome::Closed)
+    }
+
+    /// Closes an open whose description `owner` cannot keep up to date, so that it is never reclaimed.
+    pub(super) fn unprotect(
+        &mut self,
+        owner: Owner,
+        id: DurableFileId,
+        reason: CloseReason,
+    ) -> Result<Outcome, Rejection> {
+        self.reason_of_close_by(owner, id)?;
+        self.close_open(id, Some(reason));
+        Ok(Outcome::Closed)
+    }
+
+    /// Checks that `owner` may close an open. Returns what such a close means; `None` for a client's CLOSE.
+    fn reason_of_close_by(&self, owner: Owner, id: DurableFileId) -> Result<Option<CloseReason>, Rejection> {
         let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
-        let reason = match open.holder() {
+        Ok(match open.holder() {
             Some(holder) if holder == owner => match open.state {
                 OpenState::Connected { .. } => None,
                 // The client is disconnected, so the SMB server has closed the open on its own initiative.
@@ -30,9 +49,7 @@ impl State {
             // SMB servers with common records may close each other's opens.
             _ if self.has_records_of(owner, open) => Some(CloseReason::Purged),
             holder => return Err(Rejection::NotOwner { open: id, holder }),
-        };
-        self.close_open(id, reason);
-        Ok(Outcome::Closed)
+        })
     }
 
     /// Closes an open for an operator. Refuses a connected open, which only its SMB server can close.
@@ -192,10 +209,12 @@ impl State {
     /// Changes the description of an open. `edit` must not change an indexed field: its id, ClientGuid,
     /// CreateGuid, file and lease key.
     pub(super) fn edit_open(&mut self, id: DurableFileId, edit: impl FnOnce(&mut OpenDescription)) {
-        if let Some(description) = self.opens.description_mut(id) {
+        let caching = self.opens.edit(id, |description| {
             let before = description.caching_after_reclaim();
             edit(description);
-            let after = description.caching_after_reclaim();
+            (before, description.caching_after_reclaim())
+        });
+        if let Some((before, after)) = caching {
             self.note_caching(before, after);
             self.changes.opens.insert(id);
         }

@@ -31,16 +31,30 @@ pub enum CloseReason {
     SeveralOpens,
     /// Samba has refused the reclaim for another reason, which is in its log.
     SambaRefused,
+    /// It is not protected: the opens of its user have used up their budget.
+    UserBudget,
+    /// It is not protected: the opens of the cluster have used up their budget.
+    ClusterBudget,
+    /// It is not protected: it has too many locks, or its records are too large.
+    TooLarge,
+    /// It is not protected: the disks have no space.
+    DiskFull,
+    /// It is not protected: its records cannot be decoded, or contradict each other.
+    NotReplicated,
 }
 
 impl CloseReason {
-    /// Whether the open could not be reclaimed, even by a client that reconnected in time.
+    /// The reasons for which an open is not protected, although its client may still use it.
+    pub const UNPROTECTED: [Self; 5] =
+        [Self::UserBudget, Self::ClusterBudget, Self::TooLarge, Self::DiskFull, Self::NotReplicated];
+
+    /// Whether the open was protected, but could not be reclaimed even by a client that reconnected in time.
     #[must_use]
     pub fn is_refusal(self) -> bool {
         !matches!(
             self,
             Self::Expired | Self::Purged | Self::AppInstanceReplaced | Self::Reclaimed | Self::Operator
-        )
+        ) && !Self::UNPROTECTED.contains(&self)
     }
 }
 
@@ -58,4 +72,9 @@ display_names! { CloseReason:
     OtherSharePath => "other-share-path",
     SeveralOpens => "several-opens",
     SambaRefused => "samba-refused",
+    UserBudget => "user-budget",
+    ClusterBudget => "cluster-budget",
+    TooLarge => "too-large",
+    DiskFull => "disk-full",
+    NotReplicated => "not-replicated",
 }

@@ -263,6 +263,14 @@ pub enum Request {
     /// Cancels the deletion that a dead SMB server left undone, because a client wants to write to the file.
     /// Refused if a client has the file open, or if it is being deleted.
     KeepFile(FileKey),
+    /// A change of an open cannot be replicated. The cluster closes the open, so that no client reclaims an
+    /// outdated one. A connected client keeps its handle at the SMB server.
+    Unprotect {
+        /// The open.
+        open: DurableFileId,
+        /// Why the change cannot be replicated.
+        reason: CloseReason,
+    },
 }
 
 /// Changed opens.
@@ -465,6 +473,7 @@ impl Request {
             | Self::Claim(_)
             | Self::GrantClaim { .. }
             | Self::RefuseClaim { .. }
+            | Self::Unprotect { .. }
             | Self::FileChanging(_)
             | Self::FileSynced(_)
             | Self::KeepFile(_) => arbiter != Arbiter::Cluster,
@@ -482,6 +491,16 @@ impl Request {
                 create.contexts.durable_reconnect.or(again)
             }
             _ => None,
+        }
+    }
+
+    /// Whether the request may add an open.
+    #[must_use]
+    pub fn adds_open(&self) -> bool {
+        match self {
+            Self::Grant(_) => true,
+            Self::Create(create) => !create.is_replay && self.reclaims().is_none(),
+            _ => false,
         }
     }
 
@@ -512,6 +531,7 @@ impl Request {
             Self::Claim(_) => "claim",
             Self::GrantClaim { .. } => "grant-claim",
             Self::RefuseClaim { .. } => "refuse-claim",
+            Self::Unprotect { .. } => "unprotect",
             Self::FileChanging(_) => "file-changing",
             Self::FileSynced(_) => "file-synced",
             Self::KeepFile(_) => "keep-file",
@@ -572,7 +592,9 @@ impl fmt::Display for Request {
             }
             Self::Claim(claim) => write!(f, " open={}", claim.durable_file_id),
             Self::GrantClaim { open, .. } => write!(f, " open={open}"),
-            Self::RefuseClaim { open, reason } => write!(f, " open={open} reason={reason}"),
+            Self::RefuseClaim { open, reason } | Self::Unprotect { open, reason } => {
+                write!(f, " open={open} reason={reason}")
+            }
             Self::FileChanging(FileChanging { file, .. })
             | Self::FileSynced(FileSynced { file, .. })
             | Self::KeepFile(file) => write!(f, " file={file}"),

@@ -10,6 +10,7 @@
 //! share, or by any SMB server with the same records. If a client saves the file first, the deletion is
 //! cancelled.
 
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use crate::state::{
@@ -37,6 +38,13 @@ pub struct DeletePending {
     pub file_state: Option<FileState>,
     /// Whether the deletion is due, and which SMB server has to do it.
     pub state: DeleteState,
+}
+
+impl DeletePending {
+    /// What the deletion counts against the budget of the cluster: no more than the open that it replaces.
+    pub(super) fn held_bytes(&self) -> u64 {
+        OpenDescription::FIXED_BYTES + (self.path.len() + self.image.len()) as u64
+    }
 }
 
 /// The progress of a deletion.
@@ -83,7 +91,9 @@ impl State {
             file_state: description.file_state,
             state: DeleteState::Pending,
         };
-        self.deletes.entry(description.file).or_insert(pending);
+        if let Entry::Vacant(vacant) = self.deletes.entry(description.file) {
+            self.bytes_of_deletes += vacant.insert(pending).held_bytes();
+        }
         self.changes.deletes.insert(description.file);
     }
 
@@ -91,6 +101,7 @@ impl State {
     pub(super) fn clear_delete_pending(&mut self, file: FileKey) {
         self.changes.deletes.insert(file);
         if let Some(pending) = self.deletes.remove(&file) {
+            self.bytes_of_deletes -= pending.held_bytes();
             self.forget_unused_share(&pending.share);
         }
     }

@@ -221,8 +221,9 @@ fn indexes_agree_with_the_records(state: &State, found: &mut Vec<String>) {
 
 fn limits_are_kept(state: &State, found: &mut Vec<String>) {
     let limits = state.limits();
-    if state.opens_len() as u64 > limits.opens_max {
-        found.push(format!("{} opens, the limit is {}", state.opens_len(), limits.opens_max));
+    // Renames and deletions can exceed the budget by a little, but never the number of opens that it holds.
+    if state.opens_len() as u64 * OpenDescription::FIXED_BYTES > limits.state_bytes_max {
+        found.push(format!("{} opens in a budget of {} bytes", state.opens_len(), limits.state_bytes_max));
     }
     let shares = state.shares().count() as u64;
     if shares > limits.shares_max {

@@ -1,12 +1,20 @@
 //! Bounds on what the state may hold.
+//!
+//! Opens are limited in bytes, because a client chooses their size: a path has up to 4 KiB, and Samba has it
+//! in three records. There is one budget for the cluster, and one for each user.
+//!
+//! New opens may fill three quarters of a budget. The rest lets existing opens grow, by locks or by a longer
+//! name. So a flood of new opens costs no existing open its protection.
 
-use crate::state::{Millis, OpenDescription, Rejection, State};
+use crate::state::{Millis, OpenDescription, Rejection, Sid, State};
 
 /// Bounds on what the state may hold. The same on every node, or replicas would disagree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Opens in the cluster.
-    pub opens_max: u64,
+    /// Bytes of all opens ([`OpenDescription::held_bytes`]) and pending deletions.
+    pub state_bytes_max: u64,
+    /// Bytes of the opens of one user.
+    pub user_bytes_max: u64,
     /// Bytes of one open: its image and its other parts of variable length.
     pub open_bytes_max: u64,
     /// How long an open may outlive its connection.
@@ -36,7 +44,8 @@ pub struct Limits {
 impl Limits {
     /// The limits of a new cluster.
     ///
-    /// - `opens_max`: one million opens of about 2 KiB each fit into 4 GiB.
+    /// - `state_bytes_max`: about 200,000 new opens of 2 KiB each.
+    /// - `user_bytes_max`: about 50,000 such opens, three times as many as Samba allows one connection.
     /// - `open_bytes_max`: an image consists of a few records of Samba. The longest contains two paths of at
     ///   most 4 KiB.
     /// - `durable_open_timeout_max`: SMB servers promise minutes, an administrator may promise hours.
@@ -48,7 +57,8 @@ impl Limits {
     ///   requests wait.
     /// - The timeouts are those of Windows (MS-SMB2 appendix A, notes on 3.3.4.6, 3.3.4.7 and 3.3.5.15.9).
     pub const DEFAULT: Self = Self {
-        opens_max: 1_000_000,
+        state_bytes_max: 512 * 1024 * 1024,
+        user_bytes_max: 128 * 1024 * 1024,
         open_bytes_max: 64 * 1024,
         durable_open_timeout_max: Millis(24 * 60 * 60 * 1000),
         shares_max: 65_536,
@@ -64,11 +74,41 @@ impl Limits {
 }
 
 impl State {
-    /// Refuses another open if the limit is reached.
-    pub(super) fn check_opens_max(&self) -> Result<(), Rejection> {
-        let limit = self.limits.opens_max;
-        if self.opens.len() as u64 >= limit {
-            return Err(Rejection::TooManyOpens { limit });
+    /// The bytes that count against [`Limits::state_bytes_max`].
+    #[must_use]
+    pub fn held_bytes(&self) -> u64 {
+        self.opens.bytes() + self.bytes_of_deletes
+    }
+
+    /// Checks that a new open is within all limits and budgets.
+    ///
+    /// # Errors
+    ///
+    /// The first limit that the open exceeds.
+    pub fn check_room_for(&self, description: &OpenDescription) -> Result<(), Rejection> {
+        self.check_limits(description, 0)?;
+        self.check_new_open(&description.durable_owner, description.held_bytes())
+    }
+
+    /// Refuses a new open of `bytes` bytes if its user or the cluster has too much.
+    pub(super) fn check_new_open(&self, user: &Sid, bytes: u64) -> Result<(), Rejection> {
+        self.check_budgets(user, bytes, |limit| limit / 4 * 3)
+    }
+
+    /// Refuses `bytes` more bytes for existing opens of a user. A change that adds nothing is accepted even
+    /// after a budget was lowered.
+    pub(super) fn check_growth(&self, user: &Sid, bytes: u64) -> Result<(), Rejection> {
+        if bytes == 0 { Ok(()) } else { self.check_budgets(user, bytes, |limit| limit) }
+    }
+
+    fn check_budgets(&self, user: &Sid, added: u64, usable: fn(u64) -> u64) -> Result<(), Rejection> {
+        let limit = self.limits.user_bytes_max;
+        if self.opens.bytes_of(user) + added > usable(limit) {
+            return Err(Rejection::UserOverBudget { limit });
+        }
+        let limit = self.limits.state_bytes_max;
+        if self.held_bytes() + added > usable(limit) {
+            return Err(Rejection::ClusterOverBudget { limit });
         }
         Ok(())
     }

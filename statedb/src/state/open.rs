@@ -144,6 +144,18 @@ pub struct OpenDescription {
 }
 
 impl OpenDescription {
+    /// What every open counts against the budgets: its fields of fixed size, and its entries in indexes.
+    pub const FIXED_BYTES: u64 = 1024;
+
+    /// What a byte-range lock counts. It is no larger in memory or in a log entry.
+    pub const LOCK_BYTES: u64 = 32;
+
+    /// What the open counts against the budgets. Its encoded form is smaller.
+    #[must_use]
+    pub fn held_bytes(&self) -> u64 {
+        Self::FIXED_BYTES + self.variable_bytes() + self.byte_range_locks.len() as u64 * Self::LOCK_BYTES
+    }
+
     /// Whether the file is deleted with the open: it was opened with FILE_DELETE_ON_CLOSE, or marked later.
     #[must_use]
     pub fn deletes_its_file(&self) -> bool {

@@ -10,7 +10,7 @@ pub use slots::{CopiedOpens, Slot};
 
 use crate::state::{
     Arbiter, ClientGuid, CreateGuid, DurableFileId, FileKey, LeaseId, Open, OpenDescription, OpenState,
-    Owner, SessionId, ShareName, Timestamp,
+    Owner, SessionId, ShareName, Sid, Timestamp,
 };
 use slots::{Index, Slots};
 use unordered_map::UnorderedMap;
@@ -42,6 +42,29 @@ pub(super) struct OpenTable {
     counts: BTreeMap<Owner, OpenCounts>,
     /// The same counts for each share. Its orphans are counted under `None`.
     counts_in_share: UnorderedMap<ShareName, BTreeMap<Option<Owner>, OpenCounts>>,
+    usage: Usage,
+}
+
+/// The sums of [`OpenDescription::held_bytes`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Usage {
+    total: u64,
+    /// Users without opens have no entry.
+    by_user: UnorderedMap<Sid, u64>,
+}
+
+impl Usage {
+    /// Replaces `before` bytes of a user by `after` bytes.
+    fn change(&mut self, user: &Sid, before: u64, after: u64) {
+        if before == after {
+            return;
+        }
+        self.total = self.total + after - before;
+        match self.by_user.get(user).copied().unwrap_or(0) + after - before {
+            0 => self.by_user.remove(user),
+            bytes => self.by_user.insert(user.clone(), bytes),
+        };
+    }
 }
 
 /// How many opens an SMB server has.
@@ -205,15 +228,34 @@ impl OpenTable {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
-    /// The description of an open, for changes that affect no index.
-    pub(super) fn description_mut(&mut self, id: DurableFileId) -> Option<&mut OpenDescription> {
-        let slot = *self.by_id.get(&id)?;
-        Some(&mut self.slots.get_mut(slot).description)
+    /// The bytes that all opens count against the budgets.
+    pub(super) fn bytes(&self) -> u64 {
+        self.usage.total
+    }
+
+    /// The same for the opens of a user.
+    pub(super) fn bytes_of(&self, user: &Sid) -> u64 {
+        self.usage.by_user.get(user).copied().unwrap_or(0)
+    }
+
+    /// Changes the description of an open, but neither its user nor a key of an index. `None` if there is no
+    /// such open.
+    pub(super) fn edit<R>(
+        &mut self,
+        id: DurableFileId,
+        edit: impl FnOnce(&mut OpenDescription) -> R,
+    ) -> Option<R> {
+        let description = &mut self.slots.get_mut(*self.by_id.get(&id)?).description;
+        let before = description.held_bytes();
+        let result = edit(description);
+        self.usage.change(&description.durable_owner, before, description.held_bytes());
+        Some(result)
     }
 
     /// Adds or replaces an open. Returns the one that was there before.
     pub(super) fn insert(&mut self, open: Open) -> Option<Open> {
         let id = open.description.durable_file_id;
+        self.usage.change(&open.description.durable_owner, 0, open.description.held_bytes());
         let Some(&slot) = self.by_id.get(&id) else {
             let slot = self.slots.insert(open);
             self.by_id.insert(id, slot);
@@ -221,6 +263,7 @@ impl OpenTable {
             return None;
         };
         let known = self.slots.get(slot);
+        self.usage.change(&known.description.durable_owner, known.description.held_bytes(), 0);
         // Most changes affect no index.
         let has_same_keys = known.state == open.state
             && deletes_in_smb_cluster(known) == deletes_in_smb_cluster(&open)
@@ -238,7 +281,9 @@ impl OpenTable {
     pub(super) fn remove(&mut self, id: DurableFileId) -> Option<Open> {
         let slot = self.by_id.remove(&id)?;
         self.unindex(id, slot);
-        Some(self.slots.remove(slot))
+        let open = self.slots.remove(slot);
+        self.usage.change(&open.description.durable_owner, open.description.held_bytes(), 0);
+        Some(open)
     }
 
     /// Changes the state of an open, if it exists.
@@ -339,6 +384,7 @@ impl PartialEq for OpenTable {
         self.iter().eq(other.iter())
             && self.by_deadline == other.by_deadline
             && self.deleting == other.deleting
+            && self.usage == other.usage
             && self.counts == other.counts
             && self.counts_in_share == other.counts_in_share
             && self.finds_the_same(other, Index::File, |table| &table.by_file, |open| Some(keys(open).file))
@@ -574,8 +620,7 @@ mod tests {
         // No caller does this: a key of the open changes, and the index does not.
         let mut stale = table.clone();
         let mut sound = table.clone();
-        let description = stale.description_mut(open.description.durable_file_id).expect("it is there");
-        description.file.inode += 1;
+        stale.edit(open.description.durable_file_id, |description| description.file.inode += 1);
         sound.insert(stale.get(open.description.durable_file_id).expect("it is there").clone());
         assert_ne!(stale, sound, "an outdated index");
     }

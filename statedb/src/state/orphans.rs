@@ -120,6 +120,7 @@ impl State {
             | Request::RequestResiliency { open, .. }
             | Request::GrantClaim { open, .. }
             | Request::RefuseClaim { open, .. }
+            | Request::Unprotect { open, .. }
             | Request::Disconnect(open)
             | Request::Close(open) => self.file_of(*open).into_iter().collect(),
             Request::Lock(lock) => self.file_of(lock.open).into_iter().collect(),

@@ -253,12 +253,22 @@ with_ntstatus! {
             /// The incarnation on that node.
             owner: Owner,
         } => FILE_NOT_AVAILABLE,
-        /// The cluster has as many opens as it may.
-        #[error("the cluster has {limit} opens, which is the limit")]
-        TooManyOpens {
-            /// The limit.
+        /// The opens of all users have as many bytes as they may.
+        #[error("the opens of the cluster would exceed their budget of {limit} bytes")]
+        ClusterOverBudget {
+            /// The budget.
             limit: u64,
         } => INSUFFICIENT_RESOURCES,
+        /// The opens of this user have as many bytes as they may.
+        #[error("the opens of the user would exceed their budget of {limit} bytes")]
+        UserOverBudget {
+            /// The budget.
+            limit: u64,
+        } => INSUFFICIENT_RESOURCES,
+        /// The node of the proposer, or a quorum, has too little disk space for new opens. That node decides
+        /// this, without a log entry.
+        #[error("the disks of the cluster have no space for new opens")]
+        DiskFull => INSUFFICIENT_RESOURCES,
         /// The cluster has as many served shares as it may.
         #[error("{limit} shares are served, which is the limit")]
         TooManyShares {

@@ -22,12 +22,13 @@ impl State {
         if self.protects() {
             self.check_serving_node(owner, &description.share)?;
         }
-        self.check_limits(description, 0)?;
-        self.check_opens_max()?;
         let arbiter = self.arbiter_of(owner);
         // An observed open is recorded once, so a later break of its lease is unknown.
         if self.protects() {
             self.refuse_conflict(owner, arbiter, description)?;
+        }
+        self.check_room_for(description)?;
+        if self.protects() {
             self.record_contradictions(owner, arbiter, description);
         }
         let state = OpenState::Connected { owner, session: None };
@@ -38,6 +39,12 @@ impl State {
 
     pub(super) fn update(&mut self, owner: Owner, update: &Update) -> Result<Outcome, Rejection> {
         let mut updated = Vec::with_capacity(update.opens.len());
+        // The growth of the whole update counts for each of its users. A refused update is split anyway.
+        let mut added = 0;
+        let mut check_growth = |user, bytes| {
+            added += bytes;
+            self.check_growth(user, if bytes == 0 { 0 } else { added })
+        };
         for (position, description) in update.opens.iter().enumerate() {
             let open = self.reported_open(owner, description.durable_file_id)?;
             let current = || ImageDigest::of(&open.description.image);
@@ -48,6 +55,8 @@ impl State {
                 return Err(Rejection::IdentityChanged(description.durable_file_id));
             }
             self.check_limits(description, open.description.byte_range_locks.len())?;
+            let growth = description.held_bytes().saturating_sub(open.description.held_bytes());
+            check_growth(&open.description.durable_owner, growth)?;
             // Keep the file state: only announcements and sync reports change it.
             let file_state = open.description.file_state.map(|known| known.kept_for(description));
             let description = OpenDescription { file_state, ..description.clone() };
@@ -66,6 +75,8 @@ impl State {
                     return Err(Rejection::TooManyLocks { limit });
                 }
             }
+            let more = change.taken.len().saturating_sub(change.released.len()) as u64;
+            check_growth(&open.description.durable_owner, more * OpenDescription::LOCK_BYTES)?;
         }
         for open in &updated {
             self.refuse_conflict(owner, open.arbiter, &open.description)?;

@@ -327,7 +327,11 @@ mod tests {
     }
 
     fn set(timing: Timing) -> SettingsChange {
-        SettingsChange::Set { timing, limits: Limits { opens_max: 7, ..Limits::DEFAULT }, observes: false }
+        SettingsChange::Set {
+            timing,
+            limits: Limits { state_bytes_max: 7, ..Limits::DEFAULT },
+            observes: false,
+        }
     }
 
     #[test]
@@ -358,7 +362,7 @@ mod tests {
         let first = *state.settings().expect("they are set");
         assert_eq!(first.in_force(), slow(), "nothing was promised before");
         assert_eq!(first.settles_after(), None);
-        assert_eq!(state.limits().opens_max, 7);
+        assert_eq!(state.limits().state_bytes_max, 7);
 
         assert_eq!(apply(&mut state, Some(0), set(TIMING)), Outcome::SettingsChanged);
         let middle = Timing { node_down_after: Millis(900), ..TIMING };

@@ -129,7 +129,10 @@ impl State {
                 Record::Open(open) => state.opens.insert(*open).is_none(),
                 Record::Break(target, in_progress) => state.breaks.insert(target, in_progress).is_none(),
                 Record::Waiting(waiting) => state.waiting.insert(*waiting).is_none(),
-                Record::Delete(file, pending) => state.deletes.insert(file, pending).is_none(),
+                Record::Delete(file, pending) => {
+                    state.bytes_of_deletes += pending.held_bytes();
+                    state.deletes.insert(file, pending).is_none()
+                }
                 Record::Address(address, owner) => state.public_addresses.insert(address, owner).is_none(),
                 Record::Settings(settings) => {
                     let is_new = state.settings().is_none();

@@ -30,12 +30,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rustix::fs::statvfs;
 use sled::{Batch, Db, Tree};
 
 use super::error::StoreError;
 use super::format::{self, Kind};
+use super::log::RESERVED_FOR_LOG;
 use super::open_unlocked;
+use super::reserve::{self, Room};
 
 /// The key of the current generation's number, in the default tree.
 const GENERATION_KEY: &[u8] = b"generation";
@@ -52,8 +53,14 @@ const CACHE_CAPACITY: u64 = 16 * 1024 * 1024;
 /// A batch of more records is written in parts ([`redo`]). sled needs about 80 MiB for a batch of this size.
 const WHOLE_RECORDS_MAX: usize = 16 * 1024;
 
-/// How many records a part of a large batch or of a snapshot has.
+/// So is a batch of more bytes.
+const WHOLE_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+/// A part of a large batch or of a snapshot ends at this many records, or at [`PART_BYTES`].
 const PART_RECORDS: usize = 1024;
+
+/// See [`PART_RECORDS`].
+const PART_BYTES: usize = 2 * 1024 * 1024;
 
 /// About how many bytes the frames of a change take on disk, beside its key and its value.
 const RECORD_OVERHEAD: usize = 64;
@@ -161,7 +168,7 @@ impl AppliedStore {
 
     fn try_open(dir: &Path) -> Result<Self, StoreError> {
         // Opening writes, too.
-        check_space(dir, 0)?;
+        let _room = make_room(dir, 0)?;
         guarded(dir, "open the applied state in", || {
             // Only explicit syncs: a background thread could not report a failure.
             let config = sled::Config::new().path(dir).flush_every_ms(None).cache_capacity(CACHE_CAPACITY);
@@ -236,12 +243,7 @@ impl AppliedStore {
     ///
     /// [`StoreError::Io`] if the write fails, [`StoreError::Stopped`] after an earlier failure.
     pub fn write(&self, meta: &[u8], changes: Vec<RecordChange>) -> Result<(), StoreError> {
-        let len = |change: &RecordChange| {
-            RECORD_OVERHEAD + change.key.len() + change.value.as_ref().map_or(0, Vec::len)
-        };
-        let is_large = changes.len() > WHOLE_RECORDS_MAX;
-        // A large batch is on disk twice for a while.
-        let bytes = changes.iter().map(len).sum::<usize>() * if is_large { 2 } else { 1 };
+        let (bytes, is_large) = space_for(&changes);
         self.guarded_write("write the applied state in", bytes, |current| {
             let (batch, summary) = self.batch_of(current, meta, changes)?;
             match is_large {
@@ -251,6 +253,21 @@ impl AppliedStore {
             current.summary = summary;
             Ok(())
         })
+    }
+
+    /// Whether the disk has space for a [write](Self::write) of these changes. With `is_urgent`, the
+    /// [`reserve`] counts too, except for the part of the log.
+    #[must_use]
+    pub fn has_room_for(&self, changes: &[RecordChange], is_urgent: bool) -> bool {
+        let available = reserve::available(&self.path, is_urgent.then_some(RESERVED_FOR_LOG));
+        available >= FREE_MIN + space_for(changes).0 as u64
+    }
+
+    /// Whether the disk has space for a [replacement](Self::replace) by these records, without the reserve.
+    #[must_use]
+    pub fn has_room_to_replace(&self, records: &[StoredRecord]) -> bool {
+        let len = |record: &StoredRecord| RECORD_OVERHEAD + record.key.len() + record.value.len();
+        reserve::available(&self.path, None) >= FREE_MIN + 2 * records.iter().map(len).sum::<usize>() as u64
     }
 
     /// What has to be written for these changes, and the summary of all records afterwards.
@@ -306,16 +323,17 @@ impl AppliedStore {
 
             let mut summary = Summary::default();
             let mut batch = Batch::default();
-            let mut batch_records = 0;
+            let (mut batch_records, mut batch_bytes) = (0, 0);
             for record in records {
                 let key = record.table.key(&record.key);
                 let framed = format::seal(Kind::AppliedRecord, &key, &record.value);
                 summary.add(&framed);
+                batch_bytes += framed.len();
                 batch.insert(key, framed);
                 batch_records += 1;
-                if batch_records == PART_RECORDS {
+                if batch_records == PART_RECORDS || batch_bytes >= PART_BYTES {
                     tree.apply_batch(std::mem::take(&mut batch)).map_err(sled_error)?;
-                    batch_records = 0;
+                    (batch_records, batch_bytes) = (0, 0);
                 }
             }
             batch.insert(META_KEY, summary.seal_with(meta));
@@ -350,7 +368,7 @@ impl AppliedStore {
         bytes: usize,
         run: impl FnOnce(&mut Generation) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        check_space(&self.path, bytes)?;
+        let _room = make_room(&self.path, bytes)?;
         self.guarded(operation, run).inspect_err(|_| self.has_failed.store(true, Ordering::Relaxed))
     }
 
@@ -415,17 +433,25 @@ fn sync_file(path: &Path) -> Result<(), StoreError> {
     File::open(path).and_then(|file| file.sync_all()).map_err(|error| StoreError::io("sync", path, error))
 }
 
-/// Checks that the disk has space for `bytes` bytes, and for what sled has not written yet. If a write fails
-/// in the middle, sled may not be able to read the database any more.
-fn check_space(dir: &Path, bytes: usize) -> Result<(), StoreError> {
-    let Ok(disk) = statvfs(dir) else {
-        // The directory does not exist yet, or the write itself will fail.
-        return Ok(());
+/// The disk space in bytes that a write of these changes needs, and whether it is written in parts.
+fn space_for(changes: &[RecordChange]) -> (usize, bool) {
+    let len = |change: &RecordChange| {
+        RECORD_OVERHEAD + change.key.len() + change.value.as_ref().map_or(0, Vec::len)
     };
-    if disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_MIN + bytes as u64 {
-        return Err(StoreError::io("write", dir, io::ErrorKind::StorageFull.into()));
-    }
-    Ok(())
+    let bytes: usize = changes.iter().map(len).sum();
+    let is_large = changes.len() > WHOLE_RECORDS_MAX || bytes > WHOLE_BYTES_MAX;
+    // A large batch is on disk twice for a while.
+    (if is_large { 2 * bytes } else { bytes }, is_large)
+}
+
+/// Makes room for `bytes` bytes, and for what sled has not written yet. If a write fails in the middle, sled
+/// may not be able to read the database any more.
+fn make_room(dir: &Path, bytes: usize) -> Result<Room, StoreError> {
+    let needed = FREE_MIN + bytes as u64;
+    // Checked first, so that the reserve is not released in vain.
+    let room = (reserve::available(dir, Some(0)) >= needed).then(|| reserve::make_room(dir, needed));
+    let room = room.filter(|room| room.bytes >= needed);
+    room.ok_or_else(|| StoreError::io("write", dir, io::ErrorKind::StorageFull.into()))
 }
 
 /// Keeps a database with a failed write open until the process ends. sled flushes a database when its last

@@ -11,6 +11,11 @@
 //! sync, it is delayed by [`SYNC_PAUSE`], so that more entries share it. Callbacks run on the sync thread,
 //! after the sync, and must not block.
 //!
+//! # A full disk
+//!
+//! The space of a chunk is allocated when the chunk begins, from the [`reserve`] if necessary. So an append
+//! does not fail when another program fills the disk.
+//!
 //! # Torn tails and damaged bytes
 //!
 //! A process that dies during a write leaves an incomplete record at the end of the newest chunk. That record
@@ -43,7 +48,7 @@ use rustix::fs::{Advice, fadvise};
 
 use self::codec::{Payload, StoreHeader, WalTypes};
 use super::error::StoreError;
-use super::open_unlocked;
+use super::{open_unlocked, reserve};
 
 /// The format version of the whole directory. Written once, when the directory is created.
 const LOG_FORMAT_VERSION: u32 = 1;
@@ -51,6 +56,15 @@ const LOG_FORMAT_VERSION: u32 = 1;
 /// The size at which a chunk file is closed and the next one begun. Purging removes whole chunks, so the log
 /// takes up to one chunk more than it needs. The entries of the open chunk are always held in memory.
 const CHUNK_SIZE_MAX: usize = 16 * 1024 * 1024;
+
+/// How much more than its size is allocated for a chunk, because its last append ends beyond that size.
+const CHUNK_OVERRUN: u64 = 2 * 1024 * 1024;
+
+/// More bytes than a record has besides its payload.
+const RECORD_OVERHEAD: u64 = 128;
+
+/// How much of the reserve the stored state leaves to the log: one chunk.
+pub(super) const RESERVED_FOR_LOG: u64 = CHUNK_SIZE_MAX as u64 + CHUNK_OVERRUN;
 
 /// How many chunks a process may leave that are not synced: the open one, and the one that it was closing.
 const UNSYNCED_CHUNKS_MAX: usize = 2;
@@ -130,6 +144,7 @@ pub struct LogStore {
 /// `RaftLog`, whose drop waits for that thread. So the store takes the `RaftLog` out when it is dropped.
 struct Shared {
     dir: PathBuf,
+    wal: WalConfig,
     inner: Mutex<Inner>,
     /// Notified when the next sync has to begin at once.
     hurried: Condvar,
@@ -147,6 +162,10 @@ enum Hurry {
 struct Inner {
     /// `None` when the store is closed.
     raft_log: Option<RaftLog<WalTypes>>,
+    /// The offset in the log of the newest chunk whose space is allocated.
+    allocated: Option<u64>,
+    /// At least so many bytes fit into the open chunk.
+    left_in_chunk: u64,
     /// Whether a sync is in progress. Its callbacks are with the sync thread.
     syncing: bool,
     /// The callbacks for the next sync.
@@ -184,12 +203,16 @@ impl LogStore {
         check_first_entry(dir, &raft_log)?;
         let inner = Mutex::new(Inner {
             raft_log: Some(raft_log),
+            allocated: None,
+            left_in_chunk: 0,
             syncing: false,
             waiting: Vec::new(),
             is_awaited: false,
             failure: None,
         });
-        Ok(Self { shared: Arc::new(Shared { dir: dir.to_owned(), inner, hurried: Condvar::new() }) })
+        let shared = Shared { dir: dir.to_owned(), wal: config.wal, inner, hurried: Condvar::new() };
+        shared.allocate_chunk(&mut shared.lock());
+        Ok(Self { shared: Arc::new(shared) })
     }
 
     /// The directory.
@@ -284,7 +307,8 @@ impl LogStore {
             let (operation, path) = ("append more than an entry may have", self.shared.dir.clone());
             return Err(StoreError::Refused { operation, path, reason });
         }
-        self.shared.write("append to the log", Some(on_synced), hurry, |raft_log| {
+        let len = entries.iter().map(|(_, Payload(bytes))| bytes.len() as u64 + RECORD_OVERHEAD).sum();
+        self.shared.write_of_len("append to the log", len, Some(on_synced), hurry, |raft_log| {
             raft_log.append(entries)?;
             Ok(())
         })
@@ -430,7 +454,21 @@ impl Shared {
         hurry: Hurry,
         write: impl FnOnce(&mut RaftLog<WalTypes>) -> io::Result<()>,
     ) -> Result<(), StoreError> {
+        self.write_of_len(operation, RECORD_OVERHEAD, on_synced, hurry, write)
+    }
+
+    /// Like `write`, for a write of up to `len` bytes.
+    fn write_of_len(
+        self: &Arc<Self>,
+        operation: &'static str,
+        len: u64,
+        on_synced: Option<OnSynced>,
+        hurry: Hurry,
+        write: impl FnOnce(&mut RaftLog<WalTypes>) -> io::Result<()>,
+    ) -> Result<(), StoreError> {
         let mut inner = self.lock();
+        // raft-log writes the first records of a new chunk before its space can be allocated.
+        let room = (len >= inner.left_in_chunk).then(|| reserve::make_room(&self.dir, len + CHUNK_OVERRUN));
         let Inner { raft_log: Some(raft_log), failure: None, .. } = &mut *inner else {
             return Err(inner.why_stopped(&self.dir));
         };
@@ -445,6 +483,10 @@ impl Shared {
             inner.fail(error.clone());
             return Err(error);
         }
+        match room {
+            Some(_room) => self.allocate_chunk(&mut inner),
+            None => inner.left_in_chunk -= len,
+        }
         let Some(on_synced) = on_synced else { return Ok(()) };
         inner.waiting.push(on_synced);
         if hurry == Hurry::Now {
@@ -452,6 +494,17 @@ impl Shared {
             self.hurried.notify_all();
         }
         if inner.syncing { Ok(()) } else { self.start_sync(&mut inner) }
+    }
+
+    /// Allocates the space of the open chunk, if that chunk is new.
+    fn allocate_chunk(&self, inner: &mut Inner) {
+        let Some(chunk) = inner.raft_log.as_ref().map(|raft_log| raft_log.stat().open_chunk) else { return };
+        let len = self.wal.chunk_max_size.unwrap_or(CHUNK_SIZE_MAX) as u64;
+        inner.left_in_chunk = len.saturating_sub(chunk.size);
+        if inner.allocated.replace(chunk.global_start) != Some(chunk.global_start) {
+            let len = len + CHUNK_OVERRUN.min(len);
+            reserve::preallocate(&self.dir, Path::new(&self.wal.chunk_path(chunk.chunk_id)), len);
+        }
     }
 
     /// Sends everything written in memory to the sync thread, with the callbacks that wait for it.

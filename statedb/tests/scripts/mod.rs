@@ -7,7 +7,8 @@
 //!
 //! ```text
 //! reset                                     a new cluster; nodes n1 and n2 let it decide between opens
-//! limits [opens=N] [open_bytes=N] [timeout=T] [shares=N] [outstanding=N] [per_entry=N] [locks=N]
+//! limits [bytes=N] [user_bytes=N] [open_bytes=N] [timeout=T] [shares=N] [outstanding=N] [per_entry=N]
+//!        [locks=N]
 //!                                           before anything else
 //! register-node NODE instance=NAME [arbiter=cluster|smb-server|smb-cluster]
 //! node-down OWNER
@@ -15,7 +16,7 @@
 //! orphan-opens [open=ID]                    the next ones, or this one
 //! close-open open=ID                        an operator closes it
 //! drain-node|undrain-node NODE              an operator keeps clients away from it, or does so no longer
-//! change-settings after=ENTRY|none fence=T skew=T down=T [opens=N] [locks=N]
+//! change-settings after=ENTRY|none fence=T skew=T down=T [bytes=N] [locks=N]
 //!                                           the other times do not matter here
 //! settle-settings after=ENTRY
 //! move-address address=IP [from=OWNER] [to=OWNER]
@@ -48,6 +49,7 @@
 //! disconnect|close OWNER open=ID
 //! reclaim|claim OWNER open=ID [create_guid=NAME]
 //! grant-claim OWNER open=ID left=T
+//! unprotect OWNER open=ID                   its user is over budget
 //! refuse-claim OWNER open=ID                its file has gone back to an older state
 //! file-changing OWNER file=NAME [open=ID] [data] [dirty]
 //! file-synced OWNER file=NAME open=ID
@@ -255,7 +257,8 @@ impl Runner {
         assert!(self.state.applied().is_none(), "limits come first: they are the same for the whole log");
         let limits = Limits::DEFAULT;
         self.state = State::new(Limits {
-            opens_max: args.take("opens", number)?.unwrap_or(limits.opens_max),
+            state_bytes_max: args.take("bytes", number)?.unwrap_or(limits.state_bytes_max),
+            user_bytes_max: args.take("user_bytes", number)?.unwrap_or(limits.user_bytes_max),
             open_bytes_max: args.take("open_bytes", number)?.unwrap_or(limits.open_bytes_max),
             durable_open_timeout_max: args
                 .take("timeout", length)?
@@ -315,9 +318,9 @@ impl Runner {
                     clock_skew_max: args.required("skew", length)?,
                     node_down_after: args.required("down", length)?,
                 };
-                let opens_max = args.take("opens", number)?.unwrap_or(limits.opens_max);
+                let state_bytes_max = args.take("bytes", number)?.unwrap_or(limits.state_bytes_max);
                 let locks_max = args.take("locks", number)?.unwrap_or(limits.locks_max);
-                let limits = Limits { opens_max, locks_max, ..limits };
+                let limits = Limits { state_bytes_max, locks_max, ..limits };
                 let observes = args.take("observe", number)? == Some(1);
                 let change = SettingsChange::Set { timing, limits, observes };
                 change_settings(args, change)?
@@ -414,8 +417,8 @@ impl Runner {
         }
         if let Some(settings) = self.state.settings().filter(|_| changes.settings) {
             let Timing { self_fence_after, node_down_after, .. } = settings.in_force();
-            let opens_max = settings.limits.opens_max;
-            write!(output, "in force fence={self_fence_after} down={node_down_after} opens={opens_max}")?;
+            let bytes = settings.limits.state_bytes_max;
+            write!(output, "in force fence={self_fence_after} down={node_down_after} bytes={bytes}")?;
             match settings.version {
                 ClusterVersion(0) => writeln!(output)?,
                 version => writeln!(output, " version={version}")?,

@@ -119,6 +119,7 @@ pub(crate) fn request(
             if name == "claim" { Request::Claim(reclaim) } else { Request::Reclaim(reclaim) }
         }
         "grant-claim" => Request::GrantClaim { open: open(args)?, left: args.required("left", length)? },
+        "unprotect" => Request::Unprotect { open: open(args)?, reason: CloseReason::UserBudget },
         "refuse-claim" => Request::RefuseClaim { open: open(args)?, reason: CloseReason::FileRolledBack },
         "file-changing" => Request::FileChanging(FileChanging {
             file: files.key(&args.required("file", text)?),

@@ -38,8 +38,13 @@ const KINDS: [Kind; 4] = [Kind::LogEntry, Kind::AppliedRecord, Kind::AppliedMeta
 const CONTEXT: &[u8] = b"key";
 
 /// Limits that an input of some hundred bytes can reach.
-const LIMITS: Limits =
-    Limits { opens_max: 4, open_bytes_max: 256, shares_max: 3, outstanding_max: 16, ..Limits::DEFAULT };
+const LIMITS: Limits = Limits {
+    state_bytes_max: 6400,
+    open_bytes_max: 256,
+    shares_max: 3,
+    outstanding_max: 16,
+    ..Limits::DEFAULT
+};
 
 /// Checks an input by the kind in its first byte.
 pub fn check(input: &[u8]) {

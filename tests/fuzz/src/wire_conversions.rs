@@ -265,6 +265,7 @@ fn add_others(seeds: &mut Seeds) {
     let applied = raft::propose_response::Result::Applied(applied);
     seeds.add("sample", &raft::ProposeResponse { id: 9, result: Some(applied) });
     let state = Some(raft::PeerState {
+        lacks_space: true,
         votes: true,
         last_log_id: log_id,
         hears: vec![2],

@@ -102,6 +102,8 @@ impl Parts {
         add(Cost::Protection, Vec::from_iter(self.smbd.hanging_request()));
         add(Cost::Protection, Vec::from_iter(self.observation()));
         add(Cost::Protection, self.smb_service.get().map(|service| service.strangers()).unwrap_or_default());
+        add(Cost::Protection, self.smbd.degraded.problems());
+        add(Cost::Protection, Vec::from_iter(self.raft.space_problem()));
         add(Cost::Attention, self.warnings());
         findings.extend(self.smbd.survey.findings());
         findings

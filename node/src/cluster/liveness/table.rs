@@ -63,6 +63,8 @@ pub(super) enum StepAside {
 pub(super) struct PeerState {
     /// Whether it is ready to vote.
     pub(super) votes: bool,
+    /// Whether its disk has too little space for new opens.
+    pub(super) lacks_space: bool,
     /// The newest entry in its log.
     pub(super) last: Option<Position>,
     /// The nodes that it reaches.

@@ -5,6 +5,8 @@
 //! is added and removed meanwhile is never written. During a large failover a node is *busy*, and writes only
 //! before its log is purged. This leaves the processor to the clients that reclaim their opens. If a write
 //! fails, the next change returns the error, and Raft stops the node.
+//!
+//! A full disk is no failure: the copy waits for space. Only a purge of the log may use the reserve.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -14,7 +16,7 @@ use std::time::Duration;
 use statedb::store::StoreError;
 use statedb::store::applied::{AppliedStore, RecordChange, StoredRecord};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::support::error_chain::chain;
 use crate::support::os;
@@ -50,6 +52,8 @@ pub(super) struct Status {
     was_busy: AtomicBool,
     /// Whether there may be persistent opens. Once true, it stays so until the process ends.
     has_persistent: AtomicBool,
+    /// Whether the disk has too little space for new opens; see [`super::disk_space`].
+    pub(super) lacks_space: AtomicBool,
 }
 
 impl Status {
@@ -121,8 +125,13 @@ impl AppliedWriter {
         let (jobs, queue) = mpsc::unbounded_channel();
         let status = Arc::new(Status::default());
         status.synced_next.store(next(applied_index), Ordering::Release);
-        let thread =
-            Thread { store, unwritten, status: Arc::clone(&status), written_next: next(applied_index) };
+        let thread = Thread {
+            store,
+            unwritten,
+            postponed: None,
+            status: Arc::clone(&status),
+            written_next: next(applied_index),
+        };
         os::spawn_thread("applied-writer", || {}, thread.run(queue))?;
         Ok(Self { jobs, status })
     }
@@ -187,6 +196,8 @@ struct Thread<F> {
     store: AppliedStore,
     /// See [`AppliedWriter::start`].
     unwritten: F,
+    /// A batch for which the disk had no space.
+    postponed: Option<Batch>,
     status: Arc<Status>,
     /// The effects of all entries before this index are in the copy, but may not be synced yet.
     written_next: u64,
@@ -212,10 +223,8 @@ impl<F: Fn() -> Option<Batch>> Thread<F> {
                 job = queue.recv() => job,
                 () = sleep_until(write_at.unwrap_or_else(Instant::now)), if write_at.is_some() => {
                     self.status.begin_period();
-                    write_at = self.status.is_busy().then(|| Instant::now() + WRITE_INTERVAL);
-                    if write_at.is_none() {
-                        self.write()?;
-                    }
+                    let is_written = !self.status.is_busy() && self.write(false)?;
+                    write_at = (!is_written).then(|| Instant::now() + WRITE_INTERVAL);
                     continue;
                 }
             };
@@ -224,6 +233,13 @@ impl<F: Fn() -> Option<Batch>> Thread<F> {
                     write_at.get_or_insert_with(|| Instant::now() + WRITE_INTERVAL);
                 }
                 Some(Job::Replace { meta, records, done }) => {
+                    while !self.store.has_room_to_replace(&records) && !done.is_closed() {
+                        sleep(WRITE_INTERVAL).await;
+                    }
+                    if done.is_closed() {
+                        continue;
+                    }
+                    self.postponed = None;
                     let replaced = self.store.replace(&meta.encoded, records);
                     if replaced.is_ok() {
                         self.written_next = next(meta.applied_index);
@@ -231,25 +247,48 @@ impl<F: Fn() -> Option<Batch>> Thread<F> {
                     self.answer(replaced, done)?;
                 }
                 Some(Job::Sync { done }) => {
-                    let synced = self.write().and_then(|()| self.store.sync());
-                    self.answer(synced, done)?;
+                    let mut synced = self.write_and_sync();
+                    while matches!(synced, Ok(false)) && !done.is_closed() {
+                        sleep(WRITE_INTERVAL).await;
+                        synced = self.write_and_sync();
+                    }
+                    if !matches!(synced, Ok(false)) {
+                        self.answer(synced.map(drop), done)?;
+                    }
                 }
-                None => {
-                    self.write()?;
-                    return self.store.sync();
-                }
+                // Without space, the next start replays more of the log.
+                None => return self.write_and_sync().map(drop),
             }
         }
     }
 
-    fn write(&mut self) -> Result<(), StoreError> {
+    /// Writes all changes. False if the disk has no space for them. `is_urgent` allows the use of the
+    /// reserve.
+    fn write(&mut self, is_urgent: bool) -> Result<bool, StoreError> {
+        if let Some(batch) = self.postponed.take()
+            && !self.write_batch(batch, is_urgent)?
+        {
+            return Ok(false);
+        }
         // Cleared before the changes are read, so that later changes are reported again.
         self.status.is_told.store(false, Ordering::Release);
-        if let Some(Batch { meta, changes }) = (self.unwritten)() {
-            self.store.write(&meta.encoded, changes)?;
-            self.written_next = next(meta.applied_index);
+        (self.unwritten)().map_or(Ok(true), |batch| self.write_batch(batch, is_urgent))
+    }
+
+    fn write_batch(&mut self, batch: Batch, is_urgent: bool) -> Result<bool, StoreError> {
+        if !self.store.has_room_for(&batch.changes, is_urgent) {
+            self.postponed = Some(batch);
+            return Ok(false);
         }
-        Ok(())
+        self.store.write(&batch.meta.encoded, batch.changes)?;
+        self.written_next = next(batch.meta.applied_index);
+        Ok(true)
+    }
+
+    /// False if the disk has no space.
+    fn write_and_sync(&mut self) -> Result<bool, StoreError> {
+        let has_room = self.write(true)? && self.store.has_room_for(&[], true);
+        if has_room { self.store.sync().map(|()| true) } else { Ok(false) }
     }
 
     /// Tells the waiting caller whether everything is synced.
@@ -324,7 +363,10 @@ mod tests {
         };
         // Runs as a task instead of a thread, so that it uses the paused clock of this test.
         let (jobs, queue) = mpsc::unbounded_channel();
-        tokio::spawn(Thread { store, unwritten, status: Arc::clone(&status), written_next: 0 }.run(queue));
+        tokio::spawn(
+            Thread { postponed: None, store, unwritten, status: Arc::clone(&status), written_next: 0 }
+                .run(queue),
+        );
         let writer = AppliedWriter { jobs, status };
         let seen = || (writer.status.is_busy(), writes.load(Ordering::Relaxed));
 

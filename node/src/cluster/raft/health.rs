@@ -140,7 +140,13 @@ impl RaftNode {
             "How long a sync of the log takes",
             self.storage.sync_times.all.clone(),
         );
+        let help = "Whether the disk of this node has too little space for new opens";
+        registry.register("disk_full", help, gauge(self.lacks_space()));
         self.read(|state| {
+            let help = "What the opens of the cluster count against their budget";
+            registry.register("state_bytes", help, gauge(state.held_bytes()));
+            let help = "The budget of the cluster. New opens may fill three quarters";
+            registry.register("state_bytes_max", help, gauge(state.limits().state_bytes_max));
             let applied = state.applied().map_or(0, |applied| applied.index);
             registry.register(
                 "log_applied_index",

@@ -349,6 +349,10 @@ impl Consensus for RaftNode {
         Self::stalls(self)
     }
 
+    fn lacks_space(&self) -> bool {
+        Self::lacks_space(self)
+    }
+
     fn state_digest(&self) -> Option<StateDigest> {
         self.applied.digests().digest()
     }

@@ -49,6 +49,12 @@ impl LogLimits {
     pub const DEFAULT: Self =
         Self { kept_entries: 10_000, len: 64 * 1024 * 1024, len_for_peers: 256 * 1024 * 1024 };
 
+    /// The limits while the disk lacks space: a file of the log is freed as soon as the next one has begun.
+    fn on_full_disk(self) -> Self {
+        const FILE_LEN: u64 = 16 * 1024 * 1024;
+        Self { len: self.len.min(FILE_LEN), len_for_peers: self.len_for_peers.min(FILE_LEN), ..self }
+    }
+
     /// How many entries of a log stay if it is purged now. `None` if it is not purged. A peer needs the
     /// newest `needed` entries.
     fn entries_to_keep(&self, log: Size, is_busy: bool, needed: u64) -> Option<u64> {
@@ -92,6 +98,7 @@ impl RaftNode {
     pub(super) async fn keep_log_short(self: Arc<Self>, limits: LogLimits, writer: AppliedWriter) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
+            let limits = if self.lacks_space() { limits.on_full_disk() } else { limits };
             if let Err(error) = self.purge_if_due(&limits, &writer).await {
                 debug!(%error, "stopped purging the log");
                 // `Self::failed` reports the cause.

@@ -52,6 +52,7 @@ impl LocalOpens {
                 Err(Refused::Rejected(outcome)) => {
                     debug!(durable_file_id = %id, %outcome, "an open ended before its break");
                 }
+                Err(Refused::Unprotected(_)) => {}
                 Err(refused) => return Err(refused),
             }
         }

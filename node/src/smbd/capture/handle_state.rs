@@ -45,7 +45,7 @@ impl LocalOpens {
                 return Ok(());
             }
             let description = OpenDescription { delete_on_close: true, ..local.description };
-            match self.update(vec![(local.committed, description.clone())]).await {
+            match self.update_one(local.committed, description.clone()).await {
                 Ok(()) => self.index().insert(LocalOpen::committed(description, local.process)),
                 Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(_)))) => {
                     self.refresh(id);

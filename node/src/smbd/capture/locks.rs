@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 
 use samba::records::{BrlockEntry, SharedRecord};
 use statedb::{DurableFileId, FileKey, LocksChange, Outcome, Rejection, Request};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::super::local_opens::LocalOpens;
 use super::super::refused::Refused;
+use crate::support::error_chain::chain;
 
 impl LocalOpens {
     /// Reports the locks of a file that smbd is about to release and to take. With `is_first_request`, the
@@ -54,26 +55,28 @@ impl LocalOpens {
         Ok(())
     }
 
-    /// Reports a change of an open's locks. If the cluster refuses it, the open is closed in the cluster:
-    /// smbd would panic at a refusal, and its client would lose all its opens.
+    /// Reports a change of an open's locks. If that is not possible, only this open loses its protection.
     async fn report_locks(&self, change: LocksChange) -> Result<(), Refused> {
         let open = change.open;
         // A lock has not changed if only its process or tree connect is different.
         if change.is_empty() || self.index().get(open).is_none() {
             return Ok(());
         }
-        let (_, outcome) = self.propose(Request::Update(change.clone().into())).await?;
-        debug!(durable_file_id = %open, ?change, %outcome, "reported changed byte-range locks");
-        match outcome {
-            Outcome::Updated => self.index().change_locks(&change),
-            Outcome::Rejected(Rejection::OpenNotFound(_) | Rejection::NotOwner { .. }) => {
+        let refused = match self.propose(Request::Update(change.clone().into())).await {
+            Ok((_, Outcome::Updated)) => {
+                debug!(durable_file_id = %open, ?change, "reported changed byte-range locks");
+                self.index().change_locks(&change);
+                return Ok(());
+            }
+            Ok((_, Outcome::Rejected(Rejection::OpenNotFound(_) | Rejection::NotOwner { .. }))) => {
                 self.index().remove(open);
+                return Ok(());
             }
-            outcome => {
-                warn!(durable_file_id = %open, %outcome, "cannot replicate the byte-range locks of an open; the open will not survive the death of this node");
-                self.purge(open).await?;
-            }
-        }
-        Ok(())
+            Ok((_, outcome)) => Refused::Rejected(outcome),
+            Err(error) => error.into(),
+        };
+        let Some(reason) = refused.cannot_protect() else { return Err(refused) };
+        let cause = chain(&refused).to_string();
+        Ok(self.unprotect(vec![(open, reason, cause)]).await?)
     }
 }

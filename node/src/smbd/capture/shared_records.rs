@@ -3,8 +3,10 @@
 use std::cell::LazyCell;
 
 use samba::records::{LockingRecord, ServerId, SharedRecord, lease_record_key};
-use samba::{ImageChange, OpenImage};
-use statedb::{DurableFileId, FileKey, ImageDigest, LeaseId, Open, OpenDescription, Outcome, Rejection};
+use samba::{ImageChange, ImageError, OpenImage};
+use statedb::{
+    CloseReason, DurableFileId, FileKey, ImageDigest, LeaseId, Open, OpenDescription, Outcome, Rejection,
+};
 use tracing::{debug, info};
 
 use super::super::connection::SmbdConnection;
@@ -12,11 +14,7 @@ use super::super::ctdb;
 use super::super::local_opens::{LocalOpen, LocalOpens, UNKNOWN_PROCESS, described, process_of};
 use super::super::processes::is_ending_or_killed;
 use super::super::refused::Refused;
-
-/// How many changed opens one proposal has. All opens of a file change with its name or its write time, and
-/// a proposal has at most [`COMMAND_LEN_MAX`](crate::cluster::raft::COMMAND_LEN_MAX) bytes. A description has
-/// its path several times, with up to 4 KiB each.
-const UPDATE_BATCH_MAX: usize = 32;
+use crate::support::error_chain::chain;
 
 /// The effects of a change on the opens of this node.
 #[derive(Debug, Default)]
@@ -28,6 +26,17 @@ struct Effects {
     moved: Vec<LocalOpen>,
     /// Disconnected opens that smbd has purged because another client wanted the file.
     purged: Vec<DurableFileId>,
+    /// Opens whose images cannot be updated, with the cause. They lose their protection.
+    failed: Vec<(DurableFileId, CloseReason, String)>,
+}
+
+impl Effects {
+    /// Notes an error of one open, so that the other opens of its file keep their protection.
+    fn unless_failed<T>(&mut self, open: &OpenDescription, result: Result<T, ImageError>) -> Option<T> {
+        let failure =
+            |error: &ImageError| (open.durable_file_id, CloseReason::NotReplicated, chain(error).to_string());
+        result.inspect_err(|error| self.failed.push(failure(error))).ok()
+    }
 }
 
 impl LocalOpens {
@@ -60,7 +69,8 @@ impl LocalOpens {
     ) -> Result<(), Refused> {
         let _in_order = self.lock_sharing(record, process).await;
         loop {
-            let Effects { changed, moved, purged } = effects()?;
+            let Effects { changed, moved, purged, failed } = effects()?;
+            self.unprotect(failed).await?;
             debug!(
                 ?record,
                 changed = changed.len(),
@@ -73,26 +83,25 @@ impl LocalOpens {
                 self.purge(id).await?;
             }
             moved.into_iter().for_each(|open| self.index().insert(open));
-            match self.report_changed(&changed).await {
+            match self.report_changed(changed).await {
                 Ok(()) => return Ok(()),
                 Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenChanged(id)))) => self.refresh(id),
                 // One of the opens has expired or moved with its share. The others are still reported.
                 Err(Refused::Rejected(Outcome::Rejected(
                     Rejection::OpenNotFound(id) | Rejection::NotOwner { open: id, .. },
-                ))) if self.index().remove(id).is_some() => {}
+                ))) => drop(self.index().remove(id)),
                 Err(refused) => return Err(refused),
             }
         }
     }
 
-    async fn report_changed(&self, changed: &[(ImageDigest, OpenDescription)]) -> Result<(), Refused> {
-        for changed in changed.chunks(UPDATE_BATCH_MAX) {
-            self.update(changed.to_vec()).await?;
-            let mut index = self.index();
-            for (_, description) in changed {
-                let process = index.get(description.durable_file_id).and_then(|local| local.process);
-                index.insert(LocalOpen::committed(description.clone(), process));
-            }
+    async fn report_changed(&self, changed: Vec<(ImageDigest, OpenDescription)>) -> Result<(), Refused> {
+        let lost = self.update(changed.clone()).await?;
+        let mut index = self.index();
+        for (_, description) in changed.into_iter().filter(|(_, open)| !lost.contains(&open.durable_file_id))
+        {
+            let process = index.get(description.durable_file_id).and_then(|local| local.process);
+            index.insert(LocalOpen::committed(description, process));
         }
         Ok(())
     }
@@ -128,7 +137,9 @@ impl LocalOpens {
         for local in affected {
             let before = OpenImage::of(&local.description, self.smbd.layout)?;
             let mut image = before.clone();
-            match self.update_share_modes(&mut image, share_modes)? {
+            let updated = self.update_share_modes(&mut image, share_modes);
+            let Some(change) = effects.unless_failed(&local.description, updated) else { continue };
+            match change {
                 ImageChange::Same => {}
                 // smbd starts a CLOSE by dropping the caching; the CLOSE is reported when the open's own
                 // record is deleted. An oplock (not a lease) may also be lost to another client, whose smbd

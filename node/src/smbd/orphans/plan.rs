@@ -23,6 +23,9 @@ use super::crashed_processes::CrashedProcesses;
 /// hundred milliseconds at most. A file with more orphans is still placed in one batch.
 const BATCH_MAX: usize = 500;
 
+/// A batch also ends when its orphans have this many bytes.
+const BATCH_BYTES_MAX: u64 = 2 * 1024 * 1024;
+
 /// What this node's databases should hold of an open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
@@ -274,17 +277,24 @@ impl Queue {
         awaited_shares: &[ShareName],
     ) -> Vec<DurableFileId> {
         let mut batch = Vec::new();
+        let (mut counted, mut bytes) = (0, 0);
+        let mut has_room = |batch: &[DurableFileId]| {
+            let added = batch[counted..].iter().filter_map(|id| state.open(*id));
+            bytes += added.map(|open| open.description.held_bytes()).sum::<u64>();
+            counted = batch.len();
+            batch.len() < BATCH_MAX && bytes < BATCH_BYTES_MAX
+        };
         for open in awaited_orphans.iter().filter_map(|id| state.open(*id)) {
-            if batch.len() >= BATCH_MAX {
+            if !has_room(&batch) {
                 break;
             }
             self.take_with_file(state, &open.description.share, open.description.durable_file_id, &mut batch);
         }
         let mut awaited = awaited_shares.iter().cloned();
-        while batch.len() < BATCH_MAX
+        while has_room(&batch)
             && let Some(share) = awaited.next().or_else(|| self.to_place.keys().next().cloned())
         {
-            while batch.len() < BATCH_MAX
+            while has_room(&batch)
                 && let Some(id) = self.to_place.get(&share).and_then(BTreeSet::first).copied()
             {
                 self.take_with_file(state, &share, id, &mut batch);

@@ -223,6 +223,11 @@ fn commands() -> Named<Command> {
         ),
         ("claim", from(Request::Claim(Reclaim { durable_file_id: OPEN, create_guid: CreateGuid([1; 16]) }))),
         ("grant-claim", from(Request::GrantClaim { open: OPEN, left: Millis(66) })),
+        ("unprotect", from(Request::Unprotect { open: OPEN, reason: CloseReason::UserBudget })),
+        ("change-budgets", {
+            let limits = Limits { state_bytes_max: 134, user_bytes_max: 135, ..limits() };
+            change_settings(None, SettingsChange::Set { timing: timing(0), limits, observes: false })
+        }),
         ("refuse-claim", from(Request::RefuseClaim { open: OPEN, reason: CloseReason::FileRolledBack })),
         (
             "file-changing",
@@ -379,6 +384,8 @@ fn outcomes() -> Named<Outcome> {
         ("session-ended", Outcome::SessionEnded { disconnected: vec![OPEN], closed: vec![OTHER_OPEN] }),
         ("settings-changed", Outcome::SettingsChanged),
         ("rejected-settings-outdated", Outcome::Rejected(Rejection::SettingsOutdated)),
+        ("rejected-user-over-budget", Outcome::Rejected(Rejection::UserOverBudget { limit: 74 })),
+        ("rejected-disk-full", Outcome::Rejected(Rejection::DiskFull)),
         ("rejected-unsafe-timing", Outcome::Rejected(Rejection::UnsafeTiming)),
         ("rejected-too-many-nodes", Outcome::Rejected(Rejection::TooManyNodes { limit: 73 })),
         ("rejected-node-drained", Outcome::Rejected(Rejection::NodeDrained(NodeId(2)))),
@@ -439,7 +446,7 @@ fn rejections() -> Vec<Rejection> {
         Rejection::WrongArbiter,
         Rejection::IdentityChanged(OPEN),
         Rejection::ShareServedElsewhere { share: share(), owner: OWNER },
-        Rejection::TooManyOpens { limit: 85 },
+        Rejection::ClusterOverBudget { limit: 85 },
         Rejection::TooManyShares { limit: 86 },
         Rejection::OpenTooLarge { open: OPEN, limit: 87 },
         Rejection::TimeoutTooLong { open: OPEN, limit: Millis(88) },
@@ -591,7 +598,6 @@ fn timing(plus: u64) -> Timing {
 /// Limits that differ from each other.
 fn limits() -> Limits {
     Limits {
-        opens_max: 121,
         open_bytes_max: 122,
         durable_open_timeout_max: Millis(123),
         shares_max: 124,
@@ -603,6 +609,7 @@ fn limits() -> Limits {
         persistent_oplock_break_timeout: Millis(130),
         persistent_lease_break_timeout: Millis(131),
         opens_per_entry_max: 132,
+        ..Limits::DEFAULT
     }
 }
 

@@ -44,7 +44,7 @@ const LOCK_KINDS: [LockKind; 3] = [LockKind::Shared, LockKind::Exclusive, LockKi
 
 const HOWS: [OpenedHow; 3] = [OpenedHow::Created, OpenedHow::Replayed, OpenedHow::Reconnected];
 
-const CLOSE_REASONS: [CloseReason; 13] = [
+const CLOSE_REASONS: [CloseReason; 18] = [
     CloseReason::Expired,
     CloseReason::Purged,
     CloseReason::AppInstanceReplaced,
@@ -58,6 +58,11 @@ const CLOSE_REASONS: [CloseReason; 13] = [
     CloseReason::OtherSharePath,
     CloseReason::SeveralOpens,
     CloseReason::SambaRefused,
+    CloseReason::UserBudget,
+    CloseReason::ClusterBudget,
+    CloseReason::TooLarge,
+    CloseReason::DiskFull,
+    CloseReason::NotReplicated,
 ];
 
 fn owner() -> impl Strategy<Value = Owner> {
@@ -373,6 +378,7 @@ pub(super) fn request() -> impl Strategy<Value = Request> {
         }),
         (id(), millis()).prop_map(|(open, left)| Request::GrantClaim { open, left }),
         (id(), select(&CLOSE_REASONS[..])).prop_map(|(open, reason)| Request::RefuseClaim { open, reason }),
+        (id(), select(&CLOSE_REASONS[..])).prop_map(|(open, reason)| Request::Unprotect { open, reason }),
         (file(), vec(id(), 0..3), any::<(i64, bool, bool)>()).prop_map(
             |(file, opens, (until_ns, changes_data, is_dirty))| {
                 Request::FileChanging(FileChanging { file, opens, until_ns, changes_data, is_dirty })
@@ -448,8 +454,9 @@ fn timing() -> impl Strategy<Value = Timing> {
 
 fn limits() -> impl Strategy<Value = Limits> {
     // No limit is 0.
-    array::uniform12(1..=u64::MAX).prop_map(|limits| Limits {
-        opens_max: limits[0],
+    array::uniform13(1..=u64::MAX).prop_map(|limits| Limits {
+        state_bytes_max: limits[0],
+        user_bytes_max: limits[12],
         open_bytes_max: limits[1],
         durable_open_timeout_max: Millis(limits[2]),
         shares_max: limits[3],
@@ -557,7 +564,9 @@ fn rejection() -> impl Strategy<Value = Rejection> {
         }),
         limit.prop_map(|sequence| Rejection::ResponseEvicted { sequence }),
         limit.prop_map(|limit| Rejection::TooManyOutstanding { limit }),
-        limit.prop_map(|limit| Rejection::TooManyOpens { limit }),
+        limit.prop_map(|limit| Rejection::ClusterOverBudget { limit }),
+        limit.prop_map(|limit| Rejection::UserOverBudget { limit }),
+        Just(Rejection::DiskFull),
         limit.prop_map(|limit| Rejection::TooManyShares { limit }),
         limit.prop_map(|limit| Rejection::TooManyLocks { limit }),
         limit.prop_map(|limit| Rejection::TooManyWaiting { limit }),

@@ -36,6 +36,33 @@ struct CookieStat {
 #[derive(Clone, Copy)]
 pub(crate) struct Cookie(NonNull<CookieStart>);
 
+/// The member `durable` of a `struct smbXsrv_open_global`.
+#[derive(Clone, Copy)]
+pub(crate) struct DurableFlag(*mut [u8; 2]);
+
+impl DurableFlag {
+    /// Finds the flag from the address of `backend_cookie`, which Samba passes to `durable_cookie`. In all
+    /// versions the four bytes before that member are `durable`, then `persistent` or padding.
+    pub(crate) fn before(backend_cookie: *mut u8) -> Self {
+        Self(backend_cookie.wrapping_sub(4).cast())
+    }
+
+    /// Makes the open non-durable. False, and no change, unless it is durable and not persistent.
+    ///
+    /// # Safety
+    ///
+    /// The open exists.
+    pub(crate) unsafe fn clear(self) -> bool {
+        // SAFETY: promised by the caller. Both bytes are within the structure.
+        let flags = unsafe { &mut *self.0 };
+        let is_durable = *flags == [1, 0];
+        if is_durable {
+            *flags = [0, 0];
+        }
+        is_durable
+    }
+}
+
 real! {
     fn ndr_pull_vfs_default_durable_cookie(ndr: Opaque, flags: c_int, cookie: Cookie) -> c_int, else NDR_INVALID;
 }

@@ -5,6 +5,9 @@
 //!   durable_cookie    the open becomes durable: its file is synced, or the open is dirty
 //!   tdb_store         Samba stores the open as durable, and the cluster commits it with [`NewOpen`]
 //! ```
+//!
+//! If the cluster cannot protect the open, the module takes its durability back during that store. Samba
+//! builds its response afterwards, so the client gets an open without a durable context.
 
 use std::cell::Cell;
 use std::ffi::c_int;
@@ -14,6 +17,7 @@ use frame::FileState;
 
 use super::unsynced::{self, Part};
 use super::{deletion, durability, files, tree_connect};
+use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{self, Close, Conn, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
 use crate::abi::version::Version;
@@ -46,6 +50,8 @@ thread_local! {
     static CREATOR: Cell<Option<Fsp>> = const { Cell::new(None) };
     /// The open that has become durable last, and its handle until its CREATE ends.
     static NEW_OPEN: Cell<Option<(NewOpen, Option<Fsp>)>> = const { Cell::new(None) };
+    /// The id of the open that has become durable last, and its flag for that.
+    static DURABLE: Cell<Option<(u32, DurableFlag)>> = const { Cell::new(None) };
     /// The handle of a CREATE whose open the cluster has refused.
     static REFUSED: Cell<Option<Fsp>> = const { Cell::new(None) };
 }
@@ -78,8 +84,20 @@ pub(crate) fn open_is_refused() {
     }
 }
 
-/// Whether [`end_create`] has something to do.
-pub(super) fn is_in_progress() -> bool {
+/// Makes an open non-durable. False if it is not the open that the CREATE in progress has just made durable.
+pub(crate) fn withhold_durability(open: u32) -> bool {
+    let Some(((new_open, Some(fsp)), (id, flag))) = NEW_OPEN.get().zip(DURABLE.get()) else { return false };
+    // SAFETY: the CREATE has not ended, so its open exists.
+    let is_withheld = id == open && unsafe { flag.clear() };
+    if is_withheld {
+        durability::forget(fsp, fsp.file_id());
+        NEW_OPEN.set(Some((new_open, None)));
+    }
+    is_withheld
+}
+
+/// Whether a CREATE has made its open durable, and has not ended yet.
+pub(crate) fn is_in_progress() -> bool {
     NEW_OPEN.get().is_some_and(|(_, fsp)| fsp.is_some())
 }
 
@@ -188,6 +206,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
     let Some(file_state) = file_state else { return UNEXPECTED_IO_ERROR };
     let (tree_id, deletes_file) = (fsp.conn().tree_id(), fsp.has(Flag::InitialDeleteOnClose));
     NEW_OPEN.set(Some((NewOpen { tree_id, deletes_file, file_state }, Some(fsp))));
+    DURABLE.set(Some((STORED.get(), DurableFlag::before(cookie as _))));
     SUCCESS
 }
 

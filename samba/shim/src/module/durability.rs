@@ -177,7 +177,8 @@ pub(super) fn release(fsp: Fsp) -> Synced {
     synced
 }
 
-fn forget(fsp: Fsp, file: FileId) {
+/// Stops protecting a handle, without a sync.
+pub(super) fn forget(fsp: Fsp, file: FileId) {
     STREAMS.with(|streams| streams.borrow_mut().retain(|(stream, _)| *stream != fsp));
     files::with(file, |known| known.opens.retain(|open| open.fsp != fsp));
     files::forget_if_unused(file);

@@ -80,7 +80,7 @@ impl State {
         if self.deletes.contains_key(&create.file) {
             return Err(Rejection::DeletePending(create.file));
         }
-        self.check_opens_max()?;
+        self.check_new_open(&create.client.user, OpenDescription::FIXED_BYTES + create.variable_bytes())?;
         let lease = create.lease_id();
         self.check_lease_key(lease, create.file)?;
         if self.opens.of_file(create.file).next().is_none() {

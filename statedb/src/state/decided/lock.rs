@@ -62,6 +62,7 @@ impl State {
         if (open.byte_range_locks.len() + elements.len()) as u64 > limit {
             return Err(Rejection::TooManyLocks { limit });
         }
+        self.check_growth(&open.durable_owner, elements.len() as u64 * OpenDescription::LOCK_BYTES)?;
         let mut wanted = Vec::with_capacity(elements.len());
         for element in elements {
             let range = element.wanted_by(open)?;

@@ -13,7 +13,7 @@ use std::path::Path;
 
 use sled::Tree;
 
-use super::{PART_RECORDS, Put, apply, check_space, sync, sync_file};
+use super::{PART_BYTES, PART_RECORDS, Put, apply, make_room, sync, sync_file};
 use crate::store::error::StoreError;
 use crate::store::format::{self, Kind};
 
@@ -47,7 +47,7 @@ pub(super) fn resume(dir: &Path, tree: &Tree) -> Result<(), StoreError> {
         let damaged = || StoreError::damaged(&path, format_args!("byte {place}"), "no complete change");
         batch.push(split_put(&mut frames).ok_or_else(damaged)?);
     }
-    check_space(dir, bytes.len())?;
+    let _room = make_room(dir, bytes.len())?;
     drop(bytes);
     finish(dir, tree, batch)
 }
@@ -68,7 +68,14 @@ fn begin(dir: &Path, tree: &Tree, batch: &[Put]) -> Result<(), StoreError> {
 fn finish(dir: &Path, tree: &Tree, batch: Vec<Put>) -> Result<(), StoreError> {
     let mut batch = batch.into_iter();
     while batch.len() > 0 {
-        apply(dir, tree, batch.by_ref().take(PART_RECORDS))?;
+        let mut bytes = 0;
+        let fits = |put: &&Put| {
+            let has_room = bytes < PART_BYTES;
+            bytes += put.framed.as_ref().map_or(0, Vec::len);
+            has_room
+        };
+        let len = batch.as_slice().iter().take(PART_RECORDS).take_while(fits).count();
+        apply(dir, tree, batch.by_ref().take(len))?;
     }
     sync(dir, tree)?;
     // Sync the removal: a redo file that came back after a crash would undo later batches.

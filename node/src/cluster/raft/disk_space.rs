@@ -1,0 +1,87 @@
+//! Keeps the [reserve](statedb::store::reserve) of the data directory whole, and notices when the disk has
+//! too little space for new opens.
+//!
+//! Without new opens the state does not grow, and the node purges its log early. So disconnects, reclaims,
+//! closes and expiry go on, and new opens are accepted again when there is space.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use statedb::State;
+use statedb::store::reserve::{self, Space};
+use tracing::{info, warn};
+
+use super::RaftNode;
+use crate::support::{os, tasks};
+
+/// How often the space is checked. Opens that are granted meanwhile fit into the reserve.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl RaftNode {
+    /// Creates the reserve, and watches the disk until [`Self::shutdown`].
+    pub(crate) fn watch_disk_space(self: &Arc<Self>) {
+        let watch = Arc::clone(self).poll_disk_space();
+        tasks::spawn_lasting("disk-space", self.stop.clone().run_until_cancelled_owned(watch));
+    }
+
+    async fn poll_disk_space(self: Arc<Self>) {
+        loop {
+            let data_dir = self.storage.data_dir.clone();
+            let space = os::run_blocking(move || reserve::refill(&data_dir)).await;
+            let is_short = !space.as_ref().is_ok_and(|space| is_enough(*space, self.read(State::held_bytes)));
+            match (self.storage.status.lacks_space.swap(is_short, Ordering::Relaxed), is_short) {
+                (false, true) => warn!(?space, "the data directory has no space for new opens"),
+                (true, false) => info!("the data directory has space for new opens again"),
+                _ => {}
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether the disk of this node has too little space for new opens.
+    pub(super) fn lacks_space(&self) -> bool {
+        self.storage.status.lacks_space.load(Ordering::Relaxed)
+    }
+
+    /// Whether new opens may be proposed here: this node has space, and so has a quorum. A single other node
+    /// with a full disk does not take durability from all clients.
+    pub(crate) fn has_space_for_opens(&self) -> bool {
+        let peers = self.liveness.peers();
+        let has_space =
+            |id| peers.iter().all(|peer| peer.node.0 != id || (peer.is_reachable && !peer.lacks_space));
+        !self.lacks_space()
+            && (peers.iter().all(|peer| !peer.lacks_space) || self.voters().is_quorum(has_space))
+    }
+
+    /// A sentence for the status of this node, while its disk lacks space.
+    pub(crate) fn space_problem(&self) -> Option<String> {
+        let data_dir = self.storage.data_dir.display();
+        self.lacks_space().then(|| format!("{data_dir} has no space for new opens: make space there"))
+    }
+}
+
+/// Whether a node whose state has `held` bytes can accept new opens. Besides a whole reserve it needs as much
+/// again, and space to store all opens anew: the death of a node changes them all, and a snapshot replaces
+/// them.
+fn is_enough(space: Space, held: u64) -> bool {
+    space.reserved >= space.wanted && space.free >= space.wanted + 2 * held
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_opens_need_a_whole_reserve_and_space_for_the_state() {
+        for (free, reserved, held, expected) in [
+            (64, 64, 0, true),
+            (63, 64, 0, false),
+            (900, 63, 0, false),
+            (264, 64, 100, true),
+            (263, 64, 100, false),
+        ] {
+            assert_eq!(is_enough(Space { free, reserved, wanted: 64 }, held), expected, "{free} {reserved}");
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Disk space that is set aside, so that the stores work on when the disk is full.
+//!
+//! The reserve is a preallocated file in the data directory. A store that lacks space cuts off as much as it
+//! needs, immediately before it writes, so that another program has little time to take it. The node
+//! [refills](refill) the file from space that becomes free. Without the file, there is no reserve.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::io::Errno;
+
+const MIB: u64 = 1024 * 1024;
+
+/// The name of the file.
+const FILE: &str = "reserve";
+
+/// The size of a whole reserve, unless that is more than a quarter of the disk: two chunks of the log, and
+/// 28 MiB for changes of the stored state.
+const LEN: u64 = 64 * MIB;
+
+/// The reserve grows in steps of this size, and leaves one step free for small files.
+const STEP: u64 = MIB;
+
+/// The space of a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Space {
+    /// Free bytes, besides the reserve.
+    pub free: u64,
+    /// The size of the reserve.
+    pub reserved: u64,
+    /// The size of a whole reserve. 0 if the file system cannot preallocate.
+    pub wanted: u64,
+}
+
+/// While this exists, the reserve does not take back the space that a store is about to use.
+#[derive(Debug)]
+pub(super) struct Room {
+    _locked: Option<File>,
+    /// The bytes that the store can use.
+    pub(super) bytes: u64,
+}
+
+/// Creates the reserve of a data directory, or makes it whole again as far as there is space.
+///
+/// # Errors
+///
+/// If the file cannot be opened, or the disk fails. A full disk is an error only if there is no file yet.
+pub fn refill(data_dir: &Path) -> io::Result<Space> {
+    let file = File::options().write(true).create(true).truncate(false).open(data_dir.join(FILE))?;
+    let disk = statvfs(data_dir)?;
+    let mut wanted = LEN.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 4);
+    let before = file.metadata()?.len();
+    let mut reserved = before;
+    if before < wanted && file.try_lock().is_ok() {
+        // Read again, because a store may have cut the file meanwhile.
+        let before = file.metadata()?.len();
+        reserved = before;
+        while reserved < wanted {
+            match fallocate(&file, FallocateFlags::empty(), reserved, STEP) {
+                Ok(()) => reserved += STEP,
+                Err(Errno::OPNOTSUPP) => wanted = 0,
+                Err(_) => {
+                    reserved = before.max(reserved.saturating_sub(STEP));
+                    file.set_len(reserved)?;
+                    break;
+                }
+            }
+        }
+    }
+    Ok(Space { free: free_in(data_dir), reserved, wanted })
+}
+
+/// The free bytes for the store in `dir`. With `kept`, the reserve counts too, except for so many bytes.
+pub(super) fn available(dir: &Path, kept: Option<u64>) -> u64 {
+    let of_reserve = |kept| Some(open_beside(dir)?.metadata().ok()?.len().saturating_sub(kept));
+    free_in(dir).saturating_add(kept.and_then(of_reserve).unwrap_or(0))
+}
+
+/// Makes room for `bytes` bytes of the store in `dir`, as far as the reserve beside that directory allows.
+pub(super) fn make_room(dir: &Path, bytes: u64) -> Room {
+    let locked = open_beside(dir).filter(|file| file.lock_shared().is_ok());
+    let free = free_in(dir);
+    let release = |file: &File| {
+        let len = file.metadata().ok()?.len();
+        let released = len.min(bytes - free);
+        file.set_len(len - released).ok().map(|()| released)
+    };
+    // The free space is not read again: it does not show the blocks that only root may use.
+    let released = locked.as_ref().filter(|_| free < bytes).and_then(release).unwrap_or(0);
+    Room { _locked: locked, bytes: free.saturating_add(released) }
+}
+
+/// Allocates the first `len` bytes of a file of the store in `dir`, without changing its size. Appends up to
+/// that size then succeed, whatever fills the disk. A failure only loses this guarantee.
+pub(super) fn preallocate(dir: &Path, path: &Path, len: u64) {
+    let Ok(file) = File::options().write(true).open(path) else { return };
+    let missing = len.saturating_sub(file.metadata().map_or(0, |file| file.blocks() * 512));
+    if missing == 0 {
+        return;
+    }
+    // A very small disk must keep space for the other stores.
+    let available = available(dir, Some(0));
+    let allocated = if available >= missing { missing } else { available / 4 };
+    let _room = make_room(dir, allocated);
+    let _ = fallocate(&file, FallocateFlags::KEEP_SIZE, 0, len - missing + allocated);
+}
+
+fn open_beside(dir: &Path) -> Option<File> {
+    File::options().write(true).open(dir.parent()?.join(FILE)).ok()
+}
+
+/// Unlimited if it is not known: the directory does not exist yet, or the write itself will fail.
+fn free_in(dir: &Path) -> u64 {
+    statvfs(dir).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+}
