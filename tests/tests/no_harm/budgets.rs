@@ -1,0 +1,254 @@
+//! What Holdfast cannot protect is granted without durability. No request fails, and no other user suffers.
+
+use std::{fs, os::unix::fs::MetadataExt, os::unix::fs::PermissionsExt, path::Path, time::Duration};
+
+use futures::{StreamExt, stream};
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    samba::SambaSite,
+    smb_client::{AccessMask, Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, Tree},
+    storage::Storage,
+    workload::{reclaim, until_durable},
+};
+use tokio::time::{Instant, sleep};
+
+use crate::{PROGRAM, samba};
+
+const MIB: u64 = 1024 * 1024;
+
+/// Far longer than anything here takes on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Makes a directory whose path has 3,750 characters, and returns that path as a client writes it.
+pub(super) fn deep_directory(site: &SambaSite) -> String {
+    let (name, mut directory) = ("d".repeat(249), site.share_dir());
+    for _ in 0..15 {
+        directory.push(&name);
+        fs::create_dir(&directory).unwrap();
+        fs::set_permissions(&directory, fs::Permissions::from_mode(0o777)).unwrap();
+    }
+    format!("{name}\\").repeat(15)
+}
+
+fn options(limits: &[(&'static str, u64)]) -> ClusterOptions {
+    let options = ClusterOptions::with_samba(PROGRAM, samba()).patient();
+    ClusterOptions { users: 2, limits: limits.to_vec(), ..options }
+}
+
+fn two_users(cluster: &Cluster) -> [Client; 2] {
+    let users: Vec<_> = cluster.site().users().collect();
+    [0, 1].map(|user| Client::new(users[user].clone()))
+}
+
+/// What a command prints on node 0.
+fn printed(cluster: &Cluster, verb: &[&str]) -> String {
+    String::from_utf8(cluster.holdfast(0, verb).output().unwrap().stdout).unwrap()
+}
+
+async fn wait_for_metric(cluster: &Cluster, node: usize, series: &str, value: f64) {
+    let deadline = Instant::now() + TIMEOUT;
+    while cluster.metric(node, series).await != value {
+        assert!(Instant::now() < deadline, "{series} of node {node} does not become {value}");
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn data_dir(cluster: &Cluster, node: usize) -> std::path::PathBuf {
+    cluster.config_file(node).with_file_name("data")
+}
+
+fn bytes_on_disk(path: &Path) -> u64 {
+    let inner = fs::read_dir(path).into_iter().flatten().flatten().map(|file| bytes_on_disk(&file.path()));
+    fs::metadata(path).map_or(0, |metadata| metadata.blocks() * 512) + inner.sum::<u64>()
+}
+
+/// The most memory that the sidecar of a node has used.
+fn peak_memory(cluster: &Cluster, node: usize) -> u64 {
+    let of_process = |pid: &i32| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+        line.trim().trim_end_matches(" kB").parse::<u64>().ok()
+    };
+    cluster.sidecar_processes(node).iter().filter_map(of_process).max().unwrap() * 1024
+}
+
+#[test(EverySamba, Long)]
+async fn an_open_beyond_the_budget_works_and_is_not_durable() {
+    let mut cluster = Cluster::start(options(&[("user_bytes_max", 12_000)])).await.unwrap();
+    let [greedy, other] = two_users(&cluster);
+    let (_session, share) = cluster.connect(&greedy, 0).await.unwrap();
+    let mut opens = Vec::new();
+    for number in 0..12 {
+        let path = number.to_string();
+        let v1 = CreateRequest::durable_v2_with_batch(&path).durable_v1();
+        let request = if number % 2 == 0 { v1 } else { CreateRequest::durable_v2_with_lease(path) };
+        opens.push(share.create(request).await.unwrap());
+    }
+    let (durable, others): (Vec<_>, Vec<_>) = opens.into_iter().partition(Opened::is_durable);
+    assert!((2..9).contains(&durable.len()), "{} opens are durable", durable.len());
+    assert_eq!(cluster.opens(0).await.unwrap().len(), durable.len());
+    for open in &others {
+        open.write(0, b"as in plain Samba").await.unwrap();
+        open.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+    }
+    let counted = cluster.metric(0, "holdfast_degraded_opens_total{reason=\"user-budget\"}").await;
+    assert_eq!(counted, others.len() as f64);
+    assert_eq!(cluster.sidecar_log(0).matches("granting an open without durability").count(), 1);
+    let status = printed(&cluster, &["status"]);
+    assert!(status.contains("user-budget"), "{status}");
+    let explained = printed(&cluster, &["handles", "explain", &others[0].file_id().persistent.to_string()]);
+    assert!(explained.contains("not protected") && explained.contains("user_bytes_max"), "{explained}");
+
+    let (_session, others_share) = cluster.connect(&other, 0).await.unwrap();
+    let of_other = others_share.create(CreateRequest::durable_v2_with_lease("other")).await.unwrap();
+    assert!(of_other.is_durable(), "each user has a budget");
+
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&greedy, 1).await.unwrap();
+    for open in &durable {
+        reclaim(&share, open).await.unwrap().close().await.unwrap();
+    }
+    until_durable(&share, "within the budget again").await.unwrap();
+}
+
+/// The limits are those of the installation guide. `HOLDFAST_WORST_OPENS=32768` tries the default budget.
+#[test(Samba, Long)]
+async fn a_user_with_the_longest_paths_stays_within_the_memory_and_disk_of_the_guide() {
+    const OF_CONNECTION: u64 = 512;
+    let opens: u64 = std::env::var("HOLDFAST_WORST_OPENS").map_or(1024, |opens| opens.parse().unwrap());
+    let budget = opens * 4096;
+    let mut cluster = Cluster::start(options(&[("user_bytes_max", budget)])).await.unwrap();
+    let ([greedy, other], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
+    let mut sessions = Vec::new();
+    for first in (0..opens).step_by(OF_CONNECTION as usize) {
+        let (session, share) = cluster.connect(&greedy, 0).await.unwrap();
+        let open = |number| share.create(CreateRequest::durable_v2_with_lease(format!("{deep}{number}")));
+        let opened = stream::iter(first..first + OF_CONNECTION).map(open).buffered(16);
+        opened.for_each(async |opened| drop(opened.unwrap())).await;
+        sessions.push(session);
+    }
+    for session in sessions {
+        cluster.smbd(0).lose_client(&session).await.unwrap();
+    }
+    let (_session, share) = cluster.connect(&other, 0).await.unwrap();
+    let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
+    let held = cluster.metric(0, "holdfast_state_bytes").await as u64;
+    assert!((budget / 2..budget).contains(&held), "{held} bytes in a budget of {budget}");
+    let on_serving_node = peak_memory(&cluster, 0);
+
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&other, 1).await.unwrap();
+    reclaim(&share, &kept).await.unwrap();
+    // Until the stored state has the orphans.
+    sleep(Duration::from_secs(2)).await;
+    let memory = on_serving_node.max(peak_memory(&cluster, 1));
+    let stored = bytes_on_disk(&data_dir(&cluster, 1).join("applied"));
+    eprintln!("{} MiB held, {} MiB of memory, {} MiB stored", held / MIB, memory / MIB, stored / MIB);
+    assert!(memory < 200 * MIB + 6 * held && stored < 32 * MIB + 4 * held);
+}
+
+/// All opens of a file change with its write time. Together they are larger than a log entry.
+#[test(Samba, Long)]
+async fn a_file_with_many_large_opens_can_be_changed_and_they_stay_protected() {
+    for options in [options(&[]).unprotected(), options(&[])] {
+        let is_protected = options.protected;
+        let cluster = Cluster::start(options).await.unwrap();
+        let ([reader, writer], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
+        let path = format!("{deep}file");
+        let (_session, writers_share) = cluster.connect(&writer, 0).await.unwrap();
+        let desired_access = AccessMask::READ_ATTRIBUTES | AccessMask::WRITE_ATTRIBUTES;
+        let setter = writers_share.create(CreateRequest { desired_access, ..CreateRequest::new(&path) });
+        let setter = setter.await.unwrap();
+        let (_session, share) = cluster.connect(&reader, 0).await.unwrap();
+        // The opens share one lease, so that no lock breaks another.
+        let request = CreateRequest::new(&path).with_lease(Lease::request(LeaseState::READ_HANDLE));
+        let request = CreateRequest { desired_access: AccessMask::READ_DATA, ..request };
+        let mut opens = Vec::new();
+        for _ in 0..32 {
+            opens.push(share.create(request.clone().durable_v2()).await.unwrap());
+        }
+        // Large numbers take the most bytes.
+        let locks: Vec<_> = (0..750).map(|at| LockElement::shared((1 << 62) + at, 1 << 61)).collect();
+        for open in &opens {
+            open.lock(&locks).await.unwrap();
+        }
+        setter.set_last_write_time(1_000_000_000).await.unwrap();
+        if is_protected {
+            let known = cluster.opens(0).await.unwrap();
+            assert_eq!(
+                known.iter().filter(|open| open.description.byte_range_locks.len() == 750).count(),
+                32
+            );
+        }
+    }
+}
+
+#[test(Samba, Long)]
+async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
+    let mut cluster = Cluster::start(options(&[("user_bytes_max", 12_000)])).await.unwrap();
+    let ([greedy, _], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
+    let (_session, share) = cluster.connect(&greedy, 0).await.unwrap();
+    let open =
+        async |share: &Tree, path| share.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap();
+    let (renamed, locked) = (open(&share, "renamed").await, open(&share, "locked").await);
+    let kept = open(&share, "kept").await;
+    renamed.rename(&format!("{deep}renamed"), false).await.unwrap();
+    let locks: Vec<_> = (0..500).map(|at| LockElement::exclusive(2 * at, 1)).collect();
+    locked.lock(&locks).await.unwrap();
+    // No later change brings such an open back without its locks.
+    locked.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
+    locked.write(0, b"the client has its file").await.unwrap();
+    assert_eq!(cluster.metric(0, "holdfast_unprotected_opens").await, 2.0);
+    let status = printed(&cluster, &["status"]);
+    assert!(status.contains("2 of its durable handles have lost their protection"), "{status}");
+    renamed.close().await.unwrap();
+    wait_for_metric(&cluster, 0, "holdfast_unprotected_opens", 1.0).await;
+
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&greedy, 1).await.unwrap();
+    reclaim(&share, &kept).await.unwrap();
+    let refused = share.create(locked.reconnect_request()).await.unwrap_err();
+    assert_eq!(refused.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
+}
+
+#[test(Samba, Mounts, Long)]
+async fn a_cluster_with_full_disks_serves_and_fails_over() {
+    let mut cluster = Cluster::start(options(&[])).await.unwrap();
+    cluster.kill_all().unwrap();
+    let mount = |node| Storage::mount_small(&data_dir(&cluster, node), 192).unwrap();
+    let disks: Vec<_> = (0..cluster.len()).map(mount).collect();
+    cluster.start_all().await.unwrap();
+    let ([client, _], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
+    let busy = CreateRequest::durable_v2_with_lease(format!("{deep}busy"));
+    let mut opens = Vec::new();
+    for _ in 0..16 {
+        opens.push(share.create(busy.clone().durable_v2()).await.unwrap());
+    }
+    let is_durable = async |share: &Tree, path| {
+        share.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap().is_durable()
+    };
+
+    disks[2].fill().unwrap();
+    wait_for_metric(&cluster, 2, "holdfast_disk_full", 1.0).await;
+    assert!(is_durable(&share, "a quorum has space").await);
+    disks.iter().for_each(|disk| disk.fill().unwrap());
+    wait_for_metric(&cluster, 0, "holdfast_disk_full", 1.0).await;
+    assert!(!is_durable(&share, "no space").await);
+    let status = printed(&cluster, &["status"]);
+    assert!(status.contains("no space for new opens"), "{status}");
+
+    // Each change logs 250 KB. Together they are more than the first file of the log and the reserve hold.
+    for second in 0..300 {
+        opens[0].set_last_write_time(1_000_000_000 + second).await.unwrap();
+        sleep(Duration::from_millis(20)).await;
+    }
+    assert!((0..cluster.len()).all(|node| cluster.sidecar_is_running(node)), "a sidecar has ended");
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    reclaim(&share, &kept).await.unwrap();
+
+    disks.iter().for_each(|disk| disk.make_space().unwrap());
+    until_durable(&share, "space again").await.unwrap();
+}

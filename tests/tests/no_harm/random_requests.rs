@@ -1,0 +1,339 @@
+//! Random requests of several users, hostile ones included, get the same answers from a protected `smbd` and
+//! from a plain one, apart from durability. The budgets are small, so that they are exceeded all the time.
+//!
+//! `HOLDFAST_SEEDS=100..200` runs other seeds. Requests are sent one after the other, and every break is
+//! acknowledged before the next, so that a seed determines all answers.
+
+use std::{fs, ops::Range, time::Duration};
+
+use futures::future::select_all;
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    smb_client::{
+        AccessMask, Break, Breaks, Client, ClientSystem, CreateDisposition, CreateOptions, CreateRequest,
+        FileAttributes, Lease, LeaseKey, LeaseState, LeaseVersion, LockElement, Opened, OplockLevel,
+        ShareAccess, SmbError, Tree,
+    },
+    workload::reclaim,
+};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+
+use super::budgets::deep_directory;
+use crate::{PROGRAM, samba};
+
+const SEEDS: Range<u64> = 0..4;
+const STEPS: usize = 250;
+
+/// Two clients for each of two users. A third user only keeps a handle.
+const CLIENTS: usize = 4;
+
+/// How many handles of a client the steps refer to.
+const SLOTS: usize = 4;
+
+/// Room for two opens with long paths, or for twenty short ones. The cluster has less than two users want.
+const LIMITS: [(&str, u64); 3] =
+    [("user_bytes_max", 56_000), ("state_bytes_max", 90_000), ("locks_max", 900)];
+
+#[derive(Clone, Debug)]
+enum Action {
+    /// Opens a file so many times. The slot gets the last handle; the others stay open.
+    Create(CreateRequest, usize),
+    Close,
+    Write(u64),
+    Read,
+    Flush,
+    Lock(Vec<LockElement>),
+    Rename(String, bool),
+    SetDeletePending(bool),
+    SetEndOfFile(u64),
+    SetAllocationSize(u64),
+    SetAttributes(FileAttributes),
+    SetWriteTime(u32),
+    /// Closes all handles of the client.
+    ConnectAgain,
+}
+
+#[derive(Debug)]
+struct Step {
+    client: usize,
+    slot: usize,
+    action: Action,
+}
+
+struct Generator {
+    random: StdRng,
+    paths: Vec<String>,
+}
+
+impl Generator {
+    fn new(seed: u64, deep: &str) -> Self {
+        let names = ["a", "b", "c", "Grüße ☃", "a:stream"].map(|name| format!("{seed} {name}"));
+        let long = ["a", "b"].map(|name| format!("{deep}{seed} {name}"));
+        Self { random: StdRng::seed_from_u64(seed), paths: names.into_iter().chain(long).collect() }
+    }
+
+    fn one_of<T: Copy>(&mut self, values: &[T]) -> T {
+        *values.choose(&mut self.random).unwrap()
+    }
+
+    fn step(&mut self) -> Step {
+        let (client, slot) = (self.random.random_range(0..CLIENTS), self.random.random_range(0..SLOTS));
+        let action = match self.random.random_range(0..40) {
+            0..14 => self.create(),
+            14..17 => Action::Close,
+            17..20 => Action::Write(self.one_of(&[0, 3, 5000])),
+            20 => Action::Read,
+            21 => Action::Flush,
+            22..28 => Action::Lock(self.locks()),
+            28..32 => {
+                Action::Rename(self.paths.choose(&mut self.random).unwrap().clone(), self.random.random())
+            }
+            32 => Action::SetDeletePending(self.random.random()),
+            33 => Action::SetEndOfFile(self.one_of(&[0, 10, 1 << 20])),
+            34 => Action::SetAllocationSize(self.one_of(&[0, 1 << 16])),
+            35 => Action::SetAttributes(self.one_of(&[FileAttributes::HIDDEN, FileAttributes::ARCHIVE])),
+            36..39 => Action::SetWriteTime(self.one_of(&[0, 1, 1_000_000_000, u32::MAX])),
+            _ => Action::ConnectAgain,
+        };
+        Step { client, slot, action }
+    }
+
+    fn create(&mut self) -> Action {
+        use CreateDisposition::{Create, Open, OpenIf, OverwriteIf};
+        let file = self.random.random_range(0..self.paths.len());
+        // Mostly one key for each file, as real clients have.
+        let key = LeaseKey([self.one_of(&[file, file, file, file + 100, 99]) as u8 + 1; 16]);
+        let version = self.one_of(&[
+            LeaseVersion::V1,
+            LeaseVersion::V2 { epoch: 0 },
+            LeaseVersion::V2 { epoch: 65535 },
+        ]);
+        let lease = Lease { key, state: LeaseState(self.one_of(&[7, 7, 7, 3, 3, 5, 1, 2, 0])), version };
+        let (all, file_only) = (AccessMask::READ_WRITE_DELETE, CreateOptions::NON_DIRECTORY_FILE);
+        let request = CreateRequest {
+            desired_access: self.one_of(&[
+                all,
+                all,
+                all,
+                AccessMask::READ_DATA,
+                AccessMask(0x180),
+                AccessMask(0x0200_0000),
+            ]),
+            share_access: ShareAccess(self.one_of(&[7, 7, 7, 7, 7, 7, 7, 3, 1, 0])),
+            disposition: self.one_of(&[OpenIf, OpenIf, OpenIf, OpenIf, Open, Create, OverwriteIf]),
+            // Also delete on close, write-through, no buffering, and an open for a backup.
+            options: file_only
+                | CreateOptions(self.one_of(&[0, 0, 0, 0, 0, 0, 0, 0, 0x1000, 0x2, 0x8, 0x4000])),
+            system: self.one_of(&[
+                ClientSystem::Unknown,
+                ClientSystem::Linux,
+                ClientSystem::MacOs,
+                ClientSystem::Windows,
+            ]),
+            ..CreateRequest::new(&self.paths[file])
+        };
+        let (request, times) = match self.random.random_range(0..8) {
+            0 => (request.with_oplock(self.one_of(&[OplockLevel::LevelII, OplockLevel::Exclusive])), 1),
+            1 => (request.with_oplock(OplockLevel::Batch), 1),
+            2 => (request.with_lease(lease), 12),
+            _ => (request.with_lease(lease), 1),
+        };
+        let request = match self.random.random_range(0..8) {
+            0 => request,
+            1 => request.durable_v1(),
+            2 => request.persistent(),
+            3 => request.durable_v2_for(Duration::from_millis(self.one_of(&[0, 1, u32::MAX]).into())),
+            _ => request.durable_v2(),
+        };
+        Action::Create(request, times)
+    }
+
+    fn locks(&mut self) -> Vec<LockElement> {
+        let (first, length) = (self.one_of(&[0, 10_000, 1 << 62]), self.one_of(&[0, 1, 1, 1 << 61]));
+        let lock = self.one_of(&[
+            LockElement::shared,
+            LockElement::shared,
+            LockElement::exclusive,
+            LockElement::unlock,
+        ]);
+        (0..self.one_of(&[1, 1, 20, 500])).map(|at| lock(first + 2 * at, length)).collect()
+    }
+}
+
+/// The clients of one server.
+struct Side {
+    cluster: Cluster,
+    trees: Vec<Tree>,
+    breaks: Vec<Breaks>,
+    slots: [[Option<Opened>; SLOTS]; CLIENTS],
+    /// Every handle that has got an oplock, to acknowledge its break.
+    with_oplocks: Vec<(usize, Opened)>,
+}
+
+impl Side {
+    async fn start(options: ClusterOptions) -> Self {
+        let cluster = Cluster::start(options).await.unwrap();
+        let users: Vec<_> = cluster.site().users().collect();
+        let (mut trees, mut breaks) = (Vec::new(), Vec::new());
+        for client in 0..CLIENTS {
+            let (session, tree) = cluster.connect(&Client::new(users[client % 2].clone()), 0).await.unwrap();
+            breaks.push(session.breaks());
+            trees.push(tree);
+        }
+        Self { cluster, trees, breaks, slots: Default::default(), with_oplocks: Vec::new() }
+    }
+
+    /// Takes a step, and returns its answers without what may differ: ids, times and durability.
+    async fn take(&mut self, Step { client, slot, action }: &Step) -> Vec<String> {
+        let (tree, mut answers) = (self.trees[*client].clone(), Vec::new());
+        match (action, self.slots[*client][*slot].clone()) {
+            (Action::Create(request, times), _) => {
+                for time in 0..*times {
+                    // Each durable open needs a CreateGuid of its own.
+                    let request = if time == 0 { request.clone() } else { request.clone().durable_v2() };
+                    let opened = self.acknowledging(tree.create(request)).await;
+                    answers.push(answer(opened.map(|opened| self.keep(*client, *slot, opened))));
+                }
+            }
+            (Action::ConnectAgain, _) => {
+                answers.push(answer(self.acknowledging(tree.disconnect()).await));
+                self.trees[*client] = tree.session().tree_connect(&self.cluster.share(0)).await.unwrap();
+                self.slots[*client] = Default::default();
+                self.with_oplocks.retain(|(of, _)| of != client);
+            }
+            (action, Some(open)) => answers.push(self.acknowledging(perform(&open, action)).await),
+            (_, None) => {}
+        }
+        answers
+    }
+
+    fn keep(&mut self, client: usize, slot: usize, opened: Opened) -> String {
+        let response = opened.response().clone();
+        if ![OplockLevel::None, OplockLevel::Lease].contains(&response.oplock_level) {
+            self.with_oplocks.push((client, opened.clone()));
+        }
+        self.slots[client][slot] = Some(opened);
+        let lease = response.lease.map(|lease| (lease.state, lease.version));
+        format!(
+            "{:?}",
+            (response.action, response.oplock_level, lease, response.end_of_file, response.attributes)
+        )
+    }
+
+    /// Waits for a request, and acknowledges all breaks that it causes, also those that it does not wait for.
+    async fn acknowledging<T>(&mut self, request: impl Future<Output = T>) -> T {
+        let mut request = std::pin::pin!(request);
+        let result = loop {
+            tokio::select! {
+                result = &mut request => break result,
+                (client, notification) = next_break(&mut self.breaks) => self.acknowledge(client, notification).await,
+            }
+        };
+        // A process has read the messages of other processes when it has answered two requests.
+        let mut quiet_rounds = 0;
+        while quiet_rounds < 2 {
+            quiet_rounds += 1;
+            for client in 0..CLIENTS {
+                self.trees[client].session().echo().await.expect("no process of smbd ends");
+                while let Some(notification) = self.breaks[client].next(Duration::ZERO).await {
+                    self.acknowledge(client, notification).await;
+                    quiet_rounds = 0;
+                }
+            }
+        }
+        result
+    }
+
+    /// Errors are ignored: some breaks need no acknowledgement, and the handle may be closed.
+    async fn acknowledge(&self, client: usize, notification: Break) {
+        match notification {
+            Break::Lease { key, new, ack_required: true, .. } => {
+                drop(self.trees[client].acknowledge_lease_break(key, new).await);
+            }
+            Break::Lease { .. } => {}
+            Break::Oplock { file_id, level } => {
+                if let Some((_, open)) = self.with_oplocks.iter().find(|(_, open)| open.file_id() == file_id)
+                {
+                    drop(open.acknowledge_oplock_break(level).await);
+                }
+            }
+        }
+    }
+}
+
+async fn next_break(breaks: &mut [Breaks]) -> (usize, Break) {
+    let next = breaks.iter_mut().map(|breaks| Box::pin(breaks.next(Duration::from_secs(3600))));
+    let (notification, client, _) = select_all(next).await;
+    (client, notification.expect("no process of smbd ends"))
+}
+
+async fn perform(open: &Opened, action: &Action) -> String {
+    match action {
+        Action::Close => answer(open.close().await),
+        Action::Write(offset) => answer(open.write(*offset, b"written").await),
+        Action::Read => answer(open.read(0, 16).await),
+        Action::Flush => answer(open.flush().await),
+        Action::Lock(elements) => answer(open.lock(elements).await),
+        Action::Rename(path, replace) => answer(open.rename(path, *replace).await),
+        Action::SetDeletePending(is_pending) => answer(open.set_delete_pending(*is_pending).await),
+        Action::SetEndOfFile(len) => answer(open.set_end_of_file(*len).await),
+        Action::SetAllocationSize(len) => answer(open.set_allocation_size(*len).await),
+        Action::SetAttributes(attributes) => answer(open.set_attributes(*attributes).await),
+        Action::SetWriteTime(seconds) => answer(open.set_last_write_time(*seconds).await),
+        Action::Create(..) | Action::ConnectAgain => unreachable!("these need no handle"),
+    }
+}
+
+fn answer(result: Result<impl std::fmt::Debug, SmbError>) -> String {
+    result.map_or_else(|error| error.to_string(), |value| format!("{value:?}"))
+}
+
+fn seeds() -> Range<u64> {
+    let Ok(seeds) = std::env::var("HOLDFAST_SEEDS") else { return SEEDS };
+    let (first, end) = seeds.split_once("..").expect("HOLDFAST_SEEDS=FIRST..END");
+    first.parse().unwrap()..end.parse().unwrap()
+}
+
+#[test(EverySamba, Long)]
+async fn random_requests_get_the_answers_of_plain_samba() {
+    let options = || {
+        let options = ClusterOptions::with_samba(PROGRAM, samba()).patient();
+        let options = options.with_share_option("vfs objects", "streams_xattr");
+        ClusterOptions { users: 3, limits: LIMITS.into(), ..options }
+    };
+    let (mut plain, mut protected) =
+        tokio::join!(Side::start(options().unprotected()), Side::start(options()));
+    let [deep, _] = [&plain, &protected].map(|side| deep_directory(&side.cluster.site()));
+    let bystander = Client::new(protected.cluster.site().users().nth(2).unwrap());
+    let (_session, share) = protected.cluster.connect(&bystander, 0).await.unwrap();
+    let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
+
+    for seed in seeds() {
+        let mut generator = Generator::new(seed, &deep);
+        let again = (0..CLIENTS).map(|client| Step { client, slot: 0, action: Action::ConnectAgain });
+        for (number, step) in again.chain((0..STEPS).map(|_| generator.step())).enumerate() {
+            let (expected, answers) = tokio::join!(plain.take(&step), protected.take(&step));
+            assert_eq!(
+                answers,
+                expected,
+                "seed {seed}, step {number}: {:.600}",
+                format!("{step:?}").replace(&"d".repeat(249), "d")
+            );
+        }
+    }
+
+    let mut cluster = protected.cluster;
+    let degraded = async |reason| {
+        cluster.metric(0, &format!("holdfast_degraded_opens_total{{reason=\"{reason}\"}}")).await
+    };
+    assert!(degraded("user-budget").await > 0.0 && degraded("cluster-budget").await > 0.0);
+    assert_eq!(degraded("not-replicated").await, 0.0, "{}", cluster.sidecar_log(0));
+    for tree in &protected.trees {
+        cluster.smbd(0).lose_client(tree.session()).await.unwrap();
+    }
+    let log = fs::read_to_string(cluster.smbd(0).config_file().with_file_name("log")).unwrap();
+    assert!(!log.contains("PANIC"), "{log}");
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&bystander, 1).await.unwrap();
+    reclaim(&share, &kept).await.unwrap();
+}
