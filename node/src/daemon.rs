@@ -106,8 +106,9 @@ enum Ended {
 /// Gives this process a higher priority than the processes of `smbd`, which wait for it. After the death of a
 /// node, a thousand of them may start at once. Without the permission for this, the priority stays normal.
 fn raise_priority() {
-    /// The highest priority. A thread gets as much processor time as 87 ordinary ones.
-    const NICENESS: i32 = -20;
+    /// The highest priority. A thread gets as much processor time as 87 ordinary ones. Unoptimized
+    /// sidecars would starve the tests that run beside them.
+    const NICENESS: i32 = if cfg!(debug_assertions) { -10 } else { -20 };
 
     // Threads that are started later inherit the niceness.
     if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
