@@ -31,7 +31,7 @@ groups:
           runbook: docs/operating/runbook.md#holdfastnodeunreachable
 
       - alert: HoldfastUnprotected
-        expr: min(holdfast_failure_tolerance) == 0
+        expr: min(holdfast_failure_tolerance) == 0 and max(holdfast_observing) == 0
         for: 1m
         labels: { severity: critical }
         annotations:

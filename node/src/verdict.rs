@@ -42,12 +42,15 @@ pub(crate) struct Evidence<'a> {
     pub(crate) differences: &'a [Difference],
     /// The public addresses that no node has.
     pub(crate) free_addresses: Vec<String>,
+    /// Whether the cluster is in observe mode, or has not quite left it.
+    pub(crate) observes: bool,
 }
 
 /// The verdict on a cluster.
 #[derive(Debug)]
 pub(crate) struct Verdict {
     pub(crate) has_quorum: bool,
+    observes: bool,
     /// See `StatusResponse.failure_tolerance`.
     pub(crate) failure_tolerance: u32,
     /// The shares whose handles are lost while they are dirty.
@@ -62,7 +65,8 @@ pub(crate) struct Verdict {
 
 impl Verdict {
     pub(crate) fn of(evidence: Evidence<'_>) -> Self {
-        let Evidence { mut nodes, has_quorum, disk_sync_max, differences, free_addresses } = evidence;
+        let Evidence { mut nodes, has_quorum, disk_sync_max, differences, free_addresses, observes } =
+            evidence;
         let mut all = Vec::from_iter((!has_quorum).then(|| without_quorum(&nodes)));
         let applied = nodes.iter().filter_map(|node| node.report.as_ref()?.applied_index);
         let newest = applied.max().unwrap_or_default();
@@ -90,6 +94,7 @@ impl Verdict {
         }
         // Nothing is known of the handles of a node that serves and does not report.
         let is_sound = has_quorum
+            && !observes
             && !all.iter().any(|found| matches!(cost(found), Cost::Protection | Cost::Service))
             && !nodes.iter().any(|node| node.up && !has_reported(node));
         let failure_tolerance = if is_sound { tolerance(&nodes, &mut all) } else { 0 };
@@ -98,7 +103,7 @@ impl Verdict {
         let (notes, warnings) = all.into_iter().partition(|found| cost(found) == Cost::Nothing);
         let texts = |findings: Vec<Finding>| findings.into_iter().map(|found| found.text).collect();
         let (warnings, notes) = (texts(warnings), texts(notes));
-        Self { has_quorum, failure_tolerance, relaxed_shares, warnings, notes, nodes }
+        Self { has_quorum, observes, failure_tolerance, relaxed_shares, warnings, notes, nodes }
     }
 
     /// See `StatusResponse.is_protected`.
@@ -119,6 +124,9 @@ impl Verdict {
 
     fn sentence(&self, relaxed_shares: &str) -> String {
         let failures = match self.failure_tolerance {
+            _ if self.observes => {
+                return "NO DURABLE HANDLE IS PROTECTED: Holdfast only observes.".to_owned();
+            }
             _ if !self.has_quorum => {
                 return "NO DURABLE HANDLE IS PROTECTED: the cluster has no quorum.".to_owned();
             }
