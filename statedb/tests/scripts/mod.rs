@@ -139,6 +139,7 @@ scripts! {
     limits,
     node_down_and_reclaim,
     node_down_in_steps,
+    observe_mode,
     public_addresses,
     purge_of_an_orphan,
     restarted_sidecar,
