@@ -1,4 +1,4 @@
-//! Disconnects the clients whose server address has left this machine, whoever has moved it.
+//! Disconnects the clients whose server address has left this machine, by whatever means.
 //!
 //! The kernel keeps such a connection until its keepalive fails, two hours later. The client's process would
 //! keep its opens and its share meanwhile, and the node that has the address now could serve nobody.

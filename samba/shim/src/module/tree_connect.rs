@@ -14,6 +14,7 @@
 //! begins, each process enters its shares again. If another node serves one of them, the client is reset.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::ffi::{CStr, c_char, c_int};
 use std::mem::ManuallyDrop;
 use std::time::Duration;
@@ -66,7 +67,7 @@ struct TreeConnect {
 impl TreeConnect {
     fn new(conn: Conn, share: &CStr) -> Self {
         let (tree_id, share) = (conn.tree_id(), share.to_bytes().into());
-        TREE_CONNECTS.with(|all| all.borrow_mut().push((tree_id, conn)));
+        TREE_CONNECTS.with(|all| all.borrow_mut().insert(tree_id, conn));
         Self { tree_id, share, gate: Cell::new(Gate::Unprotected), known_to: Cell::new(None) }
     }
 
@@ -92,7 +93,7 @@ impl TreeConnect {
 
 impl Drop for TreeConnect {
     fn drop(&mut self) {
-        TREE_CONNECTS.with(|all| all.borrow_mut().retain(|(tree_id, _)| *tree_id != self.tree_id));
+        TREE_CONNECTS.with(|all| all.borrow_mut().remove(&self.tree_id));
         if !matches!(self.gate.get(), Gate::Unprotected) && !self.is_unknown() {
             keeping_errno(|| connection::ask(&Request::LeaveShare { tree_id: self.tree_id }, Vec::new()));
         }
@@ -128,7 +129,8 @@ thread_local! {
     /// Why the sidecar has refused the tree connect in progress.
     static REFUSAL: Cell<Option<Unavailable>> = const { Cell::new(None) };
     /// The [`TreeConnect`]s of this process. Never dropped: Samba may end them while the process exits.
-    static TREE_CONNECTS: ManuallyDrop<RefCell<Vec<(u32, Conn)>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
+    static TREE_CONNECTS: ManuallyDrop<RefCell<BTreeMap<u32, Conn>>> =
+        const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
     /// Whether the client has named a previous session.
     static IS_RECONNECTING: Cell<bool> = const { Cell::new(false) };
