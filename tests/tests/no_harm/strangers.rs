@@ -146,8 +146,8 @@ async fn a_flood_of_calls_with_one_certificate_costs_little_memory_and_no_lease(
     let (before, end) = (peak_memory(sidecar), Instant::now() + LONGER_THAN_A_LEASE);
     let calls = admitted.iter().flat_map(|node| (0..CALLS).map(|_| node.ops())).map(async |mut ops| {
         while Instant::now() < end {
-            // Further calls wait in the client, because the node allows no more streams.
-            ops.status(StatusRequest::default()).await.unwrap();
+            // The node allows no more streams, so further calls wait in the client, and may time out.
+            let _ = ops.status(StatusRequest::default()).await;
         }
     });
     let _ = timeout(2 * LONGER_THAN_A_LEASE, join_all(calls)).await;
