@@ -1,7 +1,7 @@
 //! Short versions of the chaos test. `cargo run --release --bin chaos` is the long one.
 
 use harness::{
-    chaos::{self, Options},
+    chaos::{self, Fault, Options},
     cluster::ClusterOptions,
     samba::{DurabilityMode, SambaTools},
 };
@@ -50,4 +50,25 @@ async fn no_promise_is_broken_over_three_deaths() {
 #[test(Samba, Ctdb, Ext4, Manual)]
 async fn no_promise_is_broken_over_three_deaths_in_a_ctdb_cluster() {
     assert_no_promise_is_broken(|tools| ClusterOptions::with_ctdb(PROGRAM, tools), 1, 6, 60).await;
+}
+
+/// A blocked log costs nothing, so at least that round kills a node.
+#[test(Samba, Mounts)]
+async fn whenever_status_says_that_a_node_may_fail_its_death_costs_no_handle() {
+    let report = chaos::run(Options {
+        seed: SEED,
+        rounds: Fault::GRAY.len(),
+        only: Fault::GRAY.to_vec(),
+        upgrade_to: None,
+        clients: 2,
+        opens: 20,
+        shares: 1,
+        durability: vec![DurabilityMode::Strict],
+        cluster: ClusterOptions::with_samba(PROGRAM, samba()).patient(),
+        evidence: std::env::temp_dir().join(format!("holdfast-chaos-test-{}-gray", std::process::id())),
+        verbose: true,
+    })
+    .await
+    .unwrap();
+    assert!(report.all_kept() && report.verdicts_tested() > 0, "{report}");
 }

@@ -40,6 +40,10 @@ struct Arguments {
     /// Use only faults in which an operator drains a node. Some nodes also die meanwhile.
     #[arg(long, conflicts_with_all = ["only", "unprotected"])]
     drain: bool,
+    /// Use only faults that heartbeats do not show, and kill another node whenever `holdfast status` still says
+    /// that one may fail. Needs root.
+    #[arg(long, conflicts_with_all = ["only", "drain", "unprotected"])]
+    gray: bool,
     /// Upgrade the nodes one after the other, between the other faults. They begin with this build of
     /// `holdfast`, and end with the one under test.
     #[arg(long, value_name = "PROGRAM", conflicts_with = "unprotected")]
@@ -89,8 +93,8 @@ struct Arguments {
 }
 
 /// Arguments that apply only to random faults.
-const RANDOM_ONLY: [&str; 8] =
-    ["only", "drain", "upgrade_from", "upgrade", "users", "shares", "durability", "seed"];
+const RANDOM_ONLY: [&str; 9] =
+    ["only", "drain", "gray", "upgrade_from", "upgrade", "users", "shares", "durability", "seed"];
 
 /// Arguments that need Samba.
 const SAMBA_ONLY: [&str; 8] =
@@ -195,7 +199,11 @@ async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
     let report = chaos::run(Options {
         seed,
         rounds: arguments.rounds.unwrap_or(50),
-        only: if arguments.drain { Fault::DRAINS.to_vec() } else { arguments.only.clone() },
+        only: match (arguments.drain, arguments.gray) {
+            (true, _) => Fault::DRAINS.to_vec(),
+            (_, true) => Fault::GRAY.to_vec(),
+            _ => arguments.only.clone(),
+        },
         upgrade_to: match arguments.upgrade {
             true => Some(Release::Next),
             false => arguments.upgrade_from.as_ref().map(|_| Release::Current),

@@ -16,6 +16,7 @@
 mod conflicting_requests;
 mod excuse;
 mod files;
+mod gray;
 mod handle;
 mod late_client;
 mod oracle;
@@ -114,7 +115,7 @@ pub struct Options {
     pub seed: u64,
     /// Number of faults.
     pub rounds: usize,
-    /// The kinds of fault to use. Empty: all.
+    /// The kinds of fault to use. Empty: all but the [gray](Fault::GRAY) ones.
     pub only: Vec<Fault>,
     /// If set, every other fault is the upgrade of a node to this release, until all nodes have it.
     pub upgrade_to: Option<Release>,
@@ -170,7 +171,8 @@ pub async fn run(options: Options) -> Result<Report, ChaosError> {
     }
     let mut chaos = Chaos::begin(options, file_system).await?;
     for (number, mut round) in rounds.into_iter().enumerate() {
-        let needs_holdfast = round.fault.is_of_a_sidecar() || round.fault.is_a_drain();
+        let needs_holdfast =
+            round.fault.is_of_a_sidecar() || round.fault.is_a_drain() || round.fault.is_gray();
         if (!chaos.options.cluster.protected && needs_holdfast)
             || (power_cuts_left_out && round.fault == Fault::PowerCut)
         {
@@ -193,6 +195,8 @@ pub async fn run(options: Options) -> Result<Report, ChaosError> {
 struct Chaos {
     // Dropped first, so that no client outlives the cluster.
     clients: Vec<JoinHandle<()>>,
+    /// Only for [`Fault::FullRun`]. Unmounted before the directories of the cluster are removed.
+    run_dirs: Vec<crate::storage::Storage>,
     cluster: Cluster,
     shared: Arc<SharedState>,
     /// The names of the shares.
@@ -220,7 +224,11 @@ impl Chaos {
             options.cluster.volumes.extend(file_system.map(|file_system| (share.clone(), file_system)));
             storage.push(Arc::new(Storage::new(mode, file_system.is_some())));
         }
-        let cluster = Cluster::start(options.cluster.clone()).await?;
+        options.cluster.wires |= options.only.contains(&Fault::LargePackets);
+        options.cluster.log_pipes |= options.only.contains(&Fault::BlockedLog);
+        let mut cluster = Cluster::start(options.cluster.clone()).await?;
+        let fills_run_dirs = options.only.contains(&Fault::FullRun);
+        let run_dirs = if fills_run_dirs { gray::mount_run_dirs(&mut cluster).await? } else { Vec::new() };
         let site = cluster.site();
         let nodes = (0..cluster.len()).map(|node| cluster.smb_address(node)).collect();
         let shared_opens_come_back = site.tools().version().as_deref().is_some_and(reclaims_shared_opens);
@@ -272,7 +280,7 @@ impl Chaos {
             }
         });
         let clients = clients.collect();
-        Ok(Self { clients, cluster, shared, shares, options, started: Instant::now() })
+        Ok(Self { clients, run_dirs, cluster, shared, shares, options, started: Instant::now() })
     }
 
     fn say(&self, what: impl AsRef<str>) {
@@ -293,9 +301,15 @@ impl Chaos {
         })
         .await;
         time::sleep(round.after).await;
-        let (victims, intended) = self.victims(&round).await?;
-        self.say(format!("round {number}: {} (node {victims:?}, {intended})", round.fault));
-        self.inject_and_wait(round, &victims).await?;
+        let victims = if round.fault.is_gray() {
+            self.gray_round(number, round).await?;
+            Vec::new()
+        } else {
+            let (victims, intended) = self.victims(&round).await?;
+            self.say(format!("round {number}: {} (node {victims:?}, {intended})", round.fault));
+            self.inject_and_wait(round, &victims).await?;
+            victims
+        };
         self.check().await?;
         self.repair(round, &victims).await?;
         self.shared.set_phase(Phase::Work);
@@ -420,25 +434,10 @@ impl Chaos {
                 time::sleep(round.meanwhile / 10).await;
                 self.cluster.kill(victims[0])?;
             }
-            Fault::Node
-            | Fault::PowerCut
-            | Fault::Move
-            | Fault::Leader
-            | Fault::Drain
-            | Fault::Smbd
-            | Fault::Child
-            | Fault::Restart
-            | Fault::Sidecar
-            | Fault::Upgrade => {}
+            _ => {}
         }
         let (at, evicted) = injected;
-        self.all("all clients back", |states| {
-            let settled = states.iter().all(|state| state.settled);
-            let has_come_anew =
-                |client: &usize| states[*client].connected.as_ref().is_some_and(|a| a.at > at);
-            settled && evicted.iter().all(has_come_anew)
-        })
-        .await;
+        self.all("all clients back", |states| has_come_back(states, at, &evicted)).await;
         self.say(format!("             all are back after {:.3} s", at.elapsed().as_secs_f64()));
         Ok(())
     }
@@ -521,6 +520,9 @@ impl Chaos {
                 for &node in victims {
                     self.cluster.kill(node)?;
                 }
+            }
+            Fault::LargePackets | Fault::HungDisk | Fault::BlockedLog | Fault::FullRun => {
+                unreachable!("a gray fault has a round of its own")
             }
         }
         Ok((at, evicted))
@@ -656,6 +658,12 @@ impl Chaos {
         self.cluster.keep_logs(dir)?;
         Ok(())
     }
+}
+
+/// Whether all clients have their opens, the `evicted` ones through a connection that they made after `at`.
+fn has_come_back(states: &[ClientState], at: Instant, evicted: &[usize]) -> bool {
+    let has_come_anew = |client: &usize| states[*client].connected.as_ref().is_some_and(|now| now.at > at);
+    states.iter().all(|state| state.settled) && evicted.iter().all(has_come_anew)
 }
 
 /// Puts all changes so far on stable storage, if a power cut may come. No client may be at work.

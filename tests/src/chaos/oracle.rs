@@ -79,6 +79,8 @@ pub enum ViolationKind {
     OutlivedItsTime,
     /// A request was refused or not answered without a valid reason.
     Unavailable,
+    /// `holdfast status` said that one more node may fail, and the failover did not work.
+    FalseGreen,
 }
 
 impl fmt::Display for ViolationKind {
@@ -92,6 +94,7 @@ impl fmt::Display for ViolationKind {
             Self::StaleCache => "stale cache",
             Self::OutlivedItsTime => "outlived its time",
             Self::Unavailable => "unavailable",
+            Self::FalseGreen => "false green",
         })
     }
 }
@@ -150,6 +153,8 @@ pub(super) struct Account {
     pub(super) lease_checks: u64,
     pub(super) exclusive_grants: u64,
     pub(super) expiries: u64,
+    /// Nodes that were killed during a gray fault, because the verdict allowed it.
+    pub(super) verdicts_tested: u64,
     /// By fault; `None` is for connections that were lost without one.
     pub(super) tallies: BTreeMap<Option<Fault>, Tally>,
     pub(super) breaches: BTreeMap<ViolationKind, u64>,
@@ -292,7 +297,8 @@ impl Account {
     pub(super) fn fault_at(&self, node: usize, held_until: Instant) -> Option<&InjectedFault> {
         self.injected.as_ref().filter(|injected| {
             // The clients of a living node work until they are disconnected.
-            let lives = injected.fault.is_a_drain() || injected.fault == Fault::Move;
+            let lives =
+                injected.fault.is_a_drain() || injected.fault.is_gray() || injected.fault == Fault::Move;
             injected.victims.contains(&node) && (lives || held_until <= injected.at)
         })
     }

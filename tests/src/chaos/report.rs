@@ -31,7 +31,7 @@ pub struct Report {
 }
 
 /// All promises, in the order of the table.
-const BREACHES: [ViolationKind; 8] = [
+const BREACHES: [ViolationKind; 9] = [
     ViolationKind::Lost,
     ViolationKind::SilentLoss,
     ViolationKind::OwnedTwice,
@@ -40,6 +40,7 @@ const BREACHES: [ViolationKind; 8] = [
     ViolationKind::StaleCache,
     ViolationKind::OutlivedItsTime,
     ViolationKind::Unavailable,
+    ViolationKind::FalseGreen,
 ];
 
 impl Report {
@@ -75,6 +76,11 @@ impl Report {
     /// Opens that were reclaimed after a lost connection.
     pub fn reclaimed(&self) -> u64 {
         self.account.tallies.values().map(|tally| tally.reclaimed).sum()
+    }
+
+    /// Nodes that were killed during a gray fault, because `holdfast status` said that one may fail.
+    pub fn verdicts_tested(&self) -> u64 {
+        self.account.verdicts_tested
     }
 
     /// Opens in relaxed shares that were rightly refused because of their unsynced changes.
@@ -132,6 +138,7 @@ impl Report {
             "exclusive_grants": account.exclusive_grants,
             "regranted_leases_checked": account.lease_checks,
             "left_to_expire": account.expiries,
+            "verdicts_tested": account.verdicts_tested,
             "broken": breaches,
             "deaths": deaths,
             "violations": self.violations.iter().map(|violation| json!({
@@ -198,6 +205,7 @@ impl fmt::Display for Report {
             ("exclusive opens granted", account.exclusive_grants),
             ("re-granted leases checked", account.lease_checks),
             ("opens left to expire", account.expiries),
+            ("green verdicts tested", account.verdicts_tested),
         ] {
             writeln!(f, "    {what:<26} {count:>10}")?;
         }

@@ -45,6 +45,14 @@ pub enum Fault {
     DrainThenLeader,
     /// The same, and SIGKILL of all processes of the drained node in the middle of it.
     DrainThenNode,
+    /// The links of a node drop large packets. Heartbeats still arrive.
+    LargePackets,
+    /// No sync of a sidecar returns.
+    HungDisk,
+    /// Nobody reads the log of a sidecar.
+    BlockedLog,
+    /// The file system with the run directory of a node is full. Needs root.
+    FullRun,
     /// SIGTERM of the sidecar, which is started again at once with another release. Only part of an upgrade
     /// ([`Options::upgrade_to`](super::Options::upgrade_to)).
     #[value(skip)]
@@ -76,6 +84,14 @@ impl Fault {
 
     /// The faults in which an operator drains a node.
     pub const DRAINS: [Self; 4] = [Self::Drain, Self::DrainTwice, Self::DrainThenLeader, Self::DrainThenNode];
+
+    /// The faults that end no process. While one lasts, another node is killed if `holdfast status` says that
+    /// one may fail. They need relays and pipes that change the timing, so a run has them only on request.
+    pub const GRAY: [Self; 4] = [Self::LargePackets, Self::HungDisk, Self::BlockedLog, Self::FullRun];
+
+    pub(super) fn is_gray(self) -> bool {
+        Self::GRAY.contains(&self)
+    }
 
     /// Whether an operator drains a node.
     pub(super) fn is_a_drain(self) -> bool {
@@ -111,6 +127,10 @@ impl fmt::Display for Fault {
             Self::DrainTwice => "node drained, and back",
             Self::DrainThenLeader => "node drained, leader dies",
             Self::DrainThenNode => "node drained, and dies",
+            Self::LargePackets => "large packets dropped",
+            Self::HungDisk => "hung disk",
+            Self::BlockedLog => "blocked log",
+            Self::FullRun => "full run directory",
             Self::Upgrade => "sidecar upgraded",
             Self::Move => "clients move to one node",
         })
@@ -154,6 +174,7 @@ pub(super) fn schedule(seed: u64, rounds: usize, only: &[Fault]) -> Vec<Round> {
         if deck.is_empty() {
             let wanted = Fault::DECK.iter().filter(|(fault, _)| is_wanted(*fault));
             deck = wanted.flat_map(|&(fault, times)| [fault].repeat(times)).collect();
+            deck.extend(only.iter().filter(|fault| fault.is_gray()));
             deck.shuffle(&mut rng);
         }
         let drawn = deck.pop().expect("it was just filled");
