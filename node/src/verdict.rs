@@ -37,6 +37,8 @@ pub(crate) struct Evidence<'a> {
     /// All nodes, each with its report if that is current. The verdict fills in its own fields.
     pub(crate) nodes: Vec<NodeStatus>,
     pub(crate) has_quorum: bool,
+    /// Whether the cluster only observes. Then nothing that it lacks keeps a node from serving.
+    pub(crate) observes: bool,
     pub(crate) disk_sync_max: Duration,
     /// The result of [`facts::compare`] for these reports.
     pub(crate) differences: &'a [Difference],
@@ -65,8 +67,15 @@ pub(crate) struct Verdict {
 
 impl Verdict {
     pub(crate) fn of(evidence: Evidence<'_>) -> Self {
-        let Evidence { mut nodes, has_quorum, disk_sync_max, differences, free_addresses, observes } =
-            evidence;
+        let Evidence {
+            mut nodes,
+            has_quorum,
+            observes,
+            disk_sync_max,
+            differences,
+            free_addresses,
+            observes,
+        } = evidence;
         let mut all = Vec::from_iter((!has_quorum).then(|| without_quorum(&nodes)));
         let applied = nodes.iter().filter_map(|node| node.report.as_ref()?.applied_index);
         let newest = applied.max().unwrap_or_default();
@@ -83,6 +92,7 @@ impl Verdict {
             let shared = shared.map(|difference| &difference.finding);
             let findings: Vec<_> = own.iter().chain(shared).collect();
             judge_node(node, has_quorum, &findings);
+            node.is_ready |= observes && has_reported(node);
             node.can_take_over &= node.up || !moves_addresses;
             all.append(&mut own);
         }

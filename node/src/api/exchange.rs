@@ -69,6 +69,7 @@ impl Parts {
         Verdict::of(Evidence {
             nodes,
             has_quorum: liveness.has_quorum(),
+            observes: !self.raft.read(State::protects),
             disk_sync_max: self.raft.timeouts().now().disk_sync_max(),
             differences: &differences,
             free_addresses,

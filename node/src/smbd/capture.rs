@@ -76,6 +76,8 @@ pub(crate) struct Capture {
     opens: Arc<LocalOpens>,
     gate: Arc<Gate>,
     crashed_processes: Arc<CrashedProcesses>,
+    /// Whether Samba calls all functions that the shim interposes. Otherwise no open can be protected.
+    has_all_hooks: bool,
     /// Index of the newest log entry that disconnected an open of a crashed process.
     dead_process_index: AtomicU64,
     /// The last open that each process was allowed to store as disconnected, until its exit is handled.
@@ -89,12 +91,14 @@ impl Capture {
         opens: Arc<LocalOpens>,
         gate: Arc<Gate>,
         crashed_processes: Arc<CrashedProcesses>,
+        has_all_hooks: bool,
     ) -> Self {
         let (dead_process_index, last_disconnected) = (AtomicU64::new(0), Mutex::default());
         Self {
             opens,
             gate,
             crashed_processes,
+            has_all_hooks,
             dead_process_index,
             last_disconnected,
             claims: Mutex::default(),
@@ -313,6 +317,9 @@ impl Capture {
 
     /// Has the cluster protect a new open of `process`.
     async fn granted(&self, description: OpenDescription, process: u32) -> Result<(), Refused> {
+        if !self.has_all_hooks {
+            return Err(Refused::UnboundHook);
+        }
         // The cluster checks this again. But a client that is over its budget must not fill the log.
         let room = self.opens.replica.read(|state| state.check_room_for(&description));
         room.map_err(|rejection| Refused::Rejected(Outcome::Rejected(rejection)))?;

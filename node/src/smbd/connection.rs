@@ -37,6 +37,9 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bytes read from the socket at a time: several usual requests of about 1 KiB.
 const READ_LEN: usize = 16 * 1024;
 
+/// More characters than the names of all hooks have. They go into every report.
+const HOOKS_LEN_MAX: usize = 512;
+
 /// The name of the process that closes disconnected opens when their time is up.
 const SCAVENGER: &str = "smbd-scavenger";
 
@@ -92,6 +95,8 @@ pub(crate) struct Hello {
     pub samba_version: String,
     /// The absolute path of its `smb.conf`; empty if Samba does not say.
     pub smb_conf: PathBuf,
+    /// The functions of the shim that Samba does not call; empty if it calls all.
+    pub unbound_hooks: String,
 }
 
 impl Hello {
@@ -493,13 +498,32 @@ impl SmbdConnection {
         match self.receive_within(HELLO_TIMEOUT).await? {
             (
                 request_id,
-                Request::Hello { protocol, instance, main_pid, pid, samba_version, client, smb_conf },
+                Request::Hello {
+                    protocol,
+                    instance,
+                    main_pid,
+                    pid,
+                    samba_version,
+                    client,
+                    smb_conf,
+                    unbound_hooks,
+                },
             ) => {
                 self.request_id = request_id;
                 self.client_address = text_of_address(&client).into();
                 let samba_version = String::from_utf8_lossy(&samba_version).into_owned();
                 let smb_conf = OsString::from_vec(smb_conf).into();
-                Ok(Hello { protocol, instance, main_process: main_pid, pid, samba_version, smb_conf })
+                let unbound_hooks =
+                    String::from_utf8_lossy(&unbound_hooks).chars().take(HOOKS_LEN_MAX).collect();
+                Ok(Hello {
+                    protocol,
+                    instance,
+                    main_process: main_pid,
+                    pid,
+                    samba_version,
+                    smb_conf,
+                    unbound_hooks,
+                })
             }
             (_, other) => Err(self.unexpected(name_of(&other), "a hello")),
         }

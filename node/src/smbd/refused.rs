@@ -38,6 +38,9 @@ pub(crate) enum Refused {
         "smbd has granted a durable open without the VFS module of the library; run `holdfast samba check`"
     )]
     NoTreeConnect,
+    /// The shim would miss a step in the life of the open.
+    #[error("smbd does not call all functions of the library; see `holdfast status`")]
+    UnboundHook,
     /// The step has no effect, because this process does not have the open.
     #[error("open {0} belongs to another connection, or is closed")]
     NotOwned(DurableFileId),
@@ -77,6 +80,7 @@ impl Refused {
             | Self::Record(_)
             | Self::Image(_)
             | Self::Message
+            | Self::UnboundHook
             | Self::NoTreeConnect => CloseReason::NotReplicated,
             Self::Request(RequestError::Ended | RequestError::ShuttingDown)
             | Self::Connection(_)

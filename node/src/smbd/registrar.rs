@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex as SyncMutex};
 use std::time::Duration;
 
+use proto::pb::ops::v1::{Cost, Finding};
 use statedb::{Instance, NodeState, Owner};
 use tokio::sync::{Mutex, watch};
 use tracing::{debug, error, info, warn};
@@ -38,6 +39,7 @@ use crate::cluster::proposer::Proposer;
 use crate::cluster::registration::Registered;
 use crate::cluster::service_lease::LeaseInstant;
 use crate::support::error_chain::chain;
+use crate::support::health_warning::finding;
 use crate::support::{os, tasks};
 
 /// How many ended instances are remembered, one for each restart of `smbd`. A process that outlives its
@@ -313,7 +315,7 @@ impl Registrar {
             false => Some(TreeConnects::default()),
         };
         let current = match tree_connects {
-            Some(tree_connects) => self.register(instance, hello.main_process, tree_connects).await,
+            Some(tree_connects) => self.register(hello, tree_connects).await,
             None => None,
         };
         self.phase.send_replace(current.clone().map_or(Phase::Unregistered, Phase::Registered));
@@ -325,18 +327,18 @@ impl Registrar {
 
     async fn register(
         self: &Arc<Self>,
-        instance: Instance,
-        main_process: u32,
+        hello: &Hello,
         tree_connects: TreeConnects,
     ) -> Option<Arc<Incarnation>> {
+        let (instance, main_process) = (Instance(hello.instance), hello.main_process);
+        self.context.survey.set("the hooks of its smbd", without_hooks(&hello.unbound_hooks).into());
         let Some(registered) = self.context.replica.register(instance, self.smbd.topology.arbiter()).await
         else {
             self.remember_ended(instance);
             return None;
         };
         let Registered { owner, proposer, .. } = registered;
-        let incarnation =
-            Arc::new(self.new_incarnation(instance, main_process, &proposer, tree_connects).await);
+        let incarnation = Arc::new(self.new_incarnation(hello, &proposer, tree_connects).await);
         // Kept after a restart of this sidecar: the reconciler has already rebuilt the list from the records.
         if *self.context.lease.owner().borrow() != Some(owner) {
             self.crashed_processes.clear();
@@ -363,8 +365,7 @@ impl Registrar {
 
     async fn new_incarnation(
         &self,
-        instance: Instance,
-        main_process: u32,
+        hello: &Hello,
         proposer: &Arc<Proposer>,
         tree_connects: TreeConnects,
     ) -> Incarnation {
@@ -382,10 +383,15 @@ impl Registrar {
         let (reconciled, mounts) = (self.reconciled.clone(), Arc::clone(&self.mounts));
         let gate = Arc::new(Gate::new(Arc::clone(&opens), reconciled, &self.context, mounts, tree_connects));
         Incarnation {
-            instance,
-            processes: Arc::new(Processes::new(main_process)),
+            instance: Instance(hello.instance),
+            processes: Arc::new(Processes::new(hello.main_process)),
             unconnected: UnconnectedProcesses::default(),
-            capture: Capture::new(Arc::clone(&opens), Arc::clone(&gate), Arc::clone(&self.crashed_processes)),
+            capture: Capture::new(
+                Arc::clone(&opens),
+                Arc::clone(&gate),
+                Arc::clone(&self.crashed_processes),
+                hello.unbound_hooks.is_empty(),
+            ),
             deletions: Deletions::start(Arc::clone(&opens)),
             gate,
             opens,
@@ -493,4 +499,12 @@ impl Registrar {
         }
         ended.insert(instance);
     }
+}
+
+/// The finding about an `smbd` that does not call these functions of the shim.
+fn without_hooks(unbound: &str) -> Option<Finding> {
+    let text = format!(
+        "smbd does not call {unbound} of libholdfast_tdb.so, so it grants no durable handles: put that library first in LD_PRELOAD, and run `holdfast samba check`"
+    );
+    (!unbound.is_empty()).then(|| finding(Cost::Protection, text))
 }

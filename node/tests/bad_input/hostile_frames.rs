@@ -115,6 +115,7 @@ fn a_process_with_a_false_hello_is_refused_with_a_remedy() {
             samba_version,
             client: Vec::new(),
             smb_conf: Vec::new(),
+            unbound_hooks: Vec::new(),
         }
     };
     for (hello, remedy) in [
@@ -137,6 +138,7 @@ fn a_process_with_a_false_hello_is_refused_with_a_remedy() {
         samba_version: b"4.22.6".to_vec(),
         client: Vec::new(),
         smb_conf: Vec::new(),
+        unbound_hooks: Vec::new(),
     };
     let refused = Smbd::connect(&site.run_dir).expect("it listens").ask(&upgraded);
     assert_eq!(refused.expect("an answer"), Some(Reply::Refuse { tdb_error: TdbError::Io }));

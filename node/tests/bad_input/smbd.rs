@@ -127,6 +127,7 @@ pub(crate) fn hello(protocol: u16) -> Request {
         samba_version,
         client,
         smb_conf: Vec::new(),
+        unbound_hooks: Vec::new(),
     }
 }
 

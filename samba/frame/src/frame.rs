@@ -99,6 +99,9 @@ pub enum Request {
         client: Vec<u8>,
         /// The absolute path of its `smb.conf`; empty if it is unknown.
         smb_conf: Vec<u8>,
+        /// The functions that the shim interposes and Samba does not call, as a list for operators. Usually
+        /// empty.
+        unbound_hooks: Vec<u8>,
     },
     /// Asks whether this record, which does not describe an open, may be stored. It is stored only after
     /// [`Reply::Proceed`].
@@ -444,7 +447,7 @@ macro_rules! messages {
 
 // The numbers of the kinds are never reused. Replies have the high bit set.
 messages!(Request {
-    0x01 => Hello { protocol, instance, main_pid, pid, samba_version, client, smb_conf },
+    0x01 => Hello { protocol, instance, main_pid, pid, samba_version, client, smb_conf, unbound_hooks },
     0x02 => Store { database, key, value },
     0x03 => Delete { database, key },
     0x04 => Records { records },
@@ -752,6 +755,7 @@ mod tests {
                 samba_version: b"4.17.12".to_vec(),
                 client: vec![192, 0, 2, 7],
                 smb_conf: b"/etc/samba/smb.conf".to_vec(),
+                unbound_hooks: b"messaging_send".to_vec(),
             },
             Request::Store { database: Database::OpenGlobal, key: vec![0, 0, 0, 9], value: vec![3; 648] },
             Request::Store { database: Database::Locking, key: Vec::new(), value: Vec::new() },

@@ -5,6 +5,7 @@
 
 #![expect(unsafe_code, reason = "Samba is a C program")]
 
+pub(crate) mod bindings;
 pub(crate) mod cookie;
 pub(crate) mod databases;
 pub(crate) mod libtdb;

@@ -181,6 +181,7 @@ pub(crate) fn begin() {
         samba_version: process.samba_version.to_bytes().to_vec(),
         client: client::begin(),
         smb_conf: process.smb_conf.clone(),
+        unbound_hooks: process.unbound_hooks.clone(),
     };
     // If the allocation fails, the hello stays empty, and the sidecar will not accept this process.
     let _ = hello.encode(HELLO_ID, &mut connection.hello);

@@ -85,6 +85,7 @@ pub fn seeds() -> Vec<Seed> {
         samba_version: b"4.17.12".to_vec(),
         client: vec![192, 0, 2, 7],
         smb_conf: Vec::new(),
+        unbound_hooks: Vec::new(),
     };
     let requests = [
         ("hello", hello),

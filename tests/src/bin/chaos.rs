@@ -40,8 +40,8 @@ struct Arguments {
     /// Use only faults in which an operator drains a node. Some nodes also die meanwhile.
     #[arg(long, conflicts_with_all = ["only", "unprotected"])]
     drain: bool,
-    /// Use only faults that heartbeats do not show, and kill another node whenever `holdfast status` still says
-    /// that one may fail. Needs root.
+    /// Use only faults that heartbeats do not show, and kill another node whenever `holdfast status` still
+    /// says that one may fail. Needs root.
     #[arg(long, conflicts_with_all = ["only", "drain", "unprotected"])]
     gray: bool,
     /// Upgrade the nodes one after the other, between the other faults. They begin with this build of

@@ -1,7 +1,7 @@
 //! Gray faults, which heartbeats do not show, and the test for false greens.
 //!
-//! A node gets such a fault. If any node still says after [`NOTICED_WITHIN`] that one more node may fail, then
-//! another node is killed while the fault lasts. The failover has to work, and must cost no handle.
+//! A node gets such a fault. If any node still says after [`NOTICED_WITHIN`] that one more node may fail,
+//! then another node is killed while the fault lasts. The failover has to work, and must cost no handle.
 
 use std::time::{Duration, Instant};
 

@@ -2,6 +2,7 @@
 
 mod clocks;
 mod differences;
+mod hooks;
 mod standby;
 
 use harness::{

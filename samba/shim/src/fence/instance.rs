@@ -40,6 +40,8 @@ pub(crate) struct Process {
     pub(crate) samba_version: &'static CStr,
     /// The absolute path of its `smb.conf`. Empty if it is unknown.
     pub(crate) smb_conf: Vec<u8>,
+    /// The functions of this library that Samba does not call.
+    pub(crate) unbound_hooks: Vec<u8>,
     /// The path of [`frame::OBSERVE_LINK`], and the target that it must have.
     observe_link: (CString, PathBuf),
 }
@@ -135,6 +137,7 @@ impl Process {
         let link = Path::new(&data_dir).join(frame::OBSERVE_LINK).into_os_string().into_vec();
         Ok(Self {
             smb_conf: smb_conf().map(|path| path.into_os_string().into_vec()).unwrap_or_default(),
+            unbound_hooks: crate::abi::bindings::unbound_hooks(),
             observe_link: (
                 CString::new(link).unwrap_or_default(),
                 OsStr::from_bytes(run_dir.to_bytes()).into(),

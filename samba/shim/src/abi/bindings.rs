@@ -1,0 +1,135 @@
+//! Which of the functions that this library interposes Samba really calls.
+//!
+//! The linker or another preloaded library may have bound a call to another function. Waiting for a call
+//! would not do: some come only with a reclaim, and a standby has no clients. So this module reads what the
+//! loader has written into the relocations of the calling library.
+
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::{mem, ptr, slice};
+
+/// The hooks, by the library of Samba that has to call them. A function that it defines names the library.
+const HOOKS: [(&CStr, &[&CStr]); 2] = [
+    (
+        c"smb_vfs_call_connect",
+        &[
+            c"_tevent_req_done",
+            c"_tevent_req_nterror",
+            c"lp_vfs_objects",
+            c"messaging_send",
+            c"ndr_pull_vfs_default_durable_cookie",
+            c"smb2_create_blob_parse",
+        ],
+    ),
+    (
+        c"db_open_tdb",
+        &[
+            c"map_nt_error_from_tdb",
+            c"tdb_chainlock",
+            c"tdb_chainunlock",
+            c"tdb_delete",
+            c"tdb_parse_record",
+            c"tdb_storev",
+        ],
+    ),
+];
+
+/// The argument of `dladdr1` that asks for a [`LinkMap`].
+const RTLD_DL_LINKMAP: c_int = 2;
+
+/// The tags of the dynamic section for the names and the symbols (`elf(5)`).
+const DT_STRTAB: usize = 5;
+const DT_SYMTAB: usize = 6;
+
+/// Those for the address and the length of each table of relocations: DT_RELA, and DT_JMPREL.
+const RELOCATIONS: [(usize, usize); 2] = [(7, 8), (23, 2)];
+
+/// The first members of `struct link_map`: one loaded library.
+#[repr(C)]
+struct LinkMap {
+    base: usize,
+    name: *const c_char,
+    /// Tags and their values, up to a tag 0.
+    dynamic: *const [usize; 2],
+}
+
+/// `Elf64_Rela`.
+#[repr(C)]
+struct Relocation {
+    offset: usize,
+    info: u64,
+    addend: i64,
+}
+
+/// The names of the hooks that are not bound to this library, separated by commas.
+pub(crate) fn unbound_hooks() -> Vec<u8> {
+    let unbound = HOOKS.iter().flat_map(|(defined, hooks)| {
+        let caller = library_of(look_up(defined));
+        hooks.iter().filter(move |hook| !caller.is_some_and(|caller| caller.calls_this_library(hook)))
+    });
+    unbound.map(|hook| hook.to_bytes()).collect::<Vec<_>>().join(&b", "[..])
+}
+
+/// The function to which the loader binds a name.
+fn look_up(name: &CStr) -> *const c_void {
+    // SAFETY: takes a C string.
+    unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) }
+}
+
+fn library_of(address: *const c_void) -> Option<&'static LinkMap> {
+    let mut library = ptr::null_mut();
+    // SAFETY: both results are writable, and any address may be asked for. Samba unloads none of its
+    // libraries.
+    unsafe {
+        let is_found = libc::dladdr1(address, &mut mem::zeroed(), &mut library, RTLD_DL_LINKMAP) != 0;
+        library.cast::<LinkMap>().as_ref().filter(|_| is_found)
+    }
+}
+
+impl LinkMap {
+    /// Whether it refers to a function by this name, and all these references lead to this library.
+    fn calls_this_library(&self, name: &CStr) -> bool {
+        let is_in = |library: Option<&Self>, address| {
+            library.zip(library_of(address)).is_some_and(|(one, other)| ptr::eq(one, other))
+        };
+        let this = library_of(unbound_hooks as *const c_void);
+        // A lazy relocation points into its own library until the first call, when the name is looked up.
+        let target = |address| if is_in(Some(self), address) { look_up(name) } else { address };
+        let targets = self.targets_of(name).unwrap_or_default();
+        !targets.is_empty() && targets.into_iter().all(|address| is_in(this, target(address)))
+    }
+
+    /// What the loader has written for each reference to a name.
+    fn targets_of(&self, name: &CStr) -> Option<Vec<*const c_void>> {
+        let (names, symbols) = (self.table::<c_char>(DT_STRTAB)?, self.table::<libc::Elf64_Sym>(DT_SYMTAB)?);
+        // SAFETY: the loader has mapped these tables, and has used them in the same way.
+        unsafe {
+            let tables = RELOCATIONS.into_iter().filter_map(|(table, len)| {
+                Some(slice::from_raw_parts(
+                    self.table::<Relocation>(table)?,
+                    self.value(len)? / size_of::<Relocation>(),
+                ))
+            });
+            let of_name = tables.flatten().filter(|relocation| {
+                let symbol = &*symbols.add((relocation.info >> 32) as usize);
+                CStr::from_ptr(names.add(symbol.st_name as usize)) == name
+            });
+            Some(
+                of_name
+                    .map(|relocation| *((self.base + relocation.offset) as *const *const c_void))
+                    .collect(),
+            )
+        }
+    }
+
+    fn table<T>(&self, tag: usize) -> Option<*const T> {
+        // On most architectures the loader has already added the base.
+        let address = self.value(tag)?;
+        Some(if address < self.base { self.base + address } else { address } as *const T)
+    }
+
+    fn value(&self, tag: usize) -> Option<usize> {
+        // SAFETY: no entry after the last one is read.
+        let entries = (0..).map(|index| unsafe { self.dynamic.add(index).read() });
+        entries.take_while(|[tag, _]| *tag != 0).find(|[found, _]| *found == tag).map(|[_, value]| value)
+    }
+}

@@ -1,0 +1,58 @@
+//! An `smbd` that does not call all functions of the shim.
+
+use harness::{
+    cluster::Cluster,
+    preload::Preload,
+    smb_client::{Client, CreateRequest},
+};
+
+use super::{options, readiness, until_green, until_red};
+
+/// A library that takes the calls of a function of Samba, and passes them on to Samba, past the shim. A linker
+/// that binds the calls has the same effect.
+fn bypass(function: &str) -> Preload {
+    let source = format!(
+        r#"#define _GNU_SOURCE
+        #include <dlfcn.h>
+        typedef long function(long, long, long, long, long, long);
+        long {function}(long a, long b, long c, long d, long e, long f) {{
+            Dl_info caller;
+            dladdr(__builtin_return_address(0), &caller);
+            static function *real;
+            if (!real) real = dlsym(dlopen(caller.dli_fname, RTLD_LAZY | RTLD_NOLOAD), "{function}");
+            return real(a, b, c, d, e, f);
+        }}"#
+    );
+    Preload::compile(&source).unwrap()
+}
+
+/// The second hook is needed only for a reclaim, and without the first there is no VFS module.
+#[test(Samba, Long)]
+async fn an_unbound_hook_is_shown_before_the_first_client_and_costs_durability_but_no_service() {
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    let usual = cluster.smbd_mut(0).replace_env(Vec::new());
+    let is_durable = async |cluster: &Cluster, name: &str| {
+        let (session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+        let open = share.create(CreateRequest::durable_v2_with_lease(name)).await.unwrap();
+        let is_durable = open.is_durable();
+        open.write(0, b"data").await.unwrap();
+        open.close().await.unwrap();
+        session.logoff().await.unwrap();
+        is_durable
+    };
+    for hook in ["lp_vfs_objects", "ndr_pull_vfs_default_durable_cookie"] {
+        let library = bypass(hook);
+        cluster.smbd_mut(0).replace_env([vec![library.variable()], usual.clone()].concat());
+        cluster.restart_smbd(0).await.unwrap();
+        until_red(&mut cluster, 1, &[&format!("node 1: smbd does not call {hook} of")]).await;
+        assert_eq!(readiness(&cluster, 0).await.0, 200);
+        assert!(!is_durable(&cluster, hook).await, "{hook}");
+    }
+
+    // The control. A restart of the sidecar ends its warning about the opens so far.
+    cluster.smbd_mut(0).replace_env(usual);
+    cluster.kill(0).unwrap();
+    cluster.start_node(0).await.unwrap();
+    until_green(&mut cluster, 1).await;
+    assert!(is_durable(&cluster, "bound").await);
+}
