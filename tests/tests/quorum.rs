@@ -144,7 +144,10 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
 
     let unconfirmed = holdfast(&cluster, 0, &FORCE[..2]).await.unwrap_err();
     assert!(unconfirmed.contains("powered off") && unconfirmed.contains("not confirmed"), "{unconfirmed}");
+    // As systemd does after the fence.
+    cluster.restart_fenced().await;
     holdfast(&cluster, 0, &FORCE).await.unwrap();
+    cluster.wait_until("the waiting smbd", 0, |status| status.nodes[0].up).await.unwrap();
     cluster.kill(0).unwrap();
     cluster.start_node(0).await.unwrap();
     let (session, share) = cluster.connect(&client, 0).await.unwrap();

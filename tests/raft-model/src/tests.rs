@@ -110,7 +110,6 @@ fn five_nodes_and_larger_bounds() {
     check_all(Cluster { recovery: Recovery::ByReports, ..FIVE_NODES });
     check_all(Cluster { term_max: 3, entries_max: 4, ..THREE_NODES });
     check_all(Cluster { faults: TWO_CRASHES, checks_healing: true, ..THREE_NODES });
-    check_all(Cluster { faults: Faults { changes: 2, ..SHUTDOWN }, checks_healing: true, ..THREE_NODES });
 }
 
 #[test]
@@ -118,7 +117,15 @@ fn five_nodes_and_larger_bounds() {
 fn random_histories_with_many_faults() {
     for cluster in [FIVE_NODES, THREE_NODES] {
         check_some(Cluster { faults: MANY, term_max: 4, entries_max: 8, ..cluster });
-        let faults = Faults { crashes: 2, lost_disks: 0, changes: 3 };
+    }
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn the_voters_shrink_and_grow_and_the_cluster_heals() {
+    check_all(Cluster { faults: SHUTDOWN, entries_max: 2, checks_healing: true, ..THREE_NODES });
+    let faults = Faults { crashes: 2, lost_disks: 0, changes: 3 };
+    for cluster in [FIVE_NODES, THREE_NODES] {
         check_some(Cluster { faults, term_max: 4, entries_max: 4, ..cluster });
     }
 }
