@@ -105,6 +105,47 @@ async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
     until("the kernel has removed the address", || !machines[last].has_address(address)).await;
 }
 
+#[test(Samba, Networks)]
+fn an_address_stays_while_the_cluster_observes_and_when_it_protects_again() {
+    let samba = samba();
+    on_machines(3, async |machines| observe_with_a_public_address(samba, machines).await);
+}
+
+async fn observe_with_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
+    /// Longer than a verdict takes, and than the lifetime of an address.
+    const DEAD_FOR: Duration = Duration::from_secs(10);
+
+    let address = Machine::free_address();
+    let options = ClusterOptions::with_samba(PROGRAM, samba).patient().on(machines);
+    let public_addresses = format!("{{ address = \"{address}\" }}");
+    let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let holder = node_with_address(&mut cluster, 0, address, |_| true).await;
+    until("the machine has the address", || machines[holder].has_address(address)).await;
+    let has_stayed = || (0..3).all(|node| machines[node].has_address(address) == (node == holder));
+    let set = |cluster: &Cluster, setting| {
+        assert!(cluster.holdfast(0, &["settings", "set", setting]).output().unwrap().status.success());
+    };
+
+    set(&cluster, "observe=true");
+    cluster.wait_for_log(holder, "observing: no handle").await.unwrap();
+    sleep(RESTART_TIMEOUT).await;
+    cluster.kill_sidecar(holder).unwrap();
+    sleep(DEAD_FOR).await;
+    assert!(has_stayed());
+
+    cluster.start_sidecar(holder).unwrap();
+    cluster.wait_until("the restarted sidecar", holder, |_| true).await.unwrap();
+    set(&cluster, "observe=false");
+    assert_eq!(node_with_address(&mut cluster, 0, address, |_| true).await, holder);
+    sleep(RESTART_TIMEOUT).await;
+    assert!(has_stayed());
+
+    // It has a lifetime again.
+    cluster.kill(holder).unwrap();
+    until("the kernel has removed the address", || !machines[holder].has_address(address)).await;
+}
+
 /// The second share, and its directory.
 const PLANS: &str = "plans";
 
