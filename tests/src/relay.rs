@@ -201,10 +201,19 @@ impl Relay {
         let (from, shown_as) = match &self.callers {
             Callers::Processes => {
                 let relay = Arc::clone(&self);
-                // This takes milliseconds, or longer on a busy machine, so it is done only if there is a cut.
+                let look_up = move || {
+                    let relay = Arc::clone(&relay);
+                    task::spawn_blocking(move || relay.process_with_end(address))
+                };
+                // Starts at once: on a busy machine, the lookups of all connections take a second or more. At
+                // a cut, that delay would also stall the links between the other nodes.
+                let early = look_up();
                 let from = async move {
-                    let found = task::spawn_blocking(move || relay.process_with_end(address));
-                    found.await.unwrap_or(Origin::Gone)
+                    match early.await {
+                        Ok(node @ Origin::Node(_)) => node,
+                        // The process of the node may not have been noted yet.
+                        _ => look_up().await.unwrap_or(Origin::Gone),
+                    }
                 };
                 (from.boxed(), None)
             }
