@@ -44,8 +44,6 @@ pub(crate) struct Evidence<'a> {
     pub(crate) differences: &'a [Difference],
     /// The public addresses that no node has.
     pub(crate) free_addresses: Vec<String>,
-    /// Whether the cluster is in observe mode, or has not quite left it.
-    pub(crate) observes: bool,
 }
 
 /// The verdict on a cluster.
@@ -67,15 +65,8 @@ pub(crate) struct Verdict {
 
 impl Verdict {
     pub(crate) fn of(evidence: Evidence<'_>) -> Self {
-        let Evidence {
-            mut nodes,
-            has_quorum,
-            observes,
-            disk_sync_max,
-            differences,
-            free_addresses,
-            observes,
-        } = evidence;
+        let Evidence { mut nodes, has_quorum, observes, disk_sync_max, differences, free_addresses } =
+            evidence;
         let mut all = Vec::from_iter((!has_quorum).then(|| without_quorum(&nodes)));
         let applied = nodes.iter().filter_map(|node| node.report.as_ref()?.applied_index);
         let newest = applied.max().unwrap_or_default();

@@ -73,7 +73,6 @@ impl Parts {
             disk_sync_max: self.raft.timeouts().now().disk_sync_max(),
             differences: &differences,
             free_addresses,
-            observes: !self.raft.read(statedb::State::protects),
         })
     }
 

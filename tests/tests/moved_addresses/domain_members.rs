@@ -28,9 +28,8 @@ async fn join(cluster: &mut Cluster, node: usize) -> PathBuf {
     let (testparm, is_down) = (site.tools().testparm().display().to_string(), tool("winbindd-is-down"));
     write_program(&tool("testparm"), &format!("{testparm} \"$@\" | sed 's/security = .*/security = ADS/'"));
     write_program(&tool("wbinfo"), &format!("test ! -e {}", is_down.display()));
-    for name in ["net", "pdbedit"] {
-        symlink(site.tools().program(name).unwrap(), tool(name)).unwrap();
-    }
+    write_program(&tool("net"), "echo SID for domain EXAMPLE is: S-1-5-21-1-2-3");
+    symlink(site.tools().pdbedit(), tool("pdbedit")).unwrap();
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, text.replace(&testparm, &tool("testparm").display().to_string())).unwrap();
     cluster.kill_sidecar(node).unwrap();
