@@ -26,17 +26,25 @@ async fn start() -> (Cluster, [usize; 3]) {
 }
 
 /// Waits until `holdfast status` on a node says that so many more nodes may fail.
-async fn until_tolerance(cluster: &Cluster, node: usize, tolerance: u32) -> StatusResponse {
+async fn until_tolerance(cluster: &Cluster, node: usize, tolerance: u32) {
+    until_status(cluster, node, |status| status.failure_tolerance == tolerance).await;
+}
+
+async fn until_status(
+    cluster: &Cluster,
+    node: usize,
+    is: impl Fn(&StatusResponse) -> bool,
+) -> StatusResponse {
     let reached = async {
         loop {
             let request = StatusRequest { with_reports: true };
             match cluster.operator(node).await.unwrap().status(request).await {
-                Ok(status) if status.get_ref().failure_tolerance == tolerance => return status.into_inner(),
+                Ok(status) if is(status.get_ref()) => return status.into_inner(),
                 _ => sleep(Duration::from_millis(100)).await,
             }
         }
     };
-    timeout(TIMEOUT, reached).await.unwrap_or_else(|_| panic!("the tolerance is never {tolerance}"))
+    timeout(TIMEOUT, reached).await.expect("the status is never as expected")
 }
 
 async fn is_ready(cluster: &Cluster, node: usize) -> bool {
@@ -115,8 +123,9 @@ async fn a_follower_whose_disk_hangs_is_no_spare() {
 
     cluster.hang_syncs(hung, true);
 
-    let status = until_tolerance(&cluster, leader, 0).await;
-    assert!(!status.is_protected && status.warnings.concat().contains("has not returned"), "{status:?}");
+    let names_the_sync = |status: &StatusResponse| status.warnings.concat().contains("has not returned");
+    let status = until_status(&cluster, leader, names_the_sync).await;
+    assert!(!status.is_protected && status.failure_tolerance == 0, "{status:?}");
     assert!(!is_ready(&cluster, hung).await);
     cluster.hang_syncs(hung, false);
     until_tolerance(&cluster, leader, 1).await;
