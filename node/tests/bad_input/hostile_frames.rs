@@ -92,6 +92,7 @@ fn another_version_of_the_protocol_is_refused_with_a_remedy() {
     let reply = smbd.ask(&hello(PROTOCOL + 1)).expect("an answer");
     assert_eq!(reply, Some(Reply::Refuse { tdb_error: TdbError::Io }));
     let theirs = format!("uses version {} of the protocol", PROTOCOL + 1);
+    sidecar.wait_for_log(&theirs);
     for told in [sidecar.log(), site.status()["warnings"].to_string()] {
         assert_says(&told, &[&theirs, "restart holdfast, and then smbd"]);
     }

@@ -5,6 +5,7 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -247,4 +248,39 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
         .await
         .unwrap();
     fs::remove_file(slow.with_extension("hangs")).unwrap();
+}
+
+/// The recovery has made another node the master of the tree connect's record.
+#[test(Samba, Ctdb, Long)]
+async fn a_restarted_sidecar_knows_the_tree_connects_in_a_ctdb_cluster() {
+    let options = ClusterOptions::with_ctdb(PROGRAM, samba()).with_time_for_sidecars();
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let mut shares = Vec::new();
+    for node in [0, 1] {
+        shares.push(cluster.connect(&Client::new(cluster.credentials()), node).await.unwrap().1);
+    }
+    cluster.kill_ctdbd(2).unwrap();
+    cluster.ctdb_recovered().await.unwrap();
+    for (node, share) in shares.iter().enumerate() {
+        cluster.kill_sidecar(node).unwrap();
+        cluster.start_sidecar(node).unwrap();
+        share.create(CreateRequest::durable_v2_with_lease(node.to_string())).await.unwrap();
+    }
+    cluster.wait_until("both opens are protected", 0, |status| status.opens == 2).await.unwrap();
+}
+
+/// The requests of SMB1 bypass the shim.
+#[test(Samba, Smbclient, Long)]
+async fn smb1_is_served_only_in_unprotected_shares() {
+    let mut options = ClusterOptions { unprotected_shares: vec!["old".to_owned()], ..options() };
+    options.smbd.global_options.push(("server min protocol".to_owned(), "NT1".to_owned()));
+    let cluster = Cluster::start(options).await.unwrap();
+    let lists = |share: &str, protocol: &str| {
+        let (address, login) = (cluster.smb_address(0), cluster.credentials());
+        let mut smbclient = Command::new(cluster.site().tools().program("smbclient").unwrap());
+        smbclient.arg(format!("//{}/{share}", address.ip())).args(["-p", &address.port().to_string()]);
+        smbclient.args(["-U", &format!("{}%{}", login.user, login.password), "-m", protocol, "-c", "ls"]);
+        smbclient.arg("--option=client min protocol=NT1").output().unwrap().status.success()
+    };
+    assert_eq!([lists("old", "NT1"), lists(SHARE, "SMB3"), lists(SHARE, "NT1")], [true, true, false]);
 }
