@@ -106,7 +106,7 @@ macro_rules! limits {
     ($($field:ident = $pb_field:ident),+) => {
         impl From<&Limits> for pb::Limits {
             fn from(limits: &Limits) -> Self {
-                Self { $($pb_field: limits.$field.encode()),+ }
+                Self { opens_max: 0, $($pb_field: limits.$field.encode()),+ }
             }
         }
 

@@ -122,6 +122,7 @@ macro_rules! scripts {
 
 scripts! {
     arbiters,
+    budgets,
     close_by_operator,
     close_one_open_of_a_lease,
     cluster_time,
