@@ -347,8 +347,10 @@ impl Cluster {
     fn report(&self, state: &mut State, from: usize, to: usize) -> Option<()> {
         let Role::Recovering { asked, mut reports } = state.nodes[to].role else { return None };
         // Without a power cut, a leader can always help, and reports would only add states.
-        let Faults { crashes, lost_disks, .. } = self.faults;
+        let Faults { crashes, lost_disks, changes } = self.faults;
         let majority_can_forget = usize::from(crashes + lost_disks) > self.nodes - self.majority();
+        // During a change of the voters, one node may be needed for every quorum.
+        let majority_can_forget = majority_can_forget || (changes > 0 && self.checks_healing);
         let all = Reports {
             before: Nodes::default(),
             from: self.others(to).fold(Nodes::default(), Nodes::with),
