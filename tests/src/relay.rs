@@ -41,6 +41,9 @@ const SMALL_LEN_MAX: usize = 1400;
 /// Pause before the next attempt if a relay cannot accept: the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// How long a connection lasts before its process is looked up, unless there is a cut.
+const LOOK_UP_AFTER: Duration = Duration::from_millis(200);
+
 /// All relays of a cluster. Dropping it closes all connections through them.
 #[derive(Debug, Default)]
 pub struct RelayNetwork {
@@ -201,19 +204,9 @@ impl Relay {
         let (from, shown_as) = match &self.callers {
             Callers::Processes => {
                 let relay = Arc::clone(&self);
-                let look_up = move || {
-                    let relay = Arc::clone(&relay);
-                    task::spawn_blocking(move || relay.process_with_end(address))
-                };
-                // Starts at once: on a busy machine, the lookups of all connections take a second or more. At
-                // a cut, that delay would also stall the links between the other nodes.
-                let early = look_up();
                 let from = async move {
-                    match early.await {
-                        Ok(node @ Origin::Node(_)) => node,
-                        // The process of the node may not have been noted yet.
-                        _ => look_up().await.unwrap_or(Origin::Gone),
-                    }
+                    let found = task::spawn_blocking(move || relay.process_with_end(address));
+                    found.await.unwrap_or(Origin::Gone)
                 };
                 (from.boxed(), None)
             }
@@ -236,7 +229,21 @@ impl Relay {
         let _ = target.set_nodelay(true);
         let (from_caller, to_caller) = caller.into_split();
         let (from_target, to_target) = target.into_split();
-        tokio::join!(wire.clone().carry(from_caller, to_target), wire.carry(from_target, to_caller));
+        // On a busy machine, the lookups of all connections take a second or more. At a cut, that delay would
+        // also stall the links between the other nodes. Short connections are not looked up: there are
+        // hundreds a second while a node is down.
+        let from = wire.from.clone();
+        let look_up = async {
+            tokio::time::sleep(LOOK_UP_AFTER).await;
+            from.await;
+            std::future::pending().await
+        };
+        let carry =
+            future::join(wire.clone().carry(from_caller, to_target), wire.carry(from_target, to_caller));
+        tokio::select! {
+            _ = carry => {}
+            () = look_up => {}
+        }
     }
 
     async fn call(&self, shown_as: Option<Ipv4Addr>) -> io::Result<TcpStream> {
