@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use openraft::Precondition;
 use openraft::async_runtime::watch::WatchReceiver;
-use statedb::{NodeId, NodeState, State};
+use statedb::{Mode, NodeId, NodeState, State};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
@@ -300,7 +300,8 @@ impl RaftNode {
         );
         let settings = self.read(|state| state.settings().map(Values::of_cluster));
         let (timing, limits) = settings.map(|values| (values.timing, values.limits)).unzip();
-        let observes = settings.map(|values| values.observe != 0);
+        // While the cluster is arming, the missing nodes may come back with an `smbd` that needs no lease.
+        let observes = self.read(|state| state.settings().map(|settings| settings.mode != Mode::Protect));
         let stored = StoredGeneration { pending: Some(entry), generation, timing, limits, observes };
         let data_dir = self.storage.data_dir.clone();
         os::run_blocking(move || stored.save(&data_dir)).await
