@@ -8,8 +8,8 @@ use harness::{
 
 use super::{options, readiness, until_green, until_red};
 
-/// A library that takes the calls of a function of Samba, and passes them on to Samba, past the shim. A linker
-/// that binds the calls has the same effect.
+/// A library that takes the calls of a function of Samba, and passes them on to Samba, past the shim. A
+/// linker that binds the calls has the same effect.
 fn bypass(function: &str) -> Preload {
     let source = format!(
         r#"#define _GNU_SOURCE

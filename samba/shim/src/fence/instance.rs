@@ -70,6 +70,12 @@ pub(crate) fn current() -> Option<&'static Process> {
     PROCESS.get()
 }
 
+/// Whether Samba does not call this function of the library.
+pub(crate) fn lacks_hook(name: &CStr) -> bool {
+    let name = name.to_bytes();
+    current().is_some_and(|process| process.unbound_hooks.windows(name.len()).any(|part| part == name))
+}
+
 /// The id of this process. A forked process has its own.
 pub(crate) fn pid() -> u32 {
     std::process::id()

@@ -12,13 +12,17 @@ use std::slice;
 
 use crate::abi::libtdb::Data;
 use crate::abi::smbd;
-use crate::fence::instance;
+use crate::fence::{self, instance};
 
 /// SMB2_CREATE_QUERY_ON_DISK_ID (MS-SMB2 2.2.13.2.9).
 const QUERY_ON_DISK_ID: &CStr = c"QFid";
 
 /// SMB2_CREATE_DURABLE_HANDLE_RECONNECT and its second version (MS-SMB2 2.2.13.2.4 and 2.2.13.2.12).
 const RECONNECTS: [&CStr; 2] = [c"DHnC", c"DH2C"];
+
+/// SMB2_CREATE_DURABLE_HANDLE_REQUEST and its second version (MS-SMB2 2.2.13.2.3 and 2.2.13.2.11). Without
+/// the VFS module they are removed, because nothing could take the durability from the open later.
+const DURABLE_REQUESTS: [&CStr; 2] = [c"DHnQ", c"DH2Q"];
 
 /// A decoded create context: Samba's `struct smb2_create_blob`.
 #[repr(C)]
@@ -52,7 +56,11 @@ unsafe extern "C" fn smb2_create_blob_parse(
         // SAFETY: Samba has just decoded them, for a CREATE.
         unsafe {
             remove_query(&mut *blobs);
-            super::create_file::begin_create(smbd::Conn::of_request());
+            let has_module = !instance::lacks_hook(c"lp_vfs_objects");
+            if !has_module && !fence::is_passive() {
+                DURABLE_REQUESTS.into_iter().for_each(|tag| remove(&mut *blobs, tag));
+            }
+            super::create_file::begin_create(smbd::Conn::of_request().filter(|_| has_module));
         }
     }
     status
@@ -62,21 +70,33 @@ unsafe extern "C" fn smb2_create_blob_parse(
 ///
 /// `contexts` are decoded ones.
 unsafe fn remove_query(contexts: &mut CreateContexts) {
-    if contexts.first.is_null() {
-        return;
+    // SAFETY: promised by the caller.
+    unsafe {
+        if RECONNECTS.iter().any(|tag| position(contexts, tag).is_some()) {
+            remove(contexts, QUERY_ON_DISK_ID);
+        }
     }
+}
+
+/// # Safety
+///
+/// `contexts` are decoded ones.
+unsafe fn remove(contexts: &mut CreateContexts, tag: &CStr) {
+    // SAFETY: promised by the caller. The pointer is not null if there is a context.
+    unsafe {
+        if let Some(at) = position(contexts, tag) {
+            slice::from_raw_parts_mut(contexts.first, contexts.count as usize).copy_within(at + 1.., at);
+            contexts.count -= 1;
+        }
+    }
+}
+
+/// # Safety
+///
+/// `contexts` are decoded ones.
+unsafe fn position(contexts: &CreateContexts, tag: &CStr) -> Option<usize> {
     // SAFETY: promised by the caller. All tags are C strings.
-    let (all, has_tag) = unsafe {
-        let all = slice::from_raw_parts_mut(contexts.first, contexts.count as usize);
-        (all, |context: &CreateContext, tag: &CStr| CStr::from_ptr(context.tag) == tag)
-    };
-    if !all.iter().any(|context| RECONNECTS.iter().any(|tag| has_tag(context, tag))) {
-        return;
-    }
-    if let Some(at) = all.iter().position(|context| has_tag(context, QUERY_ON_DISK_ID)) {
-        all.copy_within(at + 1.., at);
-        contexts.count -= 1;
-    }
+    (0..contexts.count as usize).find(|at| unsafe { CStr::from_ptr((*contexts.first.add(*at)).tag) } == tag)
 }
 
 #[cfg(test)]
