@@ -360,7 +360,9 @@ fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
     let files = |run_dir| ModeFiles { data_dir: node.data_dir.clone(), run_dir };
     let files = samba.as_ref().map(|samba| files(samba.run_dir.clone()));
     let switch = Arc::new(Switch::new(parts.smbd.clone(), cluster.nodes.len(), files));
-    let (running, context, observes) = (Arc::clone(&switch), parts.smbd.clone(), cluster.observe);
+    // After a forced quorum the state is empty too, but the cluster is not new.
+    let observes = cluster.observe && parts.raft.is_of_first_generation();
+    let (running, context) = (Arc::clone(&switch), parts.smbd.clone());
     let follow = async move {
         tokio::join!(running.run(observes), context.observed.run(&context.replica, &context.lease));
     };

@@ -169,6 +169,17 @@ impl LocalDatabases {
         Ok(opens)
     }
 
+    /// The durable opens that a process serves, or served until it died.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaceError::Store`] if a database cannot be read, [`PlaceError::Record`] if a record is damaged.
+    pub fn connected_opens(&mut self) -> Result<Vec<OpenGlobal>, PlaceError> {
+        let mut opens = self.opens()?;
+        opens.retain(|open| open.durable && open.holder() != Holder::Disconnected);
+        Ok(opens)
+    }
+
     /// The opens whose records are on this node.
     fn opens(&mut self) -> Result<Vec<OpenGlobal>, PlaceError> {
         let records = self.store.records(Table::OpenGlobal)?;

@@ -76,6 +76,11 @@ impl Degraded {
         self.inner().in_use.insert(unprotected.open);
     }
 
+    /// Notes durable opens in use that the cluster does not know.
+    pub(crate) fn found(&self, opens: Vec<DurableFileId>) {
+        self.inner().in_use.extend(opens);
+    }
+
     fn count(&self, Unprotected { open, reason, subject }: &Unprotected, cause: &str, what: &str) {
         let (mut inner, now) = (self.inner(), Instant::now());
         let mut tallies = CloseReason::UNPROTECTED.iter().zip(&mut inner.by_reason);
@@ -113,7 +118,7 @@ impl Degraded {
         });
         let in_use = (!inner.in_use.is_empty()).then(|| {
             let opens = inner.in_use.len();
-            format!("{opens} of its durable handles have lost their protection until they are opened again; `holdfast events` names them")
+            format!("{opens} of its durable handles have lost their protection until they are opened again; `holdfast events` names them, unless they are from observe mode")
         });
         recent.chain(in_use).collect()
     }

@@ -152,6 +152,15 @@ impl Hooks {
         *storage != Some(ended) || self.release(&mut storage).await
     }
 
+    /// Notes that the storage of `from` is now that of `to`, without running a hook.
+    pub(crate) async fn pass_storage(&self, from: Incarnation, to: Incarnation) {
+        let mut storage = self.storage.lock().await;
+        if *storage == Some(from) {
+            *storage = Some(to);
+            note(&self.has_storage, Some(to.0));
+        }
+    }
+
     async fn release(&self, storage: &mut Option<Incarnation>) -> bool {
         let is_released = self.run_all(&HookEvent::Released).await;
         if is_released && storage.take().is_some() {

@@ -344,7 +344,8 @@ impl Registrar {
             self.crashed_processes.clear();
         }
         self.ctdb.begin(main_process, Arc::clone(&incarnation.opens));
-        tasks::spawn("forget-unprotected", Arc::clone(&incarnation.opens).forget_unprotected());
+        let forget = Arc::clone(&incarnation.opens).forget_unprotected(incarnation.processes.main_process);
+        tasks::spawn("forget-unprotected", forget);
         tasks::spawn("forget-closed", Arc::clone(&incarnation.opens).forget_closed());
         self.proposer.send_replace(Some(proposer));
         self.context.lease.begin(owner);

@@ -258,7 +258,7 @@ impl SmbService {
 
     /// The reply to an `smbd` that is not this node's. Registering it would end the one that is.
     async fn reply_to_stranger(&self, hello: &Hello) -> Option<Reply> {
-        let (main_process, theirs) = (hello.main_process, hello.smb_conf.clone());
+        let (pid, main_process, theirs) = (hello.pid, hello.main_process, hello.smb_conf.clone());
         if self.registrar.running().is_some_and(|running| running.processes.main_process == main_process) {
             return None;
         }
@@ -267,6 +267,13 @@ impl SmbService {
         let pid_directory = self.registrar.smbd.shares.config().pid_directory.clone();
         os::run_blocking(move || {
             if may_differ && admission::has_other_smb_conf(main_process, &theirs, &ours) {
+                // With this node's PID file it is this node's smbd. As a stranger it would have no fence.
+                if samba::running::pid_in(&pid_directory) == Some(main_process) {
+                    if pid == main_process {
+                        warn!(main_process, smb_conf = %theirs.display(), "this node's smbd reads another smb.conf than [samba] smb_conf");
+                    }
+                    return None;
+                }
                 info!(main_process, smb_conf = %theirs.display(), "ignoring an smbd with another smb.conf than [samba] smb_conf");
                 return Some(Reply::Stranger);
             }

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use statedb::State;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -26,6 +27,16 @@ pub(super) async fn run(registrar: Arc<Registrar>, stop: CancellationToken) {
             () = hooks.storage_taken_over() => continue,
             () = stop.cancelled() => return,
         };
+        // The switch to observing ends an incarnation, but not its smbd, which still uses the storage.
+        let replica = &registrar.context.replica;
+        if !replica.read(State::protects) {
+            if stop.run_until_cancelled(replica.until(State::protects)).await.is_none() {
+                return;
+            }
+            if let Some(running) = registrar.running() {
+                hooks.pass_storage(ended, running.owner().incarnation).await;
+            }
+        }
         if !hooks.release_after(ended).await {
             stop.run_until_cancelled(sleep(HOOK_RETRY_INTERVAL)).await;
         }

@@ -209,7 +209,9 @@ impl OwnAddresses {
     async fn do_what_is_due(&self) -> Duration {
         let mut machine = self.machine.lock().await;
         self.update(&mut machine).await;
-        if machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL) {
+        // An address must be claimed before protection begins, or another node takes it.
+        let is_arming = self.replica.read(State::mode) == Mode::Arming;
+        if is_arming || machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL) {
             self.check(&mut machine);
         }
         if let Some(command) = self.next_command(&mut machine) {
@@ -217,7 +219,7 @@ impl OwnAddresses {
             return RETRY_INTERVAL;
         }
         let done_at = machine.held.values().map(|held| held.extended_at).chain([machine.checked_at]);
-        let oldest = done_at.flatten().min().filter(|_| machine.free.is_empty());
+        let oldest = done_at.flatten().min().filter(|_| machine.free.is_empty() && !is_arming);
         oldest.map_or(RETRY_INTERVAL, |oldest| EXTEND_INTERVAL.saturating_sub(oldest.elapsed()))
     }
 

@@ -125,6 +125,7 @@ pub(crate) fn begin(after_check: fn()) {
     // instance before.
     *unsafe { DEADLINE_NS.take_over() } = 0;
     if mode::is_stranger() {
+        priority::restore();
         return;
     }
     mode::refresh(page());

@@ -125,6 +125,9 @@ async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens()
         open.write(0, b"last").await.unwrap();
     }
     assert_eq!(cluster.opens(0).await.unwrap().len(), 1);
+    let is_honest =
+        |status: &StatusResponse| !status.is_protected && says(status, "2 of its durable handles");
+    cluster.wait_until("a warning about the older opens", 1, is_honest).await.unwrap();
 
     // The fence ends smbd now.
     cluster.kill_sidecar(0).unwrap();

@@ -259,6 +259,11 @@ impl RaftNode {
         Ok(node)
     }
 
+    /// Whether no quorum was ever forced in this cluster, as far as this node knows.
+    pub(crate) fn is_of_first_generation(&self) -> bool {
+        self.identity.generation == Generation::default()
+    }
+
     /// The lasting tasks do not return when Raft fails, so that [`Self::failed`] can report the cause.
     fn start_tasks(self: &Arc<Self>, config: &RaftNodeConfig, writer: AppliedWriter) {
         let node = || Arc::clone(self);
@@ -277,7 +282,7 @@ impl RaftNode {
         self.spawn_lasting("purge-log", node().keep_log_short(config.log_limits, writer));
         self.spawn_lasting("voters", node().adjust_voters());
         // A later generation is begun by the forced node.
-        let is_first = self.identity.generation == Generation::default();
+        let is_first = self.is_of_first_generation();
         if is_first && config.nodes.keys().next() == Some(&config.id) && self.is_new() {
             let form = node().form_cluster(config.addresses());
             tasks::spawn("form-cluster", self.stop.clone().run_until_cancelled_owned(form));

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use frame::Reply;
 use samba::databases::LocalDatabases;
-use statedb::DurableFileId;
+use statedb::{DurableFileId, State};
 use tokio::time::sleep;
 
+use super::super::admission::descends_from;
 use super::super::connection::Scope;
 use super::super::degraded::Unprotected;
 use super::super::local_opens::{LocalOpens, process_of};
@@ -52,10 +53,46 @@ impl LocalOpens {
         Ok(Reply::Proceed)
     }
 
+    /// Finds the durable opens that were made while the cluster observed, or that lost their protection under
+    /// an earlier sidecar.
+    async fn find_unprotected(&self, main_process: u32) {
+        if !self.replica.read(State::protects) {
+            self.replica.until(State::protects).await;
+            self.note_unknown_opens(main_process).await;
+            // Until then a process may not have seen the new mode.
+            sleep(2 * POLL_INTERVAL).await;
+        }
+        self.note_unknown_opens(main_process).await;
+    }
+
+    async fn note_unknown_opens(&self, main_process: u32) {
+        let (smbd, replica) = (Arc::clone(&self.smbd), self.replica.clone());
+        let find = move |databases: &mut LocalDatabases| {
+            let mut unknown = Vec::new();
+            for open in databases.connected_opens().unwrap_or_default() {
+                let (id, cookie) = (open.open_persistent_id, open.backend_cookie.as_ref());
+                // Under CTDB there are also copies of the records of other nodes.
+                if replica.read(|state| state.open(id).is_none())
+                    && cookie.is_some_and(|cookie| smbd.shares.protect_path(&cookie.service_path))
+                    && process_of(open.holder()).is_some_and(|process| descends_from(process, main_process))
+                    && !has_ended(databases, id)
+                {
+                    unknown.push(id);
+                }
+            }
+            unknown
+        };
+        let found = with_databases(&self.smbd, &self.replica, &self.key_filter, find).await;
+        let mut found = found.unwrap_or_default();
+        found.retain(|open| self.index().get(*open).is_none());
+        self.degraded.found(found);
+    }
+
     /// Notices the end of opens that have lost their protection, until the incarnation is over. `smbd` does
     /// not report it, because the cluster does not know these opens.
-    pub(crate) async fn forget_unprotected(self: Arc<Self>) {
+    pub(crate) async fn forget_unprotected(self: Arc<Self>, main_process: u32) {
         let (ended, mut next) = (self.proposer.ended().clone(), DurableFileId(0));
+        ended.run_until_cancelled(self.find_unprotected(main_process)).await;
         while ended.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
             let mut opens = self.degraded.in_use_from(next, LOOKED_UP_MAX);
             let last = opens.last().filter(|_| opens.len() == LOOKED_UP_MAX);
