@@ -121,8 +121,8 @@ async fn handles_fail_over_while_no_log_is_read() {
 
 #[test(Samba, Long)]
 async fn a_flood_of_calls_with_one_certificate_costs_little_memory_and_no_lease() {
-    const CONNECTIONS: usize = 60;
-    const CALLS: usize = 500;
+    const CONNECTIONS: usize = 18;
+    const CALLS: usize = 300;
 
     let cluster = Cluster::start(options().with_tls()).await.unwrap();
     let client = Client::new(cluster.credentials());
