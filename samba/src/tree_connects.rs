@@ -3,6 +3,7 @@
 //! The database is read without locks. A CTDB recovery locks all of it, and may wait for a process of smbd
 //! that waits for the caller.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -10,7 +11,7 @@ use std::{io, thread};
 use frame::{CTDB_HEADER_LEN, Database};
 
 use crate::ctdb::{Connection, CtdbError};
-use crate::databases::{Location, PlaceError, StoreError};
+use crate::databases::{Location, StoreError};
 use crate::records::TconGlobal;
 use crate::tdb::{LibtdbError, Tdb, TdbFile};
 use crate::version::Layout;
@@ -21,42 +22,60 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two reads.
 const READ_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The records of this node's tree connects, including those that dead processes have left. Blocks until two
-/// reads agree. They soon do while no sidecar responds, because each process waits at its next tree connect.
+/// How often the database is read. A concurrent change can hide other records from one read.
+const READS: usize = 5;
+
+/// In how many of these reads a record has to be. One that is in fewer was torn, or lasted only a moment.
+const SEEN_MIN: usize = 2;
+
+/// The records of this node's tree connects, including those that dead processes have left. A record that has
+/// changed meanwhile may be there twice. Blocks for a few reads, however busy the database is.
 ///
 /// # Errors
 ///
-/// [`PlaceError::Store`] if the database cannot be read, [`PlaceError::Record`] if a record is damaged.
-pub fn read(libtdb: &Tdb, location: &Location, layout: Layout) -> Result<Vec<TconGlobal>, PlaceError> {
-    let (began_at, mut before) = (Instant::now(), None);
-    loop {
-        let read = read_once(libtdb, location, layout);
-        let is_stable = before.is_some() && read.as_ref().ok() == before.as_ref();
-        if is_stable || began_at.elapsed() >= TIMEOUT {
-            return read;
+/// [`StoreError`] if the database stays unreadable.
+pub fn read(libtdb: &Tdb, location: &Location, layout: Layout) -> Result<Vec<TconGlobal>, StoreError> {
+    let (began_at, mut node) = (Instant::now(), None);
+    let mut reads = Vec::new();
+    while reads.len() < READS {
+        match read_once(libtdb, location) {
+            Ok((of_node, values)) => {
+                node = of_node;
+                reads.push(values);
+            }
+            Err(error) if began_at.elapsed() >= TIMEOUT => return Err(error),
+            Err(_) => {}
         }
-        before = read.ok();
         thread::sleep(READ_INTERVAL);
     }
+    let records = lasting(&reads).filter_map(|value| TconGlobal::decode(layout, value).ok());
+    Ok(records.filter(|record| node.is_none_or(|node| record.server_id.vnn == node)).collect())
 }
 
-fn read_once(libtdb: &Tdb, location: &Location, layout: Layout) -> Result<Vec<TconGlobal>, PlaceError> {
+/// The values that are in [`SEEN_MIN`] reads or more.
+fn lasting(reads: &[Values]) -> impl Iterator<Item = &Vec<u8>> {
+    let mut seen: BTreeMap<_, usize> = BTreeMap::new();
+    for value in reads.iter().flatten() {
+        *seen.entry(value).or_default() += 1;
+    }
+    seen.into_iter().filter(|(_, times)| *times >= SEEN_MIN).map(|(value, _)| value)
+}
+
+/// The values of one read, without CTDB's header.
+type Values = BTreeSet<Vec<u8>>;
+
+/// The number of this node if it belongs to a CTDB cluster, and the values in its database.
+fn read_once(libtdb: &Tdb, location: &Location) -> Result<(Option<u32>, Values), StoreError> {
     let (path, node) = match location {
         Location::Plain { lock_directory } => (lock_directory.join(Database::TconGlobal.file_name()), None),
-        Location::Clustered { socket } => local_copy(socket).map_err(StoreError::Ctdb)?,
+        Location::Clustered { socket } => local_copy(socket)?,
     };
     let stored = match TdbFile::peek(libtdb, &path) {
         Err(LibtdbError::Open { source, .. }) if source.kind() == io::ErrorKind::NotFound => Vec::new(),
-        stored => stored.map_err(StoreError::Tdb)?,
+        stored => stored?,
     };
     let header_len = if node.is_some() { CTDB_HEADER_LEN } else { 0 };
-    let values = stored.iter().filter_map(|record| record.value.get(header_len..));
-    let mut records = Vec::new();
-    for value in values.filter(|value| !value.is_empty()) {
-        let record = TconGlobal::decode(layout, value)?;
-        records.extend(node.is_none_or(|node| record.server_id.vnn == node).then_some(record));
-    }
-    Ok(records)
+    Ok((node, stored.iter().filter_map(|record| Some(record.value.get(header_len..)?.to_vec())).collect()))
 }
 
 /// The file with this node's copy of the database, and the number of this node. Only the process of a tree
@@ -67,4 +86,16 @@ fn local_copy(socket: &Path) -> Result<(PathBuf, Option<u32>), CtdbError> {
     let found = connection.find_databases(&[name])?;
     let id = *found.get(name).ok_or_else(|| CtdbError::NoSuchDatabase { name: name.to_owned() })?;
     Ok((connection.database_path(id)?, Some(connection.pnn().0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_counts_although_some_reads_miss_it_and_a_passing_one_does_not() {
+        let reads =
+            ["ab", "c", "ad", "", "ae"].map(|read| read.bytes().map(|value| vec![value]).collect::<Values>());
+        assert_eq!(lasting(&reads).collect::<Vec<_>>(), [&vec![b'a']]);
+    }
 }

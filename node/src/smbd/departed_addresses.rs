@@ -6,7 +6,9 @@
 //! So the process is ended as in a drain: `smbd` closes all channels of the client, and keeps its durable
 //! opens. That costs the non-durable opens, which survive a short absence of the address in plain Samba.
 //! Therefore it happens only after [`ABSENT_MAX`], or as soon as a client of another node waits for a share
-//! of this one. Clients that use only unprotected shares stay.
+//! of this one. Clients that use only unprotected shares stay. So does a client with another
+//! channel, until a share is wanted: it may only have lost one of two network interfaces. If another node has
+//! got the address, that node resets all channels (`steering::idle_clients`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -52,11 +54,10 @@ pub(super) async fn run(registrar: Arc<Registrar>, stop: CancellationToken) {
         let held_for = registrar.context.replica.timeouts().now().verdict_within();
         is_wanted = wanted_from.borrow_and_update().get(&node).is_some_and(|at| at.elapsed() < held_for);
         let Some(incarnation) = registrar.running() else { continue };
-        let (gate, absent_max) =
-            (Arc::clone(&incarnation.gate), if is_wanted { Duration::ZERO } else { ABSENT_MAX });
+        let gate = Arc::clone(&incarnation.gate);
         let stranded;
         (stranded, addresses) =
-            os::run_blocking(move || (addresses.stranded(absent_max, || gate.clients()), addresses)).await;
+            os::run_blocking(move || (addresses.stranded(is_wanted, || gate.clients()), addresses)).await;
         let stranded =
             stranded.inspect_err(|error| debug!(%error, "cannot read the addresses and connections"));
         for (address, clients) in stranded.unwrap_or_default() {
@@ -75,14 +76,16 @@ struct Addresses {
     present: Option<BTreeSet<IpAddr>>,
     /// The addresses that have left and whose clients are not disconnected yet, and since when.
     absent: BTreeMap<IpAddr, Instant>,
+    /// The addresses that have left, and whose remaining clients have other channels.
+    spared: BTreeSet<IpAddr>,
 }
 
 impl Addresses {
-    /// Those of the processes `clients` that have a connection at an address that is absent for `absent_max`.
-    /// Returns each address once. Blocks.
+    /// Those of the processes `clients` that have to end now, by the address that they have lost. `is_wanted`
+    /// says whether a client of another node waits for a share. Blocks.
     fn stranded(
         &mut self,
-        absent_max: Duration,
+        is_wanted: bool,
         clients: impl FnOnce() -> BTreeSet<u32>,
     ) -> io::Result<BTreeMap<IpAddr, Vec<u32>>> {
         let connections = || TcpTable::of(std::process::id());
@@ -96,34 +99,42 @@ impl Addresses {
             };
             self.present = Some(used.into_iter().filter(is_gone).collect());
         }
-        let due = self.due(own_addresses()?, Instant::now(), absent_max);
+        let due = self.due(own_addresses()?, Instant::now(), is_wanted);
         let mut stranded: BTreeMap<_, Vec<_>> = BTreeMap::new();
         if due.is_empty() {
             return Ok(stranded);
         }
         let table = connections()?;
-        let at_due = table.iter().filter(|socket| due.contains(&socket.local.ip()));
-        let address_of: BTreeMap<_, _> = at_due.map(|socket| (socket.inode, socket.local.ip())).collect();
-        let accepted: BTreeSet<_> = table.accepted_by(|_| true).map(|socket| socket.inode).collect();
-        for process in clients().into_iter().filter(|_| !address_of.is_empty()) {
+        let address_of: BTreeMap<_, _> =
+            table.accepted_by(|_| true).map(|it| (it.inode, it.local.ip())).collect();
+        let gone: BTreeSet<_> = due.union(&self.spared).copied().collect();
+        let has_lost_any = address_of.values().any(|address| gone.contains(address));
+        self.spared.clear();
+        for process in clients().into_iter().filter(|_| has_lost_any) {
             // A process that has just exited has no sockets.
             let sockets = sockets_of(process).unwrap_or_default();
-            if let Some(address) = sockets.intersection(&accepted).find_map(|inode| address_of.get(inode)) {
-                stranded.entry(*address).or_default().push(process);
+            let used = sockets.iter().filter_map(|inode| address_of.get(inode).copied());
+            let (lost, working): (Vec<IpAddr>, Vec<IpAddr>) =
+                used.partition(|address| gone.contains(address));
+            match lost.first().copied().filter(|_| is_wanted || working.is_empty()) {
+                Some(address) => stranded.entry(address).or_default().push(process),
+                None => self.spared.extend(lost),
             }
         }
         self.absent.retain(|address, _| !due.contains(address));
         Ok(stranded)
     }
 
-    /// Notes the addresses that are present now, and returns those that are absent for `absent_max`.
-    fn due(&mut self, present: BTreeSet<IpAddr>, now: Instant, absent_max: Duration) -> BTreeSet<IpAddr> {
+    /// Notes the addresses that are present now, and returns the absent ones whose clients have to be
+    /// examined.
+    fn due(&mut self, present: BTreeSet<IpAddr>, now: Instant, is_wanted: bool) -> BTreeSet<IpAddr> {
         let left = self.present.iter().flatten().filter(|address| !present.contains(address));
         self.absent.extend(left.map(|address| (*address, now)));
         self.absent.retain(|address, _| !present.contains(address));
+        self.spared.retain(|address| !present.contains(address));
         self.present = Some(present);
-        let due = self.absent.iter().filter(|(_, since)| now - **since >= absent_max);
-        due.map(|(address, _)| *address).collect()
+        let due = self.absent.iter().filter(|(_, since)| is_wanted || now - **since >= ABSENT_MAX);
+        due.map(|(address, _)| address).chain(self.spared.iter().filter(|_| is_wanted)).copied().collect()
     }
 }
 
@@ -149,8 +160,7 @@ mod tests {
             (15, false, true, true),
         ] {
             let present = [fixed].into_iter().chain(is_present.then_some(floating)).collect();
-            let absent_max = if is_wanted { Duration::ZERO } else { ABSENT_MAX };
-            let due = addresses.due(present, start + Duration::from_secs(second), absent_max);
+            let due = addresses.due(present, start + Duration::from_secs(second), is_wanted);
             assert_eq!(due, is_due.then_some(floating).into_iter().collect(), "second {second}");
         }
     }

@@ -10,7 +10,7 @@ pub(crate) mod mounts;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use samba::PlaceError;
+use samba::StoreError;
 use statedb::ShareName;
 
 use super::admission::descends_from;
@@ -44,7 +44,7 @@ impl TreeConnects {
         smbd: &SmbdSetup,
         main_process: u32,
         served: &BTreeSet<ShareName>,
-    ) -> Result<Self, PlaceError> {
+    ) -> Result<Self, StoreError> {
         let (mut this, mut lives, mut is_protected) = (Self::default(), BTreeMap::new(), BTreeMap::new());
         for record in samba::tree_connects::read(&smbd.libtdb, &smbd.topology.0, smbd.layout)? {
             let share = ShareName::new(&record.share_name);

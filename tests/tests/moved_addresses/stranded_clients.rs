@@ -75,17 +75,22 @@ fn a_share_follows_an_address_that_leaves_a_living_node() {
     });
 }
 
-/// No other machine gets the address, so only the node itself can tell the client.
+/// No other machine gets the address, so only the node itself can tell a client. One with another channel
+/// works on, as in plain Samba, until the share has to move.
 #[test(Samba, Networks)]
-fn all_channels_end_when_an_address_stays_away() {
+fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {
     on_machines(3, async |machines| {
         let cluster = start(machines, Release::Current).await;
         let address = Machine::free_address();
         machines[0].add_address(address);
+        let (single, _) = connect(&Client::new(cluster.credentials()), address, SHARE).await.unwrap();
         let (client, channels, open) = with_two_channels(&cluster, address).await;
         machines[0].remove_address(address);
-        assert_ended(&channels, &cluster).await;
+        assert_ended(&[single], &cluster).await;
+        channels[1].echo().await.unwrap();
+
         let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        assert_ended(&channels, &cluster).await;
         reclaim(&share, &open).await.unwrap();
     });
 }
