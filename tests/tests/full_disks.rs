@@ -42,15 +42,15 @@ async fn open_until_refused(
     server: &SmbServer,
     machine: &SimulatedClient,
     node: usize,
-) -> Vec<(Create, DurableFileId)> {
+) -> Result<Vec<(Create, DurableFileId)>, SmbServerError> {
     let mut granted = Vec::new();
     loop {
         let create = machine.durable_create(&format!("file {} of node {node}", granted.len()), RWH);
         let answer = time::timeout(TIMEOUT, server.create(create.clone(), || {})).await;
         match answer.expect("a CREATE is answered") {
             Ok(answer) => granted.push((create, answer.opened.durable_file_id)),
-            Err(SmbServerError::Rejected { ntstatus: NO_SPACE, .. }) => return granted,
-            Err(other) => panic!("node {node}: {other}"),
+            Err(SmbServerError::Rejected { ntstatus: NO_SPACE, .. }) => return Ok(granted),
+            Err(other) => return Err(other),
         }
     }
 }
@@ -84,6 +84,9 @@ async fn fill_all_disks(options: ClusterOptions) {
         disks.iter().for_each(|disk| disk.fill().unwrap());
     };
     let (granted, ()) = tokio::join!(join_all(opening), filling);
+    let logs = || (0..cluster.len()).map(|node| cluster.sidecar_log(node)).collect::<Vec<_>>().join("\n");
+    let granted: Result<Vec<_>, _> = granted.into_iter().collect();
+    let granted = granted.unwrap_or_else(|error| panic!("{error}\n{}", logs()));
     assert!(granted.iter().all(|granted| !granted.is_empty()), "each node has served");
     assert!((0..cluster.len()).all(|node| cluster.sidecar_is_running(node)), "a sidecar has ended");
 

@@ -368,6 +368,9 @@ impl AppliedStore {
         bytes: usize,
         run: impl FnOnce(&mut Generation) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
+        // Another program may fill the disk while sled writes. So the file of sled grows into allocated
+        // space.
+        reserve::allocate_ahead(&self.path, &self.path.join("db"), FREE_MIN + FREE_MIN.min(bytes as u64));
         let _room = make_room(&self.path, bytes)?;
         self.guarded(operation, run).inspect_err(|_| self.has_failed.store(true, Ordering::Relaxed))
     }

@@ -108,6 +108,17 @@ pub(super) fn preallocate(dir: &Path, path: &Path, len: u64) {
     let _ = fallocate(&file, FallocateFlags::KEEP_SIZE, 0, len - missing + allocated);
 }
 
+/// Like [`preallocate`], for `bytes` bytes beyond the end of a file. Does nothing if space is short already,
+/// or if there is no reserve.
+pub(super) fn allocate_ahead(dir: &Path, path: &Path, bytes: u64) {
+    if let Ok(file) = path.metadata()
+        && free_in(dir) >= 4 * bytes
+        && open_beside(dir).is_some()
+    {
+        preallocate(dir, path, file.len() + bytes);
+    }
+}
+
 fn open_beside(dir: &Path) -> Option<File> {
     File::options().write(true).open(dir.parent()?.join(FILE)).ok()
 }

@@ -163,6 +163,9 @@ impl Generator {
 /// The clients of one server.
 struct Side {
     cluster: Cluster,
+    is_protected: bool,
+    /// A line for each step so far, and one for its answers.
+    steps: String,
     trees: Vec<Tree>,
     breaks: Vec<Breaks>,
     slots: [[Option<Opened>; SLOTS]; CLIENTS],
@@ -172,6 +175,7 @@ struct Side {
 
 impl Side {
     async fn start(options: ClusterOptions) -> Self {
+        let is_protected = options.protected;
         let cluster = Cluster::start(options).await.unwrap();
         let users: Vec<_> = cluster.site().users().collect();
         let (mut trees, mut breaks) = (Vec::new(), Vec::new());
@@ -180,11 +184,20 @@ impl Side {
             breaks.push(session.breaks());
             trees.push(tree);
         }
-        Self { cluster, trees, breaks, slots: Default::default(), with_oplocks: Vec::new() }
+        Self {
+            cluster,
+            is_protected,
+            steps: String::new(),
+            trees,
+            breaks,
+            slots: Default::default(),
+            with_oplocks: Vec::new(),
+        }
     }
 
     /// Takes a step, and returns its answers without what may differ: ids, times and durability.
     async fn take(&mut self, Step { client, slot, action }: &Step) -> Vec<String> {
+        self.steps += &format!("client {client}, slot {slot}: {action:?}\n");
         let (tree, mut answers) = (self.trees[*client].clone(), Vec::new());
         match (action, self.slots[*client][*slot].clone()) {
             (Action::Create(request, times), _) => {
@@ -204,7 +217,25 @@ impl Side {
             (action, Some(open)) => answers.push(self.acknowledging(perform(&open, action)).await),
             (_, None) => {}
         }
+        self.steps += &format!("  {answers:?}\n");
         answers
+    }
+
+    fn smbd_log(&self) -> String {
+        fs::read_to_string(self.cluster.smbd(0).config_file().with_file_name("log")).unwrap_or_default()
+    }
+
+    /// Ends the test with the last steps and the ends of the logs.
+    fn fail(&self, why: &str) -> ! {
+        let end = |text: &str, lines: usize| {
+            let last: Vec<_> = text.lines().rev().take(lines).collect();
+            last.into_iter()
+                .rev()
+                .map(|line| format!("{:.400}\n", line.replace(&"d".repeat(249), "d")))
+                .collect::<String>()
+        };
+        let sidecar = if self.is_protected { self.cluster.sidecar_log(0) } else { "plain Samba".to_owned() };
+        panic!("{why}\n{}\n{}\n{}", end(&self.steps, 25), end(&sidecar, 15), end(&self.smbd_log(), 50));
     }
 
     fn keep(&mut self, client: usize, slot: usize, opened: Opened) -> String {
@@ -226,7 +257,10 @@ impl Side {
         let result = loop {
             tokio::select! {
                 result = &mut request => break result,
-                (client, notification) = next_break(&mut self.breaks) => self.acknowledge(client, notification).await,
+                (client, notification) = next_break(&mut self.breaks) => match notification {
+                    Some(notification) => self.acknowledge(client, notification).await,
+                    None => self.fail("a connection has ended"),
+                },
             }
         };
         // A process has read the messages of other processes when it has answered two requests.
@@ -234,7 +268,9 @@ impl Side {
         while quiet_rounds < 2 {
             quiet_rounds += 1;
             for client in 0..CLIENTS {
-                self.trees[client].session().echo().await.expect("no process of smbd ends");
+                if let Err(error) = self.trees[client].session().echo().await {
+                    self.fail(&error.to_string());
+                }
                 while let Some(notification) = self.breaks[client].next(Duration::ZERO).await {
                     self.acknowledge(client, notification).await;
                     quiet_rounds = 0;
@@ -261,10 +297,10 @@ impl Side {
     }
 }
 
-async fn next_break(breaks: &mut [Breaks]) -> (usize, Break) {
+async fn next_break(breaks: &mut [Breaks]) -> (usize, Option<Break>) {
     let next = breaks.iter_mut().map(|breaks| Box::pin(breaks.next(Duration::from_secs(3600))));
     let (notification, client, _) = select_all(next).await;
-    (client, notification.expect("no process of smbd ends"))
+    (client, notification)
 }
 
 async fn perform(open: &Opened, action: &Action) -> String {
@@ -313,26 +349,24 @@ async fn random_requests_get_the_answers_of_plain_samba() {
         let again = (0..CLIENTS).map(|client| Step { client, slot: 0, action: Action::ConnectAgain });
         for (number, step) in again.chain((0..STEPS).map(|_| generator.step())).enumerate() {
             let (expected, answers) = tokio::join!(plain.take(&step), protected.take(&step));
-            assert_eq!(
-                answers,
-                expected,
-                "seed {seed}, step {number}: {:.600}",
-                format!("{step:?}").replace(&"d".repeat(249), "d")
-            );
+            if answers != expected {
+                protected.fail(&format!("seed {seed}, step {number}: plain Samba answers {expected:?}"));
+            }
         }
     }
 
+    for tree in &protected.trees {
+        protected.cluster.smbd(0).lose_client(tree.session()).await.unwrap();
+    }
+    if protected.smbd_log().contains("PANIC") {
+        protected.fail("smbd has panicked");
+    }
     let mut cluster = protected.cluster;
     let degraded = async |reason| {
         cluster.metric(0, &format!("holdfast_degraded_opens_total{{reason=\"{reason}\"}}")).await
     };
     assert!(degraded("user-budget").await > 0.0 && degraded("cluster-budget").await > 0.0);
     assert_eq!(degraded("not-replicated").await, 0.0, "{}", cluster.sidecar_log(0));
-    for tree in &protected.trees {
-        cluster.smbd(0).lose_client(tree.session()).await.unwrap();
-    }
-    let log = fs::read_to_string(cluster.smbd(0).config_file().with_file_name("log")).unwrap();
-    assert!(!log.contains("PANIC"), "{log}");
     cluster.kill(0).unwrap();
     let (_session, share) = cluster.connect(&bystander, 1).await.unwrap();
     reclaim(&share, &kept).await.unwrap();
