@@ -102,25 +102,43 @@ impl Degraded {
         self.inner().in_use.range(first..).take(max).copied().collect()
     }
 
+    /// Notes durable opens without protection that are older than this sidecar's service.
+    pub(crate) fn found_in_use(&self, opens: &[DurableFileId]) {
+        self.inner().in_use.extend(opens);
+    }
+
     /// Notes that no client has these opens any more.
     pub(crate) fn ended(&self, opens: &[DurableFileId]) {
         let mut inner = self.inner();
         opens.iter().for_each(|open| _ = inner.in_use.remove(open));
     }
 
-    /// A sentence for each recent reason, and one for unprotected opens in use.
+    /// A sentence for each recent reason that concerns all users, and one for unprotected opens in use.
     pub(crate) fn problems(&self) -> Vec<String> {
+        let opens = self.inner().in_use.len();
+        let in_use = (opens > 0).then(|| {
+            format!("{opens} of its durable handles have lost their protection until they are opened again; `holdfast events` names recent ones")
+        });
+        self.recent(false).into_iter().chain(in_use).collect()
+    }
+
+    /// A sentence for each recent reason that one user causes for the own opens. Such a user must not keep
+    /// the cluster from a drain.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.recent(true)
+    }
+
+    fn recent(&self, of_one_user: bool) -> Vec<String> {
         let inner = self.inner();
-        let tallies = CloseReason::UNPROTECTED.into_iter().zip(&inner.by_reason);
-        let recent = tallies.filter(|(_, tally)| tally.last_at.is_some_and(|at| at.elapsed() < SHOWN_FOR));
-        let recent = recent.map(|(reason, tally)| {
+        let is_shown = |(reason, tally): &(CloseReason, &Tally)| {
+            matches!(reason, CloseReason::UserBudget | CloseReason::TooLarge) == of_one_user
+                && tally.last_at.is_some_and(|at| at.elapsed() < SHOWN_FOR)
+        };
+        let recent = CloseReason::UNPROTECTED.into_iter().zip(&inner.by_reason).filter(is_shown);
+        let sentence = |(reason, tally): (CloseReason, &Tally)| {
             format!("opens are not protected ({reason}, {} so far): {}", tally.opens, remedy(reason))
-        });
-        let in_use = (!inner.in_use.is_empty()).then(|| {
-            let opens = inner.in_use.len();
-            format!("{opens} of its durable handles have lost their protection until they are opened again; `holdfast events` names them, unless they are from observe mode")
-        });
-        recent.chain(in_use).collect()
+        };
+        recent.map(sentence).collect()
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {

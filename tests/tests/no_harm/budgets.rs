@@ -185,7 +185,8 @@ async fn a_file_with_many_large_opens_can_be_changed_and_they_stay_protected() {
 
 #[test(Samba, Long)]
 async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
-    let mut cluster = Cluster::start(options(&[("user_bytes_max", 12_000)])).await.unwrap();
+    let options = options(&[("user_bytes_max", 12_000)]).with_time_for_sidecars();
+    let mut cluster = Cluster::start(options).await.unwrap();
     let ([greedy, _], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
     let (_session, share) = cluster.connect(&greedy, 0).await.unwrap();
     let open =
@@ -202,6 +203,11 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     let status = printed(&cluster, &["status"]);
     assert!(status.contains("2 of its durable handles have lost their protection"), "{status}");
     renamed.close().await.unwrap();
+    wait_for_metric(&cluster, 0, "holdfast_unprotected_opens", 1.0).await;
+    // The next sidecar finds the open in Samba's records. The lock waits until that sidecar serves.
+    cluster.kill_sidecar(0).unwrap();
+    cluster.start_sidecar(0).unwrap();
+    kept.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
     wait_for_metric(&cluster, 0, "holdfast_unprotected_opens", 1.0).await;
 
     cluster.kill(0).unwrap();

@@ -104,6 +104,7 @@ impl Parts {
         add(Cost::Protection, self.smb_service.get().map(|service| service.strangers()).unwrap_or_default());
         add(Cost::Protection, self.smbd.degraded.problems());
         add(Cost::Protection, Vec::from_iter(self.raft.space_problem()));
+        add(Cost::Attention, self.smbd.degraded.warnings());
         add(Cost::Attention, self.warnings());
         findings.extend(self.smbd.survey.findings());
         findings
