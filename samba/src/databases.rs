@@ -180,18 +180,6 @@ impl LocalDatabases {
         Ok(opens)
     }
 
-    /// The durable opens that a process has, or had when it died. In a cluster, only those whose records are
-    /// on this node.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::disconnected_opens`].
-    pub fn connected_opens(&mut self) -> Result<Vec<OpenGlobal>, PlaceError> {
-        let mut opens = self.opens()?;
-        opens.retain(|open| open.durable && open.holder() != Holder::Disconnected);
-        Ok(opens)
-    }
-
     /// The opens whose records are on this node.
     fn opens(&mut self) -> Result<Vec<OpenGlobal>, PlaceError> {
         let records = self.store.records(Table::OpenGlobal)?;

@@ -102,11 +102,6 @@ impl Degraded {
         self.inner().in_use.range(first..).take(max).copied().collect()
     }
 
-    /// Notes durable opens without protection that are older than this sidecar's service.
-    pub(crate) fn found_in_use(&self, opens: &[DurableFileId]) {
-        self.inner().in_use.extend(opens);
-    }
-
     /// Notes that no client has these opens any more.
     pub(crate) fn ended(&self, opens: &[DurableFileId]) {
         let mut inner = self.inner();

@@ -93,9 +93,7 @@ impl LocalOpens {
     pub(crate) async fn forget_unprotected(self: Arc<Self>, main_process: u32) {
         let (ended, mut next) = (self.proposer.ended().clone(), DurableFileId(0));
         ended.run_until_cancelled(self.find_unprotected(main_process)).await;
-        let mut has_searched = self.find_unprotected().await;
         while ended.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
-            has_searched = has_searched || self.find_unprotected().await;
             let mut opens = self.degraded.in_use_from(next, LOOKED_UP_MAX);
             let last = opens.last().filter(|_| opens.len() == LOOKED_UP_MAX);
             next = DurableFileId(last.map_or(0, |last| last.0));
@@ -109,24 +107,6 @@ impl LocalOpens {
             self.degraded.ended(&gone.await.unwrap_or_default());
         }
         self.degraded.ended(&self.degraded.in_use_from(DurableFileId(0), usize::MAX));
-    }
-
-    /// Finds the durable opens that `smbd` already has and the cluster does not know. They have lost their
-    /// protection before this sidecar started, or are from observe mode. False if this has to be retried.
-    async fn find_unprotected(&self) -> bool {
-        let found =
-            with_databases(&self.smbd, &self.replica, &self.key_filter, LocalDatabases::connected_opens);
-        let Some(Ok(found)) = found.await else { return false };
-        let is_unprotected = |record: &&OpenGlobal| {
-            let (id, cookie) = (record.open_persistent_id, record.backend_cookie.as_ref());
-            !self.key_filter.has(id)
-                && self.replica.read(|state| state.open(id).is_none())
-                && cookie.is_some_and(|cookie| self.smbd.shares.protect_path(&cookie.service_path))
-                && process_of(record.holder()).is_some_and(|process| !is_ending_or_killed(process))
-        };
-        let opens: Vec<_> = found.iter().filter(is_unprotected).map(|open| open.open_persistent_id).collect();
-        self.degraded.found_in_use(&opens);
-        true
     }
 }
 
