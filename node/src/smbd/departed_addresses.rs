@@ -72,8 +72,9 @@ pub(super) async fn run(registrar: Arc<Registrar>, stop: CancellationToken) {
 /// The addresses of this machine over time.
 #[derive(Debug, Default)]
 struct Addresses {
-    /// `None` before the first poll.
-    present: Option<BTreeSet<IpAddr>>,
+    present: BTreeSet<IpAddr>,
+    /// When the connections were last searched for addresses that no poll has seen.
+    searched_at: Option<Instant>,
     /// The addresses that have left and whose clients are not disconnected yet, and since when.
     absent: BTreeMap<IpAddr, Instant>,
     /// The addresses that have left, and whose remaining clients have other channels.
@@ -89,15 +90,16 @@ impl Addresses {
         clients: impl FnOnce() -> BTreeSet<u32>,
     ) -> io::Result<BTreeMap<IpAddr, Vec<u32>>> {
         let connections = || TcpTable::of(std::process::id());
-        if self.present.is_none() {
-            // An address may have left while no sidecar was running. One that can be bound is still local,
-            // by a route.
+        if self.searched_at.is_none_or(|searched_at| is_wanted && searched_at.elapsed() >= POLL_INTERVAL) {
+            // An address may have left while no sidecar was running, or have come and gone between two polls.
+            // One that can be bound is still local, by a route.
+            self.searched_at = Some(Instant::now());
             let used: BTreeSet<_> = connections()?.accepted_by(|_| true).map(|it| it.local.ip()).collect();
             let is_gone = |address: &IpAddr| {
                 UdpSocket::bind((*address, 0))
                     .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
             };
-            self.present = Some(used.into_iter().filter(is_gone).collect());
+            self.present.extend(used.into_iter().filter(is_gone));
         }
         let due = self.due(own_addresses()?, Instant::now(), is_wanted);
         let mut stranded: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -128,11 +130,11 @@ impl Addresses {
     /// Notes the addresses that are present now, and returns the absent ones whose clients have to be
     /// examined.
     fn due(&mut self, present: BTreeSet<IpAddr>, now: Instant, is_wanted: bool) -> BTreeSet<IpAddr> {
-        let left = self.present.iter().flatten().filter(|address| !present.contains(address));
+        let left = self.present.iter().filter(|address| !present.contains(address));
         self.absent.extend(left.map(|address| (*address, now)));
         self.absent.retain(|address, _| !present.contains(address));
         self.spared.retain(|address| !present.contains(address));
-        self.present = Some(present);
+        self.present = present;
         let due = self.absent.iter().filter(|(_, since)| is_wanted || now - **since >= ABSENT_MAX);
         due.map(|(address, _)| address).chain(self.spared.iter().filter(|_| is_wanted)).copied().collect()
     }
