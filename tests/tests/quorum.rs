@@ -161,7 +161,10 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     }
     cluster.smbd_mut(1).start().await.unwrap();
     assert_serves_nothing(&cluster, 1).await;
-    let follows = |status: &StatusResponse| status.leader == Some(node_id(0)) && status.opens == 1;
+    // An entry that comes after the snapshot.
+    cluster.wait_until("the snapshot", 1, |status| status.leader == Some(node_id(0))).await.unwrap();
+    let second = share.create(exclusive("second")).await.unwrap();
+    let follows = |status: &StatusResponse| status.leader == Some(node_id(0)) && status.opens == 2;
     for node in [1, 2] {
         cluster.wait_until("the state of the forced node", node, follows).await.unwrap();
     }
@@ -174,7 +177,9 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     session.echo().await.unwrap();
     cluster.kill(0).unwrap();
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
+    for open in [&open, &second] {
+        reclaim(&share, open).await.unwrap();
+    }
 }
 
 /// The administrator was wrong twice. The second forced node has lost its data, and is still recovering.

@@ -21,6 +21,8 @@ pub(crate) struct Cluster {
     pub(crate) entries_max: usize,
     /// Whether to check, for each state, that the cluster can work again. That takes most of the time.
     pub(crate) checks_healing: bool,
+    /// Whether histories are drawn at random. stateright then cannot print a path, not even a harmless one.
+    pub(crate) is_sampled: bool,
     pub(crate) recovery: Recovery,
     pub(crate) flaw: Option<Flaw>,
 }
@@ -585,7 +587,8 @@ impl Model for Cluster {
                 !cluster.checks_healing || cluster.heals(state)
             }),
             Property::sometimes("all faults are survived", |cluster: &Self, state: &State| {
-                state.faults == Faults::default()
+                !cluster.is_sampled
+                    && state.faults == Faults::default()
                     && state.nodes.iter().all(Node::is_voting)
                     && state.committed[usize::from(cluster.term_max)] > 0
             }),

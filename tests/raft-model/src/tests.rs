@@ -23,6 +23,7 @@ const THREE_NODES: Cluster = Cluster {
     term_max: 2,
     entries_max: 3,
     checks_healing: false,
+    is_sampled: false,
     recovery: Recovery::ByCommit,
     flaw: None,
 };
@@ -42,6 +43,7 @@ fn check_all(cluster: Cluster) {
 fn check_some(cluster: Cluster) {
     let began_at = Instant::now();
     let harm = HasDiscoveries::AnyOf(BTreeSet::from(SAFETY));
+    let cluster = Cluster { is_sampled: true, ..cluster };
     let checker = cluster.checker().threads(2).finish_when(harm).target_state_count(RANDOM_STATES);
     let checker = checker.spawn_simulation(1, UniformChooser).join();
     let (states, longest) = (checker.state_count(), checker.max_depth());

@@ -242,10 +242,18 @@ impl RaftNode {
         if !self.is_forced() || self.is_learner() {
             return Err(QuorumError::NotForced);
         }
-        let mut missing = self.presences();
-        missing.retain(|_, presence| !matches!(presence, Presence::Staying { .. }));
-        if !Voters::of(self.identity.nodes()).is_quorum(|node| !missing.contains_key(&node)) {
-            return Err(QuorumError::TooFew(list(missing.into_keys())));
+        // A node that has just been rebuilt needs a moment to get the newer entries.
+        let deadline = Instant::now() + STEADY_AFTER;
+        loop {
+            let mut missing = self.presences();
+            missing.retain(|_, presence| !matches!(presence, Presence::Staying { .. }));
+            if Voters::of(self.identity.nodes()).is_quorum(|node| !missing.contains_key(&node)) {
+                break;
+            }
+            if Instant::now() >= deadline {
+                return Err(QuorumError::TooFew(list(missing.into_keys())));
+            }
+            sleep(self.timeouts().now().heartbeat_interval()).await;
         }
         let restored = async {
             self.change_voters(&self.membership(), self.voters().joint_with(self.identity.nodes())).await?;
@@ -255,7 +263,7 @@ impl RaftNode {
             }
             Some(())
         };
-        timeout(2 * CHANGE_TIMEOUT, restored).await.ok().flatten().ok_or(QuorumError::NotCommitted)
+        timeout(CHANGE_TIMEOUT, restored).await.ok().flatten().ok_or(QuorumError::NotCommitted)
     }
 }
 
