@@ -96,7 +96,8 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     assert_eq!(cluster.sidecar_log(0).matches("granting an open without durability").count(), 1);
     let status = printed(&cluster, &["status"]);
     assert!(status.contains("user-budget"), "{status}");
-    let explained = printed(&cluster, &["handles", "explain", &others[0].file_id().persistent.to_string()]);
+    let id = format!("{:x}", others[0].file_id().persistent);
+    let explained = printed(&cluster, &["handles", "explain", &id]);
     assert!(explained.contains("not protected") && explained.contains("user_bytes_max"), "{explained}");
 
     let (_session, others_share) = cluster.connect(&other, 0).await.unwrap();
