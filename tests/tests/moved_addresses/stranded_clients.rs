@@ -85,6 +85,8 @@ fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {
         machines[0].add_address(address);
         let (single, _) = connect(&Client::new(cluster.credentials()), address, SHARE).await.unwrap();
         let (client, channels, open) = with_two_channels(&cluster, address).await;
+        // The sidecar polls the addresses, and has to see this one.
+        sleep(LIST_TIMEOUT).await;
         machines[0].remove_address(address);
         assert_ended(&[single], &cluster).await;
         channels[1].echo().await.unwrap();
