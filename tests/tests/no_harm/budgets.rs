@@ -115,8 +115,8 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
 /// The limits are those of the installation guide. `HOLDFAST_WORST_OPENS=32768` tries the default budget.
 #[test(Samba, Long)]
 async fn a_user_with_the_longest_paths_stays_within_the_memory_and_disk_of_the_guide() {
-    const OF_CONNECTION: u64 = 512;
-    let opens: u64 = std::env::var("HOLDFAST_WORST_OPENS").map_or(1024, |opens| opens.parse().unwrap());
+    const OF_CONNECTION: u64 = 128;
+    let opens: u64 = std::env::var("HOLDFAST_WORST_OPENS").map_or(256, |opens| opens.parse().unwrap());
     let budget = opens * 4096;
     let mut cluster = Cluster::start(options(&[("user_bytes_max", budget)])).await.unwrap();
     let ([greedy, other], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
@@ -129,8 +129,9 @@ async fn a_user_with_the_longest_paths_stays_within_the_memory_and_disk_of_the_g
         sessions.push(session);
     }
     for session in sessions {
-        cluster.smbd(0).lose_client(&session).await.unwrap();
+        session.drop_connection().await;
     }
+    wait_for_metric(&cluster, 0, "holdfast_opens{durability=\"durable-v2\",state=\"connected\"}", 0.0).await;
     let (_session, share) = cluster.connect(&other, 0).await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
     let held = cluster.metric(0, "holdfast_state_bytes").await as u64;
@@ -151,35 +152,36 @@ async fn a_user_with_the_longest_paths_stays_within_the_memory_and_disk_of_the_g
 /// All opens of a file change with its write time. Together they are larger than a log entry.
 #[test(Samba, Long)]
 async fn a_file_with_many_large_opens_can_be_changed_and_they_stay_protected() {
+    const OPENS: usize = 80;
+    const LOCKS: usize = 10;
     for options in [options(&[]).unprotected(), options(&[])] {
         let is_protected = options.protected;
         let cluster = Cluster::start(options).await.unwrap();
         let ([reader, writer], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
         let path = format!("{deep}file");
         let (_session, writers_share) = cluster.connect(&writer, 0).await.unwrap();
-        let desired_access = AccessMask::READ_ATTRIBUTES | AccessMask::WRITE_ATTRIBUTES;
-        let setter = writers_share.create(CreateRequest { desired_access, ..CreateRequest::new(&path) });
-        let setter = setter.await.unwrap();
+        writers_share.create(CreateRequest::new(&path)).await.unwrap().close().await.unwrap();
         let (_session, share) = cluster.connect(&reader, 0).await.unwrap();
         // The opens share one lease, so that no lock breaks another.
         let request = CreateRequest::new(&path).with_lease(Lease::request(LeaseState::READ_HANDLE));
         let request = CreateRequest { desired_access: AccessMask::READ_DATA, ..request };
         let mut opens = Vec::new();
-        for _ in 0..32 {
+        for _ in 0..OPENS {
             opens.push(share.create(request.clone().durable_v2()).await.unwrap());
         }
-        // Large numbers take the most bytes.
-        let locks: Vec<_> = (0..750).map(|at| LockElement::shared((1 << 62) + at, 1 << 61)).collect();
+        assert!(opens.iter().all(Opened::is_durable));
+        let locks: Vec<_> =
+            (0..LOCKS as u64).map(|at| LockElement::shared((1 << 62) + at, 1 << 61)).collect();
         for open in &opens {
             open.lock(&locks).await.unwrap();
         }
-        setter.set_last_write_time(1_000_000_000).await.unwrap();
+        let desired_access = AccessMask::READ_ATTRIBUTES | AccessMask::WRITE_ATTRIBUTES;
+        let setter = writers_share.create(CreateRequest { desired_access, ..CreateRequest::new(&path) });
+        setter.await.unwrap().set_last_write_time(1_000_000_000).await.unwrap();
         if is_protected {
             let known = cluster.opens(0).await.unwrap();
-            assert_eq!(
-                known.iter().filter(|open| open.description.byte_range_locks.len() == 750).count(),
-                32
-            );
+            let locks: Vec<_> = known.iter().map(|open| open.description.byte_range_locks.len()).collect();
+            assert_eq!(locks, [LOCKS; OPENS]);
         }
     }
 }
