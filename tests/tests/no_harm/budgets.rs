@@ -19,6 +19,9 @@ const MIB: u64 = 1024 * 1024;
 /// Far longer than anything here takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The metric that counts connected opens of the usual kind.
+pub(super) const CONNECTED_OPENS: &str = "holdfast_opens{durability=\"durable-v2\",state=\"connected\"}";
+
 /// Makes a directory whose path has 3,750 characters, and returns that path as a client writes it.
 pub(super) fn deep_directory(site: &SambaSite) -> String {
     let (name, mut directory) = ("d".repeat(249), site.share_dir());
@@ -45,7 +48,7 @@ fn printed(cluster: &Cluster, verb: &[&str]) -> String {
     String::from_utf8(cluster.holdfast(0, verb).output().unwrap().stdout).unwrap()
 }
 
-async fn wait_for_metric(cluster: &Cluster, node: usize, series: &str, value: f64) {
+pub(super) async fn wait_for_metric(cluster: &Cluster, node: usize, series: &str, value: f64) {
     let deadline = Instant::now() + TIMEOUT;
     while cluster.metric(node, series).await != value {
         assert!(Instant::now() < deadline, "{series} of node {node} does not become {value}");
@@ -131,7 +134,7 @@ async fn a_user_with_the_longest_paths_stays_within_the_memory_and_disk_of_the_g
     for session in sessions {
         session.drop_connection().await;
     }
-    wait_for_metric(&cluster, 0, "holdfast_opens{durability=\"durable-v2\",state=\"connected\"}", 0.0).await;
+    wait_for_metric(&cluster, 0, CONNECTED_OPENS, 0.0).await;
     let (_session, share) = cluster.connect(&other, 0).await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
     let held = cluster.metric(0, "holdfast_state_bytes").await as u64;

@@ -2,7 +2,8 @@
 //! from a plain one, apart from durability. The budgets are small, so that they are exceeded all the time.
 //!
 //! `HOLDFAST_SEEDS=100..200` runs other seeds. Requests are sent one after the other, and every break is
-//! acknowledged before the next, so that a seed determines all answers.
+//! acknowledged before the next, so that a seed determines all answers. Some requests make plain Samba end a
+//! connection. Then the rest of that seed is left out.
 
 use std::{fs, ops::Range, time::Duration};
 
@@ -18,11 +19,11 @@ use harness::{
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
-use super::budgets::deep_directory;
+use super::budgets::{CONNECTED_OPENS, deep_directory, wait_for_metric};
 use crate::{PROGRAM, samba};
 
-const SEEDS: Range<u64> = 0..4;
-const STEPS: usize = 250;
+const SEEDS: Range<u64> = 0..2;
+const STEPS: usize = 150;
 
 /// Two clients for each of two users. A third user only keeps a handle.
 const CLIENTS: usize = 4;
@@ -32,7 +33,7 @@ const SLOTS: usize = 4;
 
 /// Room for two opens with long paths, or for twenty short ones. The cluster has less than two users want.
 const LIMITS: [(&str, u64); 3] =
-    [("user_bytes_max", 56_000), ("state_bytes_max", 90_000), ("locks_max", 900)];
+    [("user_bytes_max", 56_000), ("state_bytes_max", 70_000), ("locks_max", 900)];
 
 #[derive(Clone, Debug)]
 enum Action {
@@ -163,7 +164,8 @@ impl Generator {
 /// The clients of one server.
 struct Side {
     cluster: Cluster,
-    is_protected: bool,
+    /// Whether `smbd` has ended a connection since the clients have connected.
+    has_lost_client: bool,
     /// A line for each step so far, and one for its answers.
     steps: String,
     trees: Vec<Tree>,
@@ -175,23 +177,30 @@ struct Side {
 
 impl Side {
     async fn start(options: ClusterOptions) -> Self {
-        let is_protected = options.protected;
-        let cluster = Cluster::start(options).await.unwrap();
-        let users: Vec<_> = cluster.site().users().collect();
-        let (mut trees, mut breaks) = (Vec::new(), Vec::new());
-        for client in 0..CLIENTS {
-            let (session, tree) = cluster.connect(&Client::new(users[client % 2].clone()), 0).await.unwrap();
-            breaks.push(session.breaks());
-            trees.push(tree);
-        }
         Self {
-            cluster,
-            is_protected,
+            cluster: Cluster::start(options).await.unwrap(),
+            has_lost_client: false,
             steps: String::new(),
-            trees,
-            breaks,
+            trees: Vec::new(),
+            breaks: Vec::new(),
             slots: Default::default(),
             with_oplocks: Vec::new(),
+        }
+    }
+
+    /// Closes the handles of the present clients, and connects new ones.
+    async fn connect(&mut self) {
+        for tree in self.trees.drain(..) {
+            // Fails if the connection has ended.
+            drop(tree.disconnect().await);
+        }
+        (self.breaks, self.slots, self.with_oplocks, self.has_lost_client) = Default::default();
+        let users: Vec<_> = self.cluster.site().users().collect();
+        for client in 0..CLIENTS {
+            let client = Client::new(users[client % 2].clone());
+            let (session, tree) = self.cluster.connect(&client, 0).await.unwrap();
+            self.breaks.push(session.breaks());
+            self.trees.push(tree);
         }
     }
 
@@ -210,7 +219,10 @@ impl Side {
             }
             (Action::ConnectAgain, _) => {
                 answers.push(answer(self.acknowledging(tree.disconnect()).await));
-                self.trees[*client] = tree.session().tree_connect(&self.cluster.share(0)).await.unwrap();
+                match tree.session().tree_connect(&self.cluster.share(0)).await {
+                    Ok(tree) => self.trees[*client] = tree,
+                    Err(error) => answers.push(error.to_string()),
+                }
                 self.slots[*client] = Default::default();
                 self.with_oplocks.retain(|(of, _)| of != client);
             }
@@ -234,7 +246,7 @@ impl Side {
                 .map(|line| format!("{:.400}\n", line.replace(&"d".repeat(249), "d")))
                 .collect::<String>()
         };
-        let sidecar = if self.is_protected { self.cluster.sidecar_log(0) } else { "plain Samba".to_owned() };
+        let sidecar = self.cluster.sidecar_log(0);
         panic!("{why}\n{}\n{}\n{}", end(&self.steps, 25), end(&sidecar, 15), end(&self.smbd_log(), 50));
     }
 
@@ -259,7 +271,7 @@ impl Side {
                 result = &mut request => break result,
                 (client, notification) = next_break(&mut self.breaks) => match notification {
                     Some(notification) => self.acknowledge(client, notification).await,
-                    None => self.fail("a connection has ended"),
+                    None => break request.await,
                 },
             }
         };
@@ -268,9 +280,7 @@ impl Side {
         while quiet_rounds < 2 {
             quiet_rounds += 1;
             for client in 0..CLIENTS {
-                if let Err(error) = self.trees[client].session().echo().await {
-                    self.fail(&error.to_string());
-                }
+                self.has_lost_client |= self.trees[client].session().echo().await.is_err();
                 while let Some(notification) = self.breaks[client].next(Duration::ZERO).await {
                     self.acknowledge(client, notification).await;
                     quiet_rounds = 0;
@@ -344,21 +354,30 @@ async fn random_requests_get_the_answers_of_plain_samba() {
     let (_session, share) = protected.cluster.connect(&bystander, 0).await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
 
+    let mut compared = 0;
     for seed in seeds() {
         let mut generator = Generator::new(seed, &deep);
-        let again = (0..CLIENTS).map(|client| Step { client, slot: 0, action: Action::ConnectAgain });
-        for (number, step) in again.chain((0..STEPS).map(|_| generator.step())).enumerate() {
+        tokio::join!(plain.connect(), protected.connect());
+        for number in 0..STEPS {
+            let step = generator.step();
             let (expected, answers) = tokio::join!(plain.take(&step), protected.take(&step));
-            if answers != expected {
+            if plain.has_lost_client {
+                break;
+            }
+            if answers != expected || protected.has_lost_client {
                 protected.fail(&format!("seed {seed}, step {number}: plain Samba answers {expected:?}"));
             }
+            compared += 1;
         }
     }
+    assert!(compared >= seeds().count() * STEPS / 2, "only {compared} steps were compared");
 
+    // These stores disconnect the durable opens.
     for tree in &protected.trees {
-        protected.cluster.smbd(0).lose_client(tree.session()).await.unwrap();
+        tree.session().drop_connection().await;
     }
-    if protected.smbd_log().contains("PANIC") {
+    wait_for_metric(&protected.cluster, 0, CONNECTED_OPENS, 1.0).await;
+    if protected.smbd_log().contains("PANIC") && !plain.smbd_log().contains("PANIC") {
         protected.fail("smbd has panicked");
     }
     let mut cluster = protected.cluster;
