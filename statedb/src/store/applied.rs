@@ -30,6 +30,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use rustix::io::Errno;
 use sled::{Batch, Db, Tree};
 
 use super::error::StoreError;
@@ -454,7 +455,7 @@ fn make_room(dir: &Path, bytes: usize) -> Result<Room, StoreError> {
     // Checked first, so that the reserve is not released in vain.
     let room = (reserve::available(dir, Some(0)) >= needed).then(|| reserve::make_room(dir, needed));
     let room = room.filter(|room| room.bytes >= needed);
-    room.ok_or_else(|| StoreError::io("write", dir, io::ErrorKind::StorageFull.into()))
+    room.ok_or_else(|| StoreError::io("write", dir, Errno::NOSPC.into()))
 }
 
 /// Keeps a database with a failed write open until the process ends. sled flushes a database when its last
