@@ -372,9 +372,12 @@ async fn random_requests_get_the_answers_of_plain_samba() {
     }
     assert!(compared >= seeds().count() * STEPS / 2, "only {compared} steps were compared");
 
-    // These stores disconnect the durable opens.
-    for tree in &protected.trees {
-        tree.session().drop_connection().await;
+    // These stores disconnect the durable opens. Plain Samba may crash here by itself.
+    for side in [&plain, &protected] {
+        for tree in &side.trees {
+            // Fails if the connection has ended before.
+            drop(side.cluster.smbd(0).lose_client(tree.session()).await);
+        }
     }
     wait_for_metric(&protected.cluster, 0, CONNECTED_OPENS, 1.0).await;
     if protected.smbd_log().contains("PANIC") && !plain.smbd_log().contains("PANIC") {
