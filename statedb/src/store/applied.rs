@@ -37,7 +37,7 @@ use super::error::StoreError;
 use super::format::{self, Kind};
 use super::log::RESERVED_FOR_LOG;
 use super::open_unlocked;
-use super::reserve::{self, Room};
+use super::reserve::{self, FREE_MIN, Room};
 
 /// The key of the current generation's number, in the default tree.
 const GENERATION_KEY: &[u8] = b"generation";
@@ -65,9 +65,6 @@ const PART_BYTES: usize = 2 * 1024 * 1024;
 
 /// About how many bytes the frames of a change take on disk, beside its key and its value.
 const RECORD_OVERHEAD: usize = 64;
-
-/// The free space on the disk without which nothing is written, in bytes. sled buffers some MiB.
-const FREE_MIN: u64 = 8 * 1024 * 1024;
 
 /// The table of a record. 0 is reserved for the meta record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

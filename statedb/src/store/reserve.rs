@@ -24,6 +24,9 @@ const LEN: u64 = 64 * MIB;
 /// The reserve grows in steps of this size, and leaves one step free for small files.
 const STEP: u64 = MIB;
 
+/// The free space without which the applied state is not written. sled buffers some MiB.
+pub(super) const FREE_MIN: u64 = 8 * MIB;
+
 /// The space of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
@@ -101,9 +104,9 @@ pub(super) fn preallocate(dir: &Path, path: &Path, len: u64) {
     if missing == 0 {
         return;
     }
-    // A very small disk must keep space for the other stores.
+    // A very small disk must keep space for the applied state.
     let available = available(dir, Some(0));
-    let allocated = if available >= missing { missing } else { available / 4 };
+    let allocated = if available >= missing { missing } else { available.saturating_sub(FREE_MIN) / 2 };
     let _room = make_room(dir, allocated);
     let _ = fallocate(&file, FallocateFlags::KEEP_SIZE, 0, len - missing + allocated);
 }
