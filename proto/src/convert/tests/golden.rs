@@ -560,6 +560,7 @@ fn records() -> Named<Record> {
         ("settings", settings(None, 0)),
         ("settings-earlier", settings(Some(timing(10)), 0)),
         ("settings-version", settings(None, 133)),
+        ("settings-arming", arming(settings(None, 0))),
         ("open-client-address", open_since(with_address, Arbiter::SmbServer, connected(None), Timestamp(99))),
     ]
 }
@@ -581,6 +582,11 @@ fn settings(earlier: Option<Timing>, version: u32) -> Record {
         armed_at: 0,
         armed_nodes: 0,
     })
+}
+
+fn arming(record: Record) -> Record {
+    let Record::Settings(settings) = record else { return record };
+    Record::Settings(Settings { mode: statedb::Mode::Arming, armed_at: 96, armed_nodes: 5, ..settings })
 }
 
 /// Times that differ from each other.
