@@ -50,7 +50,10 @@ fn every_message_field_value_and_call_has_a_comment_of_whole_sentences() {
                 let path = [place::MESSAGE, at, place::MEMBER, field_at];
                 check(&path, format!("{}.{}", message.name(), field.name()));
             }
-            let is_flat = message.nested_type.is_empty() && message.enum_type.is_empty();
+            // The compiler makes a nested type for each map.
+            let has_only_maps =
+                message.nested_type.iter().all(|it| it.options.as_ref().is_some_and(|it| it.map_entry()));
+            let is_flat = has_only_maps && message.enum_type.is_empty();
             assert!(is_flat, "{} has nested types, which this test does not check", message.name());
         }
         for (at, enumeration) in (0..).zip(&file.enum_type) {

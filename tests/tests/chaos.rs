@@ -52,13 +52,22 @@ async fn no_promise_is_broken_over_three_deaths_in_a_ctdb_cluster() {
     assert_no_promise_is_broken(|tools| ClusterOptions::with_ctdb(PROGRAM, tools), 1, 6, 60).await;
 }
 
-/// A blocked log costs nothing, so at least that round kills a node.
-#[test(Samba, Mounts)]
+#[test(Samba, Long)]
 async fn whenever_status_says_that_a_node_may_fail_its_death_costs_no_handle() {
+    assert_no_false_green(&[Fault::HungDisk, Fault::BlockedLog]).await;
+}
+
+#[test(Samba, Mounts, Manual)]
+async fn no_gray_fault_leaves_a_false_green() {
+    assert_no_false_green(&Fault::GRAY).await;
+}
+
+/// Injects each fault once. A blocked log costs nothing, so at least that round kills a node.
+async fn assert_no_false_green(faults: &[Fault]) {
     let report = chaos::run(Options {
         seed: SEED,
-        rounds: Fault::GRAY.len(),
-        only: Fault::GRAY.to_vec(),
+        rounds: faults.len(),
+        only: faults.to_vec(),
         upgrade_to: None,
         clients: 2,
         opens: 20,
