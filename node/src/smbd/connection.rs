@@ -195,7 +195,7 @@ pub(crate) enum ShimRequest {
         /// The NTSTATUS with which Samba has refused, or 0.
         status: u32,
     },
-    /// May a change be made that the process cannot report?
+    /// Asks permission for a change that the process cannot report.
     Unreported(Scope),
 }
 

@@ -347,9 +347,8 @@ impl SmbService {
         incarnation.unconnected.connected(pid);
         let served = serve_requests(&incarnation, connection, &self.registrar.context).await;
         incarnation.unconnected.closed(pid);
-        // The last request may have been decided after the process exited, which leaves an open without a
-        // process. If the process is still exiting, its records are still those of a living process; its exit
-        // is handled later.
+        // A request that was decided after its process exited leaves an open without a process. A process
+        // that is still exiting is handled later, when it has exited.
         if !incarnation.processes.has(pid) {
             incarnation.process_has_ended(pid).await;
         }

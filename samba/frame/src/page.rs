@@ -32,7 +32,7 @@
 //!                                              one more if several tracked opens have it,
 //!                                              and one more if it is to be deleted
 //!  167936    32768  leases                       2^18 bits; bit (key_hash mod 2^18) per tracked lease key
-//!  200704   131072  elsewhere                    2^20 bits; the same per open that others may have
+//!  200704   131072  elsewhere                    2^20 bits; like `ids`, for the opens of other nodes
 //!  331776           PAGE_LEN: 81 pages of 4 KiB
 //! ```
 //!

@@ -43,8 +43,8 @@ impl State {
                 OpenState::Disconnected { .. } if open.has_expired(self.now) => Some(CloseReason::Expired),
                 OpenState::Disconnected { .. } => Some(CloseReason::Purged),
             },
-            // The serving node of its files may close an orphan: another client wants the file there, or the
-            // node cannot place the orphan.
+            // The node that serves an orphan's share may close the orphan: another client wants the file, or
+            // the node cannot place the orphan.
             None if self.serves_files_of(owner, &open.description.share) => Some(CloseReason::Purged),
             // SMB servers with common records may close each other's opens.
             _ if self.has_records_of(owner, open) => Some(CloseReason::Purged),

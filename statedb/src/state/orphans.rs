@@ -131,8 +131,8 @@ impl State {
             Request::Reclaim(reclaim) | Request::Claim(reclaim) => {
                 self.file_of(reclaim.durable_file_id).into_iter().collect()
             }
-            // These concern no particular open. Where they break leases, the opens of dead nodes are
-            // disconnected first.
+            // These requests name no open. Before one of them breaks a lease, the opens of dead nodes are
+            // disconnected.
             Request::Cancel { .. }
             | Request::FileDeleted(_)
             | Request::ServeShare(_)

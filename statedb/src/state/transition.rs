@@ -43,7 +43,7 @@ pub enum TransitionKind {
     Closed {
         /// Why. `None` if its client has closed it, or if the protocol does not keep it after a loss.
         reason: Option<CloseReason>,
-        /// What it had lost before.
+        /// Whether the open had already lost its client or its SMB service.
         loss: Loss,
     },
 }

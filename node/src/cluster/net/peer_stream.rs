@@ -62,7 +62,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest hello in bytes. Its sender is not identified yet, and must not make this node hold megabytes.
 const HELLO_LEN_MAX: usize = 1024;
 
-/// Bytes that make a message longer than a jumbo frame. So it needs the largest packets that its link sends,
+/// Padding that makes a message longer than a jumbo frame. The message is then sent in full-size packets,
 /// like the entry of an open.
 pub(crate) fn padding() -> Vec<u8> {
     vec![0; 10_000]

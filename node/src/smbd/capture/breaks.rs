@@ -101,7 +101,7 @@ impl LocalOpens {
     }
 }
 
-/// Applies a break to an image, unless `smbd` waits for it: then the receiver reports the result.
+/// Applies a break to an image. If `smbd` awaits an acknowledgement, the holder's process reports the result.
 fn break_lease(image: &mut OpenImage, request: OplockBreak) -> Result<ImageChange, ImageError> {
     let is_waited_for = image.lease().is_none_or(|lease| lease.current_state.has_write_caching());
     if is_waited_for { Ok(ImageChange::Same) } else { image.break_lease(request.break_to) }

@@ -42,7 +42,7 @@ pub(super) struct Protected {
     pub(super) is_relaxed: bool,
     /// The device of its root, as in Samba's file ids. 0 if it is unknown.
     pub(super) root_device: u64,
-    /// Whether the sidecar knows that it grants durable handles. Otherwise it may have no serving node.
+    /// Whether the sidecar knows that this share grants durable handles. Other shares need no serving node.
     grants_durable_handles: bool,
 }
 
