@@ -183,14 +183,14 @@ fn changes_that_cannot_be_refused_are_always_allowed() {
 }
 
 #[test(Libtdb)]
-fn records_that_cannot_be_decoded_are_refused() {
+fn an_open_whose_record_cannot_be_decoded_is_not_durable() {
     let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let mut smbd = Smbd::welcome(&site.run_dir);
     for value in [vec![], vec![0xff; 3], vec![0xff; 4096], vec![0; 400]] {
         let reply =
             smbd.ask(&store(Database::OpenGlobal, vec![0, 0, 0, 1], value.clone())).expect("an answer");
-        assert_eq!(reply, Some(Reply::Refuse { tdb_error: TdbError::Corrupt }), "{} bytes", value.len());
+        assert_eq!(reply, Some(Reply::NotDurable), "{} bytes", value.len());
     }
     // No protected open has records with these keys, so any value is allowed.
     for database in [Database::Locking, Database::Brlock, Database::Leases] {

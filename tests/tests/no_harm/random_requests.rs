@@ -354,6 +354,15 @@ async fn random_requests_get_the_answers_of_plain_samba() {
     let (_session, share) = protected.cluster.connect(&bystander, 0).await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
 
+    // A seed need not exceed the budgets. So one user exceeds their own, and another one the cluster's.
+    tokio::join!(plain.connect(), protected.connect());
+    for client in 0..2 {
+        let action = Action::Create(CreateRequest::durable_v2_with_lease(&format!("many {client}")), 60);
+        let step = Step { client, slot: 0, action };
+        let (expected, answers) = tokio::join!(plain.take(&step), protected.take(&step));
+        assert_eq!(answers, expected);
+    }
+
     let mut compared = 0;
     for seed in seeds() {
         let mut generator = Generator::new(seed, &deep);
