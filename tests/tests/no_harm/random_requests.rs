@@ -389,7 +389,7 @@ async fn random_requests_get_the_answers_of_plain_samba() {
         }
     }
     wait_for_metric(&protected.cluster, 0, CONNECTED_OPENS, 1.0).await;
-    if protected.smbd_log().contains("PANIC") && !plain.smbd_log().contains("PANIC") {
+    if protected.smbd_log().matches("PANIC").count() > plain.smbd_log().matches("PANIC").count() {
         protected.fail("smbd has panicked");
     }
     let mut cluster = protected.cluster;
