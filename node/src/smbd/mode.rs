@@ -43,6 +43,9 @@ const LINK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// After this time every process has read the page: the shim checks at least once a second.
 const SEEN_WITHIN: Duration = Duration::from_millis(1200);
 
+/// How long a sidecar that has just started may take to prepare its SMB service. A standby never does.
+const PREPARED_WITHIN: Duration = Duration::from_secs(10);
+
 /// Who serves the processes of `smbd`. Their connections are closed when it changes.
 #[derive(Clone, Debug, Default)]
 pub(super) enum Route {
@@ -173,6 +176,10 @@ impl Switch {
             let settings = replica.read(|state| state.settings().copied())?;
             (settings.armed_at == armed_at && settings.armed_nodes >> slot & 1 == 0).then_some(settings)
         };
+        if self.files.is_some() && registrar.is_none() && unarmed().is_some() {
+            // Cancelled as soon as the SMB service is prepared. Its smbd has to register first.
+            sleep(PREPARED_WITHIN).await;
+        }
         let shown = self.files.as_ref().and_then(ModeFiles::page).and_then(|page| page.mode());
         let is_resumed = shown == Some(frame::Mode::Arming) && matches!(*self.route.borrow(), Route::Nowhere);
         if unarmed().is_some() && !is_resumed {
@@ -187,6 +194,9 @@ impl Switch {
         self.keep_link(false).await;
         self.show(frame::Mode::Arming).await;
         self.route_to(registrar, armed_at);
+        while unarmed().is_some() && self.has_unbound_smbd(registrar) {
+            sleep(POLL_INTERVAL).await;
+        }
         sleep(SEEN_WITHIN).await;
         while let Some(Settings { changed_at, .. }) = unarmed() {
             let change = SettingsChange::Armed { rank: (*slot).into(), nodes: self.nodes };

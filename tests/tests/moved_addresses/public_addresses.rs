@@ -137,7 +137,8 @@ async fn observe_with_a_public_address(samba: SambaTools, machines: &[Arc<Machin
     cluster.start_sidecar(holder).unwrap();
     cluster.wait_until("the restarted sidecar", holder, |_| true).await.unwrap();
     set(&cluster, "observe=false");
-    assert_eq!(node_with_address(&mut cluster, 0, address, |_| true).await, holder);
+    let next = node_with_address(&mut cluster, 0, address, |_| true).await;
+    assert_eq!(next, holder, "{}\n{}", cluster.sidecar_log(holder), cluster.sidecar_log(next));
     sleep(RESTART_TIMEOUT).await;
     assert!(has_stayed());
 
