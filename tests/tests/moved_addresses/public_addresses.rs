@@ -223,8 +223,9 @@ fn break_ip(cluster: &Cluster, node: usize) -> PathBuf {
 }
 
 /// Whether the node that was asked says why clients cannot connect to its address.
-fn warns(status: &StatusResponse) -> bool {
-    status.warnings.iter().any(|warning| warning.contains("No buffer space"))
+fn warns(status: &StatusResponse, node: usize) -> bool {
+    let of_node = format!("node {}:", node_id(node));
+    status.warnings.iter().any(|warning| warning.starts_with(&of_node) && warning.contains("No buffer space"))
 }
 
 /// An SMB server that uses gRPC has the address here. It needs no `smbd`.
@@ -242,17 +243,17 @@ fn an_address_that_a_machine_cannot_add_goes_to_another_one_and_one_that_was_use
         let mut cluster = Cluster::start(options).await.unwrap();
         let broken = break_ip(&cluster, preferred);
         let _servers = cluster.attach_servers().await.unwrap();
-        cluster.wait_until("a warning", preferred, warns).await.unwrap();
+        cluster.wait_until("a warning", preferred, |status| warns(status, preferred)).await.unwrap();
         let next = node_with_address(&mut cluster, third, address, |node| node != preferred).await;
         until("another machine has the address", || machines[next].has_address(address)).await;
         fs::remove_file(broken).unwrap();
 
         let broken = break_ip(&cluster, next);
-        cluster.wait_until("a warning", next, warns).await.unwrap();
+        cluster.wait_until("a warning", next, |status| warns(status, next)).await.unwrap();
         until("the kernel has removed the address", || !machines[next].has_address(address)).await;
         node_with_address(&mut cluster, third, address, |node| node == next).await;
         fs::remove_file(broken).unwrap();
         until("the machine has the address again", || machines[next].has_address(address)).await;
-        cluster.wait_until("no warning", next, |status| !warns(status)).await.unwrap();
+        cluster.wait_until("no warning", next, |status| !warns(status, next)).await.unwrap();
     });
 }
