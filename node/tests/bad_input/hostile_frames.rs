@@ -183,11 +183,7 @@ fn changes_that_cannot_be_refused_are_always_allowed() {
 }
 
 #[test(Libtdb)]
-<<<<<<< HEAD
 fn an_open_whose_record_cannot_be_decoded_is_not_durable() {
-=======
-fn opens_whose_records_cannot_be_decoded_are_not_durable() {
->>>>>>> d7daf8d9 (Exceed both budgets before the random requests, and expect no durability for an unreadable record)
     let site = Site::with_scripted_samba();
     let mut sidecar = site.start();
     let mut smbd = Smbd::welcome(&site.run_dir);
