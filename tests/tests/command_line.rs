@@ -330,6 +330,16 @@ async fn every_command_answers_its_question() {
     let view = printed(&operator.ask(&cluster, 0, "top", &["--every", "1", "--count", "1"]), 0);
     assert_says(&view, &["NOT EVERY DURABLE HANDLE", "REQUESTS/S", "last failover: "]);
 
+    // Two of three nodes are a quorum. quorum.rs tests these commands without one.
+    for (verb, arguments, refusal) in [
+        ("quorum force", &["--others-are-off"][..], "a quorum is reachable"),
+        ("quorum restore", &[][..], "does not serve alone by force"),
+    ] {
+        let refused = operator.ask(&cluster, 0, verb, arguments);
+        assert_says(&text(&refused.stderr), &[refusal]);
+        assert_eq!(refused.status.code(), Some(1));
+    }
+
     let mut all = leaves(&node::cli::command(), "");
     assert!(all.remove("run"), "the nodes of this cluster run it");
     // Tested with real connections in certificates.rs.

@@ -177,6 +177,13 @@ impl FailoverDemo {
     /// Starts every sidecar and SMB server that was killed or fenced.
     async fn restart_nodes(&mut self) -> Result<(), DemoError> {
         self.cluster.start_all().await?;
+        // The two other nodes have a leader already, so without an `smbd` nothing has waited for the new
+        // sidecar.
+        for node in 0..self.cluster.len() {
+            self.cluster
+                .wait_until("a sidecar with a leader", node, |status| status.leader.is_some())
+                .await?;
+        }
         match &mut self.client {
             DemoClient::Samba(_) => Ok(()),
             DemoClient::Simulated(client) => client.restart_servers(&self.cluster).await,
