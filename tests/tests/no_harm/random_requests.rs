@@ -357,7 +357,7 @@ async fn random_requests_get_the_answers_of_plain_samba() {
     // A seed need not exceed the budgets. So one user exceeds their own, and another one the cluster's.
     tokio::join!(plain.connect(), protected.connect());
     for client in 0..2 {
-        let action = Action::Create(CreateRequest::durable_v2_with_lease(&format!("many {client}")), 60);
+        let action = Action::Create(CreateRequest::durable_v2_with_lease(format!("many {client}")), 60);
         let step = Step { client, slot: 0, action };
         let (expected, answers) = tokio::join!(plain.take(&step), protected.take(&step));
         assert_eq!(answers, expected);
