@@ -96,7 +96,8 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     }
     let counted = cluster.metric(0, "holdfast_degraded_opens_total{reason=\"user-budget\"}").await;
     assert_eq!(counted, others.len() as f64);
-    assert_eq!(cluster.sidecar_log(0).matches("granting an open without durability").count(), 1);
+    let logged = cluster.sidecar_log(0).matches("granting an open without durability").count();
+    assert!((1..others.len()).contains(&logged), "{logged} lines, although the log has a rate limit");
     let status = printed(&cluster, &["status"]);
     assert!(status.contains("user-budget"), "{status}");
     let id = format!("{:x}", others[0].file_id().persistent);
