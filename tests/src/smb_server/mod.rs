@@ -353,16 +353,21 @@ impl Lease {
         let mut end = *self.told.borrow_and_update();
         loop {
             tokio::select! {
-                // Checked first: a lease that has ended is over, even if an extension arrives at the same
-                // moment.
+                // Checked first: a lease that has ended is over, and `keep_attached` reads no extension after
+                // that. But a caller that was not polled for a while has missed those that came in time.
                 biased;
-                () = sleep_until(end) => match self.in_page() {
+                () = sleep_until(end) => match self.told_beyond(end).or_else(|| self.in_page()) {
                     Some(later) => end = later,
                     None => return end,
                 },
                 Ok(()) = self.told.changed() => end = *self.told.borrow_and_update(),
             }
         }
+    }
+
+    /// The end according to the sidecar's messages, if it is later than `end`.
+    fn told_beyond(&self, end: Instant) -> Option<Instant> {
+        Some(*self.told.borrow()).filter(|told| *told > end)
     }
 
     /// The end according to the page, if it is in the future.
