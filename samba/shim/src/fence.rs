@@ -45,6 +45,7 @@
 
 #![expect(unsafe_code, reason = "timers, signals and threads are C interfaces")]
 
+mod backlog;
 pub(crate) mod event;
 pub(crate) mod exclusive;
 pub(crate) mod instance;
