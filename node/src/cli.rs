@@ -40,7 +40,7 @@ use crate::support::error_chain::chain;
 use crate::support::log_queue::LOG;
 use crate::{daemon, telemetry};
 
-/// The exit codes, after the help of every command.
+/// The list of exit codes, printed after the help of every command.
 const EXIT_CODES: &str = "\
 Exit codes:
   0  The command has succeeded, and nothing needs attention.
@@ -132,8 +132,8 @@ const NEEDS_ATTENTION: u8 = 3;
 /// systemd sets this environment variable for each start of a service (systemd.exec(5)).
 const SET_BY_SYSTEMD: &str = "INVOCATION_ID";
 
-/// Minimum run time of a failing sidecar under systemd, which restarts it without delay because `smbd` waits
-/// for it. A tight crash loop would flood the log and hide the cause.
+/// Under systemd, a failing sidecar runs for at least this long before it exits. systemd restarts the sidecar
+/// at once, because `smbd` waits for it. A tight crash loop would flood the log and hide the cause.
 const FAILS_AFTER: Duration = Duration::from_secs(1);
 
 /// The definition of the command line.
@@ -185,7 +185,7 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
     }
 }
 
-/// Runs the sidecar. Its error goes through the log's queue, because standard error may be blocked.
+/// Runs the sidecar. A fatal error is written through the log queue, because standard error may be blocked.
 fn run(path: &Path, newest_version: ClusterVersion) -> ExitCode {
     let started_at = Instant::now();
     if let Err(error) = telemetry::start_writer() {

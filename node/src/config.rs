@@ -17,7 +17,7 @@ use crate::steering::public_addresses::{self, PublicAddressConfig};
 use crate::support::config::{Problems, is_loopback, too_long_for_a_socket};
 use crate::telemetry::{self, LogFormat};
 
-/// Samba's persistent ids are divided into this many slots, so that two nodes never draw the same id. The
+/// Samba's persistent ids are divided into this many slots, so that two nodes never allocate the same id. The
 /// slot of a node is the position of its id among the cluster's ids.
 const NODES_MAX: usize = 8;
 
@@ -63,8 +63,8 @@ pub struct ClusterConfig {
 pub struct NodeConfig {
     /// The id of this node in `[cluster] nodes`.
     pub id: u64,
-    /// The address to listen on, if it is not the node's address in the cluster: behind a NAT, or to listen
-    /// on all interfaces.
+    /// The address to listen on, if it differs from the node's address in `[cluster] nodes`. Set it behind a
+    /// NAT, or to listen on all interfaces.
     pub listen: Option<SocketAddr>,
     /// The directory for the Raft log and the stored state.
     pub data_dir: PathBuf,
@@ -74,15 +74,15 @@ pub struct NodeConfig {
     /// The directory with the certificates of this node. See [`crate::cluster::net::tls`].
     #[serde(default = "default_tls")]
     pub tls: PathBuf,
-    /// Disables mutual TLS. Allowed only if all nodes run on one machine, where every local user then has
-    /// full access.
+    /// Disables mutual TLS. Allowed only if all nodes run on one machine. Every local user then has full
+    /// access.
     #[serde(default)]
     pub plain_text: bool,
     /// The unix socket for operators on this machine. Root and the group `holdfast` may use it.
     #[serde(default = "default_operator_socket")]
     pub operator_socket: PathBuf,
-    /// A unix socket through which an SMB server on this machine can reach the sidecar. Its owner and its
-    /// group may use it.
+    /// A unix socket through which an SMB server on this machine can reach the sidecar. The socket's owner
+    /// and group may use it.
     pub handle_socket: Option<PathBuf>,
     /// The directory with the hooks of this node. See `docs/operating/hooks.md`.
     #[serde(default = "default_hooks_dir")]

@@ -58,8 +58,8 @@ const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Grace period for open connections at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// File mode of the lease page beside the unix socket for SMB servers. The users of the socket may read the
-/// page.
+/// File mode of the lease page beside the unix socket for SMB servers. Every user with access to the socket
+/// may read the page.
 const LEASE_PAGE_MODE: u32 = 0o640;
 
 /// Runs this node until a signal ends it. `newest_version` is the newest cluster version that it supports.
@@ -77,16 +77,17 @@ pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()>
     // The current-thread scheduler is FIFO, so all pending requests are batched into the next write. The
     // multi-thread scheduler runs the newest task first, so each request would get its own write.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // As a task, so that a panic becomes an error.
+    // Run the node as a task, so that a panic becomes an error.
     let result =
         runtime.block_on(runtime.spawn(run_until_stopped(Arc::new(config), listeners, newest_version)));
     // A thread that is still blocked must not delay the end of this process.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     match result?? {
         Ended::BySignal(_) => Ok(()),
-        // systemd has the ports, and passes them only to a process that it starts.
+        // Under systemd, exit and be restarted: systemd keeps the listening sockets, and passes them only to
+        // a process that it starts.
         Ended::ForNextGeneration if std::env::var_os("NOTIFY_SOCKET").is_some() => Ok(()),
-        // The same process, so that no service manager is needed. Nothing of the old state survives it.
+        // Otherwise restart by `exec`, which needs no service manager and discards all state in memory.
         Ended::ForNextGeneration => {
             LOG.finish(None);
             let error = Command::new(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec();
@@ -95,7 +96,7 @@ pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()>
     }
 }
 
-/// Why a sidecar that works has ended.
+/// Why the sidecar stopped, if it stopped without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ended {
     BySignal(&'static str),
@@ -104,10 +105,11 @@ enum Ended {
 }
 
 /// Gives this process a higher priority than the processes of `smbd`, which wait for it. After the death of a
-/// node, a thousand of them may start at once. Without the permission for this, the priority stays normal.
+/// node, a thousand `smbd` processes may start at once. Without the required privilege, the priority stays
+/// normal.
 fn raise_priority() {
-    /// The highest priority. A thread gets as much processor time as 87 ordinary ones. Unoptimized
-    /// sidecars would starve the tests that run beside them.
+    /// At -20, the highest priority, a thread gets as much CPU time as 87 normal threads. Debug builds use
+    /// -10, because they would otherwise starve the tests that run beside them.
     const NICENESS: i32 = if cfg!(debug_assertions) { -10 } else { -20 };
 
     // Threads that are started later inherit the niceness.
@@ -116,8 +118,8 @@ fn raise_priority() {
     }
 }
 
-/// Raises the limit of open files as far as possible. Each `smbd` process takes two file descriptors here,
-/// and a shell usually sets the limit to 1024.
+/// Raises the limit of open files as far as possible. The sidecar needs two file descriptors for each `smbd`
+/// process, and a shell usually sets the limit to 1024.
 fn allow_all_descriptors() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
@@ -159,7 +161,7 @@ async fn run_until_stopped(
 
     let ended = tokio::select! {
         biased;
-        // Checked first, because a Raft failure also ends some tasks.
+        // Check Raft first: its failure also ends some tasks, and is the root cause to report.
         failure = parts.raft.failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
         failure = tasks::failed() => Err(anyhow::Error::new(failure).context("this node cannot continue")),
         _ = terminate.recv() => Ok(Ended::BySignal("SIGTERM")),
@@ -169,7 +171,7 @@ async fn run_until_stopped(
         }
         error = serve_smb(&parts, &point, switch, &stop) => Err(error),
     };
-    // The caller reports an error.
+    // An error is not logged here, because the caller reports it.
     if let Ok(Ended::BySignal(reason)) = &ended {
         info!(reason, "shutting down");
         parts.raft.leave().await;
@@ -180,7 +182,7 @@ async fn run_until_stopped(
     }
     parts.raft.shutdown().await;
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, futures::future::join_all(servers)).await.is_err() {
-        warn!("closing connections that are still open");
+        warn!("shutdown timeout expired; closing the remaining connections");
     }
     ended
 }
@@ -304,7 +306,7 @@ async fn serve_grpc(
     let events = EventService::server(Arc::clone(raft), point.clone());
     let ops = OpsService::new(Arc::clone(parts), process_nonce).server();
     let health = readiness::grpc(Arc::clone(parts), stop.clone()).await;
-    // The same services at each socket: the role of a caller decides what it may use.
+    // Every socket has the same services. The caller's role decides which calls are allowed.
     let services = |mut server: Server<_>| {
         server
             .add_service(rpc::reflection())
@@ -337,7 +339,7 @@ async fn serve_grpc(
     Ok(servers)
 }
 
-/// Starts the lasting tasks that every node has, with or without Samba.
+/// Starts the long-running tasks that every node has, with or without Samba.
 fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     let raft = || Arc::clone(&parts.raft);
     let service::Context { replica, lease, history, hooks, .. } = parts.smbd.clone();
@@ -353,14 +355,14 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_lasting("failover-reports", stop.clone().run_until_cancelled_owned(report));
 }
 
-/// Starts the tasks of observe mode. A node without Samba has them too, because protection waits for all
-/// nodes.
+/// Starts the tasks of observe mode. A node without Samba runs them too, because the switch to protection
+/// waits for all nodes.
 fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
     let Config { cluster, node, samba } = &*parts.config;
     let files = |run_dir| ModeFiles { data_dir: node.data_dir.clone(), run_dir };
     let files = samba.as_ref().map(|samba| files(samba.run_dir.clone()));
     let switch = Arc::new(Switch::new(parts.smbd.clone(), cluster.nodes.len(), files));
-    // After a forced quorum the state is empty too, but the cluster is not new.
+    // `observe` in the file applies only to a new cluster, not to the empty state after a forced quorum.
     let observes = cluster.observe && parts.raft.is_of_first_generation();
     let (running, context) = (Arc::clone(&switch), parts.smbd.clone());
     let follow = async move {
@@ -396,7 +398,7 @@ async fn serve_smb(
         spawn_lasting("fence", stop.clone().run_until_cancelled_owned(fence));
         return std::future::pending().await;
     };
-    // The restored state may be older than the responses that this node gave before its restart.
+    // Catch up first: the state loaded from disk may lack entries that this node acted on before its restart.
     parts.raft.caught_up().await;
     let (data_dir, addresses) = (&parts.config.node.data_dir, Arc::clone(&parts.own_addresses));
     let (service, listener) = match SmbService::start(samba, data_dir, &parts.smbd, addresses, stop).await {
@@ -436,7 +438,7 @@ impl PeerRequestHandler for Arc<Parts> {
 
     async fn remember_clients(&self, of: NodeId, clients: Vec<ConnectedClients>) -> Result<(), WireError> {
         let idle_clients = Arc::clone(&self.idle_clients);
-        // On a blocking thread, because there may be thousands of clients.
+        // Use a blocking thread, because there may be thousands of clients.
         os::run_blocking(move || idle_clients.remember(of, &clients)).await
     }
 }
@@ -451,17 +453,17 @@ fn transport(config: &Config) -> anyhow::Result<Transport> {
     let expected = CertificateName { role: Role::Node, which: config.node.id.to_string() };
     let name = tls.name();
     if name != expected {
-        bail!("{} has the certificate of {name}, and this is {expected}", config.node.tls.display());
+        bail!("{} has the certificate of {name}, but this node is {expected}", config.node.tls.display());
     }
     let tls = Arc::new(tls);
     tls.follow_files().context("cannot start the thread that reads changed certificates")?;
     Ok(Transport::Tls(tls))
 }
 
-/// The port of this node, and the optional one for HTTP.
+/// Opens the listener of this node's port, and the HTTP listener if one is configured.
 fn listen(config: &Config) -> anyhow::Result<(TcpListener, Option<TcpListener>)> {
     let mut ports = Ports::inherit();
-    let node = config.own_entry().context("the configuration does not name its own node")?;
+    let node = config.own_entry().context("[cluster] nodes has no entry for this node")?;
     let address: SocketAddr = match config.node.listen {
         Some(address) => address,
         None => {
@@ -497,7 +499,7 @@ async fn require_to_be_alone(
     transport: &Transport,
     process_nonce: u64,
 ) -> anyhow::Result<()> {
-    let address = &config.own_entry().context("the configuration does not name its own node")?.address;
+    let address = &config.own_entry().context("[cluster] nodes has no entry for this node")?.address;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?
         .connect_timeout(SELF_CHECK_TIMEOUT)
         .timeout(SELF_CHECK_TIMEOUT);
@@ -513,7 +515,7 @@ async fn require_to_be_alone(
             config.node.id
         ),
         Err(error) => {
-            // The address may be reachable only for peers.
+            // This is not fatal: the address may be reachable only from other nodes.
             warn!(%address, error = format!("{error:#}"), "this node cannot reach itself at its address in the cluster");
             Ok(())
         }

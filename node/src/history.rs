@@ -26,7 +26,7 @@ pub struct History {
     pub failovers: FailoverHistory,
     /// Counts of reclaims.
     pub reclaims: Reclaims,
-    /// For each node, when another node last asked in vain for a share that it serves.
+    /// For each serving node: when another node last requested one of its shares, and was refused.
     pub wanted_from: watch::Sender<BTreeMap<NodeId, Instant>>,
 }
 

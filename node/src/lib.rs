@@ -35,7 +35,7 @@ pub mod support;
 pub mod telemetry;
 mod verdict;
 
-/// An open makes hundreds of small allocations on each node. With glibc's allocator, a commit takes 25 % more
-/// CPU time.
+/// The sidecar uses mimalloc, because an open causes hundreds of small allocations on each node. With glibc's
+/// allocator, a commit takes 25 % more CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -1,31 +1,31 @@
-//! The Samba beside this node: the socket of the shim, and everything that follows from its requests.
+//! Serves this node's Samba: listens on the shim's socket, and handles the requests of `smbd`.
 //!
 //! Each module imports only those in its own row and below.
 //!
 //! | module | what |
 //! |---|---|
 //! | `service` | prepares the run directory, starts the tasks, and accepts the processes of `smbd` |
-//! | `startup`, `probes` | wait until Samba can be served; examine what must hold for a failover |
+//! | `startup`, `probes` | wait until Samba can be served; check the preconditions of a failover |
 //! | `departed_addresses` | disconnects the clients whose address has left this machine |
 //! | `mode`, `observer` | switch between observing and protecting; replicate the opens while observing |
 //! | `drain`, `storage` | empty a drained node; run the hooks that release the storage of a dead `smbd` |
-//! | `registrar` | registers, fences and declares down the incarnations of `smbd` |
+//! | `registrar` | registers incarnations of `smbd`, fences them, and declares them down |
 //! | `incarnation` | one registered start of `smbd`: dispatches its requests |
 //! | `capture` | turns stores and deletes of records into proposals |
 //! | `ctdb` | what only a CTDB cluster needs |
-//! | `tree_connects` | when a client may enter a share, and which clients have |
-//! | `orphans` | places orphans in this node's databases, and has `smbd` delete files for a dead one |
+//! | `tree_connects` | when a client may enter a share, and which clients are in each share |
+//! | `orphans` | places orphans in this node's databases, and completes the deletions of dead `smbd`s |
 //! | `local_opens`, `group_commit` | the opens of this `smbd`, and how their changes are replicated |
 //! | `connection`, `refused`, `file_state` | one process: its requests, and the replies to it |
 //! | `unprotected`, `strangers` | find an `smbd` that runs without Holdfast: this node's, or another one |
-//! | `installation`, `shares`, `topology` | version and configuration of `smbd`; separate, or CTDB |
+//! | `installation`, `shares`, `topology` | version and configuration of `smbd`; whether it uses CTDB |
 //! | `admission`, `processes`, `unconnected_processes` | which processes belong to `smbd`, and are alive |
 //! | `degraded` | counts and reports the opens that are not protected |
 //! | `key_filter` | the shared page |
 //! | [`config`], `context`, `hooks`, `observed`, `problems` | `[samba]`, and what the other parts provide |
 //!
-//! Nothing here is stored. After a crash it is rebuilt from the log, from Samba's databases, and from the
-//! next requests of `smbd`.
+//! These modules persist nothing. After a crash their state is rebuilt from the log, from Samba's databases,
+//! and from the next requests of `smbd`.
 
 mod admission;
 mod capture;
@@ -64,8 +64,8 @@ pub(crate) mod unprotected;
 
 use std::time::Duration;
 
-/// How long a client waits for its share. Clients give up on a request after 20 s (Samba's own tools) or
-/// more. With any usable settings, a dead node is declared down earlier.
+/// The longest time that a client waits for its share. Clients time out after 20 s (Samba's own tools) or
+/// more. With any usable settings, a dead node is declared down before this time is over.
 pub const HELD_MAX: Duration = Duration::from_secs(15);
 
 /// How often another process or node is polled while a client waits for it.

@@ -1,6 +1,6 @@
 //! Logging.
 //!
-//! Fields have one name everywhere: `node_id`, `term`, `log_index`, `incarnation`, and for opens
+//! Each log field has the same name everywhere: `node_id`, `term`, `log_index`, `incarnation`, and for opens
 //! `durable_file_id`, `create_guid`, `client_guid`, `lease_key`, `share`.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -31,8 +31,8 @@ pub enum LogFormat {
     Json,
 }
 
-/// Starts the thread that writes to standard error, as systemd and containers expect. From now on panics go
-/// through its queue, too.
+/// Starts the thread that writes the log to standard error, as systemd and containers expect. From now on,
+/// panic messages also go through the log queue.
 pub(crate) fn start_writer() -> io::Result<()> {
     tasks::spawn_thread("log", || LOG.write_to(io::stderr()))?;
     panic::set_hook(Box::new(|panic| {
@@ -43,7 +43,8 @@ pub(crate) fn start_writer() -> io::Result<()> {
     Ok(())
 }
 
-/// Starts logging. Each message is one write to a result of `writer`. `filter` has the syntax of `tracing`.
+/// Starts logging. Each message is written in one call to the sink that `writer` returns. `filter` has the
+/// syntax of `tracing`.
 pub(crate) fn init<W: Write + 'static>(
     filter: &str,
     format: LogFormat,
@@ -53,7 +54,7 @@ pub(crate) fn init<W: Write + 'static>(
         .with_env_filter(self::filter(filter)?)
         .with_writer(move || OneLine(writer()))
         .with_ansi(false);
-    // Fails on a second call, as in tests. The first subscriber stays.
+    // `try_init` fails on a second call, which happens in tests. The first subscriber then stays active.
     let _ = match format {
         LogFormat::Text => log.try_init(),
         LogFormat::Json => log.json().flatten_event(true).try_init(),

@@ -1,11 +1,11 @@
 //! The verdict: whether handles are protected, how many nodes may fail, and what each node can do.
 //!
-//! This is the only place that judges. `status`, `doctor`, the check before a drain, `/readyz`, gRPC health,
-//! the metrics and the page show its result. It is a pure function of the nodes' reports.
+//! Only this module computes the verdict, as a pure function of the nodes' reports. `status`, `doctor`, the
+//! check before a drain, `/readyz`, gRPC health, the metrics and `holdfast ui` all show its result.
 //!
-//! A part of the sidecar contributes a *finding* (a sentence, and what it costs) or *facts* (named values
-//! that must be equal on the nodes, see [`facts`]). Green has to be established: a node without a current
-//! report counts for nothing.
+//! Each component of the sidecar contributes *findings* or *facts*. A finding is a sentence about a problem,
+//! with a `Cost` that says what the problem impairs. Facts are named values that must be equal on the nodes
+//! (see [`facts`]). A node without a current report does not count as healthy.
 
 pub(crate) mod facts;
 #[cfg(test)]
@@ -23,8 +23,8 @@ use crate::support::health_warning::finding;
 /// the stored copies of a large state 128 MiB.
 const DISK_FREE_MIN: u64 = 512 * 1024 * 1024;
 
-/// Maximum lag in entries for a healthy node. A node that is catching up cannot help to commit. Reports from
-/// busy nodes differ by less.
+/// Maximum lag in entries for a healthy node. A node that is catching up cannot help to commit. Under load,
+/// the applied indexes in the reports of healthy nodes differ by less than this.
 const BEHIND_MAX: u64 = 10_000;
 
 /// How far the clocks of two file servers may differ. A reclaim compares the times of a file with those that
@@ -34,15 +34,16 @@ const CLOCKS_APART_MAX_MS: u64 = 2_000;
 /// What one node knows of the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Evidence<'a> {
-    /// All nodes, each with its report if that is current. The verdict fills in its own fields.
+    /// All nodes, each with its report unless the report has expired. [`Verdict::of`] fills in the derived
+    /// fields.
     pub(crate) nodes: Vec<NodeStatus>,
     pub(crate) has_quorum: bool,
-    /// Whether the cluster only observes. Then nothing that it lacks keeps a node from serving.
+    /// Whether the cluster is in observe mode. In that mode, every node with a current report is ready.
     pub(crate) observes: bool,
     pub(crate) disk_sync_max: Duration,
     /// The result of [`facts::compare`] for these reports.
     pub(crate) differences: &'a [Difference],
-    /// The public addresses that no node has.
+    /// The public addresses that are not assigned to any node.
     pub(crate) free_addresses: Vec<String>,
 }
 
@@ -55,9 +56,9 @@ pub(crate) struct Verdict {
     pub(crate) failure_tolerance: u32,
     /// The shares whose handles are lost while they are dirty.
     pub(crate) relaxed_shares: BTreeSet<String>,
-    /// What needs attention, one sentence each.
+    /// Problems that need an operator's attention, one sentence each.
     pub(crate) warnings: Vec<String>,
-    /// What needs no action, one sentence each.
+    /// Information that requires no action, one sentence each.
     pub(crate) notes: Vec<String>,
     /// The nodes, each with the verdict on it.
     pub(crate) nodes: Vec<NodeStatus>,
@@ -72,7 +73,7 @@ impl Verdict {
         let newest = applied.max().unwrap_or_default();
         let clocks = clocks_apart(&nodes);
         let differences = || differences.iter().chain(&clocks);
-        // A cluster manager that moves the addresses also starts smbd on a standby. Holdfast does not.
+        // If Holdfast moves the addresses, nothing starts smbd on a standby. A cluster manager would.
         let moves_addresses =
             !free_addresses.is_empty() || nodes.iter().any(|node| !node.public_addresses.is_empty());
         let is_starting = !nodes.iter().any(|node| node.up);
@@ -93,7 +94,7 @@ impl Verdict {
             let text = format!("clients cannot connect to {free}: no node has taken this public address");
             all.push(finding(Cost::Attention, text));
         }
-        // Nothing is known of the handles of a node that serves and does not report.
+        // If a serving node sends no report, its handles cannot be assumed to be protected.
         let is_sound = has_quorum
             && !observes
             && !all.iter().any(|found| matches!(cost(found), Cost::Protection | Cost::Service))
@@ -118,7 +119,7 @@ impl Verdict {
         self.sentence(&format!(" ({})", shares.join(", ")))
     }
 
-    /// The same for readers that may not see the names of shares.
+    /// Like [`Self::summary`], but without share names, for readers who are not allowed to see them.
     pub(crate) fn public_summary(&self) -> String {
         self.sentence("")
     }
@@ -154,7 +155,7 @@ impl Verdict {
     }
 }
 
-/// The cost of a finding. One that only a newer release knows is not green.
+/// The cost of a finding. An unknown cost, sent by a newer release, counts as a loss of protection.
 fn cost(finding: &Finding) -> Cost {
     match finding.cost() {
         Cost::Unspecified => Cost::Protection,
@@ -182,7 +183,7 @@ fn judge_node(node: &mut NodeStatus, has_quorum: bool, findings: &[&Finding]) {
     node.obstacles = obstacles.into_iter().map(|found| found.text.clone()).collect();
 }
 
-/// How many nodes may fail, whichever they are, and leave a quorum and a file server.
+/// How many arbitrary nodes may fail while a quorum and at least one file server remain.
 fn tolerance(nodes: &[NodeStatus], findings: &mut Vec<Finding>) -> u32 {
     let spare = nodes.iter().filter(|node| node.votes).count().saturating_sub(nodes.len() / 2 + 1);
     let servers: Vec<_> = nodes.iter().filter(|node| node.can_take_over).collect();
@@ -209,8 +210,8 @@ fn without_quorum(nodes: &[NodeStatus]) -> Finding {
     finding(Cost::Service, text)
 }
 
-/// A file server whose `smbd` does not run while another one does. Such a standby can take over only if a
-/// cluster manager starts its `smbd`.
+/// The finding for a standby: a file server whose `smbd` is stopped while another node serves. A standby can
+/// take over only if a cluster manager starts its `smbd`.
 fn standby(node: &NodeStatus, moves_addresses: bool) -> Option<Finding> {
     let id = node.node_id;
     if node.up || !is_file_server(node) {
@@ -224,7 +225,8 @@ fn standby(node: &NodeStatus, moves_addresses: bool) -> Option<Finding> {
     })
 }
 
-/// What a node reports, and what follows from its numbers. `newest` is the newest applied entry of any node.
+/// The findings that a node reports, plus findings about its lag, sync time and free space. `newest` is the
+/// highest applied index of any node.
 fn findings_about(node: &NodeStatus, newest: u64, disk_sync_max: Duration) -> Vec<Finding> {
     let id = node.node_id;
     let Some(report) = node.report.as_ref().filter(|_| has_reported(node)) else {

@@ -25,11 +25,11 @@ pub use handles::{Attach, ReceivedRequest, final_response};
 ///
 /// # Errors
 ///
-/// If the bytes cannot be decoded as this message, or if they have more than this release knows.
+/// If the bytes cannot be decoded as this message, or if they contain fields that this release does not know.
 pub fn decode_stored<M: Message + Default>(message: &'static str, bytes: &[u8]) -> Result<M, WireError> {
     let decoded = M::decode(bytes).map_err(|error| WireError::undecodable(message, &error))?;
-    // Unknown fields are skipped when a message is decoded. A replica without them would apply something
-    // else than the others.
+    // Decoding silently skips unknown fields, so detect them by the length. A replica that ignored such
+    // fields would diverge from the other replicas.
     if decoded.encoded_len() != bytes.len() {
         let newer = "has fields that this release does not know; was it written by a newer one?";
         return Err(WireError::invalid(message, "*", newer));
@@ -41,8 +41,8 @@ pub fn decode_stored<M: Message + Default>(message: &'static str, bytes: &[u8]) 
 ///
 /// # Errors
 ///
-/// If the bytes cannot be decoded as this message, have more than this release knows, or if the message is
-/// invalid.
+/// If the bytes cannot be decoded as this message, contain fields that this release does not know, or if the
+/// message is invalid.
 pub fn decode<M, T>(message: &'static str, bytes: &[u8]) -> Result<T, WireError>
 where
     M: Message + Default,

@@ -9,12 +9,12 @@ use statedb::{AppInstanceVersion, ClientGuid, CreateGuid, DurableFileId, FileKey
 use crate::records::{NtTime, OpenGlobal, SecurityId, ServerId};
 use crate::version::Layout;
 
-/// How much longer a SID with fifteen sub-authorities (the maximum) is than one with five, in bytes.
+/// How many bytes longer a SID with 15 sub-authorities (the maximum) is than a SID with 5.
 const LONGEST_SID_ADDS: u32 = 4 * 10;
 
 /// The minimum length of the `open_global` value of a durable open: one byte more than the longest value of a
-/// non-durable open. The cookie of a durable open adds at least 270 bytes, which is more than a shorter SID
-/// saves.
+/// non-durable open. A durable open with a short SID is still longer, because its cookie adds at least 270
+/// bytes.
 #[must_use]
 pub fn open_global_durable_min_len(layout: Layout) -> u32 {
     let not_durable_len = match layout {

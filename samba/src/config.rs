@@ -1,8 +1,8 @@
-//! Whether an `smb.conf` allows durable handles, according to Samba's own `testparm`.
+//! Checks with Samba's own `testparm` whether an `smb.conf` allows durable handles.
 //!
-//! smbd grants no durable handles on a share if the kernel or POSIX locks take part in locking, and logs
-//! nothing about it. This module does not parse `smb.conf`: testparm knows includes, defaults and the share
-//! options in `[global]`.
+//! If a share uses kernel or POSIX locking, smbd silently grants no durable handles on it. This module does
+//! not parse `smb.conf` itself, because testparm already resolves includes, defaults and the share options in
+//! `[global]`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -25,16 +25,18 @@ const NEEDED: [(&str, bool); 4] = [
     ("durable handles", true),
 ];
 
-/// The options without which a share grants no oplock or lease. Only an open with one of these is durable.
+/// The options that a share needs to grant oplocks and leases. An open is durable only if it has an oplock or
+/// a lease.
 const NEEDED_FOR_OPLOCKS: [(&str, bool); 2] = [("oplocks", true), ("fake oplocks", false)];
 
-/// The global options that must be equal on all file servers. Samba makes its ServerGuid of `netbios name`,
-/// and a client gives up a server whose ServerGuid, dialect or capabilities change (MS-SMB2 3.2.5.2).
+/// The global options that must be equal on all file servers. Samba derives its ServerGuid from `netbios
+/// name`, and a client gives up on a server whose ServerGuid, dialect or capabilities change (MS-SMB2
+/// 3.2.5.2).
 const OF_SERVER: [&str; 7] =
     ["netbios name", "workgroup", "server role", "security", "clustering", MAX_PROTOCOL, "smb2 leases"];
 
-/// The options of a share that must be equal on all file servers: they decide on the ids and names of its
-/// files, and on who may have a handle back.
+/// The share options that must be equal on all file servers. They determine the ids and names of the share's
+/// files, and who may reclaim a handle.
 const OF_SHARE: [&str; 14] = [
     "path",
     "available",
@@ -66,7 +68,8 @@ const BIND_INTERFACES_ONLY: &str = "bind interfaces only";
 /// With this option, smbd still grants durable handles, but loses those with byte-range locks.
 const POSIX_LOCKING: &str = "posix locking";
 
-/// When changes through durable opens are acknowledged: `strict`, the default, or [`RELAXED`].
+/// The option that says when changes through durable opens are acknowledged. Its value is `strict` (the
+/// default) or [`RELAXED`].
 const DURABILITY: &str = "holdfast:durability";
 const RELAXED: &str = "relaxed";
 
@@ -85,7 +88,7 @@ pub struct SambaConfig {
     pub private_dir: PathBuf,
     /// Whether the server is a member of a domain, and so needs winbindd.
     pub is_domain_member: bool,
-    /// Whether its local users are in `passdb.tdb`.
+    /// Whether the server's local users are in `passdb.tdb`.
     pub has_own_passdb: bool,
     /// The global options that must be equal on all file servers, with their values in upper case.
     pub server_options: Vec<(&'static str, String)>,
@@ -105,7 +108,7 @@ pub struct SambaConfig {
 struct Usershares {
     /// Contains one file for each share, with the name of the share.
     directory: PathBuf,
-    /// The options that all of them have.
+    /// The options that all usershares have.
     template: ShareSection,
 }
 
@@ -116,8 +119,8 @@ pub struct Clustering {
     pub ctdbd_socket: PathBuf,
 }
 
-/// The modules of Samba with which the kernel's device numbers do not matter: they generate file ids, or have
-/// a file system that the kernel does not know.
+/// The VFS modules that make the kernel's device numbers irrelevant. They either generate file ids, or access
+/// a file system without the kernel.
 const FILE_ID_MODULES: [&str; 5] = ["fileid", "ceph", "ceph_new", "glusterfs", "glusterfs_fuse"];
 
 /// A file share, or the template of several shares.
@@ -125,17 +128,17 @@ const FILE_ID_MODULES: [&str; 5] = ["fileid", "ceph", "ceph_new", "glusterfs", "
 pub struct ShareSection {
     /// The name of its section.
     pub name: ShareName,
-    /// Its root on this host as configured. It may contain variables. It is empty for usershares, and for
-    /// `[homes]` if the home directories of the users apply.
+    /// The share's root on this host, as configured. The path may contain variables. It is empty for
+    /// usershares, and for `[homes]` if that section uses the users' home directories.
     pub path: PathBuf,
-    /// Its options that must be equal on all file servers, a line for each.
+    /// The share's options that must be equal on all file servers, one per line.
     pub options: String,
     /// Whether a module of Samba generates the file ids. Then the kernel's device numbers
     /// may differ between nodes.
     pub maps_file_ids: bool,
     /// The reasons why clients may lose handles on this share.
     pub problems: Vec<Problem>,
-    /// The reasons why the share cannot be the root of a DFS namespace whose links keep their order.
+    /// The reasons why the share cannot be a DFS root whose link targets are tried in the given order.
     pub dfs_problems: Vec<Problem>,
     /// Whether smbd follows symbolic links that lead out of the share (`wide links`).
     pub follows_wide_links: bool,
@@ -151,8 +154,8 @@ impl ShareSection {
         !path.is_empty() && !path.contains(&b'%')
     }
 
-    /// The smallest configured directory that contains the root of the share for every client. `None` if the
-    /// path begins with a variable.
+    /// The deepest directory that contains the share's root for every client: the part of the path before any
+    /// variable. `None` if the path begins with a variable.
     #[must_use]
     pub fn fixed_directory(&self) -> Option<Directory> {
         let path = self.path.to_string_lossy();
@@ -164,7 +167,7 @@ impl ShareSection {
         (!fixed.is_empty()).then(|| Directory::new(fixed))
     }
 
-    /// Whether this path can be the root of the share for a client.
+    /// Whether `service_path` can be the root of this share for some client.
     #[must_use]
     pub fn may_be_at(&self, service_path: &str) -> bool {
         let path = Directory::new(service_path);
@@ -205,9 +208,9 @@ impl SambaConfig {
         })
     }
 
-    /// The section from which smbd creates a share with this name: its own section, the template of
-    /// usershares, or `[homes]`. `None` if there is none, as for a share that `include` adds only for some
-    /// clients.
+    /// The section from which smbd creates the share with this name: the share's own section, the template of
+    /// usershares, or `[homes]`. `None` if no section applies, for example if `include` adds the share only
+    /// for some clients.
     #[must_use]
     pub fn section_of(&self, share: &ShareName) -> Option<&ShareSection> {
         let section = |name: &str| self.shares.iter().find(|section| section.name.as_str() == name);
@@ -228,18 +231,18 @@ const GLOBAL: &str = "global";
 /// The section from which smbd creates a share for each user, with the user's name.
 pub const HOMES: &str = "homes";
 
-/// The output of testparm: all parameters in `[global]`, and in the section of a share those that differ from
-/// `[global]`.
+/// The output of testparm. `[global]` lists all parameters. The section of a share lists only the parameters
+/// that differ from `[global]`.
 struct TestparmOutput {
     /// In the order of the file.
     sections: Vec<(String, BTreeMap<String, String>)>,
-    /// The index of each section. There may be thousands.
+    /// Maps a section's name to its index in `sections`. There may be thousands of sections.
     indices: BTreeMap<String, usize>,
 }
 
 impl TestparmOutput {
     fn of(testparm: &Path, smb_conf: &Path) -> Result<Self, CommandError> {
-        // testparm fails if it advises against a combination of options, although smbd accepts it.
+        // Without `--skip-logic-checks`, testparm fails on some combinations of options that smbd accepts.
         let options = ["--suppress-prompt", "--verbose", "--skip-logic-checks"].map(OsStr::new);
         let arguments = [&options[..], &[smb_conf.as_os_str()]].concat();
         Ok(Self::parse(&process::output(testparm.as_os_str(), &arguments, TESTPARM_TIMEOUT)?))
@@ -292,7 +295,7 @@ impl TestparmOutput {
         }
     }
 
-    /// The options with which no open of a share has an oplock or a lease that lets it be durable.
+    /// The options that keep a share from granting the oplocks and leases that durable opens need.
     fn without_oplocks(&self, section: &str) -> Vec<Problem> {
         let value = |option| self.parameter(section, option);
         let flags = NEEDED_FOR_OPLOCKS.map(|(option, needed)| (option, value(option) == yes_or_no(!needed)));
@@ -321,7 +324,8 @@ impl TestparmOutput {
         (!is_known).then(|| Problem::UnknownDurability { share: section.to_owned(), found })
     }
 
-    /// Samba turns wide links off if clients could create such links themselves.
+    /// Whether `wide links` is in effect. Samba turns it off if clients could create symbolic links
+    /// themselves.
     fn follows_wide_links(&self, section: &str) -> bool {
         let clients_make_links = ["unix extensions", "smb1 unix extensions"];
         self.is_set(section, "wide links")
@@ -329,7 +333,8 @@ impl TestparmOutput {
                 || !clients_make_links.iter().any(|option| self.is_set(GLOBAL, option)))
     }
 
-    /// testparm omits a template with `-valid = no`. Then only the defaults are known.
+    /// The configuration of usershares. testparm omits a template share that has `-valid = no`; the defaults
+    /// are then used for the template.
     fn usershares(&self) -> Option<Usershares> {
         let template = match self.parameter(GLOBAL, "usershare template share") {
             "" => GLOBAL,
@@ -399,7 +404,7 @@ fn yes_or_no(value: bool) -> &'static str {
 /// The configuration cannot be read or does not allow durable handles.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// testparm has failed. It is part of every Samba (on Debian, of the package samba-common-bin).
+    /// testparm has failed. It comes with every Samba (on Debian, in the package samba-common-bin).
     #[error("the configuration of Samba cannot be read")]
     Testparm(#[from] CommandError),
     /// An option in `[global]` prevents durable handles.
@@ -424,10 +429,10 @@ pub enum Problem {
         option: &'static str,
         /// The configured or default value.
         found: String,
-        /// The value it needs.
+        /// The value that the option must have.
         needed: bool,
     },
-    /// An option keeps every open from having an oplock or a lease, and so from being durable.
+    /// An option disables oplocks and leases, so no open can be durable.
     #[error("[{share}] has \"{option} = {found}\", with which no handle is durable; remove the option")]
     NoOplocks {
         /// The share's section.

@@ -7,14 +7,14 @@
 //! node dies, CTDB *recovers*: it collects the newest remaining copy of every record. Records that only the
 //! dead node had are lost.
 //!
-//! - [`Connection`]: one connection to ctdbd, blocking and bounded.
+//! - [`Connection`]: one connection to ctdbd, with blocking calls and timeouts.
 //! - [`RecordHeader`]: what CTDB puts in front of every value in the file.
 //! - [`Membership`]: whether this node's copies of records are current.
 //! - [`ClusterDatabase`]: a database, read and edited by these rules.
 //!
-//! It does not support persistent databases, transactions, messages and public addresses. It can change the
-//! cluster in two ways: ban this node for a while ([`Connection::ban`]), and close the connections to another
-//! node, so that CTDB considers that node dead ([`close_connections`]).
+//! This client does not support persistent databases, transactions, messages or public addresses. It can
+//! change the cluster in two ways. It can ban this node for a while ([`Connection::ban`]). It can also close
+//! the connections to another node, so that CTDB considers that node dead ([`close_connections`]).
 
 mod connection;
 mod database;

@@ -35,7 +35,7 @@ use crate::records::{
 use crate::tdb::{RawRecord, Tdb};
 use crate::version::Layout;
 
-/// The retry interval for a share-mode record that a process is changing.
+/// How long to wait before a retry if another process is changing a share-mode record.
 const LOCKED_POLL: Duration = Duration::from_millis(2);
 
 /// Where the databases of an smbd are.
@@ -62,7 +62,7 @@ pub struct Orphan<'a> {
     pub disconnected_at: SystemTime,
 }
 
-/// An open that ends with the connection of its client.
+/// An open that is closed when its client's connection ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NonDurableOpen {
     /// The user's SID.
@@ -86,7 +86,7 @@ impl NonDurableOpen {
 pub struct LocalDatabases {
     layout: Layout,
     store: Box<dyn RecordStore>,
-    /// The timeout for one record.
+    /// How long to wait for the lock of one record.
     lock_timeout: Duration,
     /// Caches whether the processes named in records are alive.
     alive: HashMap<ServerId, bool>,
@@ -99,15 +99,16 @@ pub struct LocalDatabases {
 /// Whether the cluster knows an open.
 type IsKnown = Arc<dyn Fn(DurableFileId) -> bool + Send + Sync>;
 
-/// Whether an open that is unknown to the cluster may still exist in the share with this path.
+/// Whether an open that the cluster does not know may still exist. The arguments are the open's id and the
+/// path of its share.
 type MayExist = Arc<dyn Fn(DurableFileId, &str) -> bool + Send + Sync>;
 
 impl LocalDatabases {
     /// Opens the databases.
     ///
-    /// `lock_timeout` limits the wait for one record; in a cluster it includes the wait for the end of a
-    /// recovery. The methods block, so do not call them on a thread that serves the shim: smbd may hold the
-    /// lock of a record while it waits for that reply.
+    /// `lock_timeout` limits the wait for one record; under CTDB it includes the wait for the end of a
+    /// recovery. The methods block, so do not call them on a thread that serves the shim. That could
+    /// deadlock: smbd may hold the lock of a record while it waits for the sidecar's reply.
     ///
     /// # Errors
     ///
@@ -141,13 +142,13 @@ impl LocalDatabases {
         Self { is_known: Arc::new(is_known), may_exist: Arc::new(may_exist), ..self }
     }
 
-    /// The layout of the records. The images of orphans to place here must have the same.
+    /// The layout of the records. The image of an orphan must have this layout to be placed here.
     #[must_use]
     pub fn layout(&self) -> Layout {
         self.layout
     }
 
-    /// The current record of an open, on this node or elsewhere in the cluster.
+    /// Reads the open's own record, from this node or from another CTDB node.
     ///
     /// # Errors
     ///
@@ -169,7 +170,7 @@ impl LocalDatabases {
         Ok(opens)
     }
 
-    /// The durable opens that a process serves, or served until it died.
+    /// The durable opens that are held by an smbd process, whether that process is alive or dead.
     ///
     /// # Errors
     ///
@@ -187,8 +188,8 @@ impl LocalDatabases {
         of_opens.map(|record| Ok(OpenGlobal::decode(self.layout, &record.value)?)).collect()
     }
 
-    /// The opens that are not durable. Left out are those that clients reopen transparently: opens without
-    /// access to the data of a file, and opens of directories as far as the records show them.
+    /// The opens that are not durable, except those that clients reopen transparently. These are opens
+    /// without access to a file's data, and opens of directories (if the records identify them as such).
     ///
     /// # Errors
     ///
@@ -205,7 +206,8 @@ impl LocalDatabases {
             let record = LockingRecord::decode(self.layout, &value)?;
             let Some(ShareModes { data: Some(data), entries }) = record.share_modes() else { continue };
             let name = data.base_name.as_deref().unwrap_or_default();
-            // smbd records no write time for a directory. Version 1 has none for files either.
+            // Skip directories, which have no recorded write time. In layouts with version 1 records, files
+            // have none either, so only the share's root can be recognised.
             if name == "." || (!self.layout.has_version_1() && data.old_write_time.0 == 0) {
                 continue;
             }
@@ -270,9 +272,10 @@ impl LocalDatabases {
         })
     }
 
-    /// Returns a function that says whether a disconnected open still exists: the cluster knows it, or it is
-    /// in `disconnected` and `may_exist` accepts it. A record alone is no proof: smbd keeps some opens that
-    /// the cluster closed when their clients were lost, and a CTDB recovery can bring back closed opens.
+    /// Returns a predicate that says whether a disconnected open still exists. An open exists if the cluster
+    /// knows it, or if it is in `disconnected` and `may_exist` accepts it. A record alone is no proof, for
+    /// two reasons. smbd keeps some opens that the cluster closed when their clients disconnected, and a CTDB
+    /// recovery can bring back closed opens.
     fn existing_opens(
         &mut self,
         disconnected: Vec<DurableFileId>,
@@ -291,9 +294,9 @@ impl LocalDatabases {
         Ok(move |id| is_known(id) || others.contains(&id))
     }
 
-    /// Removes stale byte-range locks in all files whose locks this node knows: those of dead processes and
-    /// of disconnected opens that have ended. smbd never removes them, and refuses oplocks, locks and
-    /// reconnects because of them, even in a new file that gets the same inode.
+    /// Removes stale byte-range locks from all lock records on this node. A lock is stale if its process is
+    /// dead or its disconnected open has ended. smbd never removes stale locks, and they make it refuse
+    /// oplocks, locks and reconnects, even for a new file that reuses the inode.
     ///
     /// A record that cannot be read or locked is skipped, and an error is returned at the end. An error that
     /// may be temporary takes precedence over a damaged record.
@@ -350,7 +353,8 @@ impl LocalDatabases {
         Ok(removed)
     }
 
-    /// Removes an open's part of the shared records.
+    /// Removes an open's share-mode entry, lease and byte-range locks from the records that it shares with
+    /// other opens.
     fn remove_shared(&mut self, file: FileKey, traces: Traces) -> Result<(), PlaceError> {
         let (layout, key) = (self.layout, file_key(file));
         let unused_leases = self.retry_while_changed(|databases| {
@@ -377,7 +381,7 @@ impl LocalDatabases {
         })
     }
 
-    /// Removes a file from leases that none of its opens has any more.
+    /// Removes the file from the records of the `unused` leases, which no open of the file holds any more.
     fn remove_leases(
         &mut self,
         file: FileKey,
@@ -395,8 +399,8 @@ impl LocalDatabases {
 
     /// Changes a record under the lock of its chain.
     ///
-    /// If `decide` needs to know whether a process lives and that was not checked yet, the lock is released
-    /// for the check. Then `decide` is called again, with the record as it is then.
+    /// If `decide` asks about a process whose liveness is not cached, the lock is released and the process is
+    /// checked. Then the record is locked and read again, and `decide` is called again.
     fn edit<R>(
         &mut self,
         table: Table,
@@ -462,7 +466,8 @@ fn disconnected_in_locks(locks: &[BrlockEntry]) -> Vec<DurableFileId> {
 /// Whether a process runs.
 type IsAlive<'a> = &'a dyn Fn(ServerId) -> bool;
 
-/// Whether a process lives. One that was not checked yet counts as alive, and is noted in `unknown`.
+/// Looks up in the cache whether a process is alive. A process that is not cached counts as alive, and is
+/// noted in `unknown`.
 fn look_up(alive: &HashMap<ServerId, bool>, unknown: &Cell<Option<ServerId>>, process: ServerId) -> bool {
     alive.get(&process).copied().unwrap_or_else(|| {
         unknown.set(Some(process));
@@ -470,7 +475,7 @@ fn look_up(alive: &HashMap<ServerId, bool>, unknown: &Cell<Option<ServerId>>, pr
     })
 }
 
-/// Decodes a record of `locking.tdb`, and releases its lock if the holders are dead.
+/// Decodes a record of `locking.tdb`, and removes dead processes from the holders of the record's lock.
 fn locking_record(
     layout: Layout,
     value: Option<&[u8]>,
@@ -486,7 +491,7 @@ fn locking_record(
 /// An open cannot be placed, removed or looked up.
 #[derive(Clone, Debug, Error)]
 pub enum PlaceError {
-    /// A record must not be changed, or not now.
+    /// The record must not be changed, permanently or for the moment.
     #[error(transparent)]
     Edit(#[from] EditError),
     /// While the orphan was not in the databases, smbd granted an open or a lock that contradicts it. The
@@ -498,7 +503,8 @@ pub enum PlaceError {
         /// The open.
         id: DurableFileId,
     },
-    /// This smbd would not have kept the open after a clean loss of the connection. It has to be closed.
+    /// The local Samba version does not preserve such an open when its connection is lost. The open has to be
+    /// closed.
     #[error(
         "open {id} has byte-range locks and no write caching; this version of Samba closes such an open when its connection ends"
     )]
@@ -524,7 +530,7 @@ pub enum PlaceError {
     /// The databases cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The cluster's databases failed for an earlier open.
+    /// This open was skipped, because the databases failed while an earlier open was placed.
     #[error("not tried, because the cluster's databases failed for another open")]
     NotTried,
 }

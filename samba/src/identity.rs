@@ -1,5 +1,5 @@
-//! Who a Samba and its users are, according to Samba's own tools. Samba lets only the same user reclaim an
-//! open.
+//! Reads the SIDs of a Samba server and of its users, with Samba's own tools. They matter because Samba lets
+//! only the same user reclaim an open.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -11,14 +11,14 @@ use crate::process::{self, CommandError};
 /// The timeout for each tool. They take some 10 ms, or seconds if there are many users.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The tools of one Samba. Each method blocks while they run.
+/// The command-line tools of one Samba installation. Each method blocks while its tool runs.
 #[derive(Clone, Debug)]
 pub struct Tools {
     directory: PathBuf,
     smb_conf: PathBuf,
 }
 
-/// Whether a member of a domain can log users on.
+/// Whether a domain member can authenticate users.
 #[derive(Debug)]
 pub enum Logon {
     /// winbindd answers, and has a secure channel to a domain controller.
@@ -32,7 +32,7 @@ pub enum Logon {
 }
 
 impl Tools {
-    /// The tools in the directory of `testparm`, or in PATH if it has none.
+    /// Uses the tools in the directory of `testparm`, or those in PATH if `testparm` is a bare name.
     #[must_use]
     pub fn beside(testparm: &Path, smb_conf: &Path) -> Self {
         Self {
@@ -41,7 +41,8 @@ impl Tools {
         }
     }
 
-    /// The SID of the machine, with which the SIDs of its own users begin. Samba makes one if there is none.
+    /// The machine's SID, which is the prefix of its local users' SIDs. Samba generates it if it does not
+    /// exist.
     ///
     /// # Errors
     ///
@@ -68,7 +69,7 @@ impl Tools {
         self.ask("pdbedit", &["--list", "--verbose"]).map(|printed| users_in(&printed))
     }
 
-    /// Asks winbindd, and through it a domain controller.
+    /// Checks whether winbindd responds, and whether it reaches a domain controller.
     #[must_use]
     pub fn logon(&self) -> Logon {
         let wbinfo = self.directory.join("wbinfo");

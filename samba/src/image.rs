@@ -22,8 +22,8 @@
 //!
 //! smbd keeps some state only in its memory. Before 4.25 that includes the CreateOptions: an open with
 //! FILE_DELETE_ON_CLOSE looks like any other until the file is marked for deletion. An image also lacks an
-//! oplock break in progress (a lease break is in the lease's record). It lacks changes to the lock sequence
-//! array, and to the position by a READ, since the last store of the open's own record.
+//! oplock break in progress (a lease break is in the lease's record). If the lock sequence array has changed,
+//! or a READ has moved the position, the image lacks that until smbd next stores the open's own record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,18 +62,18 @@ pub struct OpenImage {
     entry: ShareModeEntry,
     data: ShareModeData,
     lease: Option<LeaseRecord>,
-    /// In no particular order. The encoded image does not contain them, because it would change with every
-    /// lock.
+    /// The open's byte-range locks, in no particular order. They are not part of the encoded image, which
+    /// would otherwise change with every lock.
     byte_range_locks: Vec<ByteRangeLock>,
 }
 
-/// An image, or the records that are still needed for it.
+/// The result of a capture: the image, or the keys of the records that are still needed to build it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CaptureResult {
     /// The image is complete.
     Complete(Box<OpenImage>),
-    /// These records are needed. Fetch them, add them to `records` and capture again. The second call may
-    /// need the lease; the third needs nothing.
+    /// These records are needed. Fetch them, add them to `records` and capture again. The second call may ask
+    /// for the lease's record; the third call completes the image.
     Need(Vec<RecordKey>),
 }
 
@@ -91,8 +91,8 @@ pub enum ImageChange {
 impl OpenImage {
     /// Captures a durable open from the value that smbd is about to store for it.
     ///
-    /// `records` are the other records as they are stored on the same node at that moment, `None` for a
-    /// missing one. An open that is just being made has no byte-range locks.
+    /// `records` has the current values of the other records on the same node, with `None` for a missing
+    /// record. The image has no byte-range locks, because a new open has none yet.
     ///
     /// # Errors
     ///
@@ -169,7 +169,7 @@ impl OpenImage {
             *cookie =
                 DurableCookie { position, initial_allocation_size, write_time_forced, ..cookie.clone() };
         }
-        // Every store increments the sequence number. That alone is no change.
+        // Every store increments the sequence number, so ignore it in the comparison.
         let seqnum_aside = OpenGlobal { seqnum: self.open_global.seqnum, ..open_global.clone() };
         if seqnum_aside == self.open_global {
             return Ok(ImageChange::Same);
@@ -179,7 +179,7 @@ impl OpenImage {
 
     /// Updates the image with a new value of the file's share modes; `None` if the record is deleted.
     ///
-    /// Watchers, the lock of the record and other opens of the file make no difference.
+    /// Changes to the record's watchers, to its lock, or to other opens of the file do not affect the image.
     ///
     /// # Errors
     ///
@@ -189,7 +189,8 @@ impl OpenImage {
         self.update_share_modes(locking.share_modes())
     }
 
-    /// Like [`Self::update_locking`], with decoded share modes. A file may have thousands of opens.
+    /// Like [`Self::update_locking`], but takes decoded share modes, so that a record with thousands of opens
+    /// is decoded only once.
     ///
     /// # Errors
     ///
@@ -210,21 +211,22 @@ impl OpenImage {
             return Ok(ImageChange::Same);
         }
         let entry = entry.clone();
-        // A CLOSE begins with an entry that does not name the lease any more.
+        // At the start of a CLOSE, smbd stores the entry without its lease.
         let lease = if entry.lease().is_some() { self.lease.clone() } else { None };
         self.replace(Self { entry, data: data.clone(), lease, ..self.clone() })
     }
 
-    /// Resets the file name in the image to `known_as`, the open's previous name, if the share modes carry a
-    /// name that is not this open's. `name_hash` is smbd's hash of a share's root and a path below it.
+    /// Resets the file name in the image to `known_as`, the open's previous name, if the name in the share
+    /// modes belongs to another open. `name_hash` is smbd's hash of a share's root and a path below it.
     ///
-    /// A file with two names has one record, with the name under which it was first opened. A new file can
-    /// also have the record of a deleted file with the same inode for a moment: smbd unlinks a file before it
-    /// removes the open from the share modes, and leaves the old name, marks and times there. And a recovery
-    /// of CTDB can bring back a record with a former name.
+    /// The share modes can have a foreign name in three cases. A file with two hard links has one record,
+    /// with the name under which it was first opened. A new file can briefly have the record of a deleted
+    /// file with the same inode, because smbd unlinks a file before it removes the open from the share modes;
+    /// the old name, marks and times are then still in the record. Finally, a CTDB recovery can bring back a
+    /// record with a former name.
     ///
-    /// The sticky write time stays as in the record: a client of this open may have set it, and smbd writes
-    /// it to the file only for an open that has set one.
+    /// The sticky write time is not reset, because the client of this open may have set it. Keeping it is
+    /// harmless: smbd writes it to the file only for an open that has set a sticky write time.
     pub fn restore_name(&mut self, known_as: &str, name_hash: impl Fn(&str, &str) -> u32) {
         let (data, service_path) = (&self.data, &self.cookie().service_path);
         let is_own = |name: &str| name == known_as || name_hash(service_path, name) == self.entry.name_hash;
@@ -246,8 +248,8 @@ impl OpenImage {
         self.data.delete_tokens.marks.iter().any(|mark| mark.name_hash == self.entry.name_hash)
     }
 
-    /// Whether the open has lost its oplock or lease since `before`, has not changed otherwise, and is the
-    /// only open of the file. `share_modes` are those with which this image was updated.
+    /// Whether the only change since `before` is the loss of the open's oplock or lease, and the file has no
+    /// other open. `share_modes` is the value with which this image was last updated.
     #[must_use]
     pub fn has_only_lost_caching_since(&self, before: &Self, share_modes: Option<&ShareModes>) -> bool {
         let is_as_before = self.entry
@@ -290,7 +292,8 @@ impl OpenImage {
         self.replace(Self { lease: Some(lease), ..self.clone() })
     }
 
-    /// Updates the image with what its client has set on the handle.
+    /// Updates the image with the position, allocation size and sticky write time flag that the client has
+    /// set on the handle.
     ///
     /// # Errors
     ///
@@ -336,8 +339,9 @@ impl OpenImage {
 
     /// Converts the image to another layout.
     ///
-    /// Refuses a file that is marked for deletion, because the security tokens of the marks cannot be
-    /// converted. Also refuses a persistent handle if the new layout has none.
+    /// The conversion fails if the file is marked for deletion, because the security tokens of the marks
+    /// cannot be converted. It also fails for a persistent handle if the new layout has no persistent
+    /// handles.
     ///
     /// # Errors
     ///
@@ -393,7 +397,7 @@ impl OpenImage {
         &self.entry
     }
 
-    /// The data that it shares with other opens of its file.
+    /// The share-mode data that all opens of the file have in common.
     #[must_use]
     pub fn data(&self) -> &ShareModeData {
         &self.data
@@ -510,7 +514,7 @@ impl OpenImage {
         }
     }
 
-    /// Its caching.
+    /// What the client may cache under the open's oplock or lease.
     pub(crate) fn caching(&self) -> LeaseState {
         self.oplock().caching()
     }
@@ -691,7 +695,7 @@ pub enum ImageError {
         /// The lease.
         lease_key: LeaseKey,
     },
-    /// There is a lease, but the open has none.
+    /// The image has a lease record, but the open's share-mode entry names no lease.
     #[error("the image of open {id} has a lease that its share-mode entry does not have")]
     LeaseWithoutEntry {
         /// The open.
@@ -707,8 +711,8 @@ pub enum ImageError {
         /// The file that the share modes name.
         other: FileKey,
     },
-    /// An oplock that no client can have.
-    #[error("{op_type:#x} is no oplock that a client can have")]
+    /// The share-mode entry has an oplock type that is invalid for a client's open.
+    #[error("{op_type:#x} is not a valid oplock type for a client's open")]
     UnknownOplock {
         /// Samba's number.
         op_type: u16,

@@ -21,8 +21,8 @@
 //!   shim.
 //! - [`proc_stat`], [`running`]: whether a process lives, and how the running smbd was started.
 //!
-//! It does not communicate with the shim (see the `frame` crate and `node`), decide which orphans are placed
-//! and when, or watch for the end of smbd.
+//! This crate does not communicate with the shim (see the crates `frame` and `node`). It also does not decide
+//! which orphans are placed and when, or watch for the exit of smbd.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 

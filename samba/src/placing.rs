@@ -1,8 +1,8 @@
-//! The records to store for an orphan on a surviving node, so that its smbd treats the open as one of its own
-//! disconnected opens; and how the orphan is removed again.
+//! Computes the records to store for an orphan on a surviving node, so that the local smbd treats the orphan
+//! as one of its own disconnected opens. Also computes the edits that remove an orphan again.
 //!
-//! Everything here is pure: from the current value of a record and the images of opens, it computes the new
-//! value. `databases` applies that under the records' locks.
+//! All functions here are pure: they compute a record's new value from its current value and the images of
+//! opens. `databases` applies the result under the record's lock.
 //!
 //! # The records of a disconnected open
 //!
@@ -13,15 +13,16 @@
 //! | leases | nothing |
 //! | brlock | the locks have no process and no tree connect |
 //!
-//! smbd writes the same after a clean loss of the connection. A test compares this with records of a real
-//! smbd.
+//! smbd writes the same values after a clean loss of the connection. A test compares them with the records of
+//! a real smbd.
 //!
 //! # What must stay true
 //!
 //! - Records of other opens never change, except for the data that all opens of a file share.
 //! - An open that is already placed is not changed, so placing is idempotent.
-//! - A record of another open under the same persistent id is a conflict and is never overwritten. Nor is a
-//!   record of the same open that a live process holds. Remains of a dead process are replaced.
+//! - Two kinds of existing record are a conflict, and are never overwritten: the record of another open with
+//!   the same persistent id, and the record of the same open while a live process holds it. A record left by
+//!   a dead process is replaced.
 //! - While a process holds the lock of a share-mode record, no other process changes that record.
 
 mod contradictions;
@@ -89,7 +90,7 @@ impl<T> Edit<Vec<T>> {
     }
 }
 
-/// Finds the entries and locks of an orphan in the records that it shares with other opens.
+/// Identifies the entries and locks of an orphan in the records that it shares with other opens.
 ///
 /// The entries and locks of a disconnected open carry its persistent id. The entries that a dead process left
 /// behind are recognised by the open time.
@@ -100,7 +101,8 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// The traces of an open whose record here is `local`, if it exists. No live process may hold the open.
+    /// The traces of an open. `local` is the open's own record on this node, if there is one. The caller must
+    /// ensure that no live process holds the open.
     #[must_use]
     pub fn of_record(id: DurableFileId, local: Option<&OpenGlobal>) -> Self {
         Self { id, made_at: local.map(|open| open.open_time.to_unix_micros()) }
@@ -157,10 +159,11 @@ pub fn place_open_global(
             && local.open_owner == orphan.open_owner
     };
     // When a node of a CTDB cluster dies, the newest copy of a record may be lost, and the recovery finds an
-    // older one on another node. Every store increments the sequence number.
+    // older copy on another node. The sequence number shows that, because every store increments it.
     let is_older =
         |local: &OpenGlobal| (1..=u32::MAX / 2).contains(&orphan.seqnum.wrapping_sub(local.seqnum));
-    // After a refused claim, smbd stores the open as disconnected, but without what a reconnect needs.
+    // After a refused claim, smbd stores the open as disconnected, but without a cookie that allows a
+    // reconnect.
     let can_come_back =
         |local: &OpenGlobal| local.backend_cookie.as_ref().is_some_and(|cookie| cookie.allow_reconnect);
     match local.map(|local| (local.holder(), is_same_open(local))) {
@@ -180,8 +183,9 @@ pub fn place_open_global(
 
 fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
     let cookie = image.cookie();
-    // smbd updates the file's metadata in the cookie only at a disconnect. For an open that was still
-    // connected they are outdated, because the client may have written since.
+    // smbd updates the file's metadata in the cookie only at a disconnect. If the open was still connected,
+    // the metadata are outdated, because the client may have written since. `MODE_TO_BE_READ` leaves the
+    // comparison of the file to the shim.
     let stat = if cookie.allow_reconnect {
         cookie.stat.clone()
     } else {
@@ -202,7 +206,7 @@ fn disconnected(image: &OpenImage, disconnected_at: NtTime) -> OpenGlobal {
     }
 }
 
-/// Adds this orphan to the share modes of its file on a surviving node. Returns whether that changes them.
+/// Adds an orphan to the share modes of its file on a surviving node. Returns whether the record has changed.
 ///
 /// # Errors
 ///
@@ -211,8 +215,9 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
     let id = image.durable_file_id();
     let placed =
         ShareModeEntry { server_id: ServerId::DISCONNECTED, share_file_id: id.0, ..image.entry().clone() };
-    // After a recovery of CTDB, the record may be an older copy, with an earlier sticky write time or that of
-    // a deleted file with the same inode. Its entries do not show that: they may be those of live processes.
+    // Prefer the image's sticky write time. After a CTDB recovery, the record may be an older copy, whose
+    // sticky write time is outdated or belongs to a deleted file with the same inode. The record's entries do
+    // not reveal an older copy, because they may all belong to live processes.
     let write_time = |data: &ShareModeData| match image.data().changed_write_time {
         NtTime(0) => data.changed_write_time,
         of_image => of_image,
@@ -239,7 +244,8 @@ pub fn place_entry(record: &mut LockingRecord, image: &OpenImage, traces: Traces
             changed_write_time: write_time(&data),
             ..data
         },
-        // Remains of the orphan itself may be older than its image. The file may have been renamed since.
+        // Only the orphan's own entry was in the record. Use the image's data, which may be newer: for
+        // example, the file may have been renamed.
         Some(data) => ShareModeData {
             unique_content_epoch: epoch(&data),
             flags: flags_of(image),
@@ -259,7 +265,7 @@ fn increment_epochs(lock: &mut ShareModeLock) {
     lock.data_epoch = lock.data_epoch.wrapping_add(1);
 }
 
-/// The lock of a new record. Its epochs start at the content epoch from the dead node, which is random.
+/// The lock of a new record. Its epochs start at the image's content epoch, which serves as a random number.
 fn new_lock(data: &ShareModeData) -> ShareModeLock {
     ShareModeLock {
         exclusive: ServerId::NONE,
@@ -277,7 +283,7 @@ fn refuse_locked(record: &LockingRecord, file: FileKey) -> Result<(), EditError>
     }
 }
 
-/// The bits for "every open allows others to …" are combined by AND, all others by OR.
+/// The flags that mean "every open allows others to …". They are combined by AND, all other flags by OR.
 const SHARE_BITS: u16 = ShareModeData::SHARE_READ | ShareModeData::SHARE_WRITE | ShareModeData::SHARE_DELETE;
 
 /// The combined flags of two sets of opens.
@@ -321,9 +327,9 @@ fn flags_of(image: &OpenImage) -> u16 {
     set.fold(0, |flags, (_, _, flag)| flags | flag)
 }
 
-/// The edit that places an orphan's lease. An existing record is kept, and missing files are added to it. If
-/// that record is older than the orphan's, it gets the orphan's state: the record was placed with another
-/// open, and the lease may have been broken or upgraded since.
+/// The edit that places an orphan's lease. If the lease already has a record, the orphan's files are added to
+/// it. If that record is older than the orphan's lease, it also takes the orphan's lease state. This happens
+/// if the record was placed for another open, and the lease was broken or upgraded afterwards.
 #[must_use]
 pub fn place_lease(local: Option<LeaseRecord>, orphan: &LeaseRecord) -> Edit<LeaseRecord> {
     let Some(mut lease) = local else {
@@ -372,7 +378,7 @@ pub enum Removed {
     Claimed,
 }
 
-/// The edit of the open's own record when the open is removed.
+/// The edit that removes an open's own record, unless a live process holds the open.
 #[must_use]
 pub fn remove_open_global(
     local: Option<&OpenGlobal>,
@@ -390,7 +396,7 @@ pub fn remove_open_global(
 pub struct EntryRemoval {
     /// The edit of the record.
     pub edit: Edit<LockingRecord>,
-    /// Leases that the remaining opens of the file do not have.
+    /// The leases of the removed opens that no remaining open of the file uses.
     pub unused_leases: BTreeSet<(ClientGuid, LeaseKey)>,
 }
 
@@ -455,17 +461,17 @@ pub fn remove_lease_file(local: Option<LeaseRecord>, file: FileKey) -> Edit<Leas
     }
 }
 
-/// The edit that removes the byte-range locks of some orphans from those of their file.
+/// The edit that removes the byte-range locks of some orphans from the lock record of their file.
 #[must_use]
 pub fn remove_byte_range_locks(local: &[BrlockEntry], orphans: &[Traces]) -> Edit<Vec<BrlockEntry>> {
     let is_left = |lock: &BrlockEntry| !orphans.iter().any(|traces| traces.has_lock(lock));
     Edit::of_removal(local, local.iter().copied().filter(is_left).collect())
 }
 
-/// A record must not be changed, or not now.
+/// A record must not be changed, permanently or for the moment.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum EditError {
-    /// Another open has the same persistent id here, or a live process still holds this one.
+    /// Another open has the same persistent id on this node, or a live process still holds the orphan.
     #[error(
         "open {id} cannot be placed: another open has the same persistent id here (holder: {holder}); \
          is the shim loaded into smbd on every node?"

@@ -1,4 +1,4 @@
-//! Whether the dynamic loader can load the shim into `smbd`, according to the loader itself.
+//! Checks whether the shim can be preloaded into `smbd`, by asking the dynamic loader.
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -34,10 +34,10 @@ pub enum Preload {
         /// The loader's message, perhaps empty.
         why: String,
     },
-    /// This smbd contains libtdb itself, so the shim cannot intercept its functions.
+    /// This smbd does not load libtdb as a shared library, so the shim cannot intercept libtdb's functions.
     NoLibtdb,
-    /// Samba calls these functions of its own directly, so the shim cannot replace them. That is the case
-    /// if its libraries are linked statically.
+    /// Samba calls these functions without going through the dynamic loader, so the shim cannot interpose
+    /// them. This happens if Samba's libraries are linked statically.
     Bypassed {
         /// Their names.
         functions: Vec<&'static str>,
@@ -87,7 +87,7 @@ fn called_directly(smbd: &Path) -> Result<Vec<&'static str>, CommandError> {
     // "binding file … to …: normal symbol `messaging_send' [SAMBA_4.17.12]"
     let looked_up = printed.stderr.lines().filter_map(|line| line.split(['`', '\'']).nth(1));
     let looked_up: HashSet<_> = looked_up.collect();
-    // Only glibc's loader prints these lines.
+    // Only glibc's loader prints these lines. If there are none, report no function as bypassed.
     let is_known = !looked_up.is_empty();
     Ok(REPLACED.into_iter().filter(|name| is_known && !looked_up.contains(name)).collect())
 }

@@ -1,4 +1,4 @@
-//! Whether a process lives, by `/proc/PID/stat` (proc_pid_stat(5)).
+//! Checks whether a process is alive, using `/proc/PID/stat` (proc_pid_stat(5)).
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -8,15 +8,16 @@ use rustix::io::Errno;
 /// The kernel's data about a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcStat {
-    /// Whether it is a zombie: it has ended, but its parent has not read its exit status yet. Signals can
-    /// still be sent to it.
+    /// Whether the process is a zombie: it has exited, but its parent has not reaped it yet. Signals can
+    /// still be sent to a zombie.
     pub has_ended: bool,
     /// Whether it is exiting. The kernel sets this before it closes the files of the process.
     pub is_exiting: bool,
-    /// Its parent: the process that has forked it, or the one that adopted it when that process ended.
+    /// The parent's process id. That is the process that forked this one or, after its exit, the adopting
+    /// process.
     pub parent: u32,
-    /// When it was started, in the kernel's ticks since boot. With the process id, this identifies the
-    /// process: a later one with the same id has another time.
+    /// When the process was started, in kernel ticks since boot. This time distinguishes the process from a
+    /// later one that reuses its process id.
     pub started_at: u64,
 }
 
@@ -25,7 +26,7 @@ impl ProcStat {
     ///
     /// # Errors
     ///
-    /// If the data cannot be read or parsed. The process may be alive then.
+    /// If the data cannot be read or parsed. In that case the process may still be alive.
     pub fn of(pid: u64) -> io::Result<Option<Self>> {
         Self::read(File::open(format!("/proc/{pid}/stat")))
     }
@@ -51,7 +52,7 @@ impl ProcStat {
         /// The number of fields between the flags and the start time.
         const BEFORE_START: usize = 12;
 
-        // The name is in parentheses, and may contain some itself.
+        // The command name is in parentheses, and may itself contain parentheses.
         let mut fields = stat.rsplit(") ").next()?.split(' ');
         let state = fields.next()?;
         let parent = fields.next()?.parse().ok()?;

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A program could not be run, or has failed.
 #[derive(Debug, Error)]
 pub enum CommandError {
-    /// It could not be started.
+    /// The program could not be started.
     #[error("cannot run {command}")]
     Spawn {
         /// The program and its arguments.
@@ -26,15 +26,15 @@ pub enum CommandError {
         /// Why.
         source: io::Error,
     },
-    /// Its output cannot be read.
-    #[error("cannot read what {command} prints")]
+    /// The program's output cannot be read.
+    #[error("cannot read the output of {command}")]
     Read {
         /// The program and its arguments.
         command: String,
         /// Why.
         source: io::Error,
     },
-    /// It did not end in time and was killed.
+    /// The program did not exit in time and was killed.
     #[error("{command} has not ended within {timeout:?}")]
     Timeout {
         /// The program and its arguments.
@@ -42,7 +42,7 @@ pub enum CommandError {
         /// The timeout.
         timeout: Duration,
     },
-    /// It has failed.
+    /// The program exited with a failure status.
     #[error("{command} failed: {stderr}")]
     Failed {
         /// The program and its arguments.
@@ -116,7 +116,7 @@ fn read_to_end(pipe: impl Read + Send + 'static) -> mpsc::Receiver<io::Result<Ve
     thread::spawn(move || {
         let mut bytes = Vec::new();
         let result = pipe.take(OUTPUT_MAX).read_to_end(&mut bytes).map(|_| bytes);
-        // There is no receiver any more after the timeout.
+        // After a timeout the receiver is gone, so the error is ignored.
         let _ = sender.send(result);
     });
     receiver
@@ -129,7 +129,7 @@ fn wait_until(child: &mut Child, deadline: Instant) -> Result<bool, Option<io::E
             Ok(Some(status)) => return Ok(status.success()),
             Ok(None) if Instant::now() < deadline => thread::sleep(POLL_INTERVAL),
             Ok(None) => {
-                // It may have ended just now, so errors are ignored.
+                // Errors are ignored, because the process may have just exited.
                 let _ = child.kill();
                 let _ = child.wait();
                 return Err(None);

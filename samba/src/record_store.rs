@@ -6,8 +6,8 @@
 //! # What must stay true
 //!
 //! - At most one chain is locked at a time.
-//! - While a chain is locked, no other process is asked for anything. The decision about a record uses only
-//!   what is already known.
+//! - While a chain is locked, no request is sent to another process. The decision about a record uses only
+//!   cached information.
 
 mod cluster;
 
@@ -36,7 +36,7 @@ pub(crate) enum Table {
 impl Table {
     pub(crate) const ALL: [Self; 4] = [Self::OpenGlobal, Self::Locking, Self::Leases, Self::Brlock];
 
-    /// Its name, and the name of its file.
+    /// The database's name, which is also the name of its file.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::OpenGlobal => Database::OpenGlobal,
@@ -65,11 +65,11 @@ pub(crate) trait RecordStore: Send {
     /// The current value of a record.
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
-    /// Moves these records to this node, because they are going to be edited soon. This only saves time.
+    /// Migrates records that will be edited soon to this node. This is only an optimisation.
     fn prefetch(&mut self, records: &[(Table, Vec<u8>)]) -> Result<(), StoreError>;
 
-    /// Changes a record as `decide` says, while nothing else can change it. Without an error, `decide` is
-    /// called exactly once; with an error, at most once.
+    /// Locks a record and applies the edit that `decide` returns. `decide` is called exactly once on success,
+    /// and at most once on error.
     fn edit(&mut self, table: Table, key: &[u8], decide: &mut Decide<'_>) -> Result<(), StoreError>;
 
     /// All records of which this node has the current value.
@@ -82,8 +82,8 @@ pub(crate) trait RecordStore: Send {
     fn can_revert(&self) -> bool;
 }
 
-/// The space in bytes that orphans leave free in the file system of the databases. smbd needs it when clients
-/// reclaim their opens.
+/// The free space, in bytes, that placing must leave in the file system of the databases. smbd needs this
+/// space when clients reclaim their opens.
 const RESERVED_FOR_SMBD: u64 = 1 << 20;
 
 /// The databases of a single smbd.
@@ -120,7 +120,8 @@ impl PlainStore {
 
 impl RecordStore for PlainStore {
     fn fetch(&mut self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        // Without the chain lock, a fetch waits without a timeout while smbd has locked the record.
+        // Lock the chain first, with a timeout. A plain fetch would block indefinitely while smbd holds the
+        // lock.
         let Self { files, lock_timeout, .. } = self;
         Ok(files[table as usize].lock_chain(key, *lock_timeout)?.fetch()?)
     }

@@ -1,11 +1,11 @@
 //! Samba's records as checked types, independent of the stored layout.
 //!
-//! The layers are the types, `codec` for what differs between [layouts](crate::Layout), and `values`.
-//! A value that can be decoded is encoded to the same bytes again; tests check this with records of a real
-//! smbd (`testdata/`).
+//! There are three layers: the types, `codec` for what differs between [layouts](crate::Layout), and `values`
+//! for whole records. Decoding a value and encoding it again gives the same bytes; tests check this with
+//! records of a real smbd (`testdata/`).
 //!
-//! Not included are sessions, connections and `smbXsrv_client_global`, which a reclaim does not need, and the
-//! header that CTDB puts in front of each value.
+//! This module does not cover sessions, connections and `smbXsrv_client_global`, because a reclaim does not
+//! need them. It also does not cover the header that CTDB puts in front of each value.
 
 mod brlock;
 mod codec;

@@ -12,7 +12,7 @@ use crate::proc_stat::{ProcStat, is_gone};
 /// The file name of the shim.
 const SHIM: &str = "libholdfast_tdb.so";
 
-/// The process id that the last `smbd` with this `pid directory` has left there. The process may have ended.
+/// The process id in `smbd.pid` in this `pid directory`. The process may have exited since it wrote the file.
 #[must_use]
 pub fn pid_in(pid_directory: &Path) -> Option<u32> {
     fs::read_to_string(pid_directory.join("smbd.pid")).ok()?.trim().parse().ok()
@@ -36,8 +36,8 @@ pub struct RunningSmbd {
     pub run_dir: Option<PathBuf>,
 }
 
-/// The limit for reading `/proc/PID/maps`, in bytes. An `smbd` has about 100 KB there. The limit is needed
-/// because any user can name a program `smbd` and give it any number of mappings.
+/// How many bytes of `/proc/PID/maps` are read at most. For an `smbd`, the file has about 100 KB. The limit
+/// is needed because any user can name a program `smbd` and give it any number of mappings.
 const MAPS_LEN_MAX: u64 = 4 * 1024 * 1024;
 
 impl RunningSmbd {
@@ -87,7 +87,7 @@ pub(crate) fn maps_of(pid: u32) -> io::Result<Vec<u8>> {
     Ok(maps)
 }
 
-/// Whether a path, or a line that ends with one, belongs to a file with this name.
+/// Whether `path` names a file called `name`. `path` may also be a line that ends with a path.
 fn is_file(path: &[u8], name: &str) -> bool {
     let path = path.strip_suffix(DELETED).unwrap_or(path);
     Path::new(OsStr::from_bytes(path)).file_name() == Some(OsStr::new(name))

@@ -1,9 +1,9 @@
-//! Finds every `smbd` on this machine that obeys no sidecar, however it was started.
+//! Finds every `smbd` on this machine that no sidecar controls, regardless of how it was started.
 //!
-//! Neither the name of its program nor a PID file is needed. A process is an `smbd` if it has loaded the
-//! library with the file server, and has opened a database that only the file server uses. Processes of other
-//! users than root and this one are ignored: anybody could imitate an `smbd`, and have its configuration
-//! read.
+//! The search relies neither on the program's name nor on a PID file. A process is an `smbd` if it has loaded
+//! Samba's file server library, and has opened a database that only the file server uses. Only processes of
+//! root and of the sidecar's own user are considered. Otherwise any user could imitate an `smbd` and make the
+//! sidecar read a configuration file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -15,29 +15,31 @@ use std::path::{Path, PathBuf};
 use crate::proc_stat::ProcStat;
 use crate::running::maps_of;
 
-/// The library with the file server. `smbstatus`, `net` and the RPC daemons have it, too.
+/// Samba's file server library. `smbstatus`, `net` and the RPC daemons load it, too.
 const SERVER_LIBRARY: &[u8] = b"/libsmbd-base";
 
 /// A database that only `smbd` keeps open. CTDB appends a number to its name.
 const SERVER_DATABASE: &str = "smbXsrv_client_global.tdb";
 
-/// How many descriptors are searched for the database, which `smbd` opens when it starts.
+/// How many of a process's file descriptors are searched for the database. `smbd` opens the database at
+/// startup, so it is among the first.
 const DESCRIPTORS_MAX: usize = 256;
 
 /// Device and inode.
 type FileId = (u64, u64);
 
-/// An `smbd` that obeys no sidecar.
+/// An `smbd` that no sidecar controls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stranger {
-    /// Its main process, or under inetd its only one.
+    /// Its main process. Under inetd, that is its only process.
     pub pid: u32,
     /// The processes that serve its clients. Their working directories are the roots of shares.
     pub processes: Vec<u32>,
 }
 
 impl Stranger {
-    /// A path of its file system, which may be a container's, as this process can use it.
+    /// Translates a path as this `smbd` sees it, possibly inside a container, into a path that the caller can
+    /// open.
     #[must_use]
     pub fn path(&self, path: &Path) -> PathBuf {
         let start = if path.is_absolute() { "root" } else { "cwd" };
@@ -51,17 +53,17 @@ impl Stranger {
     }
 }
 
-/// The search, and what it has learnt in earlier rounds.
+/// A repeated search for such `smbd`s. It caches the results of earlier rounds.
 #[derive(Debug, Default)]
 pub struct Search {
     /// Whether each program may be `smbd`.
     programs: BTreeMap<FileId, bool>,
-    /// The processes that obey a sidecar. There may be thousands.
+    /// The processes that a sidecar controls. There may be thousands.
     obeying: BTreeSet<u32>,
 }
 
 impl Search {
-    /// The strangers that run now. Reads `/proc`, which takes milliseconds.
+    /// The uncontrolled `smbd`s that are running now. Reads `/proc`, which takes milliseconds.
     pub fn find(&mut self) -> Vec<Stranger> {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let all: BTreeSet<u32> =
@@ -90,13 +92,13 @@ impl Search {
                     .push(*pid);
             }
         }
-        // A process that was just forked has no thread yet.
+        // Drop the children of a controlled `smbd`: a process that was just forked has no shim thread yet.
         families.retain(|main, _| !self.obeying.contains(main));
         families.into_iter().map(|(pid, processes)| Stranger { pid, processes }).collect()
     }
 
-    /// Forgets which processes obey a sidecar, and which programs were examined. A sidecar may have rejected
-    /// an `smbd` since.
+    /// Clears the caches of controlled processes and of examined programs. A cached `smbd` may since have
+    /// been rejected by its sidecar.
     pub fn forget(&mut self) {
         *self = Self::default();
     }
@@ -106,7 +108,8 @@ fn of_process(pid: u32, name: &str) -> PathBuf {
     format!("/proc/{pid}/{name}").into()
 }
 
-/// `None` if it is unknown, because the process has ended or is still loading its libraries.
+/// Whether a process may be an `smbd`, judging by its libraries and its name. `None` if that is unknown,
+/// because the process has exited or is still loading its libraries.
 fn has_server_library(pid: u32) -> Option<bool> {
     let maps = maps_of(pid).ok()?;
     let has = |name: &[u8]| maps.windows(name.len()).any(|part| part == name);
@@ -127,7 +130,8 @@ fn has_shim_thread(pid: u32) -> bool {
     names.any(|name| name.trim_ascii_end() == frame::THREAD_NAME.to_bytes())
 }
 
-/// Whether root or this user has started a process. Its saved user id stays while it acts for a client.
+/// Whether a process was started by root or by the current user. The saved user id is checked, because it
+/// does not change while `smbd` impersonates a client.
 fn is_trusted(pid: u32) -> bool {
     let status = fs::read_to_string(of_process(pid, "status")).unwrap_or_default();
     let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"));
@@ -153,12 +157,13 @@ fn smb_conf_in(arguments: &[u8]) -> Option<&Path> {
     Some(Path::new(OsStr::from_bytes(path)))
 }
 
-/// A directory and those above it, by identity, so that links, bind mounts and containers do not matter.
+/// A directory and its ancestors, identified by device and inode, so that symbolic links, bind mounts and
+/// containers do not matter.
 #[derive(Clone, Debug)]
 pub struct Lineage(Vec<FileId>);
 
 impl Lineage {
-    /// `None` if the directory does not exist. Waits while its storage hangs.
+    /// The lineage of `directory`; `None` if it does not exist. Blocks while its storage hangs.
     #[must_use]
     pub fn of(directory: &Path) -> Option<Self> {
         let (mut path, mut ids) = (directory.to_owned(), Vec::new());

@@ -1,19 +1,19 @@
 //! libtdb, loaded at run time.
 //!
-//! A node without Samba has no libtdb, so the library is not linked. All access goes through its public
-//! interface, including locks and the file format.
+//! The library is not linked at build time, because a node without Samba has no libtdb. All access to the
+//! databases, including locking, goes through its public interface.
 //!
 //! # What must stay true
 //!
-//! - smbd (in a cluster: ctdbd) opens its volatile databases with `TDB_CLEAR_IF_FIRST`: the first process
-//!   that opens such a database empties it. So this module opens a database only while smbd or ctdbd has it
-//!   open, which [`TdbFile::open`] checks. The database must be closed *before* that program starts again, or
-//!   the new process finds the old records. Keep a [`TdbFile`] only for one piece of work, and never two of
-//!   the same database in one process.
-//! - libtdb has an unprotected list of the open databases of a process. So only one thread at a time opens or
-//!   closes a database, and the library is never unloaded.
-//! - An smbd that waits for this process may hold a chain lock. So every wait for such a lock has a timeout,
-//!   and the code that serves the shim never waits for one.
+//! - smbd (under CTDB: ctdbd) opens its volatile databases with `TDB_CLEAR_IF_FIRST`: the first process that
+//!   opens such a database empties it. So this module opens a database only while smbd or ctdbd has it open,
+//!   which [`TdbFile::open`] checks. The database must be closed *before* that program restarts, or the new
+//!   process finds the old records. Keep a [`TdbFile`] only for one operation, and never open the same
+//!   database twice in one process.
+//! - libtdb keeps a per-process list of open databases, which is not thread-safe. So only one thread at a
+//!   time opens or closes a database, and the library is never unloaded.
+//! - An smbd may hold a chain lock while it waits for this process. To avoid a deadlock, every wait for a
+//!   chain lock has a timeout, and the code that serves the shim never waits for a chain lock.
 
 #![expect(unsafe_code, reason = "libtdb is a C library")]
 
@@ -90,7 +90,7 @@ struct Libtdb {
     has_robust_mutexes: bool,
     /// Held while a database is opened or closed.
     list: Mutex<()>,
-    /// The functions are valid while the library is loaded.
+    /// Keeps the library loaded, so that the function pointers stay valid.
     _library: Library,
 }
 
@@ -169,13 +169,13 @@ fn lock(mutex: &Mutex<()>) -> MutexGuard<'_, ()> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether smbd counts the changes of a database.
+/// Whether smbd maintains a sequence number for a database (`TDB_SEQNUM`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeCount {
     /// smbd's processes cache records until the sequence number of the database changes, so every store has
     /// to increment it.
     SequenceNumber,
-    /// There is no count.
+    /// The database has no sequence number.
     None,
 }
 
@@ -231,8 +231,9 @@ impl TdbFile {
     /// [`LibtdbError::NotOpenElsewhere`] if no running smbd has it open, otherwise [`LibtdbError::Open`].
     pub fn open(libtdb: &Tdb, path: &Path, change_count: ChangeCount) -> Result<Self, LibtdbError> {
         let flags = OpenFlags::of_smbd(change_count);
-        // smbd uses mutexes if the machine has robust ones and the configuration allows them. Both sides must
-        // agree; otherwise libtdb returns EINVAL.
+        // smbd uses mutexes if the machine has robust mutexes and the configuration allows them. libtdb
+        // returns EINVAL if this process chooses differently from smbd, so try with mutexes first, then
+        // without.
         let mutexes = if libtdb.0.has_robust_mutexes { TDB_MUTEX_LOCKING } else { 0 };
         match Self::open_with(libtdb, path, OpenFlags(flags.0 | mutexes)) {
             Err(LibtdbError::Open { source, .. }) if source.raw_os_error() == Some(libc::EINVAL) => {
@@ -251,8 +252,8 @@ impl TdbFile {
         Self::open_as(libtdb, path, flags.0, libc::O_RDWR)
     }
 
-    /// All records of a database, read without any lock. A concurrent change can make the read fail, or hide
-    /// other records.
+    /// All records of a database, read without any lock. A concurrent change can make the read fail, or make
+    /// it miss unrelated records.
     ///
     /// # Errors
     ///
@@ -456,7 +457,7 @@ pub enum LibtdbError {
         source: Arc<libloading::Error>,
     },
     /// No other process has this database open, so opening it would empty it.
-    #[error("no running smbd or ctdbd has {} open; is this a directory of the one that runs?", path.display())]
+    #[error("no running smbd or ctdbd has {} open; does the running one use this directory?", path.display())]
     NotOpenElsewhere {
         /// The database.
         path: PathBuf,

@@ -1,7 +1,7 @@
 //! The tree connects of the local smbd, from `smbXsrv_tcon_global.tdb`.
 //!
-//! The database is read without locks. A CTDB recovery locks all of it, and may wait for a process of smbd
-//! that waits for the caller.
+//! The database is read without locks, to avoid a deadlock. A CTDB recovery locks the whole database, and may
+//! wait for an smbd process that in turn waits for the caller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,20 +16,23 @@ use crate::records::TconGlobal;
 use crate::tdb::{LibtdbError, Tdb, TdbFile};
 use crate::version::Layout;
 
-/// How long the records may be unreadable.
+/// How long failed reads of the database are retried.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause between two reads.
 const READ_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How often the database is read. A concurrent change can hide other records from one read.
+/// How many times the database is read. A single read can miss records if another record changes
+/// concurrently.
 const READS: usize = 5;
 
-/// In how many of these reads a record has to be. One that is in fewer was torn, or lasted only a moment.
+/// The minimum number of reads in which a record must appear. A record that appears less often was a torn
+/// read, or existed only briefly.
 const SEEN_MIN: usize = 2;
 
-/// The records of this node's tree connects, including those that dead processes have left. A record that has
-/// changed meanwhile may be there twice. Blocks for a few reads, however busy the database is.
+/// The records of this node's tree connects, including those left by dead processes. A record that changes
+/// during the call may be returned twice. The call blocks for a fixed number of reads, even if the database
+/// is busy.
 ///
 /// # Errors
 ///
@@ -78,8 +81,9 @@ fn read_once(libtdb: &Tdb, location: &Location) -> Result<(Option<u32>, Values),
     Ok((node, stored.iter().filter_map(|record| Some(record.value.get(header_len..)?.to_vec())).collect()))
 }
 
-/// The file with this node's copy of the database, and the number of this node. Only the process of a tree
-/// connect changes its record, so the copy is current even if a recovery has made another node the master.
+/// The path of this node's copy of the database, and this node's number. The copy is current for local tree
+/// connects even if a recovery has made another node the master, because only the process that serves a tree
+/// connect changes its record.
 fn local_copy(socket: &Path) -> Result<(PathBuf, Option<u32>), CtdbError> {
     let name = Database::TconGlobal.file_name();
     let mut connection = Connection::open(socket, TIMEOUT)?;

@@ -1,7 +1,7 @@
 //! The names of users, by their SIDs.
 //!
-//! winbindd knows the users of domains and those of this machine. Without it, only the machine's own users
-//! have names, from Samba's user database and from the system.
+//! winbindd resolves domain users and local users. Without winbindd only local users are resolved, from
+//! Samba's user database and from the system's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -19,15 +19,15 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// How many SIDs one call of `wbinfo` resolves.
 const SIDS_MAX: usize = 200;
 
-/// The beginning of the SIDs that Samba makes for users of the system (`idmap`): the user id follows.
+/// The prefix of the SIDs that Samba gives to Unix users (`idmap`). The uid follows the prefix.
 const UNIX_USER: &str = "S-1-22-1-";
 
-/// Finds the names of users, and remembers them.
+/// Resolves SIDs to user names, and caches the names.
 #[derive(Debug)]
 pub struct UserNames {
-    /// The directory of `wbinfo` and `pdbedit`. Empty: PATH.
+    /// The directory of `wbinfo` and `pdbedit`. If it is empty, PATH is searched.
     tools: PathBuf,
-    /// `None` for the configuration that Samba was built with.
+    /// The path of `smb.conf`; `None` for Samba's built-in default.
     smb_conf: Option<PathBuf>,
     /// Names by SID. A SID that was not looked up has no entry. A SID without a name has an empty string.
     names: BTreeMap<String, String>,
@@ -103,7 +103,7 @@ impl UserNames {
         let argument = format!("--lookup-sids={}", sids.join(","));
         match process::output(self.tools.join("wbinfo").as_os_str(), &[OsStr::new(&argument)], TIMEOUT) {
             Ok(printed) => self.names.extend(names_in(&printed)),
-            // It is not installed or not running, or takes too long.
+            // `wbinfo` is not installed, winbindd is not running, or the call has timed out.
             Err(_) => self.winbind_answers = false,
         }
     }
@@ -116,7 +116,7 @@ impl UserNames {
         let configfile = self.smb_conf.iter().flat_map(|path| [OsStr::new("--configfile"), path.as_os_str()]);
         let arguments: Vec<_> =
             ["--list", "--verbose"].map(OsStr::new).into_iter().chain(configfile).collect();
-        // Only root may read it.
+        // Ignore a failure: only root may read the user database.
         let Ok(printed) = process::output(self.tools.join("pdbedit").as_os_str(), &arguments, TIMEOUT) else {
             return;
         };

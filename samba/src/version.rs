@@ -17,9 +17,9 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct SambaVersion {
     /// Always 4 so far.
     pub major: u32,
-    /// Determines the layout.
+    /// The minor version, which determines the layout.
     pub minor: u32,
-    /// Does not affect the layout.
+    /// The patch release, which does not affect the layout.
     pub patch: u32,
     /// The distribution's suffix with its hyphen, such as `-Debian`. Often empty.
     pub vendor: String,
@@ -58,8 +58,8 @@ impl SambaVersion {
 
 /// The layout of the records of a version of Samba.
 ///
-/// A layout belongs to a minor version and is never guessed. A record with a wrong layout costs at least a
-/// handle, and may make smbd fail.
+/// A layout belongs to a minor version and is never guessed. Storing a record in the wrong layout loses at
+/// least a handle, and may make smbd fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 #[display("4.{}", self.number() % 100)]
 pub enum Layout {
@@ -79,7 +79,7 @@ impl Layout {
     /// The known versions, for messages.
     const KNOWN: &str = "4.17.x, 4.19.x to 4.22.x and 4.25.x";
 
-    /// All of them, in the order of their versions.
+    /// All layouts, in the order of their versions.
     pub const ALL: [Self; 5] = [Self::V4_17, Self::V4_19, Self::V4_21, Self::V4_22, Self::V4_25];
 
     /// The layout of a version.
@@ -98,8 +98,8 @@ impl Layout {
         }
     }
 
-    /// Whether its structures have Samba's version number 1. These contain persistent handles, and the
-    /// CreateAction of an open.
+    /// Whether the records of this layout have Samba's structure version 1. Version 1 adds persistent
+    /// handles, and the CreateAction of an open.
     pub(crate) fn has_version_1(self) -> bool {
         match self {
             Self::V4_17 | Self::V4_19 | Self::V4_21 | Self::V4_22 => false,
@@ -107,8 +107,8 @@ impl Layout {
         }
     }
 
-    /// Whether its `smbd` keeps an open after the loss of the connection if the open has byte-range locks
-    /// under a lease without write caching. Newer versions close it, as Windows does (smbtorture's
+    /// Whether `smbd` keeps a disconnected open that has byte-range locks under a lease without write
+    /// caching. Newer versions close such an open, as Windows does (smbtorture's
     /// durable-open.lock-noW-lease): 4.20 from 4.20.6 on, and 4.21 from 4.21.1 on. Earlier releases of 4.20
     /// and 4.21 are treated like the later ones, so that the result depends only on the layout.
     pub(crate) fn keeps_locks_without_write_caching(self) -> bool {
@@ -118,7 +118,7 @@ impl Layout {
         }
     }
 
-    /// Whether its `smbd` grants a reclaim while the file has other opens: since 4.20.6 and 4.21.1.
+    /// Whether `smbd` grants a reclaim while the file has other opens. It does since 4.20.6 and 4.21.1.
     #[must_use]
     pub fn reclaims_beside_other_opens(self) -> bool {
         !self.keeps_locks_without_write_caching()

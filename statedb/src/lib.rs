@@ -1,11 +1,11 @@
 //! The replicated state of Holdfast, and how its bytes are stored on disk.
 //!
-//! Two halves that do not know each other:
+//! The crate has two independent halves:
 //!
 //! - [`state`] is pure. [`State::apply`] turns a committed [`Command`] into an [`Outcome`], the same on every
 //!   replica. It has no clock, no I/O, no randomness and no serialization.
-//! - [`store`] is bytes in, bytes out: the write-ahead log and the stored copy of the applied state. All
-//!   stored bytes have a crc32. This half does not know what an open is.
+//! - [`store`] handles only bytes: the write-ahead log and the stored copy of the applied state. All stored
+//!   bytes have a crc32. This half does not know what an open is.
 //!
 //! # The arbiter
 //!
@@ -16,11 +16,11 @@
 //!   by the rules of `SEMANTICS.md`. Several such servers can serve one share at the same time. [`Event`]s
 //!   tell them which oplocks and leases to break. A request that waits for a break is decided in the log
 //!   entry that ends the break.
-//! - *The server itself*, like a single Samba. It reports its decisions. Since it does not know the opens of
-//!   other servers, a share has one serving node at a time. An open that contradicts another server's anyway
-//!   is refused.
-//! - *Servers that agree among themselves*, like Samba under CTDB. Their reports are recorded, and
-//!   contradictions are announced.
+//! - *The server itself*, like a single Samba. The server reports its decisions. It does not know the opens
+//!   of other servers, so a share has one serving node at a time. If a reported open still contradicts an
+//!   open of another server, the cluster refuses it.
+//! - *Servers that agree among themselves*, like Samba under CTDB. The cluster records their reports, and
+//!   emits an event for each contradiction.
 //!
 //! # A worked log
 //!
@@ -40,19 +40,19 @@
 //!
 //! # What must stay true
 //!
-//! Each line is a function in [`state::invariants`], run after every command in tests.
+//! Each item is checked by a function in [`state::invariants`]. Tests run these after every command.
 //!
-//! - An open belongs to the SMB server of one incarnation that is up, or is an orphan. The opens of a dead
-//!   incarnation become orphans before they affect any decision.
-//! - An open of a share that has a serving node belongs to that node, or is an orphan.
-//! - A disconnected open has a deadline, which does not move. After it the open cannot be reclaimed.
-//! - Among the opens on which the cluster has decided, none excludes another one of its file, and an open
-//!   that caches writes is the only one that caches anything.
-//! - A request waits only while a break for it is in progress. A break ends by an acknowledgement, by its
-//!   deadline, or with its holder.
-//! - An orphan is an open that the protocol keeps: with handle caching, and no break in progress.
+//! - An open either belongs to a live incarnation, or is an orphan. The opens of a dead incarnation become
+//!   orphans before they affect any decision.
+//! - If a share has a serving node, each of its opens belongs to that node or is an orphan.
+//! - A disconnected open has a fixed deadline. After the deadline, the open cannot be reclaimed.
+//! - Opens that the cluster has arbitrated never exclude each other. While one of them caches writes, no
+//!   other open of the file caches anything.
+//! - A request waits only while a break that it needs is in progress. A break ends when it is acknowledged,
+//!   when it times out, or when its holder is gone.
+//! - Every orphan is reclaimable. For a durable open, this means handle caching and no break in progress.
 //! - Before an open or a share moves to another node, it has no owner or serving node for a moment.
-//! - A node's incarnation never decreases. One that was superseded or declared down is never up again.
+//! - A node's incarnation number never decreases. A superseded or dead incarnation is never up again.
 //! - Cluster time never goes back.
 //! - Shortened timeouts take full effect only after every promise made with the longer ones has expired
 //!   (`state::settings`).
@@ -62,11 +62,10 @@
 //!
 //! - Sessions, connections, volatile ids and [`ChannelSequence`]s: they end with their node. An open contains
 //!   the id of its session, so that the session can be replaced through another node.
-//! - Opens that are not durable, of SMB servers that decide for themselves: no other server needs to know
-//!   them.
-//! - The file system: names, sizes, times and data are the responsibility of the SMB server. It finds the
-//!   file, and checks the user's access, before it asks.
-//! - Waiting for byte-range locks: a server whose client waits retries.
+//! - Non-durable opens of SMB servers that decide for themselves: no other server needs to know them.
+//! - The file system: names, sizes, times and data are the responsibility of the SMB server. The server finds
+//!   the file and checks the user's access before it asks the cluster.
+//! - Blocking byte-range locks: while a client waits for a lock, its SMB server retries the request.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 

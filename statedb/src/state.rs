@@ -1,15 +1,15 @@
 //! The replicated state: what the cluster has agreed on, and the rules by which it changes.
 //!
-//! Every replica runs [`State::apply`] on the same commands in the same order and must reach the same
-//! state. So nothing here asks the time, draws a random number, reads a file or iterates a hash map. No type
-//! derives serialization: types change with the design, stored bytes only with a release.
+//! Every replica runs [`State::apply`] on the same commands in the same order and must reach the same state.
+//! So nothing here reads a clock, draws a random number, reads a file or iterates a hash map. No type derives
+//! serialization, because the types may change at any time, but the stored format only with a release.
 //!
 //! This file has the tables and the dispatch. Data types (`open`, `command`, `outcome`, `create_request`, …)
 //! import no rules. The rules are `impl State` blocks:
 //!
 //! - those directly in `state/` apply to all SMB servers;
 //! - `reported` is for SMB servers that decide for themselves, like Samba, and report their decisions;
-//! - `decided` is for SMB servers that let the cluster decide. Samba uses nothing of it.
+//! - `decided` is for SMB servers that let the cluster decide. Samba does not use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -110,14 +110,14 @@ pub struct Changes {
     pub waiting: BTreeSet<u64>,
     /// Files whose deletion was decided, became due or was done.
     pub deletes: BTreeSet<FileKey>,
-    /// Public addresses that an SMB service has got or lost.
+    /// Public addresses whose owner has changed.
     pub public_addresses: BTreeSet<PublicAddress>,
     /// Whether the settings were changed.
     pub settings: bool,
 }
 
 impl Changes {
-    /// Adds what has changed later.
+    /// Merges later changes into this set.
     pub fn add(&mut self, later: &Self) {
         let Self { opens, nodes, shares, breaks, waiting, deletes, public_addresses, settings } = later;
         self.opens.extend(opens);
@@ -150,24 +150,24 @@ pub struct State {
     breaks: BreakTable,
     waiting: WaitingTable,
     deletes: BTreeMap<FileKey, DeletePending>,
-    /// What `deletes` count against the budget.
+    /// The bytes that `deletes` count against the budget.
     bytes_of_deletes: u64,
     public_addresses: BTreeMap<PublicAddress, Owner>,
     next_event: u64,
 
-    // Not part of the state's value: output for its readers.
+    // The following fields are output for readers of the state. They are not replicated.
     changes: Changes,
     events: Vec<Event>,
     transitions: Vec<Transition>,
     has_revoked: bool,
 
-    /// Empty between commands. The waiting requests of these files are decided again at the end of the
-    /// command.
+    /// The files whose waiting requests are decided again at the end of the current command. Empty between
+    /// commands.
     files_to_recheck: BTreeSet<FileKey>,
 }
 
 impl PartialEq for State {
-    /// Compares what the replicas have agreed on, not the output for their readers.
+    /// Compares only the replicated fields, not the output for readers (changes, events, transitions).
     fn eq(&self, other: &Self) -> bool {
         self.limits == other.limits
             && self.settings == other.settings
@@ -189,8 +189,8 @@ impl PartialEq for State {
 impl Eq for State {}
 
 impl State {
-    /// The state before the first log entry. `limits` apply until the cluster agrees on settings, which a new
-    /// cluster does first.
+    /// The state before the first log entry. `limits` apply until the cluster has committed settings, which
+    /// is the first thing that a new cluster does.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
         Self {
@@ -231,7 +231,7 @@ impl State {
         self.applied = Some(log_id);
 
         // A new leader continues from the newest applied time with its own monotonic clock. Cluster time
-        // never goes back, so a deadline that has passed stays passed on every replica.
+        // never goes back, so an expired deadline stays expired on every replica.
         self.now = self.now.max(proposed_at);
 
         let decided = match command {
@@ -329,7 +329,7 @@ impl State {
         }
     }
 
-    /// Tells operators whether a reclaim has succeeded.
+    /// Emits an event that tells operators whether a reclaim has succeeded.
     fn report_reclaim(&mut self, owner: Owner, request: &Request, outcome: &Outcome) {
         let Some(open) = request.reclaims() else { return };
         match outcome {
@@ -339,7 +339,8 @@ impl State {
             Outcome::Opened(Opened { how: OpenedHow::Reconnected, durable_file_id: open, .. }) => {
                 self.emit(None, EventKind::Reclaimed { open: *open, owner });
             }
-            // A restarted sidecar retries a request whose response it has lost.
+            // Emit no event: a restarted sidecar has lost the response to a successful reclaim, and has
+            // retried it.
             Outcome::Rejected(Rejection::OpenConnected { owner: current, .. }) if *current == owner => {}
             Outcome::Rejected(rejection) => {
                 self.emit(None, EventKind::ReclaimRefused { open, owner, rejection: rejection.clone() });
@@ -492,8 +493,8 @@ impl State {
         self.waiting.iter()
     }
 
-    /// The opens that delete their files, and belong to SMB servers that agree among themselves
-    /// ([`Arbiter::SmbCluster`]), by id.
+    /// The delete-on-close opens of SMB servers that agree among themselves ([`Arbiter::SmbCluster`]), sorted
+    /// by id.
     pub fn deleting_opens(&self) -> impl Iterator<Item = &Open> {
         self.opens.deleting()
     }
@@ -509,7 +510,7 @@ impl State {
         self.deletes.iter().map(|(file, pending)| (*file, pending))
     }
 
-    /// The next deadline of a disconnected open, or of the acknowledgement of a break.
+    /// The earliest deadline of any disconnected open or break acknowledgement.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
         [self.opens.next_deadline(), self.breaks.next_deadline()].into_iter().flatten().min()
@@ -536,7 +537,8 @@ impl State {
         let (caching, has_lease) =
             (open.description.caching_after_reclaim(), open.description.oplock.lease().is_some());
         let Some(Open { description: before, .. }) = self.opens.insert(open) else { return };
-        // An open keeps its lease in a break. If the lease is gone, Samba has begun a CLOSE.
+        // A break lowers a lease but never removes it. So if the lease is gone, Samba has begun a CLOSE,
+        // which does not count as a revocation.
         if has_lease || before.oplock.lease().is_none() {
             self.note_caching(before.caching_after_reclaim(), caching);
         }

@@ -1,7 +1,7 @@
-//! Collects the reports of all nodes, all the time, and hands them to [`crate::verdict`].
+//! Periodically collects the reports of all nodes, and passes them to [`crate::verdict`].
 //!
-//! This runs on the thread of the requests, not on that of the heartbeats. So a node whose requests hang
-//! sends no report, and is not green.
+//! The exchange runs on the request thread, not on the heartbeat thread. So a node whose requests hang sends
+//! no report, and does not count as healthy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::verdict::{Evidence, Verdict};
 /// The pause between two exchanges.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The shortest pause, so that a busy operator cannot load all nodes.
+/// The minimum pause between two exchanges, so that frequent status requests cannot overload the nodes.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 /// Keeps the reports current. Never returns.
@@ -33,7 +33,7 @@ pub(crate) async fn run(parts: Arc<Parts>) {
 }
 
 impl Parts {
-    /// Asks all nodes for their reports, unless that was just done.
+    /// Asks all nodes for their reports, unless the last exchange ended less than [`INTERVAL_MIN`] ago.
     pub(super) async fn exchange_reports(&self) {
         let mut exchanged_at = self.reports.exchanged_at.lock().await;
         if exchanged_at.is_some_and(|at| at.elapsed() < INTERVAL_MIN) {
@@ -46,7 +46,7 @@ impl Parts {
         *exchanged_at = Some(Instant::now());
     }
 
-    /// The verdict by the newest reports. Waits for nothing.
+    /// Computes the verdict from the newest reports, without waiting for any node.
     pub(super) fn verdict(&self) -> Verdict {
         let (mut reports, differences) = self.reports.current();
         let liveness = self.raft.liveness();
@@ -76,7 +76,7 @@ impl Parts {
         })
     }
 
-    /// `peer` is `None` for this node itself.
+    /// The status of the node `member`. `peer` is `None` if `member` is the local node.
     fn node_status(
         &self,
         state: &State,
@@ -120,8 +120,7 @@ impl Parts {
     }
 }
 
-/// The number of opens connected through a node, including those of its dead incarnations that are not
-/// orphans yet.
+/// The number of opens connected through a node. Includes a dead incarnation's opens until they are orphans.
 fn connected_through(state: &State, id: NodeId, node: &Node) -> usize {
     let incarnations = node.dead_incarnations.keys().chain([&node.incarnation]).collect::<BTreeSet<_>>();
     let held = incarnations.into_iter().map(|incarnation| Owner { node: id, incarnation: *incarnation });

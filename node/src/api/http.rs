@@ -42,7 +42,7 @@ const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// A response with an unstreamed body.
+/// An HTTP response whose whole body is in memory.
 pub(crate) type Answer = Response<Full<Bytes>>;
 
 /// A request handler for one listener.

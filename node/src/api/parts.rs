@@ -25,7 +25,7 @@ use crate::support::log_queue::LOG;
 use crate::support::metrics::{gauge, gauges};
 use crate::support::os;
 
-/// All parts on which the API reports.
+/// The components of the sidecar whose state the API reports.
 #[derive(Debug)]
 pub(crate) struct Parts {
     pub(crate) config: Arc<Config>,

@@ -20,7 +20,8 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 /// The service name that means the whole server in a gRPC health check.
 const WHOLE_SERVER: &str = "";
 
-/// Whether this node is ready, and two lines: "ok" or the reason, and the verdict on the cluster.
+/// Returns whether this node is ready, and the response body. The first line of the body is "ok", or the
+/// reason why the node is not ready. The second line is the verdict on the cluster.
 pub(super) fn answer(parts: &Parts) -> (bool, String) {
     let verdict = parts.verdict();
     let reason = verdict.not_ready_because(parts.config.node.id);

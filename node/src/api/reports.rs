@@ -1,7 +1,7 @@
 //! The newest reports of all nodes, and the differences between their facts.
 //!
-//! Facts can be large, and seldom change. So a report has them only if the asking node lacks their version,
-//! and they are compared only after a change.
+//! Facts are values that must be equal on the nodes. They can be large, and seldom change. So a report
+//! includes them only if the requester lacks their current version. They are compared only after a change.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,14 +13,14 @@ use statedb::NodeId;
 use crate::support::os;
 use crate::verdict::facts::{self, Difference};
 
-/// An older report does not count. The next one is due after half a second, and may take a second.
+/// A report expires at this age. The next report is due after 0.5 s, and may take 1 s to arrive.
 const AGE_MAX: Duration = Duration::from_secs(3);
 
-/// The reports that this node has.
+/// The newest report that this node has received from each node.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     known: Mutex<Known>,
-    /// When the last exchange has ended. Locked during an exchange.
+    /// When the last exchange of reports ended. Locked during an exchange.
     pub(super) exchanged_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -41,12 +41,12 @@ pub(super) struct Received {
 }
 
 impl Reports {
-    /// The version of the facts that this node has of a node. 0 if it has none.
+    /// The version of `node`'s facts that is cached here. 0 if none are cached.
     pub(super) fn facts_version(&self, node: NodeId) -> u64 {
         self.known().of_nodes.get(&node).map_or(0, |received| received.report.facts_version)
     }
 
-    /// Replaces all reports by these. `asked_at` is when they were requested.
+    /// Replaces all cached reports with `reports`. `asked_at` is when they were requested.
     pub(super) async fn replace(&self, reports: BTreeMap<NodeId, NodeReport>, asked_at: Instant) {
         let now_ms = os::unix_ms();
         let asked_ms = now_ms.saturating_sub(statedb::Millis::from(asked_at.elapsed()).0);
@@ -57,7 +57,7 @@ impl Reports {
             let same = before.get(&node).filter(|old| old.report.facts_version == report.facts_version);
             is_changed |= same.is_none();
             let facts = same.map_or_else(|| facts.into(), |old| Arc::clone(&old.facts));
-            // A slow response must not look like a wrong clock.
+            // Any time within the round trip counts as correct, so that latency is not taken for skew.
             let nearest_ms = report.unix_ms.clamp(asked_ms, now_ms);
             let clock_ahead_ms = report.unix_ms.wrapping_sub(nearest_ms).cast_signed();
             (node, Received { report, clock_ahead_ms, asked_at, facts })
@@ -65,14 +65,14 @@ impl Reports {
         let of_nodes: BTreeMap<_, _> = received.collect();
         if is_changed {
             let all: Vec<_> = of_nodes.iter().map(|(node, it)| (node.0, Arc::clone(&it.facts))).collect();
-            // On a blocking thread, because there may be thousands of shares.
+            // Compare on a blocking thread, because there may be thousands of shares.
             let compare = move || facts::compare(all.iter().map(|(node, facts)| (*node, &facts[..])));
             differences = os::run_blocking(compare).await.into();
         }
         *self.known() = Known { of_nodes, differences };
     }
 
-    /// The reports that are recent enough to count, and the differences between them.
+    /// The reports that have not expired, and the differences between them.
     pub(super) fn current(&self) -> (BTreeMap<NodeId, Received>, Arc<[Difference]>) {
         let Known { mut of_nodes, differences } = self.known().clone();
         of_nodes.retain(|_, received| received.asked_at.elapsed() < AGE_MAX);

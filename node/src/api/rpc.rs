@@ -1,5 +1,5 @@
-//! The gRPC services of this node: decode, delegate, encode. The service for Raft is in
-//! [`crate::cluster::raft`].
+//! The gRPC services of this node. They decode requests, pass them on, and encode the responses. The service
+//! for Raft is in [`crate::cluster::raft`].
 
 pub mod attach;
 mod authorize;

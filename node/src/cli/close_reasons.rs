@@ -3,7 +3,7 @@
 use proto::pb::events::v1 as events;
 use statedb::CloseReason;
 
-/// `None` if the client has closed the handle.
+/// Converts a close reason from the wire format. `None` if the client itself closed the handle.
 pub(super) fn close_reason(reason: events::CloseReason) -> Option<CloseReason> {
     Some(match reason {
         events::CloseReason::Unspecified => return None,
@@ -28,7 +28,7 @@ pub(super) fn close_reason(reason: events::CloseReason) -> Option<CloseReason> {
     })
 }
 
-/// Why a handle was closed, as a clause.
+/// Explains why a handle was closed. The text is a clause, to be embedded in a sentence.
 pub(super) fn explained(reason: CloseReason) -> &'static str {
     match reason {
         CloseReason::Expired => "its client did not reclaim it in time",

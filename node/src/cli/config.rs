@@ -82,7 +82,7 @@ fn show(show: &Show) -> anyhow::Result<()> {
     let written: toml::Table = text.parse().with_context(|| format!("cannot parse {}", file.display()))?;
     let settings = show.query.ask(async |node| node.answer(node.ops().settings(SettingsRequest {}).await));
     if let Err(error) = &settings {
-        // On standard error, because a program may read the values from standard output.
+        // Print to standard error, because a program may read the values from standard output.
         eprintln!(
             "holdfast: the settings of the cluster are not known, only those of the file: {}",
             chain(error.as_ref())

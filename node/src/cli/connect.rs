@@ -45,9 +45,9 @@ pub struct Target {
 /// A connection to a node.
 #[derive(Clone, Debug)]
 pub struct Connection {
-    /// Its address, as host:port, or its unix socket.
+    /// The node's address: host:port, or the path of its unix socket.
     pub address: String,
-    /// For services other than those below.
+    /// The gRPC channel, for services that have no accessor method here.
     pub channel: Channel,
 }
 
@@ -56,8 +56,7 @@ impl Target {
     ///
     /// # Errors
     ///
-    /// If the command line and the configuration name no node, if it cannot be reached, or if the certificate
-    /// cannot be used.
+    /// If no node is specified, if the node cannot be reached, or if the certificate cannot be used.
     pub async fn connect(&self) -> anyhow::Result<Connection> {
         match &self.address {
             Some(address) => connect_to_address(address, self.tls.as_deref()).await,
@@ -134,7 +133,7 @@ impl Connection {
         EventServiceClient::new(self.channel.clone())
     }
 
-    /// The message of a response, or the description of the failure.
+    /// Extracts the message from a response, or converts a failed call to a readable error.
     pub(super) fn answer<T>(&self, answer: Result<Response<T>, Status>) -> anyhow::Result<T> {
         answer.map(Response::into_inner).map_err(|status| self.failure(&status))
     }
@@ -148,7 +147,7 @@ impl Connection {
                 anyhow::anyhow!("no answer from {address} within {RESPONSE_TIMEOUT:?}")
             }
             Code::PermissionDenied => anyhow::anyhow!("{address} refuses: {}", status.message()),
-            // If the node refuses the certificate, the cause says why.
+            // Include the error's source, which has the reason if the node rejected the certificate.
             code => {
                 let cause = std::error::Error::source(status).map(|cause| format!(": {}", chain(cause)));
                 let cause = cause.unwrap_or_default();

@@ -63,7 +63,8 @@ fn show(query: &Query) -> anyhow::Result<()> {
     if links.iter().all(is_written) { Ok(()) } else { Err(NeedsAttention::as_printed().into()) }
 }
 
-/// The namespace of this machine, and the services on which the order of its targets depends.
+/// Reads this machine's DFS namespace, and the state of the SMB services. That state determines the order of
+/// each link's targets.
 fn namespace(query: &Query) -> anyhow::Result<(Namespace, Services)> {
     let file = &query.target.config;
     let config = Config::load(file)?;
@@ -88,7 +89,7 @@ fn is_written(link: &Link<'_>) -> bool {
     link.written.as_ref().is_ok_and(|written| written.as_ref() == Some(&link.text()))
 }
 
-/// A target as clients see it.
+/// The UNC path of a link target.
 fn unc(target: &Target<'_>) -> String {
     format!(r"\\{target}")
 }
@@ -161,7 +162,7 @@ fn switch(Switch { query, link: name, node }: &Switch) -> anyhow::Result<()> {
     let dfs = &namespace.config;
     ensure!(
         dfs.keeps_first_target(),
-        "the links change by themselves: set failback = false or failover = false in [samba.dfs], and restart holdfast"
+        "cannot switch a link while the links fail over and back automatically: set failback = false or failover = false in [samba.dfs], and restart holdfast"
     );
     let Some(link) = namespace.links(&services).into_iter().find(|link| link.config.name == *name) else {
         bail!("there is no link {name:?}; `holdfast dfs show` lists them");

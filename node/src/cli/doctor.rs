@@ -1,4 +1,4 @@
-//! `holdfast doctor`: runs all checks on this node, and names the next command.
+//! `holdfast doctor`: runs all checks on this node, and suggests which command to run next.
 
 use std::path::{Path, PathBuf};
 

@@ -34,7 +34,7 @@ pub(super) fn run(events: &Events) -> anyhow::Result<()> {
     let terminal = terminal_width();
     query.ask(async |node| {
         let next_event = node.answer(node.ops().status(StatusRequest::default()).await)?.next_event;
-        // The default is the first event. Events are counted from 1.
+        // Without --follow and --after, start at the first event, which has the number 1.
         let after_sequence = if *follow { *after } else { after.or(Some(0)) };
         let is_all = |seen: u64| !follow && seen >= next_event;
         if is_all(after_sequence.map_or(0, |seen| seen.saturating_add(1))) {
@@ -63,13 +63,13 @@ pub(super) fn run(events: &Events) -> anyhow::Result<()> {
                 }
                 Some(Told::Resync(resync)) => {
                     if after.is_some() {
-                        // On standard error, because a program may read the events from standard output.
+                        // Use standard error, because a program may parse standard output.
                         eprintln!("holdfast: events before {} are not kept", resync.next_sequence);
                     }
                     resync.next_sequence
                 }
                 Some(_) => continue,
-                None => anyhow::bail!("the sidecar at {} has ended", node.address),
+                None => anyhow::bail!("the sidecar at {} closed the event stream", node.address),
             };
             if is_all(next) {
                 return Ok(());
@@ -78,7 +78,8 @@ pub(super) fn run(events: &Events) -> anyhow::Result<()> {
     })
 }
 
-/// One event per line: time, description, file and client. Not a table, because --follow may run for days.
+/// Formats an event as one line: time, description, file and client. The output is not a table, because
+/// --follow may run for days.
 fn line(event: &Event, unix_ms: u64, terminal: Option<usize>) -> String {
     let head = format!("{}  {}", short_time(unix_ms), printable(&sentence(event)));
     let Some(subject) = &event.subject else { return head };

@@ -13,7 +13,8 @@ use super::output::{Rows, local_time, number_of_handles, printable, rfc3339};
 use super::query::Query;
 use crate::cli::connect::Connection;
 
-/// How many handles are shown without `--all`. Lost handles come first, then the smallest margins.
+/// How many handles are shown without `--all`. Lost handles come first, then the handles that were reclaimed
+/// with the least time left.
 pub(super) const HANDLES_MAX: usize = 10;
 
 /// `holdfast failovers` with or without a verb.
@@ -76,7 +77,7 @@ fn show(Show { query, all, id }: &Show) -> anyhow::Result<()> {
     query.print([failover_json(&failover)], &timeline(&failover, if *all { usize::MAX } else { HANDLES_MAX }))
 }
 
-/// The failover with this id, or all without their handles.
+/// Fetches the failover `id` with its handles. Without an id, fetches all failovers without their handles.
 pub(super) async fn fetch(node: &Connection, id: Option<u64>) -> anyhow::Result<Vec<Failover>> {
     Ok(node.answer(node.ops().failovers(FailoversRequest { id }).await)?.failovers)
 }
@@ -148,7 +149,7 @@ pub(super) fn summary(failover: &Failover) -> String {
     format!("last failover: {time}, {}; handles: {}", cause(failover), result(failover))
 }
 
-/// The outcome for the handles, on one line.
+/// One line that says how many handles of a failover were reclaimed, are waiting, or were lost.
 pub(super) fn result(failover: &Failover) -> String {
     let last = failover.steps.iter().filter(|step| step.kind() == FailoverStepKind::LastReclaimed);
     let last = last.map(|step| after(failover, step.unix_ms)).max().unwrap_or(0);
@@ -224,7 +225,8 @@ fn sentence(failover: &Failover, step: &FailoverStep) -> String {
     }
 }
 
-/// The name of a constant of the API in the output: `last-heartbeat` for `FAILOVER_STEP_KIND_LAST_HEARTBEAT`.
+/// Converts an enum constant of the API to its printed name: `last-heartbeat` for
+/// `FAILOVER_STEP_KIND_LAST_HEARTBEAT`.
 fn name(constant: &str, prefix: &str) -> String {
     match constant.trim_start_matches(prefix) {
         "UNSPECIFIED" => "unknown".to_owned(),

@@ -12,7 +12,7 @@ use super::output::printable;
 pub(super) enum Verdict {
     /// The check passed.
     Ok,
-    /// Works with a limitation, or could not be checked.
+    /// The check found a limitation, or could not be run.
     Warning,
     /// The check failed.
     Problem,
@@ -74,7 +74,7 @@ pub(super) fn text(findings: &[Finding]) -> String {
 pub(super) struct NeedsAttention(String);
 
 impl NeedsAttention {
-    /// The problem has already been printed.
+    /// An error without a message, for a problem that the command has already printed.
     pub(super) fn as_printed() -> Self {
         Self(String::new())
     }

@@ -191,7 +191,7 @@ impl Clock {
 
     /// Converts cluster time to Unix time in ms. 0 if unknown.
     fn unix_ms(self, at: Timestamp) -> u64 {
-        // Older data has no timestamp, and stores 0.
+        // A timestamp of 0 comes from older data that had no timestamp.
         if self.unix_origin_ms == 0 || at.0 == 0 { 0 } else { self.unix_origin_ms + at.0 }
     }
 }
@@ -298,7 +298,7 @@ fn show(one: &One) -> anyhow::Result<()> {
     one.query.print([open_json(open, clock, &names)], &details(open, clock, &names))
 }
 
-/// One property on each line.
+/// Formats an open for `holdfast handles show`, with one property on each line.
 fn details(open: &Open, clock: Clock, names: &UserNames) -> String {
     let description = &open.description;
     let sid = &*description.durable_owner.0;

@@ -50,13 +50,13 @@ Example, with two file servers and a machine that only votes:
 const VM_TIMES: [(&str, u64); 6] = [
     // CPU steal by another guest can last some tenths of a second.
     ("heartbeat_interval_ms", 100),
-    // A VM snapshot of the leader causes an election, but fences no SMB service.
+    // With this value, a VM snapshot of the leader causes an election, but fences no SMB service.
     ("leader_lease_ms", 1000),
     // Shared storage has latency spikes of this length.
     ("disk_sync_max_ms", 1000),
-    // Longer than a VM is paused for a snapshot.
+    // This timeout must exceed the pause of a VM during a snapshot.
     ("self_fence_after_ms", 8000),
-    // The clock of a paused VM is stepped afterwards.
+    // The clock of a VM jumps when the VM resumes after a pause.
     ("clock_skew_max_ms", 500),
     // A client waits at the gate for at most 15 s, and the orphans must be placed within that time.
     ("node_down_after_ms", 9000),
@@ -216,7 +216,7 @@ pub(super) fn run(init: &Init) -> anyhow::Result<()> {
         let dir = dir_of(id, machine);
         if here != Some(id) {
             make_dir(&machines_dir, 0o700)?;
-            // `scp` gives this mode to /etc/holdfast on the other machine.
+            // `scp` copies this directory's mode to /etc/holdfast on the other machine.
             make_dir(&dir, 0o755)?;
         }
         let name = CertificateName { role: Role::Node, which: id.to_string() };
@@ -294,7 +294,7 @@ fn samba_problems(dir: &Path) -> Option<String> {
     let config = Config::load(&dir.join(CONFIG_FILE)).ok()?;
     let mut findings = Findings::default();
     findings.samba(&config.cluster, config.samba.as_ref()?, Path::new(SHIM));
-    // A running smbd loads the library with its next start, which is one of the next steps.
+    // Omit the finding about a running smbd: the printed steps restart smbd, which then loads the shim.
     findings.0.retain(|finding| finding.verdict != Verdict::Ok && finding.what != RUNNING_SMBD);
     (!findings.0.is_empty()).then(|| text(&findings.0))
 }

@@ -24,8 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often non-durable handles are counted. Each count scans all records of the node's `smbd`.
 const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The command exits after this time without a reclaim. An idle client may reconnect much later, and some
-/// handles are never reclaimed because their clients never got the CREATE response.
+/// The drain command stops waiting when no handle has been reclaimed for this long. An idle client may
+/// reconnect much later, and some handles are never reclaimed because their clients never got the CREATE
+/// response.
 const QUIET_FOR: Duration = Duration::from_secs(5);
 
 /// How long the hooks may take on a node without clients: one minute for `draining`, and 12 s for `released`.
@@ -95,8 +96,8 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
         if *wait {
             all_handles_are_durable(node, id, output).await?;
         }
-        // A separate request, because finding the non-durable opens on a busy node may take most of the
-        // response timeout.
+        // The checks are a separate request, because finding the non-durable opens on a busy node may take
+        // most of the response timeout.
         let checks = DrainNodeRequest { node_id: id, dry_run: !force, force, ..Default::default() };
         let mut checked = request_drain(node, checks).await?;
         if output == Output::Table {
@@ -141,7 +142,7 @@ async fn all_handles_are_durable(node: &Connection, id: u64, output: Output) -> 
     let mut shown = 0;
     loop {
         let request = DrainNodeRequest { node_id: id, dry_run: true, ..Default::default() };
-        // `None` if the node did not report them this time.
+        // `left` is `None` if the node did not report its non-durable opens this time.
         let left = request_drain(node, request).await?.non_durable_opens.map(|opens| opens.number);
         if left == Some(0) {
             return Ok(());
@@ -233,8 +234,8 @@ fn is_empty(status: &StatusResponse, id: u64) -> bool {
     !serves && node.is_none_or(|node| node.opens == 0 && node.public_addresses.is_empty())
 }
 
-/// Whether a node has finished the hooks of its drain. True if its sidecar is down, which resumes them at its
-/// next start.
+/// Whether a node has finished the hooks of its drain. Also true if the node's sidecar is down: the sidecar
+/// resumes the hooks at its next start.
 fn hooks_have_run(status: &StatusResponse, id: u64, drain: u64) -> bool {
     let node = status.nodes.iter().find(|node| node.node_id == id);
     node.is_none_or(|node| match &node.report {
@@ -267,7 +268,7 @@ fn undrain(Undrain { query, node: id }: &Undrain) -> anyhow::Result<()> {
     query.print([json!({ "node_id": id, "drained": false })], &text)
 }
 
-/// The cluster's rejection verbatim, or a connection error.
+/// Converts a failed call to an error. A rejection by the cluster keeps its message unchanged.
 fn failure(node: &Connection, status: &Status) -> anyhow::Error {
     match status.code() {
         Code::FailedPrecondition | Code::NotFound => anyhow::anyhow!("{}", status.message()),

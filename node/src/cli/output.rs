@@ -123,8 +123,7 @@ pub(super) fn shortened(name: &str, width: usize) -> String {
     std::iter::once('…').chain(end.into_iter().rev()).collect()
 }
 
-/// Escapes control characters in a client-supplied name, and bidirectional overrides, which could spoof
-/// another name.
+/// Escapes control characters and bidirectional overrides in a client-supplied name, to prevent spoofing.
 pub(super) fn printable(name: &str) -> String {
     let is_hidden = |c: char| {
         c.is_control()
@@ -134,7 +133,7 @@ pub(super) fn printable(name: &str) -> String {
     name.chars().map(escaped).collect()
 }
 
-/// A size, rounded down to two digits or more: `1.5 KiB`, `18 GiB`.
+/// Formats a size with a binary unit, rounded down: `1.5 KiB`, `18 GiB`.
 pub(super) fn bytes(number: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let unit = (number.max(1).ilog2() / 10).min(4);

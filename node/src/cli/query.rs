@@ -1,4 +1,4 @@
-//! The arguments that all commands share which query a node.
+//! The common arguments of the commands that query a node.
 
 use clap::Args;
 use serde_json::Value;
@@ -17,7 +17,7 @@ pub(super) struct Query {
 }
 
 impl Query {
-    /// Connects to the node, and runs `question` to its end.
+    /// Connects to the node, and runs `question` to completion.
     pub(super) fn ask<T>(
         &self,
         question: impl AsyncFnOnce(&Connection) -> anyhow::Result<T>,

@@ -1,4 +1,4 @@
-//! `holdfast quorum`: service without a majority, and the way back.
+//! `holdfast quorum`: forces one node to serve without a majority, and later restores the quorum.
 
 use std::io;
 use std::time::Duration;
@@ -13,12 +13,13 @@ use tonic::{Code, Status};
 use super::connect::{Connection, ask};
 use super::query::Query;
 
-/// How long the loss of the quorum, and then the restart, may take. Longer than any service lease.
+/// Timeout for each of two waits: until the node notices the loss of the quorum, and until its sidecar has
+/// restarted. Longer than any service lease.
 const WAIT_MAX: Duration = Duration::from_secs(90);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What the administrator takes the responsibility for.
+/// The conditions and consequences that the administrator must accept before forcing a node.
 const CONDITIONS: &str = "\
 Before this node serves alone, make sure of this. Otherwise two nodes may write to the same files.
   - Every other node is powered off, or is cut off from the storage and from the clients. A node that
@@ -83,7 +84,7 @@ fn force(Force { query, others_are_off }: &Force) -> anyhow::Result<()> {
             sleep(POLL_INTERVAL).await;
         }
     };
-    ask(async { timeout(WAIT_MAX, leads).await.context("the sidecar has not come back: see its log") })?;
+    ask(async { timeout(WAIT_MAX, leads).await.context("the sidecar's restart timed out: see its log") })?;
     let text = format!(
         "node {} serves alone as soon as its smbd runs; when the others are back, run `holdfast quorum restore` here",
         before.node_id
@@ -91,7 +92,7 @@ fn force(Force { query, others_are_off }: &Force) -> anyhow::Result<()> {
     query.print([json!({ "forced": true, "node_id": before.node_id })], &text)
 }
 
-/// Retries while the node cannot tell yet whether the quorum is lost.
+/// Sends the force request. A dry run is retried until the node knows whether the quorum is lost.
 async fn request_force(connection: &Connection, dry_run: bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + WAIT_MAX;
     loop {

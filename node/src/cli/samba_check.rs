@@ -1,7 +1,7 @@
 //! `holdfast samba check`: a preflight check of this node's Samba.
 //!
-//! It reports all problems at once, with remedies. It needs no running sidecar. What must be equal on all
-//! nodes is compared by the sidecars, and shown by `holdfast status`.
+//! It reports all problems at once, with remedies. It needs no running sidecar. It does not compare nodes:
+//! the sidecars do that, and `holdfast status` shows the differences.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::telemetry::chain;
 /// Where the library that smbd preloads is installed.
 pub(super) const SHIM: &str = "/usr/lib/holdfast/libholdfast_tdb.so";
 
-/// The name of the check whether an smbd that is already running is protected.
+/// The label of the finding that says whether the running smbd is protected.
 pub(super) const RUNNING_SMBD: &str = "running smbd";
 
 /// Timeout for requests to ctdbd, which serves them locally.
@@ -127,7 +127,7 @@ impl Findings {
     }
 
     fn run_dir(&mut self, run_dir: &Path) {
-        // The sidecar creates the directory when it starts, so only a parent may exist yet.
+        // The sidecar creates the directory when it starts, so check the nearest ancestor that exists.
         let there = run_dir.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
         let in_memory = |kind: FsType| kind == TMPFS_MAGIC;
         match statfs(there).map(|statistics| in_memory(statistics.filesystem_type())) {
@@ -214,7 +214,7 @@ impl Findings {
         self.identity(samba);
     }
 
-    /// Whether an smbd that is already running is protected.
+    /// Checks whether the running smbd, if any, is protected.
     fn running(&mut self, pid_directory: &Path, run_dir: &Path) {
         match running::pid_in(pid_directory).map_or(Ok(None), RunningSmbd::of) {
             Ok(None) => self.ok(RUNNING_SMBD, "none"),

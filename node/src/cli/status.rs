@@ -8,7 +8,7 @@ use super::output::{Rows, bytes, length, number_of_handles, printable};
 use super::query::Query;
 use crate::cli::connect::Connection;
 
-/// More shares are listed only by `holdfast shares`: there may be one for each user.
+/// Maximum number of shares in `holdfast status`; each user may have a share. `holdfast shares` lists all.
 const SHARES_MAX: usize = 20;
 
 /// Prints whether handles are protected, how many nodes may fail, and any warnings.
@@ -18,7 +18,7 @@ pub(super) fn status(query: &Query) -> anyhow::Result<()> {
     if needs_attention(&status) { Err(NeedsAttention::as_printed().into()) } else { Ok(()) }
 }
 
-/// Whether the verdict asks for an operator. A relaxed share is the operator's own choice.
+/// Whether an operator has to act. A relaxed share does not count, because the operator has chosen it.
 pub(super) fn needs_attention(status: &StatusResponse) -> bool {
     status.failure_tolerance == 0 || !status.warnings.is_empty()
 }
@@ -40,7 +40,7 @@ pub(super) async fn fetch_from(node: &Connection) -> anyhow::Result<StatusRespon
     node.answer(node.ops().status(StatusRequest { with_reports: true }).await)
 }
 
-/// [`fetch_from`] the node that the command line names.
+/// Connects to the node given on the command line, and calls [`fetch_from`].
 pub(super) fn fetch(query: &Query) -> anyhow::Result<StatusResponse> {
     query.ask(async |node| fetch_from(node).await)
 }
@@ -200,7 +200,7 @@ fn nodes_table(status: &StatusResponse) -> String {
             node.opens.to_string(),
             lag(status, node).map_or("-".to_owned(), |lag| lag.to_string()),
             free.map_or("-".to_owned(), |report| bytes(report.disk_free_bytes)),
-            // The commit of a release build follows after a space. `--output json` has it.
+            // Omit the commit hash that follows the version of a release build. `--output json` shows it.
             report.and_then(|report| report.version.split(' ').next()).map_or("-".to_owned(), printable),
         ]
     };

@@ -115,7 +115,7 @@ impl Sample {
     }
 }
 
-/// Renders `now`. Rates count from `before`, reclaimed handles from `first`.
+/// Renders the sample `now`. Rates are measured since `before`. Reclaimed handles are counted since `first`.
 fn view(first: &Sample, before: &Sample, now: &Sample) -> String {
     let elapsed = (now.at - before.at).as_secs_f64();
     let row = |node: &NodeStatus| {
@@ -156,7 +156,7 @@ fn requests_since(before: Option<&NodeStatus>, now: &NodeStatus) -> Vec<Bucket> 
         commit.map_or(Vec::new(), |commit| commit.buckets.clone())
     };
     let (before, mut now) = (before.map_or(Vec::new(), buckets), buckets(now));
-    // The node may have been restarted in between.
+    // If a count has decreased, the node has restarted. Then use the new counts as they are.
     if before.iter().zip(&now).all(|(before, now)| before.count <= now.count) {
         now.iter_mut().zip(&before).for_each(|(now, before)| now.count -= before.count);
     }

@@ -1,8 +1,8 @@
 //! `holdfast ui`: the cluster in a browser.
 //!
-//! The page shows user and file names, which not every local user may see. So this command serves it, not the
-//! sidecar, and queries the sidecar with the operator's permissions. A random key in the URL authorizes the
-//! browser.
+//! The page shows user and file names, which not every local user may see. So the sidecar does not serve the
+//! page. This command does, and queries the sidecar with the operator's permissions. A random key in the URL
+//! authorizes the browser.
 //!
 //! The page is one self-contained file. Its Content-Security-Policy allows only its own script and style, so
 //! a client-supplied name cannot inject code.

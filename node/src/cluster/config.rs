@@ -8,13 +8,14 @@ use statedb::{Limits, Millis};
 
 use crate::support::config::is_host_and_port;
 
-/// The largest budget. The smallest opens count 1 KiB, and a snapshot has at most 16 million records.
+/// The upper limit of a byte budget. An open counts as at least 1 KiB, and a snapshot has at most 16 million
+/// records.
 const BYTES_MAX_MAX: u64 = 12 << 30;
 
-/// The largest `waiting_max`. At 2 KiB each, so many waiting CREATEs take 2 GiB.
+/// The upper limit of `waiting_max`. A million waiting CREATEs of 2 KiB each take 2 GiB.
 const WAITING_MAX_MAX: u64 = 1_000_000;
 
-/// The largest `locks_max`. So many locks take up to 0.9 MB of a log entry, which holds at most 1 MiB.
+/// The upper limit of `locks_max`. These locks take up to 0.9 MB of a log entry, whose limit is 1 MiB.
 const LOCKS_MAX_MAX: u64 = 32_768;
 
 /// The longest wait for the acknowledgement of a break. SMB clients wait for a response for a few minutes at
@@ -46,7 +47,7 @@ pub struct TimingConfig {
     pub leader_lease_ms: u64,
     /// How long one sync of the log may take. A slower disk is reported.
     pub disk_sync_max_ms: u64,
-    /// A node that has not reached a quorum for this time ends its SMB service.
+    /// If a node has not reached a quorum for this long, it fences its SMB service.
     pub self_fence_after_ms: u64,
     /// How far the clocks of two nodes may drift apart within `node_down_after_ms`.
     pub clock_skew_max_ms: u64,
@@ -55,17 +56,17 @@ pub struct TimingConfig {
 }
 
 /// Limits of the replicated state, and how long the cluster waits for clients. See [`Limits`]. These are the
-/// first limits of a new cluster.
+/// initial limits of a new cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitsConfig {
-    /// Bytes of all opens in the cluster. New opens may fill three quarters.
+    /// The budget in bytes for all opens in the cluster. New opens may fill three quarters of it.
     pub state_bytes_max: u64,
-    /// The same for the opens of one user.
+    /// The budget in bytes for the opens of one user.
     pub user_bytes_max: u64,
-    /// CREATEs in the cluster that wait for a break.
+    /// How many CREATEs in the cluster may wait for a break.
     pub waiting_max: u64,
-    /// Byte-range locks of one open.
+    /// How many byte-range locks one open may have.
     pub locks_max: u64,
     /// How long a client may take to acknowledge a break. After this time, the break counts as acknowledged.
     pub break_timeout_ms: u64,
@@ -141,7 +142,7 @@ impl LimitsConfig {
             ("state_bytes_max", self.state_bytes_max, (BYTES_MAX_MAX, memory)),
             ("user_bytes_max", self.user_bytes_max, (BYTES_MAX_MAX, memory)),
             ("waiting_max", self.waiting_max, (WAITING_MAX_MAX, memory)),
-            ("locks_max", self.locks_max, (LOCKS_MAX_MAX, "a message between nodes holds no more")),
+            ("locks_max", self.locks_max, (LOCKS_MAX_MAX, "more would not fit into a message between nodes")),
             ("break_timeout_ms", self.break_timeout_ms, breaks),
             ("persistent_oplock_break_timeout_ms", self.persistent_oplock_break_timeout_ms, breaks),
             ("persistent_lease_break_timeout_ms", self.persistent_lease_break_timeout_ms, breaks),

@@ -7,7 +7,7 @@
 //! # What must stay true
 //!
 //! - `first ≤ number of each kept event < next`, without gaps.
-//! - An event is added only after its log entry is applied to the state that can be read.
+//! - An event is added only after its log entry is applied, so a listener finds its effects in the state.
 //! - A slow listener delays nothing else: events that it does not read in time are dropped.
 
 use std::collections::VecDeque;
@@ -20,8 +20,8 @@ use statedb::{Event, EventKind};
 use tokio::sync::watch;
 use tracing::{error, warn};
 
-/// How many events are kept: those of one minute at a thousand breaks a second. After a longer absence, a
-/// listener reads the state instead.
+/// How many events are kept: enough for one minute at a thousand breaks a second. A listener that was
+/// disconnected for longer reads the state instead.
 const EVENTS_MAX: usize = 65_536;
 
 /// How many bytes the kept events may take together. Only events with the path of a file to delete are long:
@@ -41,7 +41,7 @@ pub struct EventRing {
 
 #[derive(Debug)]
 struct Kept {
-    /// The number of the first event in `events`, and of the next one if there is none.
+    /// The number of the first event in `events`. If `events` is empty, the number of the next event.
     first: u64,
     events: VecDeque<Arc<DatedEvent>>,
     bytes: usize,
@@ -72,7 +72,7 @@ pub struct AnomalyCounts {
     pub contradictions: u64,
 }
 
-/// The requested events are not in this node's ring. The state has their effects.
+/// The requested events are not in this node's ring. The listener must read the current state instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("events before {first} are not kept here: read the state instead")]
 pub struct Missed {
@@ -101,8 +101,8 @@ impl EventRing {
         self.replay(events, unix_origin_ms);
     }
 
-    /// Adds events that were already added before this process restarted. Anomalies among them are not
-    /// reported again.
+    /// Adds the events of entries that are replayed after a restart. Anomalies among them are not reported a
+    /// second time.
     ///
     /// # Panics
     ///
@@ -131,8 +131,8 @@ impl EventRing {
         self.next.send_replace(next);
     }
 
-    /// Listens from event number `position` on. The number may be in the future, because this node may be
-    /// behind the node that reported it.
+    /// Subscribes to the events from number `position` on. That event may not exist here yet, because this
+    /// node may lag behind the node from which the listener got the number.
     #[must_use]
     pub fn subscribe(self: &Arc<Self>, position: u64) -> Subscription {
         Subscription { ring: Arc::clone(self), next: self.next.subscribe(), position }
@@ -170,7 +170,7 @@ impl EventRing {
     }
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
-        // The only panic under this lock ends the node, and the events kept before it are valid.
+        // Poisoning is harmless: the only panic under this lock ends the sidecar, and leaves valid events.
         self.kept.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
@@ -221,7 +221,7 @@ fn bytes(event: &Event) -> usize {
         EventKind::DeleteFile { share, path, .. } => share.as_str().len() + path.len(),
         _ => 0,
     };
-    // The names of the subject may be shared with an open that still exists.
+    // The subject's share and path are counted, although an existing open may share their memory.
     let of_subject =
         event.subject.as_ref().map_or(0, |subject| subject.share.as_str().len() + subject.path.len());
     size_of::<DatedEvent>() + names + of_subject

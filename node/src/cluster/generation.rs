@@ -1,12 +1,12 @@
 //! Generations of a cluster: how a node serves without a quorum, and how the others learn of it.
 //!
 //! A node that an administrator forces to serve alone may have missed committed entries: a break, a dirty
-//! mark, a close. So it can vouch for no open. It discards its state, and begins a new *generation*: a new
-//! log, whose only voter it is. Terms and logs of different generations cannot be compared, so their nodes
-//! refuse each other's messages. A node that meets a later generation fences its SMB service, discards its
-//! state, and is rebuilt like a node with a new disk.
+//! mark, a close. So it cannot trust any of its opens. It discards its state, and begins a new *generation*:
+//! a new log, with this node as the only voter. Terms and logs of different generations cannot be compared,
+//! so their nodes refuse each other's messages. A node that meets a later generation fences its SMB service,
+//! discards its state, and is rebuilt like a node with a new disk.
 //!
-//! Both happen at a start of the sidecar, so that no part keeps anything of the old state.
+//! In both cases the state is discarded at a start of the sidecar, so that none of it stays in memory.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -17,14 +17,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::config::{LimitsConfig, TimingConfig};
 
-/// The file in the data directory. A cluster that was never forced has none.
+/// The file in the data directory that names the generation. Missing if no node was ever forced.
 const FILE: &str = "generation";
 
-/// What a generation has in the data directory. The other files record what hooks have done on this machine.
+/// The files that are discarded with a generation. The other files record what hooks have done here.
 const OF_A_GENERATION: [&str; 5] = ["log", "applied", "vote", "election", "differs"];
 
-/// One history of the cluster. Of two, the greater one wins: the administrator's later decision, unless a
-/// clock was wrong. The default is the first generation.
+/// One history of the cluster. If two generations meet, the greater one wins. It is the one that was forced
+/// later, unless a clock was wrong. The default value is the first generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub(crate) struct Generation {
     /// When it began, in ms since 1970.
@@ -34,7 +34,7 @@ pub(crate) struct Generation {
 }
 
 impl Generation {
-    /// The generation that `node` begins now. Later than this one, whatever the clock says.
+    /// The generation that `node` begins now. It is greater than `self`, even if the clock has gone back.
     pub(crate) fn next(self, node: u64, unix_ms: u64) -> Self {
         Self { forced_at_ms: unix_ms.max(self.forced_at_ms.saturating_add(1)), forced_node: node }
     }
@@ -56,9 +56,9 @@ impl From<Generation> for pb::Generation {
 /// How a node enters a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) enum Entry {
-    /// It begins the log, as the only voter.
+    /// The node begins a new log, as the only voter.
     Forced,
-    /// It waits to be rebuilt.
+    /// The node waits to be rebuilt from the new generation.
     Follows,
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct StoredGeneration {
     /// `Some` until the node has entered the generation. Until then each start discards the state.
     pub(crate) pending: Option<Entry>,
     pub(crate) generation: Generation,
-    /// The settings of the previous generation, with which this one begins.
+    /// The settings that this generation inherits from the previous one.
     pub(crate) timing: Option<TimingConfig>,
     pub(crate) limits: Option<LimitsConfig>,
     pub(crate) observes: Option<bool>,

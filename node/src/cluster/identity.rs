@@ -46,39 +46,39 @@ pub struct TooOld {
 /// Why a message is refused.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RefusedSender {
-    /// It does not name its sender.
+    /// The message does not name its sender.
     #[error(transparent)]
     Unnamed(#[from] WireError),
-    /// It comes from another cluster.
+    /// The message comes from another cluster.
     #[error(
         "node {from} has another cluster configuration than node {here}: compare their [cluster] sections"
     )]
     OfAnotherCluster {
-        /// The node that it names as its sender.
+        /// The sender, according to the message.
         from: u64,
         /// This node.
         here: u64,
     },
-    /// Its sender does not belong to this cluster, or it was sent to another node.
+    /// The sender does not belong to this cluster, or the message was meant for another node.
     #[error("a message from node {from} to node {to} has reached node {here}: is an id used twice?")]
     Misdirected {
-        /// The node that it names as its sender.
+        /// The sender, according to the message.
         from: u64,
         /// The node to which it was sent.
         to: u64,
         /// This node.
         here: u64,
     },
-    /// Its sender is not the node that it names.
+    /// The message names another sender than the caller's certificate does.
     #[error("a message that names node {from} as its sender comes from {caller}")]
     Forged {
-        /// The node that it names as its sender.
+        /// The sender, according to the message.
         from: u64,
-        /// The sender.
+        /// The actual sender.
         caller: Caller,
     },
-    /// Its sender or this node has not learnt yet that a node was forced to serve alone.
-    #[error("node {} was forced to serve alone, and one of the two nodes has yet to discard its state", theirs.max(own).forced_node)]
+    /// A node was forced to serve alone, and either the sender or this node is still in the old generation.
+    #[error("node {} was forced to serve alone, and the sender or the receiver of this message has not discarded its old state yet", theirs.max(own).forced_node)]
     OtherGeneration {
         /// The generation of the sender.
         theirs: Generation,
@@ -115,7 +115,7 @@ impl Identity {
         }
     }
 
-    /// Fails if this node does not support a version of the cluster.
+    /// Fails if this node's release is too old for the given cluster version.
     pub(crate) fn supports(&self, cluster: ClusterVersion) -> Result<(), TooOld> {
         let (node, newest) = (self.id, self.newest_version);
         if cluster <= newest { Ok(()) } else { Err(TooOld { node, newest, cluster }) }

@@ -1,5 +1,5 @@
-//! The leader's own work: it declares nodes down, makes their opens orphans, expires opens and breaks, and
-//! has the replicas compare their states. A drained leader transfers its leadership.
+//! The leader's tasks: it declares nodes down, orphans their opens, expires opens and breaks, and requests
+//! state digests. A drained leader transfers its leadership.
 //!
 //! One log entry handles a bounded number of opens, because all requests wait while it is applied. Other
 //! requests are applied between these entries. If the leader dies, the next one continues: the state shows
@@ -16,14 +16,14 @@ use tracing::{debug, info, warn};
 use crate::cluster::liveness::Leading;
 use crate::cluster::raft::RaftNode;
 
-/// The leader reads the state for work at most this often, however many entries it applies.
+/// The leader checks the state for due work at most this often, however many entries it applies.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// How often the leader checks whether it is drained, and retries a transfer of the leadership.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often the leader checks for overdue nodes in each heartbeat interval. So a verdict is late by at most
-/// half a heartbeat.
+/// How many times per heartbeat interval the leader checks for overdue nodes. So a verdict is late by at most
+/// half an interval.
 const CHECKS_PER_HEARTBEAT: u32 = 2;
 
 /// Runs `step` again and again while this node is the leader, until `stop` is cancelled.
@@ -78,7 +78,8 @@ async fn commit_due_work(raft: &RaftNode) -> Option<Duration> {
     idle_for
 }
 
-/// The command that is due. `Err` has the time until the next one, or `None` if this leader is catching up.
+/// The next due command. If none is due, `Err` has the time to wait, or `None` if this node is not a leader
+/// that has caught up.
 fn next_command(raft: &RaftNode) -> Result<Command, Option<Duration>> {
     raft.leading().filter(|leading| leading.caught_up).ok_or(None)?;
     let (opens, deadline) = raft.read(|state| {
@@ -109,8 +110,8 @@ pub async fn hand_over_while_drained(raft: Arc<RaftNode>, stop: CancellationToke
             let _ = applied.changed().await;
             return;
         }
-        // Without a named successor, another drained node could be elected and hand over again, or two nodes
-        // could split the vote. Without a leader, all SMB services of the cluster are soon fenced.
+        // The leadership goes only to a named successor. An open election could elect another drained node,
+        // or split the vote, and a cluster without a leader soon fences all its SMB services.
         let Some(successor) = raft.leading().and_then(|_| raft.successor()) else { return };
         if let Err(error) = raft.transfer_leadership(Some(successor)).await {
             debug!(%error, "failed to transfer the leadership of this drained node");
@@ -148,7 +149,7 @@ async fn declare_down(raft: &RaftNode, leading: &Leading, Owner { node, incarnat
     let silence = silence(raft, leading, node);
     warn!(node_id = %node, %incarnation, silent_for = %silence.lasted, "the SMB service of a node has not renewed its lease; declaring it down");
     let verdict = Command::NodeDown { node, incarnation, silence: Some(silence) };
-    // After a pause, this leader finds all nodes silent. Its successor must not act on such a verdict.
+    // A leader that was paused finds all nodes silent. So the verdict is only valid in this leader's term.
     match raft.propose_in_term(leading.term, verdict).await {
         Ok((_, Outcome::NodeDown { disconnected, closed })) => info!(
             node_id = %node, %incarnation, disconnected = disconnected.len(), closed = closed.len(),
@@ -159,8 +160,8 @@ async fn declare_down(raft: &RaftNode, leading: &Leading, Owner { node, incarnat
     }
 }
 
-/// How long an overdue node has been unreachable: at least `node_down_after` if this process never reached
-/// it.
+/// How long an overdue node has been unreachable. If this process has never heard from the node,
+/// `node_down_after` is reported.
 fn silence(raft: &RaftNode, leading: &Leading, node: NodeId) -> Silence {
     let peer = raft.liveness().peers().into_iter().find(|peer| peer.node == node);
     let lasted = peer.and_then(|peer| peer.silent_for);

@@ -31,7 +31,7 @@
 //! - If the rest of the sidecar hangs, its heartbeats stop, too, and the other nodes take over
 //!   (`STUCK_AFTER`).
 //! - Heartbeats do not prove that a node works, so they also carry its [`Stalls`]. A leader that commits
-//!   nothing steps down, and a node that alone commits nothing gives up its service lease.
+//!   nothing steps down, and a node gives up its service lease if only its own commits are stalled.
 
 mod detector;
 mod heartbeats;
@@ -72,7 +72,8 @@ use crate::support::os;
 use crate::support::tasks;
 
 /// If the other threads of this process make no progress for this time, the process counts as hung, and its
-/// heartbeats stop. Longer than any single step of their work, and shorter than the timeout of any client.
+/// heartbeats stop. The value is longer than any single step of these threads, and shorter than any client's
+/// timeout.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
 
 /// The leadership of this node.
@@ -82,23 +83,23 @@ pub struct Leading {
     pub term: u64,
     /// When this node noticed its leadership, which is never before the leadership began.
     pub since: Instant,
-    /// Whether it has applied everything that its predecessors committed.
+    /// Whether this leader has applied all entries that earlier leaders committed.
     pub caught_up: bool,
 }
 
-/// What has not returned on a node for [`Timeouts::stalled_after`].
+/// The operations of a node that have been pending for longer than [`Timeouts::stalled_after`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stalls {
-    /// Its canary: a proposal that it has not applied yet.
+    /// Whether the node's canary is stalled: the node has proposed it, but not applied it yet.
     pub commit: bool,
-    /// A sync of its log.
+    /// Whether a sync of the node's log is stalled.
     pub sync: bool,
-    /// Its probes to these peers.
+    /// The peers to which the node's probes are stalled.
     pub probes: BTreeSet<u64>,
 }
 
 impl Stalls {
-    /// Whether the node itself cannot help to commit.
+    /// Whether the canary or a sync is stalled. Stalled probes do not count.
     #[must_use]
     pub fn any(&self) -> bool {
         self.commit || self.sync
@@ -113,7 +114,7 @@ pub(crate) trait Consensus: Send + Sync {
     /// The term of this node's vote.
     fn term(&self) -> u64;
 
-    /// Whether the cluster can have reached this term.
+    /// Whether `term` is plausible, so that this node may accept it from a peer.
     fn accepts_term(&self, term: u64) -> bool;
 
     /// Whether this node still has all its votes and acknowledged entries.
@@ -123,7 +124,7 @@ pub(crate) trait Consensus: Send + Sync {
     /// expired.
     fn votes(&self) -> bool;
 
-    /// The voters, by the newest membership in the log.
+    /// The voters, according to the newest membership in the log.
     fn voters(&self) -> Voters;
     /// Whether the membership lets this node campaign.
     fn may_campaign(&self) -> bool;
@@ -133,7 +134,7 @@ pub(crate) trait Consensus: Send + Sync {
     /// The longest recent sync of the log.
     fn sync_time(&self) -> Duration;
 
-    /// What is overdue on this node.
+    /// The stalled operations of this node.
     fn stalls(&self) -> Stalls;
 
     /// Whether the disk has too little space for new opens.
@@ -158,13 +159,13 @@ pub struct PeerStatus {
     pub is_reachable: bool,
     /// Whether its disk has too little space for new opens.
     pub lacks_space: bool,
-    /// Whether it is non-voting, by its last heartbeat.
+    /// Whether the peer is non-voting, according to its last heartbeat.
     pub is_recovering: bool,
-    /// Whether its sidecar is being stopped, by its last heartbeat.
+    /// Whether the peer's sidecar is being stopped, according to its last heartbeat.
     pub is_leaving: bool,
-    /// Whether not all nodes are voters, by its last heartbeat.
+    /// Whether some nodes are not voters, according to the peer's last heartbeat.
     pub has_fewer_voters: bool,
-    /// Whether its canary or a sync is overdue, by its last heartbeat.
+    /// Whether the peer's canary or a sync is stalled, according to its last heartbeat.
     pub is_stalled: bool,
     /// The time since its last message. `None` if there was none since this process started.
     pub silent_for: Option<Duration>,
@@ -174,7 +175,8 @@ pub struct PeerStatus {
     pub state_digest: Option<StateDigest>,
     /// The newest cluster version that it supports.
     pub newest_version: ClusterVersion,
-    /// Why it refuses this node, for example because their configurations differ. `None` if it does not.
+    /// Why the peer refuses this node's connection, for example a different configuration. `None` if the
+    /// peer accepts the connection.
     pub refusal_reason: Option<String>,
 }
 
@@ -192,15 +194,15 @@ impl Drop for Liveness {
     }
 }
 
-/// A request of another node's SMB service that is forwarded to the leader.
+/// A lease request of another node's SMB service, which this node forwards to the leader.
 #[derive(Debug)]
 struct Forwarded {
     service: Owner,
     response: tokio::sync::oneshot::Sender<LeaseResponse>,
 }
 
-/// Shared by the tasks of the thread and by its callers. Each field has its own lock or atomic, so that no
-/// caller delays a heartbeat.
+/// The state that the liveness thread shares with its callers. Each field has its own lock or atomic, so that
+/// no caller delays a heartbeat.
 #[derive(Debug)]
 struct Shared {
     identity: Identity,
@@ -218,19 +220,20 @@ struct Shared {
     /// Whether this node may campaign, propose, and ask for a service lease: see [`listening`].
     has_listened: AtomicBool,
     is_leaving: AtomicBool,
-    /// The generation that this node must enter. From then on it acts no more.
+    /// The generation that this node must enter. Once it is set, the node does not campaign, propose or
+    /// serve.
     next_generation: watch::Sender<Option<(Generation, Entry)>>,
-    /// Whether this node asks for no service lease, because only its own commits are stalled.
+    /// Whether this node has stopped requesting service leases, because only its own commits are stalled.
     is_left_behind: AtomicBool,
-    /// Until when this node has stepped down as the leader, in nanoseconds of [`LeaseInstant`].
+    /// After this node has stepped down: until when it must not lead, in nanoseconds of [`LeaseInstant`].
     aside_until: AtomicU64,
-    /// Starts the next round at once.
+    /// Wakes the liveness thread, so that it starts its next round at once.
     wake: Notify,
     /// Makes the peer streams send a heartbeat to every peer.
     beat: watch::Sender<()>,
-    /// Forwards requests to each peer.
+    /// For each peer, the queue of lease requests that this node forwards to it.
     forwards: BTreeMap<u64, mpsc::Sender<Forwarded>>,
-    /// When the leader last responded to the SMB service beside this node.
+    /// When the leader last responded to a lease request of this node's SMB service.
     responded_at: Mutex<Option<LeaseInstant>>,
     /// How long each peer takes to respond to a heartbeat.
     round_trips: Series<Histogram>,
@@ -323,10 +326,12 @@ impl Liveness {
         });
     }
 
-    /// A task for the main runtime, which shows that this runtime does not hang. It ends with the thread.
+    /// A task for the main runtime that proves that the runtime does not hang. It ends with the liveness
+    /// thread.
     ///
-    /// A runtime with a long queue is busy, not hung. A timer puts the task at the end of that queue, so the
-    /// thread wakes it, too: tokio serves wake-ups from other threads in between.
+    /// A busy runtime must not count as hung, but a timer only puts this task at the end of the long run
+    /// queue. So the liveness thread also wakes the task: tokio gives wake-ups from other threads an earlier
+    /// turn.
     pub(crate) fn report_progress(&self) -> impl Future<Output = ()> + use<> {
         let (weak, mut asked) = (Arc::downgrade(&self.shared), self.shared.ask_progress.subscribe());
         async move {
@@ -338,8 +343,8 @@ impl Liveness {
         }
     }
 
-    /// Whether this leader has stepped down, so that another node is elected. It must then not append to its
-    /// log, because a node with a shorter log cannot be elected.
+    /// Whether this leader has stepped down, so that another node is elected. Meanwhile it must not append to
+    /// its log: the other nodes would then have shorter logs, and might not be elected.
     pub(crate) fn is_aside(&self) -> bool {
         let until = LeaseInstant::from_ns(self.shared.aside_until.load(Ordering::Relaxed));
         !until.left().is_zero()
@@ -350,20 +355,19 @@ impl Liveness {
         self.shared.wake.notify_one();
     }
 
-    /// Whether this node may vote in a term, even for itself. False while a leader lease runs. After true is
-    /// returned, this node follows no leader of an earlier term.
+    /// Whether this node may vote in `term`, for itself or another node. False while a leader lease is valid.
+    /// Once this has returned true, the node follows no leader of an earlier term.
     pub(crate) fn may_vote(&self, term: u64) -> bool {
         self.shared.table().may_vote(term, LeaseInstant::now())
     }
 
-    /// When this node sent the newest heartbeat of this term that a quorum has accepted. `None` if there is
-    /// none.
+    /// The send time of this leader's newest heartbeat in `term` that a quorum has accepted, if any.
     pub(crate) fn quorum_followed_at(&self, term: u64) -> Option<LeaseInstant> {
         self.shared.table().quorum_followed_at(term, LeaseInstant::now())
     }
 
-    /// When this node last had a heartbeat of its leader or, if it leads, of a quorum. Opens that were
-    /// granted elsewhere since then may not be known here yet.
+    /// When this node last received a heartbeat from its leader. On the leader: when a quorum last followed
+    /// it. This node may not know yet of opens that were granted elsewhere since then.
     #[must_use]
     pub fn heard_leader_at(&self) -> Option<LeaseInstant> {
         match self.shared.leads_in() {
@@ -378,7 +382,7 @@ impl Liveness {
         self.shared.has_quorum()
     }
 
-    /// Whether this node, or one that it reaches, has a quorum.
+    /// Whether this node or a reachable peer has a quorum.
     pub(crate) fn sees_quorum(&self) -> bool {
         self.shared.sees_quorum()
     }
@@ -410,7 +414,8 @@ impl Liveness {
         self.shared.is_leaving.load(Ordering::Relaxed)
     }
 
-    /// Fences the SMB service, because this node must enter another generation. No effect for an earlier one.
+    /// Fences the SMB service, because this node must enter generation `next`. A no-op unless `next` is later
+    /// than the current generation.
     pub(crate) fn end_generation(&self, next: Generation, entry: Entry) {
         self.shared.end_generation(next, entry);
     }
@@ -422,8 +427,8 @@ impl Liveness {
         next.expect("the sender lives as long as `self`")
     }
 
-    /// Lets this leader step down after the next heartbeat, so that another node is elected: `to`, if it is
-    /// named and can be elected.
+    /// Makes this leader step down after the next heartbeat. The election then prefers node `to`, if it is
+    /// given and can be elected.
     pub(crate) fn hand_over(&self, to: Option<NodeId>) {
         self.shared.table().hand_over(to.map(|to| to.0), LeaseInstant::now());
         self.shared.wake.notify_one();
@@ -451,7 +456,7 @@ impl Liveness {
         table.peers.iter().map(status).collect()
     }
 
-    /// Whether a peer is reachable from this node, or from one that this node reaches.
+    /// Whether this node or one of its reachable peers can reach `peer`.
     pub(crate) fn is_reachable_from_some_node(&self, peer: NodeId) -> bool {
         let table = self.shared.table();
         let now = LeaseInstant::now();
@@ -464,8 +469,9 @@ impl Liveness {
         self.shared.table().all_peers_participate(LeaseInstant::now())
     }
 
-    /// The incarnations among `up` that this leader must declare down. They get no more leases. If it
-    /// `is_forced` to serve alone, an administrator has vouched that the others endorse no lease.
+    /// The incarnations among `up` that this leader must declare down. They get no more leases. `is_forced`
+    /// means that this node was forced to serve alone: an administrator then guarantees that no interim lease
+    /// exists.
     pub(crate) fn overdue(
         &self,
         leading: &Leading,
@@ -500,7 +506,7 @@ impl Shared {
         loop {
             self.round();
             let heartbeat = self.identity.timeouts.now().heartbeat_interval();
-            // The end of a leader lease is reported to the peers at once.
+            // Wake up when the leader lease expires, so that the peers learn of the expiry at once.
             let followed_at = self.table().followed_at();
             let promised_for = followed_at
                 .map(|followed_at| (followed_at + self.identity.timeouts.now().leader_lease()).left());
@@ -567,7 +573,7 @@ impl Shared {
         }
     }
 
-    /// Notes whether a quorum is seen, and whether this node has listened to its peers.
+    /// Records whether a quorum is visible, and updates `has_listened` (see [`listening`]).
     fn listen(&self, now: LeaseInstant) {
         let sees_quorum = self.sees_quorum();
         let mut table = self.table();
@@ -613,7 +619,7 @@ impl Shared {
             }
             is_later
         });
-        // Copied, because `fence` changes it.
+        // The owner is copied out of the channel, because `fence` writes to that channel.
         let owner = *self.lease.renewed().owner().borrow();
         owner.into_iter().for_each(|owner| self.lease.renewed().fence(owner));
     }
@@ -660,13 +666,14 @@ impl Shared {
         is_stuck
     }
 
-    /// The term in which this node leads. `None` if it does not lead, or may not claim to.
+    /// The term in which this node leads. `None` if it does not lead, has stepped down, or has seen a later
+    /// term.
     fn leads_in(&self) -> Option<u64> {
         let term = self.raft()?.leading()?.term;
         self.table().may_lead(term, LeaseInstant::now()).then_some(term)
     }
 
-    /// Responds to an SMB service of any node that asks whether it may continue.
+    /// Responds to the lease request of an SMB service, which may be on any node.
     fn respond_to_service(&self, owner: Owner) -> LeaseResponse {
         let Some(raft) = self.raft() else { return LeaseResponse::NotLeader };
         let Some(leading) = raft.leading() else { return LeaseResponse::NotLeader };
@@ -679,8 +686,8 @@ impl Shared {
             table.quorum_followed_at(leading.term, now)
         };
         match followed_at {
-            // A leader that has not applied all entries of its predecessors may not know a verdict, or
-            // changed timeouts.
+            // A leader grants no lease until it has applied all entries of earlier leaders. These may contain
+            // a verdict, or new timeouts.
             Some(followed_at) if leading.caught_up && self.identity.timeouts.are_agreed() => self
                 .verdicts
                 .respond(&*raft, &leading, owner, now.since(followed_at), &self.identity.timeouts.now()),
@@ -688,7 +695,7 @@ impl Shared {
         }
     }
 
-    /// Applies a response to the SMB service beside this node.
+    /// Applies the leader's response to a lease request of this node's SMB service.
     fn responded(&self, owner: Owner, asked_at: LeaseInstant, response: LeaseResponse) {
         match response {
             LeaseResponse::LeaseGranted { quorum_age, lease } => {
@@ -817,7 +824,7 @@ impl Shared {
 /// Gives the calling thread real-time priority, so that it runs at once even if the processors are busy. CTDB
 /// does the same for its daemon. Without the permission for this, the priority stays normal.
 fn raise_priority() {
-    /// Above every ordinary process, and above the fence threads of `smbd`, which have the lowest one.
+    /// Above every ordinary process, and above the fence threads of `smbd` (the lowest real-time priority).
     const PRIORITY: libc::sched_param = libc::sched_param { sched_priority: 2 };
 
     // SAFETY: the parameter outlives the call, which concerns the calling thread alone.

@@ -1,13 +1,13 @@
-//! How close a service lease has come to its end. Without a clock and without I/O.
+//! Measures how close a service lease has come to expiring. This module has no clock and no I/O.
 
 use std::time::Duration;
 
-/// Times are nanoseconds on the clock of leases.
+/// Tracks the renewals and expiries of a lease. Times are nanoseconds on the lease clock.
 #[derive(Debug, Default)]
 pub(crate) struct Pauses {
     /// The end of the lease. `None` while no SMB service runs.
     until: Option<u64>,
-    /// Whether that end has been counted.
+    /// Whether the expiry at `until` has been counted.
     is_counted: bool,
     found: Found,
 }
@@ -15,18 +15,18 @@ pub(crate) struct Pauses {
 /// What has happened since the last [`Pauses::take`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Found {
-    /// How often the lease has ended.
+    /// How many times the lease has expired.
     pub(crate) ends: u64,
-    /// The latest renewal, counted from the end of its lease: negative if it came in time.
+    /// The worst delay of a renewal, relative to the expiry of the lease. Negative if all came in time.
     pub(crate) latest_renewal: Option<i64>,
-    /// How long ago the lease has ended, if it is still not renewed.
+    /// How long ago the lease expired, if it is still not renewed.
     pub(crate) overdue: Option<Duration>,
 }
 
 impl Pauses {
-    /// Notes that the lease lasts until `until` now.
+    /// Records that the lease was renewed at `now`, and lasts until `until`.
     pub(crate) fn renewed(&mut self, now: u64, until: u64) {
-        // A response that was on its way during the pause.
+        // The response was delayed by a pause, and its lease has already expired.
         if until <= now {
             return;
         }

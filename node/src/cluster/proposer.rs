@@ -16,7 +16,7 @@
 //! ```
 //!
 //! A waiting request does not delay later ones. The cluster keeps its response until a few hundred later
-//! requests have been made. After that, the event is the only response. It can be lost
+//! requests have been made. After that, only the event carries the response. The event is lost
 //! ([`RequestError::AnswerLost`]) if this node is so far behind that it gets a snapshot instead of entries.
 //!
 //! A request that may wait is cancelled if its future is dropped before it is decided.
@@ -36,9 +36,9 @@ use crate::cluster::events::Subscription;
 use crate::cluster::raft::{ProposeError, RaftNode};
 use crate::support::tasks;
 
-/// How many later requests can be made before the cluster forgets the response of a waiting request. Until
-/// then the cluster keeps all responses since that request, and each new request stores them again. For a few
-/// hundred responses this costs little.
+/// How many later requests can be made before the cluster forgets the response to a waiting request. Until
+/// then the cluster also keeps all later responses, and stores them again with each new request. That is
+/// cheap for a few hundred responses.
 const RUN_AHEAD_MAX: u64 = 256;
 
 /// How many requests of one task are in progress at the same time.
@@ -67,8 +67,8 @@ pub enum RequestError {
     AnswerLost,
 }
 
-/// The decision, with the id of the deciding log entry or of a later entry. Once that entry is applied, this
-/// node's state has the effects.
+/// The outcome of a request, with the id of the log entry that decided it, or of a later entry. Once this
+/// node has applied that entry, its state shows the effects of the request.
 pub type Decided = (LogId, Outcome);
 
 /// Makes requests for one incarnation.
@@ -113,13 +113,13 @@ impl Proposer {
         proposer
     }
 
-    /// The incarnation whose requests this makes.
+    /// The incarnation for which this proposer makes requests.
     #[must_use]
     pub fn owner(&self) -> Owner {
         self.owner
     }
 
-    /// Cancelled when the incarnation is over. Cancelling this ends the incarnation.
+    /// A token that is cancelled when the incarnation is over. Cancelling the token ends the incarnation.
     #[must_use]
     pub fn ended(&self) -> &CancellationToken {
         &self.ended
@@ -139,8 +139,8 @@ impl Proposer {
         }
     }
 
-    /// Like [`Self::propose`], but also waits until a quorum has synced the decision. Use it for a request
-    /// that revokes caching in a way that the replicated state cannot see.
+    /// Like [`Self::propose`], but also waits until a quorum has synced the decision. Use it if a request
+    /// revokes a client's caching, and the replicated state cannot tell that it does.
     ///
     /// # Errors
     ///
@@ -161,15 +161,15 @@ impl Proposer {
         decided.buffered(AT_ONCE_MAX).try_collect().await
     }
 
-    /// Cancels the requests of this incarnation that an earlier run of this process has left waiting. Nobody
-    /// gets their responses: a CREATE would become an open that its SMB server does not know.
+    /// Cancels this incarnation's waiting requests from before a restart of the sidecar. Nobody would receive
+    /// their responses, so a CREATE would become an open that its SMB server does not know.
     ///
     /// # Errors
     ///
-    /// As [`Self::propose`]. If the incarnation is over, its requests are, too.
+    /// As [`Self::propose`]. If the incarnation is over, its requests have ended with it.
     pub async fn cancel_earlier_requests(&self) -> Result<(), RequestError> {
-        // After the first request of this run, the cluster refuses the requests of the earlier run that are
-        // still in flight, so none of them can begin to wait. No request has the sequence 0.
+        // This Cancel is a no-op, because no request has the sequence 0. It acts as a barrier: after it, the
+        // cluster refuses requests of the previous sidecar that are still in flight.
         let (log_id, _) = self.propose(Request::Cancel { sequence: 0 }).await?;
         self.raft.applied_through(log_id.index).await;
         let cancels = self.raft.read(|state| {
@@ -200,7 +200,7 @@ impl Proposer {
         })
     }
 
-    /// Waits for the disks of a quorum. `synced` returns false if this process is shutting down.
+    /// Waits until a quorum has synced. `synced` returns false if this process is shutting down.
     async fn wait_for_disks(&self, synced: impl Future<Output = bool>) -> Result<(), RequestError> {
         tokio::select! {
             biased;
@@ -311,7 +311,7 @@ impl Proposer {
 
 enum FirstResponse {
     Decided(Decided),
-    /// Receives the decision. Closed without one if the event was missed.
+    /// Receives the decision. The channel is closed without a decision if the event was missed.
     Waits(oneshot::Receiver<Outcome>),
 }
 
@@ -330,7 +330,7 @@ impl Waiting<'_> {
         self.outstanding.sequence
     }
 
-    /// Waits for the decision, which comes at the latest when the time for the breaks is up.
+    /// Waits for the decision, which comes at the latest when the breaks time out.
     ///
     /// # Errors
     ///
@@ -358,7 +358,7 @@ impl Waiting<'_> {
     }
 }
 
-/// A sequence in use. Dropping this frees it, also if the request is abandoned.
+/// A sequence number in use. Dropping this value frees the number, also if the request is abandoned.
 #[derive(Debug)]
 struct Outstanding<'a> {
     proposer: &'a Proposer,

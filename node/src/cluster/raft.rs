@@ -10,7 +10,7 @@
 //!
 //! - A command is answered only after its entry was applied, here or on the leader. *Commit before response.*
 //! - `purged ≤ applied on disk ≤ applied ≤ committed`.
-//! - A restarted node votes only when every leader lease that it may have promised is over (`voting.rs`).
+//! - A restarted node votes only after every leader lease from before its restart has expired (`voting.rs`).
 //! - A node that may have lost votes or entries neither votes nor acknowledges entries until it is
 //!   rebuilt from the others (`recovery.rs`).
 //! - No SMB server gets a response while a power failure could undo an earlier break (`revocations.rs`).
@@ -19,7 +19,7 @@
 //!
 //! # What is left out
 //!
-//! Adding and removing nodes. Only the voters among them change (`membership.rs`).
+//! Nodes cannot be added or removed. Only the set of voters can change (`membership.rs`).
 
 // The parts of a node. None of them knows `RaftNode`.
 mod acknowledge;
@@ -40,7 +40,7 @@ mod sync_time;
 mod types;
 mod voting;
 
-// `RaftNode`, which holds them.
+// `RaftNode`, which owns the parts above.
 mod node;
 
 // What a node does: each module adds methods to `RaftNode`.
@@ -77,8 +77,8 @@ pub use self::server::{PeerRequestHandler, RaftService};
 pub use self::state_machine::{AppliedEntry, LoadError, Observer, StateChange};
 pub use self::voting::RecoveryStatus;
 
-/// The longest command in bytes, encoded as a log entry. An open takes at most 64 KiB and its locks, and
-/// larger updates are cut into several entries.
+/// The size limit of an encoded command, in bytes. An open takes at most 64 KiB plus its locks, and larger
+/// updates are split into several entries.
 pub const COMMAND_LEN_MAX: usize = 1024 * 1024;
 
 /// A log filter that suppresses messages which do not help an operator. openraft logs each step of an

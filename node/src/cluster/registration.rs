@@ -22,7 +22,8 @@ pub struct Registered {
 }
 
 /// Registers an instance of the SMB service of `node`, and waits until this node has applied the
-/// registration. `None` if the instance must end. An instance that is already registered keeps its arbiter.
+/// registration. Returns `None` if the cluster refuses the instance, which must then exit. An instance that
+/// is already registered keeps its arbiter.
 ///
 /// While this process is shutting down, this does not return: the instance registers with the next sidecar.
 pub async fn register(
@@ -53,10 +54,10 @@ pub async fn register(
     Some(Registered { owner, proposer, ended })
 }
 
-/// Declares an incarnation of this node down. None of its processes may still serve.
+/// Declares an incarnation of this node down. The caller must ensure that none of its processes still serves.
 pub async fn declare_down(raft: &RaftNode, owner: Owner) {
     let verdict = Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };
     if let Some((_, outcome)) = raft.propose_until_answered(verdict).await {
-        info!(%outcome, "declared the ended SMB service of this node down");
+        info!(%outcome, "the SMB service of this node has ended; declared it down");
     }
 }

@@ -39,8 +39,8 @@ impl Replica {
         self.0.read(read)
     }
 
-    /// The current opens of an SMB server, connected or kept, ordered by id. Works on a copy, so commands do
-    /// not wait.
+    /// The opens that an SMB server owns or keeps, ordered by id. This works on a copy of the opens, so it
+    /// does not delay the applying of entries.
     pub async fn opens_of(&self, owner: Owner) -> Vec<Open> {
         let Some(opens) =
             self.read(|state| (!state.open_counts(owner).is_empty()).then(|| state.copy_opens()))
@@ -94,7 +94,7 @@ impl Replica {
         self.0.applied_through(index).await;
     }
 
-    /// Waits until every entry is applied here that was committed when this was called.
+    /// Waits until this node has applied all entries that were committed before this call.
     pub async fn caught_up(&self) {
         self.0.caught_up().await;
     }
@@ -104,8 +104,8 @@ impl Replica {
         self.0.until(wanted).await;
     }
 
-    /// Waits until `read` returns something else than `known`. For lasting tasks: it may be some
-    /// milliseconds late.
+    /// Waits until `read` returns another value than `known`. This may return some milliseconds late, so it
+    /// is meant for background tasks.
     pub async fn changed<T: PartialEq>(&self, known: &T, read: impl Fn(&State) -> T) {
         let mut applied = self.0.applied();
         while self.read(&read) == *known {
@@ -134,7 +134,7 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// After [`ProposeError::Unknown`] the command may still be committed. After the others it is not.
+    /// After [`ProposeError::Unknown`] the command may still be committed. After any other error it never is.
     pub async fn propose(&self, command: Command) -> Result<(LogId, Outcome), ProposeError> {
         self.0.propose(command).await
     }
@@ -149,7 +149,8 @@ impl Replica {
         registration::register(&self.0, self.id(), instance, arbiter).await
     }
 
-    /// Declares an incarnation of this node down. None of its processes may still serve.
+    /// Declares an incarnation of this node down. The caller must ensure that none of its processes still
+    /// serves.
     pub async fn declare_down(&self, owner: Owner) {
         registration::declare_down(&self.0, owner).await;
     }

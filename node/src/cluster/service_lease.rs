@@ -2,10 +2,9 @@
 //!
 //! The lease prevents split brain: two nodes that serve the same open. A node extends its lease with each
 //! response from a leader that has a quorum. Its SMB service ends when the lease expires. The leader declares
-//! a node down only after every lease that the node can have is over. A lease counts from the moment at which
-//! the node *asked*, which is no later than the moment at which the leader received the request. So a slow
-//! response shortens a lease, and never lengthens it. While no leader responds, a majority of the nodes can
-//! prolong a lease that still runs.
+//! a node down only after all leases of the node have expired. A lease is measured from when the node *sent*
+//! its request, which is before the leader received it. So a slow response shortens a lease, and never
+//! lengthens it. While no leader responds, a majority of the nodes can prolong a lease that still runs.
 //!
 //! The liveness thread ([`crate::cluster::liveness`]) extends the lease. Nothing here waits: the locks are
 //! held for a few instructions, and the page that `smbd` reads is written by atomic stores.
@@ -29,12 +28,13 @@ use tracing::{error, info, warn};
 
 use super::pauses::Pauses;
 
-/// How long restarted sidecars may keep renewing the lease of an SMB service without serving it. Loading a
-/// million opens takes 10 s. If the sidecar cannot start, another node has to take over.
+/// A restarted sidecar renews the lease of a running SMB service while it loads its state. This is the limit
+/// for that phase, across restarts, so that another node takes over from a sidecar that cannot start. Loading
+/// a million opens takes 10 s.
 const RESUMED_FOR_MAX: Duration = Duration::from_secs(30);
 
-/// An instant on the clock that measures leases, the clock of the page that this node shares with `smbd`
-/// ([`frame::page::now_ns`]). It is the same for all processes of a machine.
+/// An instant on the lease clock ([`frame::page::now_ns`]), which the page shared with `smbd` also uses. The
+/// clock is the same for all processes of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseInstant(u64);
 
@@ -116,7 +116,7 @@ pub struct ServiceLease {
     until: watch::Sender<Option<LeaseInstant>>,
     /// The last incarnation that was declared down while it still asked for its lease.
     fenced: watch::Sender<Option<Owner>>,
-    /// Also kept in the page, so that it includes the fences before a restart of this process.
+    /// How often the service was fenced. The count is also kept in the page, to survive a sidecar restart.
     times_fenced: Counter,
     /// The page from which the SMB service reads its lease. `None` until there is a service.
     page: Mutex<Option<Page>>,
@@ -126,8 +126,8 @@ pub struct ServiceLease {
     trial: OnceLock<Box<Self>>,
 }
 
-/// A marker file that records when restarted sidecars began to renew a lease without serving the service. It
-/// is a symbolic link with the time as its target, which needs no space in a full file system.
+/// A marker file with the time since which restarted sidecars have renewed a lease without becoming ready. It
+/// is a symbolic link with the time as its target, so it can be written in a full file system.
 #[derive(Debug)]
 struct Resumed(PathBuf);
 
@@ -139,7 +139,7 @@ impl Resumed {
         Self(path.into())
     }
 
-    /// Whether the lease may be continued once more.
+    /// Whether this start of the sidecar may resume the lease. Creates the marker if there is none.
     fn may_continue(&self, now: LeaseInstant) -> bool {
         let since = fs::read_link(&self.0).ok().and_then(|since| since.to_str()?.parse().ok());
         // A time in the future dates from before a reboot, which resets the clock.
@@ -168,7 +168,8 @@ struct Page {
     writer: LeaseWriter,
     /// The incarnation whose lease the page shows.
     bound: Option<Owner>,
-    /// Whether that lease was over before it was extended. Then the kernel has ended its processes.
+    /// Whether the lease expired before it was extended. If so, the kernel has killed the service's
+    /// processes.
     has_lapsed: bool,
 }
 
@@ -202,7 +203,7 @@ impl ServiceLease {
         }
     }
 
-    /// The lease that an observed `smbd` would have. It is renewed in the same way, but nothing obeys it. To
+    /// The trial lease of observe mode. It is renewed like a real lease, but its expiry fences nothing. To
     /// all other parts of the sidecar, this node has no SMB service meanwhile.
     pub(crate) fn trial(&self) -> &Self {
         self.trial.get_or_init(Box::default)
@@ -217,9 +218,9 @@ impl ServiceLease {
         self.pauses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Continues the lease in the page at `path`, which an earlier run of this process has left, if its SMB
-    /// service is still running. So the service can continue while this process loads its state. Returns the
-    /// incarnation and its main process. The caller must watch for the end of that process.
+    /// Resumes the lease that an earlier sidecar has left in the page at `path`, if the SMB service is still
+    /// running. The service can then continue while this process loads its state. Returns the incarnation and
+    /// its main process. The caller must watch for the exit of that process.
     ///
     /// # Errors
     ///
@@ -252,7 +253,7 @@ impl ServiceLease {
             true
         } else if lives && !resumed.may_continue(LeaseInstant::now()) {
             error!(
-                "the SMB service loses its lease, and another node takes over: restarted sidecars have not been able to serve it for {RESUMED_FOR_MAX:?}; see the errors above"
+                "giving up the lease of the SMB service so that another node takes over: the sidecar has failed to start for {RESUMED_FOR_MAX:?}; see the errors above"
             );
             true
         } else {
@@ -262,7 +263,7 @@ impl ServiceLease {
             self.count_fence(Some(&writer));
         }
         if is_fenced || !lives {
-            // So that the next start does not count it again.
+            // Clear the lease in the page, so that the next start does not count the same fence again.
             writer.unbind();
             return None;
         }
@@ -274,7 +275,7 @@ impl ServiceLease {
         Some((owner, lease.main_process))
     }
 
-    /// Notes that this process serves the SMB service again.
+    /// Removes the resume marker, because this sidecar now handles the requests of the SMB service again.
     pub fn serves_again(&self) {
         if let Some(resumed) = self.resumed.get() {
             resumed.end();
@@ -308,7 +309,7 @@ impl ServiceLease {
         }
     }
 
-    /// Ends every process that serves under the lease in the page.
+    /// Revokes the lease in the page, which fences every process that serves under it.
     pub fn unbind(&self) {
         if let Some(page) = self.page().as_mut() {
             page.unbind();
@@ -328,10 +329,10 @@ impl ServiceLease {
         Some(lease.main_process).filter(|pid| *pid != 0)
     }
 
-    /// Starts an incarnation. It may serve from the first response of the leader on. If it already has the
-    /// lease, nothing changes.
+    /// Starts an incarnation, which may serve once the leader has granted its first lease. A no-op if `owner`
+    /// is already the current incarnation.
     pub fn begin(&self, owner: Owner) {
-        // Locked, so that no extension for the previous incarnation comes between the two changes.
+        // The lock keeps an extension for the previous incarnation from racing with these two changes.
         let _page = self.page();
         if *self.owner.borrow() != Some(owner) {
             self.until.send_replace(None);
@@ -339,13 +340,13 @@ impl ServiceLease {
         }
     }
 
-    /// Ends an incarnation. No effect if another one has begun. Returns the end of its lease: processes that
-    /// have already read it in the page may serve until then.
+    /// Ends an incarnation. A no-op if another incarnation has begun. Returns the expiry of the lease: a
+    /// process that has already read the lease from the page may serve until then.
     pub fn end(&self, owner: Owner) -> Option<LeaseInstant> {
         self.end_as(owner, false)
     }
 
-    /// Counts a fence if the incarnation `is_declared_down`, or if its lease has ended first.
+    /// Like [`Self::end`]. Counts a fence if `is_declared_down` is true, or if the lease has already expired.
     fn end_as(&self, owner: Owner, is_declared_down: bool) -> Option<LeaseInstant> {
         let mut page = self.page();
         let ended =
@@ -365,7 +366,7 @@ impl ServiceLease {
     }
 
     fn count_fence(&self, page: Option<&LeaseWriter>) {
-        // Nothing ends with a lease while the cluster observes.
+        // In observe mode, an expired lease fences nothing.
         if page.and_then(LeaseWriter::mode) == Some(Mode::Observe) {
             return;
         }
@@ -397,11 +398,11 @@ impl ServiceLease {
         }
     }
 
-    /// Extends the lease of `owner` by a response of the leader.
+    /// Extends the lease of `owner` after the leader has granted a request.
     ///
     /// `asked_at` is when this node asked. `quorum_age` is how long before the response a quorum had last
-    /// confirmed the leader. `length` is the length of the lease, counted from that confirmation. An older
-    /// response that arrives late has no effect, nor has a response for an incarnation that is over.
+    /// confirmed the leader. `length` is the length of the lease, counted from that confirmation. A response
+    /// is ignored if it would shorten the lease, or if its incarnation is over.
     pub fn extend(&self, owner: Owner, asked_at: LeaseInstant, quorum_age: Duration, length: Duration) {
         self.offer(owner, asked_at - quorum_age + length);
     }
@@ -411,8 +412,8 @@ impl ServiceLease {
         self.until.borrow().is_some_and(|until| !until.left().is_zero())
     }
 
-    /// Extends the lease of `owner` by an interim lease. No effect if it has ended: the leader may have
-    /// declared the incarnation down since.
+    /// Extends the lease of `owner` by an interim lease. A no-op if the lease has expired, because the leader
+    /// may already have declared the incarnation down.
     pub(crate) fn prolong(&self, owner: Owner, until: LeaseInstant) {
         if self.runs() {
             self.offer(owner, until);
@@ -420,7 +421,7 @@ impl ServiceLease {
     }
 
     fn offer(&self, owner: Owner, offered: LeaseInstant) {
-        // Locked until the new end is set, so that [`Self::end`] cannot come in between.
+        // The lock is held until the new expiry is set, so that [`Self::end`] cannot race with this.
         let mut page = self.page();
         if *self.owner.borrow() != Some(owner) {
             return;
@@ -440,13 +441,13 @@ impl ServiceLease {
         }
     }
 
-    /// The current incarnation, and its changes.
+    /// Subscribes to the current incarnation.
     #[must_use]
     pub fn owner(&self) -> watch::Receiver<Option<Owner>> {
         self.owner.subscribe()
     }
 
-    /// The end of the lease, and its extensions.
+    /// Subscribes to the expiry time of the lease.
     #[must_use]
     pub fn until(&self) -> watch::Receiver<Option<LeaseInstant>> {
         self.until.subscribe()

@@ -65,11 +65,11 @@ impl Values {
         self.fields().map(|(name, value)| (name, *value)).into()
     }
 
-    /// These values with some of them changed.
+    /// Returns a copy of these values, with the named ones changed.
     ///
     /// # Errors
     ///
-    /// All problems of the result, by the rules of the configuration file.
+    /// If a name is unknown, or the result would be invalid in a configuration file. Lists all problems.
     pub fn with<'a>(mut self, changed: impl IntoIterator<Item = (&'a str, u64)>) -> Result<Self, Problems> {
         let mut problems = Vec::new();
         for (name, value) in changed {
@@ -145,25 +145,25 @@ impl Timeouts {
         Duration::from_millis(self.timing.self_fence_after.0)
     }
 
-    /// The leader declares a node down after not hearing from it for this time. Longer than every service
-    /// lease that may still run.
+    /// The leader declares a node down after not hearing from it for this time. The time is longer than any
+    /// service lease that may still be valid.
     #[must_use]
     pub fn node_down_after(&self) -> Duration {
         Duration::from_millis(self.timing.node_down_after.0)
     }
 
-    /// How long a new leader waits before it may declare a node down that it has not reached.
+    /// How long a new leader waits before it may declare down a node from which it has not heard.
     ///
-    /// The last lease that a node got from the old leader counts from a moment at which a quorum confirmed
-    /// that leader. One member of that quorum voted for the new leader, no earlier than `leader_lease` after
-    /// this moment. So this part of `node_down_after` has already passed when the new leader begins.
+    /// This is shorter than `node_down_after` by `leader_lease`. A lease from the old leader starts when a
+    /// quorum confirmed that leader. One member of that quorum voted for the new leader, and it waited at
+    /// least `leader_lease` before it voted. So that much time has already passed at the election.
     #[must_use]
     pub fn node_down_after_election(&self) -> Duration {
         Duration::from_millis(self.node_down_after_election.0)
     }
 
-    /// After this time a commit, a sync or a probe that has not returned counts as stalled. A change of the
-    /// leader takes less.
+    /// A commit, a sync or a probe counts as stalled if it is pending for this long. A normal change of the
+    /// leader takes less time.
     #[must_use]
     pub fn stalled_after(&self) -> Duration {
         self.node_down_after() + Duration::from_secs(1)
@@ -200,7 +200,7 @@ pub struct CurrentTimeouts(watch::Sender<Newest>);
 struct Newest {
     timeouts: Timeouts,
     version: ClusterVersion,
-    /// Whether the cluster has agreed on them. Before that, they come from this node's configuration file.
+    /// Whether these timeouts are the cluster's. If false, they come from this node's configuration file.
     is_agreed: bool,
 }
 
@@ -231,13 +231,13 @@ impl CurrentTimeouts {
         self.0.borrow().is_agreed
     }
 
-    /// Resolves when this node applies settings after this call.
+    /// Resolves the next time that this node applies settings.
     pub(crate) fn changed(&self) -> impl Future<Output = ()> + use<> {
         let mut newest = self.0.subscribe();
         async move { _ = newest.changed().await }
     }
 
-    /// Takes over settings that this node has applied.
+    /// Publishes the timeouts and the version from settings that this node has applied.
     pub(crate) fn adopt(&self, settings: &Settings) {
         let timeouts = Timeouts::from(settings);
         let version = settings.version;

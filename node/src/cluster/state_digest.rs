@@ -1,13 +1,13 @@
 //! Detects a replica whose state has diverged from the others.
 //!
-//! Replicas with the same log have the same state. A fault of this program, of the memory or of a disk may
-//! break that, and Raft does not notice it. So from time to time the leader commits a
+//! Replicas with the same log have the same state. A bug, a memory error or a disk error may still make them
+//! diverge, and Raft does not notice that. So from time to time the leader commits a
 //! [`Command::ComputeDigest`](statedb::Command::ComputeDigest). Every node computes a digest of its state
 //! after that entry. It works on a copy, so no request waits. The heartbeats carry the newest digest.
 //!
-//! - A node whose state differs from that of a quorum stops, and does not start with this data again.
-//! - If no quorum has the same state, it is unknown which state is right. All nodes continue and report it:
-//!   if they stopped, every client would lose its opens.
+//! - A node whose state differs from that of a majority exits, and refuses to start with this data again.
+//! - If no majority agrees on one state, it is unknown which state is right. All nodes continue and report
+//!   it: if they stopped, every client would lose its opens.
 //!
 //! The digest covers the stored form of the records. A field that an older release does not know is omitted
 //! while it has its default value. So nodes of two releases compute the same digest.
@@ -29,7 +29,7 @@ use crate::support::{os, tasks};
 /// How often the states are compared. A digest of a million opens takes a few seconds of one processor.
 pub(super) const COMPUTE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// The file in a data directory whose state was rejected. It names the entry after which the state differs.
+/// The file that marks a data directory as diverged. It names the entry after which the state differs.
 const DIFFERS_FILE: &str = "differs";
 
 /// The digest of a node's state.
@@ -72,11 +72,11 @@ impl StateDigest {
 /// What a node learns from the digests of its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Comparison {
-    /// No peer has another state, or a quorum has the state of this node.
+    /// No peer has a different state, or a majority has the same state as this node.
     Agrees,
-    /// A quorum has another state.
+    /// A majority agrees on a state that differs from this node's.
     Outvoted,
-    /// These peers have another state, and no quorum has the same one. More digests may follow.
+    /// These peers have a different state, and no majority agrees on one state yet. More digests may follow.
     Undecided(Vec<NodeId>),
 }
 
@@ -119,15 +119,15 @@ impl Digests {
 
     /// Computes the digest of the state after the entry at `index`, on another thread.
     ///
-    /// A node that was down for days applies hundreds of these entries within seconds. So only one digest is
-    /// computed at a time, and then that of the newest entry.
+    /// A node that was down for days applies hundreds of digest requests within seconds. So only one digest
+    /// is computed at a time, and of the waiting requests only the newest is kept.
     pub(super) fn compute(self: &Arc<Self>, index: u64, state: Snapshot) {
         let mut newest = self.newest();
         newest.requested_at = Instant::now();
         let skipped = newest.next.replace((index, state));
         let is_computing = std::mem::replace(&mut newest.is_computing, true);
         drop(newest);
-        // Dropped after the lock is released, because the heartbeats need the lock.
+        // The skipped state is freed after the lock is released, so that this does not delay the heartbeats.
         drop(skipped);
         if !is_computing {
             let digests = Arc::clone(self);
@@ -151,8 +151,8 @@ impl Digests {
     }
 }
 
-/// Makes sure that a node does not start again with the state in its data directory, which differs from that
-/// of the others after the entry at `index`. Returns the error for this node.
+/// Marks the data directory as diverged after the entry at `index`, so that the node does not start with it
+/// again. Returns the error with which the node exits.
 pub(super) fn reject(data_dir: &Path, index: u64) -> StoreError {
     let write = || -> io::Result<()> {
         let mut file = File::create(data_dir.join(DIFFERS_FILE))?;

@@ -1,7 +1,7 @@
 //! Which nodes vote, what a quorum is, and when the voters change. See `docs/internals/consensus.md`.
 //!
 //! The voters are part of Raft's membership. The other nodes are learners: they have the log and may serve.
-//! This file has no clock and no I/O, and names only `std`, because `tests/raft-model` compiles it.
+//! This file has no clock and no I/O, and depends only on `std`, because `tests/raft-model` compiles it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ pub(crate) struct Voters(pub(crate) Vec<BTreeSet<u64>>);
 /// What the heartbeats show of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Presence {
-    /// It is unreachable or stalled, recovers, or catches up.
+    /// The node is unreachable, stalled, recovering, or catching up.
     Absent,
     /// Its sidecar is being stopped, and still acknowledges entries.
     Leaving,
@@ -62,7 +62,7 @@ impl Voters {
         Self(self.0.last().cloned().into_iter().chain([to]).collect())
     }
 
-    /// What the leader commits next. `None` if the voters stay. `nodes` has all nodes of the cluster.
+    /// The voters that the leader should commit next. `None` if no change is due. `nodes` has all nodes.
     pub(crate) fn next(&self, nodes: &BTreeMap<u64, Presence>) -> Option<Self> {
         if self.is_joint() {
             return self.0.last().cloned().map(Self::of);
@@ -79,8 +79,8 @@ impl Voters {
         let present = those(|node| node != Presence::Absent);
         let loses_quorum =
             self.is_quorum(|node| present.contains(&node)) && !self.is_quorum(|node| staying.contains(&node));
-        // Fewer voters have a price: the cluster cannot start again without them. That is worth it only if
-        // they keep a service running.
+        // After the voters are reduced, the cluster cannot restart without the remaining ones. So they are
+        // only reduced if that keeps an SMB service running.
         let keeps_service = nodes.values().any(|node| matches!(node, Presence::Staying { serves: true, .. }));
         (loses_quorum && keeps_service).then(|| self.joint_with(staying))
     }

@@ -25,20 +25,20 @@ use crate::cluster::raft::AppliedEntry;
 use crate::cluster::replica::Replica;
 use crate::support::metrics::{Series, counters};
 
-/// How many failovers are retained: some months' worth, if every node is updated weekly.
+/// How many failovers are retained: enough for some months, if every node is updated weekly.
 const FAILOVERS_MAX: usize = 128;
 
 /// How many opens are retained per failover. In total they take a few megabytes.
 const OPENS_MAX: usize = 256;
 
-/// Standstills of cluster time with less than this between them are one outage, in ms. A leader without a
-/// quorum may go on appending entries.
+/// Two standstills of cluster time count as one outage if the gap between them is shorter than this, in ms.
+/// Gaps occur because a leader without a quorum may go on appending entries.
 const OUTAGE_GAP_MAX_MS: u64 = 3000;
 
-/// A shorter standstill of cluster time is only a change of the leader, in ms.
+/// The shortest standstill of cluster time that counts as an outage, in ms. A leader change takes less.
 const OUTAGE_MIN_MS: u64 = 2000;
 
-/// An SMB service that is found dead within this time after an outage has died of it, in ms.
+/// If an SMB service dies within this time after an outage, the outage counts as the cause. In ms.
 const DIED_OF_OUTAGE_WITHIN_MS: u64 = 10_000;
 
 /// The opens of a failover, counted by outcome.
@@ -52,7 +52,7 @@ pub struct OpensOfDead {
     pub expired: u64,
     /// Closed early: another client wanted the file, no node could place them, or an operator closed them.
     pub purged: u64,
-    /// Dirty, or their reclaim was refused ([`CloseReason::is_refusal`]).
+    /// Closed because they were dirty, or because their reclaim was refused ([`CloseReason::is_refusal`]).
     pub refused: u64,
     /// Closed immediately, because they were not durable.
     pub not_durable: u64,
@@ -92,7 +92,7 @@ pub struct FormerOrphan {
     pub end: OrphanEnd,
 }
 
-/// How an open stops being an orphan. Ordered by severity: closed first, then reclaimed.
+/// How an open stops being an orphan: it is closed or reclaimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrphanEnd {
     /// It was closed.
@@ -101,13 +101,13 @@ pub enum OrphanEnd {
     Reclaimed {
         /// The node.
         node: NodeId,
-        /// The time that the client had left.
+        /// The time that was left until the open's deadline.
         margin: Millis,
     },
 }
 
 impl OrphanEnd {
-    /// The time that the client had left. `None` if the open was closed.
+    /// The time that was left until the open's deadline at the reclaim. `None` if the open was closed.
     fn margin(&self) -> Option<Millis> {
         match self {
             Self::Closed(_) => None,
@@ -121,7 +121,7 @@ impl OrphanEnd {
 pub struct Failover {
     /// Its id: the log index of the verdict or of the drain, which is the same on every node.
     pub id: u64,
-    /// The SMB service.
+    /// The SMB service that died or was drained.
     pub died: Owner,
     /// The cause.
     pub cause: Cause,
@@ -129,7 +129,7 @@ pub struct Failover {
     steps: Vec<Step>,
     /// Its opens, counted by outcome.
     pub opens: OpensOfDead,
-    /// The orphans that were closed, and then those that were reclaimed, the shortest margin first. At most
+    /// The former orphans: first the closed ones, then the reclaimed ones by ascending margin. At most
     /// [`OPENS_MAX`].
     former_orphans: BTreeMap<(Option<Millis>, DurableFileId), FormerOrphan>,
     /// The shortest time that a client had left when it reclaimed its open.
@@ -143,7 +143,8 @@ impl Failover {
     #[must_use]
     pub fn steps(&self) -> Vec<Step> {
         let mut steps = self.steps.clone();
-        // The kinds are numbered in their usual order, except for those that come before all others.
+        // Simultaneous steps are sorted by the number of their kind, except that these three kinds come
+        // first.
         let is_first =
             |kind| matches!(kind, StepKind::Drained | StepKind::QuorumLost | StepKind::QuorumRestored);
         steps.sort_by_key(|step| (step.unix_ms, !is_first(step.kind()), step.kind));
@@ -159,7 +160,7 @@ impl Failover {
         Self { steps: self.steps.clone(), former_orphans: BTreeMap::new(), ..*self }
     }
 
-    /// The time from the first step to the last step of this kind. `None` if there is none.
+    /// The time from the start of the failover to its last step of this kind. `None` if it has no such step.
     #[must_use]
     pub fn reached_after(&self, kind: StepKind) -> Option<Millis> {
         let began = self.steps.iter().map(|step| step.unix_ms).min()?;
@@ -240,11 +241,11 @@ pub struct FailoverHistory {
 struct Kept {
     /// By id, which is also the order in which they began.
     failovers: BTreeMap<u64, Failover>,
-    /// The orphans of dead SMB services. Former orphans stay until the next failover, because their placement
-    /// may be recorded after their reclaim.
+    /// The orphans of dead SMB services. A reclaimed or closed orphan stays in this map until the next
+    /// failover, because its placement may be recorded after its reclaim.
     orphans: HashMap<DurableFileId, Orphan>,
     counts: FailoverCounts,
-    /// This node's own progress, by failover.
+    /// What this node has done for the orphans of each failover, by the failover's id.
     here: BTreeMap<u64, Here>,
     /// Observations that are not in the log yet.
     unreported: Vec<(u64, ObservationKind)>,
@@ -254,7 +255,8 @@ struct Kept {
     outage: Option<Outage>,
 }
 
-/// A time in which the cluster served no client. Services that it has fenced are declared down only after it.
+/// A period in which the cluster served no client. The SMB services that were fenced during the outage are
+/// only declared down afterwards.
 #[derive(Debug)]
 struct Outage {
     /// As Unix times in ms.
@@ -382,7 +384,7 @@ impl FailoverHistory {
             self.has_observed.notified().await;
             for (failover, kind) in self.take_unreported() {
                 let observation = Observation { failover, node: replica.id(), kind };
-                // There is no outcome while this node shuts down.
+                // The result is ignored: it is `None` only while this node shuts down.
                 replica.propose_until_answered(Command::Observe(observation)).await;
             }
         }
@@ -461,7 +463,8 @@ impl Kept {
         }
     }
 
-    /// The outage that has ended the SMB service of a node, which was last known to be alive at `alive_at`.
+    /// The outage that caused the death of a node's SMB service, if any. The service was last alive at
+    /// `alive_at`.
     fn outage_before(&self, node: NodeId, alive_at: u64) -> Option<Range<u64>> {
         let Outage { lasted, registered } = self.outage.as_ref()?;
         let is_cause =
@@ -527,7 +530,8 @@ impl Kept {
         failover.note_transition(transition, unix_ms);
         if let TransitionKind::Orphaned { .. } | TransitionKind::Disconnected { .. } = kind {
             let orphan = Orphan { failover: failover.id, is_waiting: true };
-            // A drained node can die before its open has moved. Then the open belongs to that failover.
+            // A drained node can die before its open has moved. The open then counts for the death, not the
+            // drain.
             if let Some(before) = self.orphans.insert(*open, orphan).filter(|before| before.is_waiting)
                 && let Some(failover) = self.failovers.get_mut(&before.failover)
             {

@@ -1,4 +1,4 @@
-//! The history of single opens that events do not cover. It explains why a handle is gone.
+//! What happened to individual opens, where no event records it. Used to explain why a handle is gone.
 //!
 //! - Closed opens. Most closes emit no event, because a busy cluster has thousands per second.
 //! - Reclaim attempts at this node. `smbd` refuses most claims itself, before they reach the cluster.
@@ -47,7 +47,7 @@ pub(crate) fn found(open: Option<&Open>) -> Found {
 pub struct Closed {
     /// The open.
     pub open: DurableFileId,
-    /// The reason. `None` if its client closed it, or if it did not survive a disconnect.
+    /// Why the open was closed. `None` if its client closed it, or if it did not survive a disconnect.
     pub reason: Option<CloseReason>,
     /// Its share, path, user and client.
     pub subject: Subject,

@@ -23,7 +23,7 @@ pub struct Reclaims {
     expired: Counter,
     /// Closed because another client wanted the file.
     purged: Counter,
-    /// Attempts to reclaim an open that the cluster has refused.
+    /// Reclaim attempts that the cluster has refused.
     refused: Counter,
     /// The time that the clients had left when they reclaimed their opens.
     margin: Histogram,

@@ -1,8 +1,8 @@
-//! Which processes are accepted as those of `smbd`, according to the kernel.
+//! Decides, from what the kernel reports, whether a process belongs to `smbd`.
 //!
-//! Only root and this sidecar's user can enter the directory of the socket, so a process that connects
-//! belongs to one of them. This module checks that it is a process of `smbd`: such processes are killed when
-//! the lease ends.
+//! Only root and this sidecar's user can enter the directory of the socket, so a process that connects runs
+//! as one of these users. This module also checks that the process belongs to `smbd`, because accepted
+//! processes are killed when the service lease expires.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -40,8 +40,8 @@ pub(crate) enum Refusal {
         /// Its process id in this sidecar's namespace; 0 if it has none there.
         ours: u32,
     },
-    /// The process does not descend from the main process that it names. Without this check, it could make
-    /// this sidecar kill any process.
+    /// The process does not descend from the main process that its hello names. Without this check, a process
+    /// could make this sidecar kill any other process.
     #[error(
         "process {pid} names process {main_process} as the main process of smbd, \
          but does not descend from it"
@@ -52,8 +52,8 @@ pub(crate) enum Refusal {
         /// The main process that it names.
         main_process: u32,
     },
-    /// Holdfast does not know the records of this version.
-    #[error("smbd cannot be protected, and this sidecar would not start again: {0}")]
+    /// Holdfast does not know the record layout of this Samba version.
+    #[error("smbd cannot be protected, and this sidecar would fail at its next start: {0}")]
     UnknownSamba(#[source] samba::VersionError),
     /// The records of the process may have another layout.
     #[error(
@@ -73,23 +73,23 @@ pub(crate) fn is_trusted(uid: u32) -> bool {
     uid == 0 || uid == nix::unistd::geteuid().as_raw()
 }
 
-/// Whether an `smbd` with this main process uses another file than `ours` as its `smb.conf`. May wait for the
-/// storage.
+/// Whether the `smb.conf` of the `smbd` with this main process is a different file from `ours`. May block on
+/// the storage.
 pub(crate) fn has_other_smb_conf(main_process: u32, theirs: &Path, ours: &Path) -> bool {
     let id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    // It may run in another container.
+    // That smbd may run in another container, so the path is first resolved under its root.
     let theirs = id(Path::new(&format!("/proc/{main_process}/root{}", theirs.display()))).or(id(theirs));
     theirs.is_some() && theirs != id(ours)
 }
 
-/// Whether another `smbd` than the one with this main process has this node's PID file. A restarted `smbd`
-/// writes the file before it connects.
+/// Whether this node's PID file names a running `smbd` other than `main_process`. A restarted `smbd` writes
+/// the PID file before it connects.
 pub(crate) fn is_second_smbd(main_process: u32, pid_directory: &Path) -> bool {
     let first = running::pid_in(pid_directory).filter(|pid| *pid != main_process);
     first.is_some_and(|pid| matches!(RunningSmbd::of(pid), Ok(Some(_))))
 }
 
-/// Whether a process is `ancestor` or descends from it. A process that has exited descends from none.
+/// Whether a process is `ancestor` or descends from it. A process that has exited has no ancestors.
 pub(crate) fn descends_from(pid: u32, ancestor: u32) -> bool {
     let parent = |pid: &u32| ProcStat::of((*pid).into()).ok().flatten().map(|stat| stat.parent);
     std::iter::successors(Some(pid), parent).take(GENERATIONS_MAX).any(|pid| pid == ancestor)

@@ -1,11 +1,12 @@
 //! Turns the records that `smbd` is about to store into requests to the cluster.
 //!
 //! **Commit before response.** `smbd` blocks in its store until the sidecar replies, and only then responds
-//! to its client. The sidecar replies after the commit, except for a CLOSE, which promises nothing.
+//! to its client. The sidecar replies after the commit, except for a CLOSE, whose response promises nothing
+//! that a failure could break.
 //!
 //! This module handles the open's own record: a new open, a claim, the loss of a client, a close. Its
-//! submodules handle the records that several opens share, and what no record contains. Changes that concern
-//! no durable open of a protected share need no commit.
+//! submodules handle the records that several opens share, and the state that is in no record. Changes that
+//! concern no durable open of a protected share need no commit.
 
 mod breaks;
 mod claims;
@@ -43,7 +44,7 @@ use crate::cluster::proposer::RequestError;
 use crate::support::error_chain::chain;
 use crate::support::tasks;
 
-/// The most fetch rounds for one new open: the share modes, then the lease, then a round that needs nothing.
+/// The most fetch rounds for one new open: one for the share modes, one for the lease, and one to finish.
 const FETCH_ROUNDS_MAX: usize = 3;
 
 /// The TreeId that the shim reports if its VFS module has not seen the open. Samba uses no such id.
@@ -59,14 +60,14 @@ const DELETED_FILE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before a grant that conflicts with a deleted file is retried. Each refusal is a cluster event.
 const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What a process does when it stores a connected durable open that the cluster does not know.
+/// What it means when a process stores a connected durable open that the cluster does not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum UnknownOpen {
-    /// It makes a new open durable.
+    /// The process makes a new open durable.
     New,
-    /// It claims an open that is closed, or that was never protected.
+    /// The process claims an open that is closed, or that was never protected.
     Claimed,
-    /// It changes an open that it serves without protection.
+    /// The process changes an open that it serves without protection.
     Changed,
 }
 
@@ -80,13 +81,14 @@ pub(crate) struct Capture {
     has_all_hooks: bool,
     /// Index of the newest log entry that disconnected an open of a crashed process.
     dead_process_index: AtomicU64,
-    /// The last open that each process was allowed to store as disconnected, until its exit is handled.
+    /// For each process, the last open that it was allowed to store as disconnected. The entry is removed
+    /// when the exit of the process has been handled.
     last_disconnected: Mutex<BTreeMap<u32, DurableFileId>>,
     claims: Mutex<BTreeMap<DurableFileId, claims::Claim>>,
 }
 
 impl Capture {
-    /// The capture of the incarnation with these opens.
+    /// Creates the capture for the incarnation that has `opens`.
     pub(crate) fn new(
         opens: Arc<LocalOpens>,
         gate: Arc<Gate>,
@@ -140,8 +142,8 @@ impl Capture {
         self.last_disconnected.lock().expect("no holder of this lock can panic")
     }
 
-    /// Disconnects an open of a process that has exited, and has its records rewritten. The last request of
-    /// the process may have disconnected the open already, but the process has not stored that.
+    /// Disconnects an open of a process that has exited, and has the reconciler rewrite its records. The last
+    /// request of the process may already have disconnected the open in the cluster, but not in its record.
     async fn disconnect_for_dead_process(&self, id: DurableFileId, process: u32) -> Result<(), RequestError> {
         // Skips an open that is closed, or that another process has reclaimed meanwhile.
         let is_left = |local: &&LocalOpen| local.process.is_none_or(|served_by| served_by == process);
@@ -221,9 +223,9 @@ impl Capture {
 
     /// Whether a record comes from a second claim of an open that is connected.
     ///
-    /// For each claim `smbd` first stores the record with the new process, then checks the share modes and
-    /// refuses. When that process exits, `smbd` stores the record as one that cannot be reclaimed. Both
-    /// stores would overwrite changes that the rightful process makes meanwhile.
+    /// For each claim, `smbd` first stores the record with the new process. It then checks the share modes,
+    /// and refuses a second claim. When the refused process exits, `smbd` stores the record as not
+    /// reclaimable. Both stores would overwrite changes that the open's real process makes meanwhile.
     fn is_second_claim(&self, local: &LocalOpen, record: &OpenGlobal) -> Result<bool, Refused> {
         let is_first_claim = local.process.is_none() && process_of(record.holder()).is_some();
         if is_first_claim {
@@ -246,7 +248,7 @@ impl Capture {
         replica.read(|state| smbd.topology.overwrites_other_holder(state, id, proposer.owner()))
     }
 
-    /// Decides about a connected durable open that the cluster does not know.
+    /// Decides whether to allow the store of a connected durable open that the cluster does not know.
     async fn unknown_stored(
         &self,
         record: &OpenGlobal,
@@ -270,7 +272,8 @@ impl Capture {
             return Ok(Reply::Proceed);
         };
         if unknown == UnknownOpen::Claimed {
-            // Its records are still to be removed, or smbd has purged only its share-mode entry.
+            // The cluster has closed the open, but its record is still there: the removal is pending, or smbd
+            // has purged only the share-mode entry.
             debug!(durable_file_id = %id, "refusing the reclaim of an open that the cluster has closed");
             return Err(closed());
         }
@@ -292,7 +295,7 @@ impl Capture {
         Ok(Reply::NotDurable)
     }
 
-    /// Finds out from the stored record of an open what the store of `record` means.
+    /// Classifies the store of `record` by comparing it with the record that is currently stored.
     async fn compare_with_stored(
         &self,
         record: &OpenGlobal,
@@ -320,24 +323,24 @@ impl Capture {
         if !self.has_all_hooks {
             return Err(Refused::UnboundHook);
         }
-        // The cluster checks this again. But a client that is over its budget must not fill the log.
+        // The cluster checks the budget too. This check keeps an over-budget client from filling the log.
         let room = self.opens.replica.read(|state| state.check_room_for(&description));
         room.map_err(|rejection| Refused::Rejected(Outcome::Rejected(rejection)))?;
         let _in_order = self.opens.lock_file(description.file).await;
-        // Tracked before the cluster grants it: the next change of the open can come as soon as smbd goes on.
+        // Track the open before the grant: smbd may change the open as soon as its store proceeds.
         self.opens.key_filter.track(&description);
         let outcome = self.grant(&description).await?;
         if outcome != Outcome::Granted {
             self.opens.key_filter.forget(description.durable_file_id);
             return Err(Refused::Rejected(outcome));
         }
-        // The reconciler may have looked for the open before it was granted.
+        // Track the open again: the reconciler may have dropped it from the filter before it was granted.
         self.opens.key_filter.track(&description);
         self.opens.index().insert(LocalOpen::committed(description, Some(process)));
         Ok(())
     }
 
-    /// Reports a new open.
+    /// Proposes the grant of a new open.
     ///
     /// `smbd` deletes a file before it reports that the last open is closed. Until then, another node may
     /// create a file that gets the same inode, in another share of the same file system. So a grant that
@@ -358,7 +361,7 @@ impl Capture {
         }
     }
 
-    /// Whether the open is closed, or its file may be deleted by now.
+    /// Whether the open is closed, or its file is marked for deletion and may already be gone.
     fn is_of_deleted_file(&self, id: DurableFileId) -> bool {
         self.opens.replica.read(|state| {
             state.open(id).is_none_or(|open| {
@@ -407,7 +410,7 @@ impl Capture {
         let mut image = before.clone();
         image.update_open_global(value)?;
         let local = if is_back && self.opens.smbd.topology.is_only_writer() {
-            // Only the process has changed. A surviving node writes that field anew.
+            // Only the open's process has changed. That needs no commit: a survivor overwrites the field.
             LocalOpen { description: described(&image, &local.description), ..local }
         } else {
             let granted = async {
@@ -419,11 +422,11 @@ impl Capture {
             let report = self.opens.report(local.clone(), |image| image.update_open_global(value));
             let (granted, reported) = tokio::join!(granted, report);
             match granted.and(reported) {
-                // A claim cannot go on without the cluster.
+                // A claim must fail if the open has lost its protection.
                 Err(Refused::Unprotected(id)) if is_back => {
                     return Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id))));
                 }
-                // Another node has taken the protection away. The client still has its handle.
+                // Another node has unprotected the open. The client keeps its handle, so the store proceeds.
                 Err(Refused::Rejected(Outcome::Rejected(Rejection::OpenNotFound(id))))
                     if !is_back && !claims::grants_reclaim(&before, &image) =>
                 {
@@ -447,7 +450,7 @@ impl Capture {
                 false => None,
             }
         };
-        // Runs both concurrently, because the client may be waiting for all its opens to be disconnected.
+        // Runs the report and the disconnect concurrently: the client may be waiting to reclaim its opens.
         let report = self.opens.report(local, |image| image.update_open_global(value));
         let (reported, disconnected) = tokio::join!(report, disconnect);
         let local = match reported {
@@ -475,7 +478,7 @@ impl Capture {
         let mut opens = self.opens.index();
         match outcome {
             Outcome::Disconnected { .. } => opens.set_disconnected(id),
-            // Closed because it does not outlive its connection, or owned by another node.
+            // The open was closed because it does not outlive its connection, or another node owns it.
             _ => drop(opens.remove(id)),
         }
     }
@@ -484,9 +487,10 @@ impl Capture {
     /// process that served the open is dead, the open is disconnected instead: a dead process has closed
     /// nothing.
     ///
-    /// The process that serves the open does not wait for the commit. If the node dies before it, the open
-    /// becomes an orphan, which ends at its timeout, or when another client wants the file. If only this
-    /// sidecar ends, the missing record shows that the open is closed ([`Self::record_is_missing`]).
+    /// The process that serves the open does not wait for the commit. If the node dies before the commit, the
+    /// open becomes an orphan until it times out or another client wants the file. If only this sidecar
+    /// exits, the next one sees from the missing record that the open is closed
+    /// ([`Self::record_is_missing`]).
     pub(crate) async fn open_deleted(&self, id: DurableFileId, process: u32) -> Result<(), Refused> {
         let served_by = self.opens.index().get(id).and_then(|local| local.process);
         let is_dead = |served_by: &u32| {
@@ -514,14 +518,14 @@ impl Capture {
             let closed = opens.close(id).await;
             drop(in_order);
             if let Err(error @ (RequestError::Refused { .. } | RequestError::AnswerLost)) = closed {
-                warn!(durable_file_id = %id, %error, "the close of an open may not be committed; if not, the open ends when its client disconnects");
+                warn!(durable_file_id = %id, %error, "cannot confirm the commit of a CLOSE; if it was lost, the open stays in the cluster until its client disconnects");
             }
         });
         Ok(())
     }
 
-    /// Closes an open that the cluster knows from an earlier run of this sidecar, and whose record `smbd` has
-    /// deleted. Does nothing if a process has stored it again meanwhile.
+    /// Closes an open from an earlier run of this sidecar, because `smbd` has deleted the open's record. Does
+    /// nothing if a process has stored the record again meanwhile.
     pub(crate) async fn record_is_missing(&self, id: DurableFileId) -> Result<(), RequestError> {
         let file = self.opens.index().get(id).map(|local| local.description.file);
         let Some(file) = file else { return Ok(()) };

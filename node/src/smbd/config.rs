@@ -1,4 +1,4 @@
-//! `[samba]` of the configuration.
+//! The `[samba]` section of the configuration.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -29,8 +29,8 @@ pub struct SambaConfig {
     /// Shares that Holdfast does not protect, in addition to `IPC$`.
     #[serde(default)]
     pub unprotected_shares: Vec<String>,
-    /// Whether to end an `smbd` that serves protected shares without Holdfast although it should be
-    /// protected. If false, it is only reported.
+    /// Whether to terminate an `smbd` that serves protected shares without Holdfast. If false, such an `smbd`
+    /// is only reported.
     #[serde(default = "default_end_unprotected_smbd")]
     pub end_unprotected_smbd: bool,
     /// The links of a DFS namespace that lead clients to the node that serves their share.
@@ -50,8 +50,8 @@ fn default_end_unprotected_smbd() -> bool {
 }
 
 impl SambaConfig {
-    /// The shares that Holdfast does not protect. The one with DFS links is among them: it has no files, and
-    /// every node serves its own.
+    /// The shares that Holdfast does not protect. They include the share with the DFS links, which has no
+    /// files and is served by every node.
     pub(crate) fn unprotected(&self) -> BTreeSet<ShareName> {
         let named = self.unprotected_shares.iter().chain(self.dfs.iter().map(|dfs| &dfs.share));
         named.map(String::as_str).chain(["IPC$"]).map(ShareName::new).collect()

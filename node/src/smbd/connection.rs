@@ -30,14 +30,14 @@ use super::file_state::stamp_of;
 /// process reconnects and retries its request.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a process may take to send its hello, which follows the connect at once. Short, because silent
-/// connections delay others.
+/// How long a process may take to send its hello after it connects. The timeout is short, because a silent
+/// connection delays other connections.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Bytes read from the socket at a time: several usual requests of about 1 KiB.
 const READ_LEN: usize = 16 * 1024;
 
-/// More characters than the names of all hooks have. They go into every report.
+/// Limit on the reported list of unbound hooks, which goes into every node report. All hook names fit.
 const HOOKS_LEN_MAX: usize = 512;
 
 /// The name of the process that closes disconnected opens when their time is up.
@@ -87,7 +87,7 @@ pub(crate) struct Hello {
     pub protocol: u16,
     /// The instance of the SMB service to which it belongs.
     pub instance: [u8; 16],
-    /// The process that accepts clients and forks one process for each, as this process reports it.
+    /// The main process of `smbd`, which forks one process for each client, as named by the sender.
     pub main_process: u32,
     /// Its process id in its own PID namespace.
     pub pid: u32,
@@ -100,8 +100,8 @@ pub(crate) struct Hello {
 }
 
 impl Hello {
-    /// Makes an `smbd` that has lived through an observation a new instance, because the cluster refuses the
-    /// old one. The page names an instance by the other half of its bytes.
+    /// Derives a new instance from the time at which protection was armed: after a period in observe mode,
+    /// the cluster refuses the old instance. The first 8 bytes stay, because the shared page uses them.
     pub(crate) fn since(mut self, armed_at: u64) -> Self {
         self.instance[8..].iter_mut().zip(armed_at.to_le_bytes()).for_each(|(byte, other)| *byte ^= other);
         self
@@ -147,35 +147,35 @@ pub(crate) enum ShimRequest {
         /// Where the files of the share are.
         root: Root,
     },
-    /// Does the cluster know that the tree connect with this TreeId has ended?
+    /// Reports that the tree connect with this TreeId has ended.
     LeaveShare(u32),
     /// May the record of an open be read?
     BeforeOpenLookup(DurableFileId),
     /// May another process be asked to break an oplock or a lease?
     Break {
-        /// That process.
+        /// The process that is asked.
         receiver: ServerId,
-        /// The message to it.
+        /// The break message.
         message: Vec<u8>,
     },
-    /// Does the cluster know what a client has set on its handle?
+    /// Reports state that a client has set on its handle.
     Handle(DurableFileId, HandleState),
     /// May a file be changed?
     FileChanging(FileChanging),
-    /// Does the cluster know that changes of a file are on stable storage?
+    /// Reports that the changes of a file are on stable storage.
     FileSynced(FileSynced),
-    /// Which state must the file of a claimed open be compared with?
+    /// Asks for the file state that `smbd` must compare with the file of a claimed open.
     Reclaiming(DurableFileId),
-    /// Does the cluster know that `smbd` has refused a reclaim?
+    /// Reports that `smbd` has refused a reclaim.
     ReclaimRefused {
         /// The open.
         open: DurableFileId,
         /// The TreeId of the request.
         tree_id: u32,
-        /// Why.
+        /// The reason for the refusal.
         refusal: Refusal,
     },
-    /// May a client open a file that may have to be deleted?
+    /// May a client open this file, whose deletion may be pending?
     Opening {
         /// The file.
         file: FileKey,
@@ -186,7 +186,7 @@ pub(crate) enum ShimRequest {
     },
     /// Which file is to be deleted next?
     NextDeletion,
-    /// Does the cluster know the result of a deletion?
+    /// Reports the result of a deletion.
     Deleted {
         /// The file.
         file: FileKey,
@@ -199,7 +199,7 @@ pub(crate) enum ShimRequest {
     Unreported(Scope),
 }
 
-/// The opens whose images are outdated if the cluster does not learn of a step.
+/// The opens whose images become outdated if a step is not replicated.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Scope {
     /// One open.
@@ -209,8 +209,8 @@ pub(crate) enum Scope {
 }
 
 impl ShimRequest {
-    /// Checks a decoded request. `None` if it concerns no open and no tree connect. The error names a message
-    /// that is no request.
+    /// Converts a decoded request. `None` if it concerns no open and no tree connect. If the message is not a
+    /// request, the error is the name of the message.
     fn of(request: Request) -> Result<Option<Self>, &'static str> {
         Ok(match request {
             Request::Store { database, key, value } if database != Database::OpenGlobal => {
@@ -279,8 +279,8 @@ impl ShimRequest {
         })
     }
 
-    /// Whether a record may be changed. `None` if its key belongs to no open: Samba keeps
-    /// its replay cache in the same databases.
+    /// The request to store or delete a record. `None` if the key belongs to no open: Samba keeps its replay
+    /// cache in the same databases.
     fn about_record(database: Database, key: &[u8], value: Option<Vec<u8>>) -> Option<Self> {
         Some(match (database, value) {
             (Database::OpenGlobal, _) => Self::DeleteOpen(open_of_key(key)?),
@@ -317,15 +317,15 @@ impl ShimRequest {
             || matches!(self, Self::ChangeShared { record, .. } if is_vital(record))
     }
 
-    /// The warning to log if the cluster does not learn of a step that `smbd` takes regardless of the reply.
-    /// `None` if the step can be refused.
+    /// The warning to log if this step cannot be replicated, for steps that `smbd` takes regardless of the
+    /// reply. `None` if the step can be refused.
     pub(crate) fn consequence_if_unknown(&self) -> Option<&'static str> {
         match self {
             Self::Break { .. } => Some(
                 "cannot replicate a lease break; if the node dies now, the client may keep a stale cache",
             ),
             Self::Handle(..) => Some(
-                "cannot replicate what a client has set on its handle; if this node dies, the client gets the previous state",
+                "cannot replicate a change of a handle's state; if this node dies, the client gets the previous state",
             ),
             Self::FileSynced(_) => {
                 Some("cannot replicate that a file is synced; if this node dies, its handles may be lost")
@@ -338,14 +338,14 @@ impl ShimRequest {
 /// What an observing process reports.
 #[derive(Debug)]
 pub(crate) enum Notice {
-    /// It stores the record of an open that may be durable.
+    /// The process stores the record of an open that may be durable.
     Stored {
         /// The new value.
         value: Vec<u8>,
         /// The other records that probably belong to the open.
         records: Vec<Record>,
     },
-    /// It deletes the record of such an open.
+    /// The process deletes the record of an open that may be durable.
     Deleted(DurableFileId),
 }
 
@@ -376,9 +376,9 @@ pub(crate) struct Admitted {
 /// Where the files of a share are, and its options for this client, as `smbd` reports them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Root {
-    /// Their directory.
+    /// The share's root directory.
     pub directory: Directory,
-    /// Its device, as in Samba's file ids. `None` if it is unknown.
+    /// The directory's device number, as in Samba's file ids. `None` if it is unknown.
     pub device: Option<u64>,
     /// Whether the options allow durable handles.
     pub grants_durable_handles: bool,
@@ -468,13 +468,13 @@ impl SmbdConnection {
         self.peer.pid().and_then(|pid| u32::try_from(pid).ok()).unwrap_or(0)
     }
 
-    /// The user that it ran as when it connected.
+    /// The user id that the process had when it connected.
     pub(crate) fn uid(&self) -> u32 {
         self.peer.uid()
     }
 
-    /// Whether the last request is the first one on this connection. A previous sidecar may have decided it
-    /// before, and ended before it could respond.
+    /// Whether the current request is the first on this connection. If so, it may be a retry: a previous
+    /// sidecar may have decided the request and exited before it could respond.
     pub(crate) fn is_first_request(&self) -> bool {
         self.requests == 1
     }
@@ -534,7 +534,7 @@ impl SmbdConnection {
         let mut ahead = None;
         while let Some((request_id, request)) = self.receive().await? {
             let request = match request {
-                // The process still observes, because another node has not armed its fence.
+                // Ignore notices: the process stays in observe mode until all nodes have armed their fences.
                 _ if request_id == NOTICE_ID => continue,
                 Request::Records { records } if ahead.is_none() => {
                     ahead = Some((request_id, records));
@@ -624,7 +624,7 @@ impl SmbdConnection {
             match self.socket.read().await {
                 Ok([]) => return Ok(None),
                 Ok(bytes) => self.received.push(bytes).map_err(|source| self.frame_error(source))?,
-                // A killed process has not read everything, which resets the connection.
+                // The connection is reset if a process is killed with unread data in its socket.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
                 Err(error) => return Err(error.into()),
             }
@@ -642,12 +642,12 @@ impl SmbdConnection {
 
 /// A unix socket that wakes this process only if there is something to read.
 ///
-/// A socket of tokio is also watched for room to write. Linux reports that each time the other end reads, so
-/// the sidecar would interrupt `smbd` once more for each reply.
+/// A tokio socket is also polled for writability. Linux signals that event each time the other end reads, so
+/// the sidecar would wake up and preempt `smbd` once more for each reply.
 #[derive(Debug)]
 struct Socket {
     stream: AsyncFd<StdUnixStream>,
-    /// Kept, so that no request has to prepare a buffer.
+    /// The read buffer, reused so that no request has to allocate one.
     buffer: Vec<u8>,
 }
 
@@ -660,7 +660,7 @@ impl Socket {
         Ok(Self { stream, buffer: vec![0; READ_LEN] })
     }
 
-    /// Waits for the next bytes. There are none at the end of the stream.
+    /// Waits for the next bytes. Returns an empty slice at the end of the stream.
     async fn read(&mut self) -> io::Result<&[u8]> {
         loop {
             let mut readable = self.stream.readable().await?;
@@ -668,7 +668,7 @@ impl Socket {
                 continue;
             };
             let len = read?;
-            // A short read has emptied the socket. This saves the system call that would find that out.
+            // A short read means that the socket is empty. Clearing the readiness saves one more read call.
             if len < self.buffer.len() {
                 readable.clear_ready();
             }

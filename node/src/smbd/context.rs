@@ -19,7 +19,7 @@ use crate::history::History;
 use crate::support::pending::Pending;
 use crate::support::survey::Survey;
 
-/// A request of `smbd` that takes longer hangs: clients are held for half of this time at most.
+/// A request of `smbd` counts as hung after this time. Clients are held for at most half as long.
 const REQUEST_HANGS_AFTER: Duration = Duration::from_secs(30);
 
 /// The other parts of the sidecar. Cheap to clone.
@@ -31,7 +31,7 @@ pub(crate) struct Context {
     pub lease: Arc<ServiceLease>,
     /// Records the reclaim attempts at this node, and this node's steps in a failover.
     pub history: Arc<History>,
-    /// The programs of the administrator.
+    /// The administrator's hook programs.
     pub hooks: Arc<Hooks>,
     /// Collects the problems that leave `smbd` unprotected.
     pub problems: Arc<Problems>,
@@ -47,12 +47,12 @@ pub(crate) struct Context {
     pub waits: Histogram,
     /// The requests of `smbd` that have no response yet.
     pub requests: Pending,
-    /// The position of this node among the ids of the cluster, which chooses its range of persistent ids.
+    /// The position of this node among the cluster's node ids. It selects the node's range of persistent ids.
     pub slot: u8,
 }
 
 impl Context {
-    /// A sentence if a request of `smbd` hangs.
+    /// A message for the operator if a request of `smbd` hangs.
     pub(crate) fn hanging_request(&self) -> Option<String> {
         let age = Some(self.requests.age()).filter(|age| *age >= REQUEST_HANGS_AFTER)?.as_secs();
         Some(format!(
@@ -70,7 +70,7 @@ impl Context {
     }
 }
 
-/// The devices with which clients have entered shares, until the probe of the storage takes them.
+/// The device of each share's root, as reported at tree connects. The storage probe consumes the entries.
 #[derive(Debug, Default)]
 pub(crate) struct EnteredDevices(Mutex<BTreeMap<ShareName, u64>>);
 

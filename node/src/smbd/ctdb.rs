@@ -43,8 +43,7 @@ use crate::support::tasks::spawn_lasting;
 /// How long the local ctdbd may take to respond, including a request that it forwards.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often ctdbd is polled. After a recovery, a stale lock may cost clients their batch oplocks for this
-/// long.
+/// How often ctdbd is polled. After a recovery, a stale lock may prevent batch oplocks for up to this long.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// This node's part in a CTDB cluster, if it has one. Cheap to clone.
@@ -58,7 +57,7 @@ struct Member {
 }
 
 impl Ctdb {
-    /// Starts no task yet.
+    /// Creates the CTDB support. Its tasks do not run until [`Self::start`] is called.
     pub(crate) fn new(
         topology: &Topology,
         replica: Replica,
@@ -111,7 +110,7 @@ impl Ctdb {
         member.open_lookup.is_settled(open, applied).await
     }
 
-    /// Holds `smbd` until the record of an open is final. Without CTDB, that is after `locally_settled`.
+    /// Holds `smbd` until the record of an open is final. Without CTDB, waits for `locally_settled`.
     pub(crate) async fn before_open_lookup(
         &self,
         open: DurableFileId,
@@ -124,7 +123,7 @@ impl Ctdb {
         member.open_lookup.reply_when_settled(open).await
     }
 
-    /// Holds a tree connect until the files are deleted that a dead node should have deleted.
+    /// Holds a tree connect until the pending deletions of dead nodes are done.
     pub(crate) async fn wait_for_deletions(&self) {
         if let Some(member) = &self.0 {
             member.open_lookup.wait_for_deletions().await;

@@ -2,7 +2,7 @@
 //!
 //! A request of `smbd` does not fail because of a limit, a budget, a full disk or an unreadable record. A new
 //! open is granted without durability. An existing open loses its protection: the cluster closes it, so that
-//! nobody reclaims an outdated image, and its client goes on using it. Both cases end here.
+//! nobody reclaims an outdated image, and its client goes on using it. This module records both cases.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -18,7 +18,7 @@ use crate::history::opens::Closed;
 use crate::support::metrics::{Series, gauge};
 use crate::support::os::unix_ms;
 
-/// How long the node's status shows a reason after its last open.
+/// How long the node's status shows a reason after it last affected an open.
 const SHOWN_FOR: Duration = Duration::from_secs(60);
 
 /// The shortest time between two log lines for one reason. A client can cause thousands in a second.
@@ -35,7 +35,7 @@ pub(crate) struct Degraded {
 struct Inner {
     /// In the order of [`CloseReason::UNPROTECTED`].
     by_reason: [Tally; CloseReason::UNPROTECTED.len()],
-    /// The opens that have lost their protection, and that their clients still take for durable.
+    /// The opens that have lost their protection, although their clients still consider them durable.
     in_use: BTreeSet<DurableFileId>,
 }
 
@@ -97,7 +97,7 @@ impl Degraded {
         warn!(durable_file_id = %open, %reason, user, share, cause, so_far, "{what}");
     }
 
-    /// Up to `max` of the opens that have lost their protection and may be in use, from this id on.
+    /// Up to `max` of the unprotected opens that may still be in use, starting at the id `first`.
     pub(crate) fn in_use_from(&self, first: DurableFileId, max: usize) -> Vec<DurableFileId> {
         self.inner().in_use.range(first..).take(max).copied().collect()
     }
@@ -108,7 +108,7 @@ impl Degraded {
         opens.iter().for_each(|open| _ = inner.in_use.remove(open));
     }
 
-    /// A sentence for each recent reason that concerns all users, and one for unprotected opens in use.
+    /// One message for each recent reason that affects all users, and one if unprotected opens are in use.
     pub(crate) fn problems(&self) -> Vec<String> {
         let opens = self.inner().in_use.len();
         let in_use = (opens > 0).then(|| {
@@ -117,8 +117,8 @@ impl Degraded {
         self.recent(false).into_iter().chain(in_use).collect()
     }
 
-    /// A sentence for each recent reason that one user causes for the own opens. Such a user must not keep
-    /// the cluster from a drain.
+    /// One message for each recent reason that affects only the user who caused it. These are only warnings,
+    /// so that one user cannot block a drain.
     pub(crate) fn warnings(&self) -> Vec<String> {
         self.recent(true)
     }

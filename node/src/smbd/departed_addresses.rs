@@ -4,11 +4,11 @@
 //! keep its opens and its share meanwhile, and the node that has the address now could serve nobody.
 //!
 //! So the process is ended as in a drain: `smbd` closes all channels of the client, and keeps its durable
-//! opens. That costs the non-durable opens, which survive a short absence of the address in plain Samba.
-//! Therefore it happens only after [`ABSENT_MAX`], or as soon as a client of another node waits for a share
-//! of this one. Clients that use only unprotected shares stay. So does a client with another
-//! channel, until a share is wanted: it may only have lost one of two network interfaces. If another node has
-//! got the address, that node resets all channels (`steering::idle_clients`).
+//! opens. The client loses its non-durable opens, which in plain Samba survive a short absence of the
+//! address. So the process is ended only after [`ABSENT_MAX`], or as soon as a client of another node waits
+//! for a share of this node. Clients that use only unprotected shares stay connected. A client with a second
+//! channel stays until another node wants a share: the client may only have lost one of two network
+//! interfaces. If another node has got the address, that node resets all channels (`steering::idle_clients`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,15 +27,15 @@ use crate::steering::idle_clients::own_addresses;
 use crate::support::tcp_table::{TcpTable, sockets_of};
 use crate::support::{os, tasks};
 
-/// How long an address may be absent if no other node wants a share, as during a restart of the network's
-/// configuration.
+/// How long an address may be absent before its clients are disconnected, if no other node wants a share.
+/// This tolerates a restart of the network service.
 const ABSENT_MAX: Duration = Duration::from_secs(5);
 
 /// How often the addresses are read.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The same while a client of another node may be waiting. That node may get the address a moment before this
-/// one loses it.
+/// The poll interval while a client of another node may be waiting. That node may acquire the address a
+/// moment before this node loses it.
 const WANTED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs until `stop` is cancelled.
@@ -75,15 +75,15 @@ struct Addresses {
     present: BTreeSet<IpAddr>,
     /// When the connections were last searched for addresses that no poll has seen.
     searched_at: Option<Instant>,
-    /// The addresses that have left and whose clients are not disconnected yet, and since when.
+    /// The addresses that have left but may still have clients, each with the time at which it left.
     absent: BTreeMap<IpAddr, Instant>,
     /// The addresses that have left, and whose remaining clients have other channels.
     spared: BTreeSet<IpAddr>,
 }
 
 impl Addresses {
-    /// Those of the processes `clients` that have to end now, by the address that they have lost. `is_wanted`
-    /// says whether a client of another node waits for a share. Blocks.
+    /// Selects the processes among `clients` that must be ended now, grouped by the address that they have
+    /// lost. `is_wanted` says whether a client of another node waits for a share. Blocks.
     fn stranded(
         &mut self,
         is_wanted: bool,
@@ -92,7 +92,7 @@ impl Addresses {
         let connections = || TcpTable::of(std::process::id());
         if self.searched_at.is_none_or(|searched_at| is_wanted && searched_at.elapsed() >= POLL_INTERVAL) {
             // An address may have left while no sidecar was running, or have come and gone between two polls.
-            // One that can be bound is still local, by a route.
+            // An address that can still be bound is local through a route, and has not left.
             self.searched_at = Some(Instant::now());
             let used: BTreeSet<_> = connections()?.accepted_by(|_| true).map(|it| it.local.ip()).collect();
             let is_gone = |address: &IpAddr| {

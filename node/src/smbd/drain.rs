@@ -4,13 +4,13 @@
 //! the addresses when the shares are released here. If a drain ends before that, this node adds them again.
 //!
 //! The clients lose only their connections. `smbd` ends the process of a client on SIGTERM as after a lost
-//! connection, and keeps the durable opens. Another node gets a share when this one has released it. By then
-//! no process of a client is left here that could still write to a file, and hooks have released the storage.
+//! connection, and keeps the durable opens. Another node gets a share when this node has released it. By then
+//! all client processes here have exited and cannot write to a file, and hooks have released the storage.
 //!
 //! The replicated state says whether this node is drained. So a drain continues after a restart of the
-//! sidecar or of `smbd`, and ends with `holdfast nodes undrain`. It is aborted, and the clients stay, if a
-//! hook fails before they have left, or if no other node is left that could serve them. The `undrained` hooks
-//! run after each drain, even if the next drain has already begun.
+//! sidecar or of `smbd`, and ends with `holdfast nodes undrain`. A drain is aborted if a hook fails before
+//! the clients have left, or if no other node can serve them any more. The clients then stay. The `undrained`
+//! hooks run after each drain, even if the next drain has already begun.
 //!
 //! Under CTDB all nodes serve all shares, so there is nothing to release. `ctdb disable` moves the addresses.
 
@@ -34,16 +34,17 @@ use crate::cluster::proposer::RequestError;
 use crate::cluster::replica::Replica;
 use crate::steering::public_addresses::OwnAddresses;
 
-/// Pause between two steps while this node is drained. They depend on processes, not only on the state.
+/// Pause between two steps of a drain. The steps are polled, because they also depend on processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a process may take to sync the files of dirty opens. Killing it earlier would lose these opens.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How often slow processes are looked for. A process with some dozens of opens exits in this time.
+/// How often the drain checks for processes that are slow to exit. A process with a few dozen opens exits
+/// within this time.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long the drain waits for the leadership transfer. An election after it would delay the reclaims.
+/// How long the drain waits for the leadership transfer. A later election would delay the reclaims.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long killed processes may take to exit. One that is stuck in the kernel may still write to a file.
@@ -55,10 +56,10 @@ pub(super) struct Drainer {
     replica: Replica,
     hooks: Arc<Hooks>,
     addresses: Arc<OwnAddresses>,
-    /// The drain for which this node has no clients any more and the hooks have run. 0 if there is none.
+    /// The last drain that is complete here: all clients are gone and the hooks have run. 0 if there is none.
     emptied_for: Arc<AtomicU64>,
     progress: Progress,
-    /// The drain whose [`HookEvent::Undrained`] is still to come.
+    /// The drain for which the [`HookEvent::Undrained`] hooks have yet to run.
     known_to_hooks: Option<u64>,
     undrained: Undrained,
     /// When a failed hook is retried.
@@ -76,12 +77,12 @@ struct Undrained {
 #[derive(Debug, Default)]
 struct Progress {
     drain: Option<u64>,
-    /// `None` if `smbd` has not run since.
+    /// The incarnation that this progress belongs to. `None` if no `smbd` was running.
     incarnation: Option<Owner>,
-    /// Whether this node has been without clients and shares from the start, as after a restart during the
-    /// maintenance. Then no client would gain if a failed hook aborted the drain.
+    /// Whether this node had no clients and no shares from the start, as after a restart during maintenance.
+    /// Then a failed hook does not abort the drain, because an abort would help no client.
     was_empty: bool,
-    /// Whether another node could serve the clients at first. If not, the operator has forced the drain.
+    /// Whether another node could serve the clients when the drain began. If not, the drain was forced.
     had_target: bool,
     /// Whether the hooks for [`HookEvent::Draining`] have run.
     is_prepared: bool,
@@ -141,7 +142,7 @@ impl Drainer {
             return self.run_undrained_hooks(drain.is_some()).await;
         }
         let Some(drain) = drain else { return };
-        // Waits: a running smbd will soon be registered, and one that has ended will be declared down.
+        // Wait until a running smbd has registered, or until an smbd that has exited is declared down.
         if incarnation.is_none() && self.replica.read(|state| is_up(state, self.replica.id())) {
             return;
         }
@@ -195,7 +196,7 @@ impl Drainer {
             // CTDB is enabled even if a hook has failed.
             done.ctdb = done.ctdb || self.registrar.ctdb.enable(&self.hooks).await;
         }
-        // The next drain does not wait until everything has succeeded, because it runs the same programs.
+        // A new drain does not wait for these steps to succeed, because it runs the same programs again.
         if (done.hooks && done.ctdb) || is_drained_again {
             self.hooks.note_drain(None);
             (self.known_to_hooks, self.undrained) = (None, Undrained::default());
@@ -207,7 +208,7 @@ impl Drainer {
     async fn run_draining_hooks(&mut self, drain: u64, has_smbd: bool) {
         self.hooks.note_drain(Some(drain));
         self.known_to_hooks = Some(drain);
-        // Without an smbd, the ctdbd may be stopped, too.
+        // Skip `ctdb disable` if there is no smbd: ctdbd may be stopped, too.
         self.progress.is_prepared = self.hooks.run(&HookEvent::Draining).await
             && (!has_smbd || self.registrar.ctdb.disable(&self.hooks).await);
         if !self.progress.is_prepared {
@@ -225,7 +226,7 @@ impl Drainer {
         if !has_clients && !self.progress.is_released {
             if let Some(incarnation) = incarnation {
                 incarnation.gate.lose_storage().await;
-                // The gate may have waited for a hook.
+                // The drain may have ended while the gate waited for a hook.
                 if self.drain() != Some(drain) {
                     return;
                 }
@@ -258,7 +259,7 @@ impl Drainer {
         let clients = entered.into_iter().filter(|process| processes.has(*process));
         let clients: Vec<_> = clients.take(rules.batch_max).collect();
         if clients.is_empty() {
-            // Their tree connects are about to be removed.
+            // The processes have exited, and their tree connects are about to be removed.
             return Ok(());
         }
         let led_elsewhere = async {
@@ -278,7 +279,7 @@ impl Drainer {
         info!(clients = clients.len(), "this node is drained; disconnecting its clients");
         processes.send(Signal::TERM, |process| clients.contains(&process));
         if !all_exit(incarnation, clients, rules).await {
-            error!("ending this smbd, so that its clients can go to another node");
+            error!("cannot disconnect all clients; ending this smbd so that they can move to another node");
             self.registrar.end_incarnation(incarnation.owner());
         }
         Ok(())
@@ -299,10 +300,10 @@ impl Drainer {
         // An operator may have ended this drain meanwhile, and begun another one.
         self.replica.caught_up().await;
         if self.drain() != self.progress.drain {
-            warn!("the drain is over already: {why}");
+            warn!("not aborting the drain, which has already ended: {why}");
             return;
         }
-        error!("this node ends its drain and serves its clients again: {why}; see `holdfast events`");
+        error!("aborting the drain; this node serves its clients again: {why}; see `holdfast events`");
         let undrain = Command::UndrainNode { node: self.replica.id() };
         if let Some((log_id, _)) = self.replica.propose_until_answered(undrain).await {
             self.replica.applied_through(log_id.index).await;
@@ -331,9 +332,9 @@ fn is_up(state: &State, node: NodeId) -> bool {
     state.node(node).is_some_and(|known| known.state == NodeState::Up)
 }
 
-/// Waits until these processes have exited, and kills those that take too long. Their opens survive that,
-/// too: see [`Capture::process_ended`](super::capture::Capture::process_ended). False if some cannot be
-/// killed.
+/// Waits until these processes have exited, and kills those that take too long. The opens of a killed process
+/// survive: see [`Capture::process_ended`](super::capture::Capture::process_ended). Returns false if a
+/// process cannot be killed.
 pub(super) async fn all_exit(incarnation: &Incarnation, mut clients: Vec<u32>, rules: DrainRules) -> bool {
     let (processes, began_at) = (&incarnation.processes, Instant::now());
     let mut synced_at = began_at;

@@ -2,21 +2,21 @@
 
 use statedb::{FileStamp, FileState};
 
-/// A state of a file that `smbd` has reported.
+/// Converts a file's size and times as `smbd` has reported them.
 pub(super) fn stamp_of(
     frame::FileStamp { size, write_time_ns, change_time_ns }: frame::FileStamp,
 ) -> FileStamp {
     FileStamp { size, write_time_ns, change_time_ns }
 }
 
-/// The state with which `smbd` has granted an open.
+/// Converts the file state that `smbd` reports with a new open.
 pub(super) fn from_smbd(state: frame::FileState) -> FileState {
     let frame::FileState { synced, changing_until_ns, is_dirty, root_device } = state;
     FileState { synced: stamp_of(synced), changing_until_ns, is_dirty, is_stale: false, root_device }
 }
 
-/// The state with which `smbd` compares a file. An open that predates the cluster's file states has none;
-/// then all changes until `lost_at_ns`, a time of day, are attributed to that open.
+/// The state that `smbd` compares with a file. An open from an older cluster version has no file state. Then
+/// all changes up to `lost_at_ns`, a wall-clock time, are attributed to that open.
 pub(super) fn for_smbd(state: Option<FileState>, lost_at_ns: i64) -> frame::FileState {
     let state = state.unwrap_or(FileState { changing_until_ns: lost_at_ns, ..FileState::default() });
     let FileStamp { size, write_time_ns, change_time_ns } = state.synced;

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 /// How long the first request of a group waits for others. Timers of tokio may take a millisecond longer.
 const DELAY: Duration = Duration::from_millis(2);
 
-/// With fewer requests in progress, too few clients work to keep the processors busy during the delay.
+/// The fewest concurrent requests that justify a delay. With fewer, processors would idle during the delay.
 const CONCURRENT_MIN: usize = 5;
 
 /// How long requests still count as concurrent after [`CONCURRENT_MIN`] was reached. The requests of a group
@@ -68,7 +68,7 @@ impl GroupCommit {
         propose().await
     }
 
-    /// Counts a request. Also returns whether many clients are busy.
+    /// Counts a request as in progress. Also returns whether enough requests are concurrent to form a group.
     fn begin(&self) -> (InProgress<'_>, bool) {
         let (mut requests, now) = (self.requests(), Instant::now());
         requests.in_progress += 1;
@@ -83,7 +83,7 @@ impl GroupCommit {
     }
 }
 
-/// A request counts until this is dropped.
+/// A guard that counts one request as in progress.
 struct InProgress<'a>(&'a GroupCommit);
 
 impl Drop for InProgress<'_> {

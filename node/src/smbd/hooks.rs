@@ -22,13 +22,12 @@ use tracing::{info, warn};
 
 use crate::cluster::replica::Replica;
 
-/// How long all hooks for one event may take together before clients are disconnected, or when nobody waits
-/// for them.
+/// The timeout for all hooks of one event together, while no disconnected client waits for them.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long all hooks for one event may take together while disconnected clients wait. Most of these can
-/// reclaim their opens for 60 s. In this time their old processes exit (about 1 s), the hooks for
-/// [`HookEvent::Released`] run, and those for [`HookEvent::TakeOver`] may fail once and run again.
+/// The timeout for all hooks of one event together, while disconnected clients wait. Most clients have 60 s
+/// to reclaim their opens. That must cover the exit of their old processes (about 1 s), the hooks for
+/// [`HookEvent::Released`], and two attempts of the hooks for [`HookEvent::TakeOver`].
 const FAILOVER_HOOK_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Pause before a failed hook is retried while no client waits. Each attempt is an event of the cluster.
@@ -43,7 +42,7 @@ const OUTPUT_MAX: usize = 1000;
 /// Events are read at most this often, so that a busy node reads them in batches.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The bits of a file's mode that let others than its owner change it.
+/// The mode bits that give write permission to the group and to others.
 const OTHERS_MAY_WRITE: u32 = 0o022;
 
 /// How long the results of hooks may take to reach the cluster.
@@ -54,8 +53,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) enum HookEvent {
     /// This node is drained. Its clients are disconnected after this.
     Draining,
-    /// The storage must leave this node: it is drained and has no clients any more, or its SMB service has
-    /// ended. Other nodes get the shares of a drained node after this.
+    /// The storage must leave this node. Either the node is drained and has no clients left, or its SMB
+    /// service has ended. In a drain, other nodes get the shares after these hooks.
     Released,
     /// This node is not drained any more.
     Undrained,
@@ -94,8 +93,8 @@ impl HookEvent {
 pub(crate) struct Hooks {
     dir: PathBuf,
     replica: Replica,
-    /// The incarnation of this node's SMB service for which hooks have taken over storage. Locked while they
-    /// release the storage or take it over.
+    /// The incarnation of this node's SMB service for which hooks have taken over storage. The mutex is held
+    /// while `released` or `takeover` hooks run.
     storage: Mutex<Option<Incarnation>>,
     taken_over: Notify,
     /// The file that persists the incarnation in `storage`.
@@ -105,7 +104,8 @@ pub(crate) struct Hooks {
 }
 
 impl Hooks {
-    /// The hooks in a directory, which need not exist. What must be known after a restart is in `data_dir`.
+    /// Uses the hooks in `dir`, which need not exist. State that must survive a restart is kept in
+    /// `data_dir`.
     pub(crate) fn new(dir: PathBuf, data_dir: &Path, replica: Replica) -> Self {
         let has_storage = data_dir.join("has-storage");
         let storage = Mutex::new(noted(&has_storage).map(Incarnation));
@@ -124,8 +124,8 @@ impl Hooks {
         !programs(&self.dir).is_empty()
     }
 
-    /// The drain for which [`HookEvent::Draining`] has run, but not [`HookEvent::Undrained`]: its
-    /// [`drained_at`](statedb::Node::drained_at).
+    /// The [`drained_at`](statedb::Node::drained_at) of the drain whose [`HookEvent::Draining`] hooks have
+    /// run and whose [`HookEvent::Undrained`] hooks have not.
     pub(crate) fn known_drain(&self) -> Option<u64> {
         noted(&self.drained)
     }
@@ -140,19 +140,19 @@ impl Hooks {
         *self.storage.lock().await
     }
 
-    /// Resolves when [`Self::storage_user`] has become another incarnation. Only one task may wait.
+    /// Resolves when [`Self::storage_user`] changes to another incarnation. Only one task may wait.
     pub(crate) async fn storage_taken_over(&self) {
         self.taken_over.notified().await;
     }
 
     /// Runs the hooks for [`HookEvent::Released`] after the end of the incarnation that took over the
-    /// storage. Does nothing if the next one has the storage already. False if a hook has failed.
+    /// storage. Does nothing if a later incarnation already has the storage. False if a hook has failed.
     pub(crate) async fn release_after(&self, ended: Incarnation) -> bool {
         let mut storage = self.storage.lock().await;
         *storage != Some(ended) || self.release(&mut storage).await
     }
 
-    /// Notes that the storage of `from` is now that of `to`, without running a hook.
+    /// Transfers the storage from the incarnation `from` to the incarnation `to`, without running a hook.
     pub(crate) async fn pass_storage(&self, from: Incarnation, to: Incarnation) {
         let mut storage = self.storage.lock().await;
         if *storage == Some(from) {
@@ -193,7 +193,7 @@ impl Hooks {
     }
 
     async fn run_all(&self, event: &HookEvent) -> bool {
-        // While the cluster observes, the storage is the administrator's. An earlier drain is still undone.
+        // In observe mode the administrator manages the storage. Only the `undrained` hooks still run.
         if *event != HookEvent::Undrained && !self.replica.read(statedb::State::protects) {
             return true;
         }
@@ -257,8 +257,8 @@ impl Hooks {
         has_succeeded
     }
 
-    /// Runs the hooks for SMB services that go up or down, until `stop` is cancelled. What happened while
-    /// this node was away is left out: a hook could end a server that works again.
+    /// Runs the hooks for SMB services that go up or down, until `stop` is cancelled. Events from before this
+    /// sidecar has caught up are skipped: a late hook could kill a server that has recovered.
     pub(crate) async fn follow_nodes(self: Arc<Self>, stop: CancellationToken) {
         if stop.run_until_cancelled(self.replica.caught_up()).await.is_none() {
             return;
@@ -288,11 +288,11 @@ impl Hooks {
 /// The number in a file that [`note`] has written.
 fn noted(path: &Path) -> Option<u64> {
     let noted = fs::read_to_string(path).ok()?;
-    // A power failure may have left an empty file. It is read as 0, an earlier drain or incarnation.
+    // A power failure may leave the file empty. That is read as 0, which means an old drain or incarnation.
     Some(noted.parse().unwrap_or_default())
 }
 
-/// Writes a number for the next run of this sidecar, or removes it.
+/// Persists a number for the next run of this sidecar. `None` removes the file.
 fn note(path: &Path, number: Option<u64>) {
     let noted = match number {
         Some(number) => fs::write(path, number.to_string()),
@@ -303,8 +303,8 @@ fn note(path: &Path, number: Option<u64>) {
     }
 }
 
-/// The executable files in a directory, ordered by name. Names have letters, digits, `-` and `_` only, as for
-/// run-parts(8): others are copies by an editor or by `dpkg`.
+/// The executable files in a directory, ordered by name. As in run-parts(8), a name may only contain letters,
+/// digits, `-` and `_`. That skips the backup copies of editors and of `dpkg`.
 fn programs(dir: &Path) -> Vec<PathBuf> {
     let is_program = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().as_encoded_bytes();
@@ -323,7 +323,7 @@ fn check_mode(program: &Path) -> Result<(), String> {
         let found = fs::metadata(path).map_err(|error| error.to_string())?;
         let is_own = found.uid() == 0 || found.uid() == geteuid().as_raw();
         if !is_own || found.mode() & OTHERS_MAY_WRITE != 0 {
-            return Err(format!("others than root may change {}", path.display()));
+            return Err(format!("users other than root may change {}", path.display()));
         }
     }
     Ok(())
@@ -379,7 +379,7 @@ async fn run_with_retries(
     run(program, arguments, Instant::now() + timeout, node).await
 }
 
-/// The end of an output, as text.
+/// The last [`OUTPUT_MAX`] bytes of a program's output, as text.
 fn end_of(output: &[u8]) -> String {
     let end = &output[output.len().saturating_sub(OUTPUT_MAX)..];
     String::from_utf8_lossy(end).trim().to_owned()

@@ -45,8 +45,8 @@ pub(super) struct Incarnation {
     pub(super) ctdb: Ctdb,
     pub(super) history: Arc<History>,
     pub(super) entered_devices: Arc<EnteredDevices>,
-    /// Whether the process of each open is known. After a restart of this sidecar it is read from the
-    /// records.
+    /// Whether the process of every open is known. After a restart of this sidecar, the processes must first
+    /// be read from Samba's records.
     pub(super) is_known: watch::Sender<bool>,
 }
 
@@ -77,8 +77,8 @@ impl Incarnation {
             Err(refused) => refused.into_decision(connection.pid(), consequence)?,
         };
         Ok(match decision {
-            // The step would cause a split brain. The process ends without a panic, and its client
-            // reconnects.
+            // Allowing the step would cause a split brain, and refusing it would make smbd panic. So the
+            // process is fenced, and its client reconnects.
             Decision::Reply(Reply::Refuse { .. }) if must_not_be_refused => Decision::Reply(Reply::Fence),
             decision => decision,
         })
@@ -142,7 +142,7 @@ impl Incarnation {
         Ok(Reply::Proceed)
     }
 
-    /// Holds a process that looks up an open of another process, because its client wants to reclaim it.
+    /// Holds a process that looks up an open for a reclaim, until the open's record is final.
     async fn before_open_lookup(&self, open: DurableFileId, connection: &SmbdConnection) -> Reply {
         let disconnected = self.capture.wait_for_previous_process(open, connection.pid(), &self.reconciled);
         let reply = self.ctdb.before_open_lookup(open, disconnected).await;
@@ -154,8 +154,9 @@ impl Incarnation {
     /// Disconnects the opens and tree connects of a process that has exited. Idempotent.
     pub(super) async fn process_has_ended(&self, pid: u32) {
         if is_ending_or_killed(self.processes.main_process) {
-            // If the whole service is dying, all its opens become orphans and there is nothing to do here. If
-            // only this process has died, the others are still alive after this time.
+            // If the whole service is dying, all its opens become orphans and there is nothing to do here.
+            // The wait tells the two cases apart: if only this process has died, the main process is still
+            // alive afterwards.
             tokio::select! {
                 () = tokio::time::sleep(SERVICE_EXIT_TIMEOUT) => {}
                 () = self.ended().cancelled() => {}
@@ -174,16 +175,15 @@ impl Incarnation {
         self.unconnected.ended(pid);
     }
 
-    /// Waits until the opens of crashed processes are placed in a share. False if that takes
-    /// longer than `within`. A client may reconnect before the kernel has removed its old process; it waits
-    /// here.
+    /// Waits until the opens of crashed processes in a share are placed. Returns false if that takes longer
+    /// than `within`. A client that reconnects before the kernel has removed its old process waits here.
     async fn crashed_opens_ready(&self, share: &ShareName, within: Duration) -> bool {
         let share = Some(share);
         let settled = async {
             // The sender lives in `self`, so the wait cannot fail.
             let _ = self.is_known.subscribe().wait_for(|is_known| *is_known).await;
-            // Connections that have closed by now are recorded by other tasks, which this thread must run
-            // first.
+            // Yield first, so that other tasks on this thread can record the connections that have just
+            // closed.
             tokio::task::yield_now().await;
             while self
                 .unconnected

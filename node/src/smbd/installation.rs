@@ -54,7 +54,7 @@ pub(crate) struct SmbdSetup {
     pub version: SambaVersion,
     /// The layout of its records.
     pub layout: Layout,
-    /// How it is related to the `smbd`s of other nodes.
+    /// Whether this `smbd` is separate from those of other nodes, or in a CTDB cluster with them.
     pub topology: Topology,
     /// The current share options of smb.conf.
     pub shares: Arc<Shares>,
@@ -65,7 +65,7 @@ pub(crate) struct SmbdSetup {
 }
 
 impl SmbdSetup {
-    /// Asks `smbd` and `testparm`, which may take seconds.
+    /// Reads the version and the configuration by running `smbd` and `testparm`, which may take seconds.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! Keeps the bits in the shared page in step with the replicated state. They tell the shim for which keys it
-//! must ask the sidecar.
+//! Keeps the bits in the shared page in sync with the replicated state. The bits tell the shim for which keys
+//! it must ask the sidecar.
 //!
 //! The keys of an open are tracked from before its client gets the response to its CREATE until the open is
 //! closed everywhere. A change of a key that is not tracked would not be replicated.
@@ -46,8 +46,8 @@ impl Keys {
 }
 
 impl KeyFilter {
-    /// Starts with a page that may have bits of an earlier run of the sidecar. They stay until
-    /// [`Self::replace_all`].
+    /// Takes over a page that may still have bits from an earlier run of the sidecar. Those bits stay set
+    /// until [`Self::replace_all`].
     pub(crate) fn new(page: PageWriter) -> Self {
         let inner = Inner {
             page,
@@ -71,8 +71,8 @@ impl KeyFilter {
         for description in opens {
             let keys = Keys::of(description);
             inner.opens.insert(description.durable_file_id, keys);
-            // The reconciler will remove those of this node. Until then the shim asks more often than
-            // necessary.
+            // Every open starts as remote, and the reconciler later unmarks this node's opens. Until then the
+            // shim asks more often than necessary.
             inner.elsewhere.insert(description.durable_file_id);
             *inner.files.entry(keys.file).or_default() += 1;
             if let Some(lease) = keys.lease {
@@ -220,7 +220,7 @@ fn samba_id(id: DurableFileId) -> Option<u32> {
     u32::try_from(id.0).ok()
 }
 
-/// Decrements a count. True if it was the last.
+/// Decrements the count of `key`. Returns true if the count has reached zero.
 fn drop_one<K: std::hash::Hash + Eq>(counts: &mut HashMap<K, usize>, key: &K) -> bool {
     match counts.get_mut(key) {
         Some(count) if *count > 1 => {

@@ -1,7 +1,7 @@
-//! The opens of this node's SMB service, and how the cluster learns of their changes.
+//! The opens of this node's SMB service, and the replication of their changes.
 //!
-//! The replicated state has a change only after its commit; until then this copy is newer. It is built from
-//! the records of `smbd` and from the log, and is not needed after a crash.
+//! This copy is ahead of the replicated state, which sees a change only after the commit. The copy is built
+//! from the records of `smbd` and from the log, and is not needed after a crash.
 
 mod index;
 
@@ -38,11 +38,11 @@ pub(crate) use self::index::{LocalOpen, OpenIndex};
 /// stripes, concurrent changes of two files rarely share a lock.
 const STRIPES: usize = 64;
 
-/// How many bytes the opens of one update have at most, unless it has only one. All opens of a file change
-/// with its name or its write time, and each description has all its locks.
+/// The size limit of one update, which only a single open may exceed. Updates can be large: a new name or
+/// write time changes all opens of a file, and each open's description includes all its locks.
 const UPDATE_BYTES_MAX: u64 = COMMAND_LEN_MAX as u64 / 4;
 
-/// How many opens of a refused update are reported again at the same time.
+/// How many opens of a refused update are retried concurrently, each in its own request.
 const RETRIED_AT_ONCE: usize = 64;
 
 /// The placeholder for a process that is not known yet. No process has this id.
@@ -62,8 +62,8 @@ pub(crate) struct LocalOpens {
 }
 
 impl LocalOpens {
-    /// Starts from the opens that the incarnation already has. There are some only after a restart of its
-    /// sidecar.
+    /// Starts from the opens that the incarnation already has. `opens` is empty unless the sidecar was
+    /// restarted.
     pub(crate) fn new(
         proposer: Arc<Proposer>,
         replica: Replica,
@@ -86,8 +86,8 @@ impl LocalOpens {
         Self { proposer, replica, smbd, key_filter, degraded, index, stripes, group_commit }
     }
 
-    /// Makes one of the frequent requests, for a CREATE, a LOCK or a CLOSE, and waits for its decision. It
-    /// may be delayed to share its commit. Requests that go to the proposer directly can overtake it then.
+    /// Proposes one of the frequent requests (CREATE, LOCK, CLOSE) and waits for its outcome. The request may
+    /// be delayed for a group commit. Requests that go directly to the proposer can then overtake it.
     pub(super) async fn propose(&self, request: Request) -> Result<Decided, RequestError> {
         self.group_commit.run(async || self.proposer.propose(request).await).await
     }
@@ -120,8 +120,8 @@ impl LocalOpens {
         }
     }
 
-    /// Takes the processes of opens from their records, where the process is unknown. Updates the images too:
-    /// the cluster's may be older than the last reclaim. Returns the processes.
+    /// Fills in the unknown processes of opens from their `records`, and returns these processes. Also
+    /// updates the images, because the cluster's image may be older than the last reclaim.
     pub(crate) fn learn_processes(&self, records: Vec<OpenGlobal>) -> BTreeSet<u32> {
         let layout = self.smbd.layout;
         let mut processes = BTreeSet::new();
@@ -186,8 +186,8 @@ impl LocalOpens {
         }
     }
 
-    /// The opens that share a record, that this node does not have, and that its stores can affect. Only
-    /// those for which `is_wanted` is true are copied.
+    /// The opens under `record` that belong to other nodes or are orphans, as far as a store on this node can
+    /// affect them. Returns only those for which `is_wanted` is true.
     pub(super) fn others_sharing(
         &self,
         record: SharedRecord,
@@ -204,8 +204,8 @@ impl LocalOpens {
         others
     }
 
-    /// Applies `change` to the image of an open and reports the result. Retries if another node has
-    /// changed the open meanwhile. Returns the open as it is then.
+    /// Applies `change` to the image of an open and reports the result. Retries if another node has changed
+    /// the open meanwhile. Returns the updated open.
     pub(super) async fn report(
         &self,
         mut local: LocalOpen,
@@ -237,9 +237,9 @@ impl LocalOpens {
         lost.first().map_or(Ok(()), |id| Err(Refused::Unprotected(*id)))
     }
 
-    /// Reports changed opens, with the images that the cluster knows of them. Returns those that have lost
-    /// their protection instead. If another node has changed one first, this node has applied that change
-    /// when this returns.
+    /// Reports changed opens, each with the digest of its committed image. Returns the opens that have lost
+    /// their protection instead. If another node has changed an open first, the call fails, but only after
+    /// this node has applied that change.
     pub(super) async fn update(
         &self,
         changed: Vec<(ImageDigest, OpenDescription)>,
@@ -263,8 +263,8 @@ impl LocalOpens {
         }
     }
 
-    /// Proposes changed opens in entries of bounded size. Only the opens that exceed a limit themselves lose
-    /// their protection, and they are returned.
+    /// Proposes changed opens in entries of bounded size. If an entry exceeds a limit, its opens are retried
+    /// one by one. Returns the opens that still fail, which lose their protection.
     async fn propose_changed(
         &self,
         changed: &[(ImageDigest, OpenDescription)],
@@ -311,8 +311,8 @@ impl LocalOpens {
         Err(Refused::Rejected(outcome))
     }
 
-    /// Closes opens in the cluster whose changes cannot be replicated, each for a reason and with its cause.
-    /// Their clients go on using them. A quorum has synced the close of a reclaimable open when this returns.
+    /// Closes opens in the cluster because their changes cannot be replicated. Their clients go on using
+    /// them. For an open that could be reclaimed, this returns only after a quorum has synced the close.
     pub(super) async fn unprotect(
         &self,
         opens: Vec<(DurableFileId, CloseReason, String)>,
@@ -334,7 +334,7 @@ impl LocalOpens {
         Ok(())
     }
 
-    /// Takes an open from the replicated state after another node has changed it or taken it over.
+    /// Reloads an open from the replicated state after another node has changed it or taken it over.
     pub(super) fn refresh(&self, id: DurableFileId) {
         let known = self.replica.read(|state| state.open(id).cloned());
         let mut index = self.index();
@@ -355,8 +355,9 @@ impl LocalOpens {
         Ok(())
     }
 
-    /// Closes an open that its client may try to reclaim, so that no power failure brings it back. The
-    /// cluster could mistake this for the client's own CLOSE, which need not wait for the disks.
+    /// Closes an open that its client may try to reclaim. The entry is synced, so that no power failure
+    /// brings the open back. The sync is explicit: the cluster could take the entry for a client's CLOSE,
+    /// which needs none.
     pub(super) async fn purge(&self, id: DurableFileId) -> Result<(), RequestError> {
         let close = async || self.proposer.propose_synced(Request::Close(id)).await;
         let (_, outcome) = self.group_commit.run(close).await?;
@@ -428,7 +429,7 @@ fn batches(changed: &[(ImageDigest, OpenDescription)]) -> Vec<&[(ImageDigest, Op
     batches
 }
 
-/// Files that are created together have consecutive inode numbers, which spreads them over the stripes.
+/// The lock stripe of a file. Files created together have consecutive inodes, and so get different stripes.
 fn stripe_of(file: FileKey) -> usize {
     usize::try_from(file.inode % STRIPES as u64).expect("it is less than STRIPES")
 }
@@ -447,7 +448,7 @@ pub(super) fn described(image: &OpenImage, before: &OpenDescription) -> OpenDesc
     OpenDescription {
         create_options: before.create_options,
         client_address: Arc::clone(&before.client_address),
-        // Another open may have set the mark: see `capture::handle_state`.
+        // The share modes may have a mark that another open has set: see `capture::handle_state`.
         delete_on_close: before.delete_on_close && now.delete_on_close,
         ..now
     }

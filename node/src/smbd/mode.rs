@@ -1,8 +1,8 @@
 //! Makes this node follow the [mode](Mode) of the cluster.
 //!
-//! This is the sidecar's one switch: it decides whether the processes of `smbd` reach the registrar or the
-//! observer. Without an incarnation there is no gate, no fence and no orphan. The shim's switch is the mode
-//! in the shared page.
+//! This module is the only mode switch in the sidecar: it routes the processes of `smbd` either to the
+//! registrar or to the observer. Without an incarnation there is no gate, no fence and no orphan. The shim
+//! reads the mode from the shared page.
 //!
 //! ```text
 //!   to Observe   page ─► the incarnation ends, and its processes live on ─► link in the data directory
@@ -10,8 +10,8 @@
 //!   to Protect   page; each process then enters the shares of its clients
 //! ```
 //!
-//! A node that has reported `Armed` never serves without a lease again, until the cluster observes again. No
-//! node takes anything over before all have reported it.
+//! After a node has reported `Armed`, it never serves without a lease until the cluster returns to observe
+//! mode. No failover happens before all nodes have reported `Armed`.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -37,16 +37,17 @@ use crate::support::os;
 /// The pause between two checks, or before a step is retried.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The pause before the link is retried.
+/// The pause before a failed change of [`frame::OBSERVE_LINK`] is retried.
 const LINK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// After this time every process has read the page: the shim checks at least once a second.
 const SEEN_WITHIN: Duration = Duration::from_millis(1200);
 
-/// How long a sidecar that has just started may take to prepare its SMB service. A standby never does.
+/// How long a sidecar that has just started may take to prepare its SMB service. On a standby node this
+/// timeout always expires.
 const PREPARED_WITHIN: Duration = Duration::from_secs(10);
 
-/// Who serves the processes of `smbd`. Their connections are closed when it changes.
+/// Which component handles the processes of `smbd`. Their connections are closed when the route changes.
 #[derive(Clone, Debug, Default)]
 pub(super) enum Route {
     /// The mode is not known yet.
@@ -84,7 +85,7 @@ impl ModeFiles {
             File::open(data_dir)?.sync_all()
         };
         let failed = |error: &io::Error| {
-            warn!(data_dir = %self.data_dir.display(), %error, "cannot store the mode; after a boot, smbd may begin in the other one");
+            warn!(data_dir = %self.data_dir.display(), %error, "cannot persist the mode (observe or protect); after a reboot, smbd may start in the wrong mode");
         };
         os::run_blocking(set).await.inspect_err(failed).is_ok()
     }
@@ -94,7 +95,7 @@ impl ModeFiles {
     }
 }
 
-/// The switch of one node.
+/// Switches this node between the modes.
 #[derive(Debug)]
 pub(crate) struct Switch {
     context: Context,
@@ -102,7 +103,7 @@ pub(crate) struct Switch {
     nodes: u32,
     /// `None` on a node that only votes.
     files: Option<ModeFiles>,
-    /// `None` there, and while this sidecar cannot serve an `smbd`.
+    /// `None` on a node that only votes, and while this sidecar cannot serve an `smbd`.
     registrar: watch::Sender<Option<Arc<Registrar>>>,
     route: watch::Sender<Route>,
 }
@@ -113,21 +114,22 @@ impl Switch {
         Self { context, nodes, files, registrar, route }
     }
 
-    /// Adds the SMB service, whose page exists now. Returns where its processes go.
+    /// Attaches the SMB service, once its shared page exists. Returns the route for its processes.
     pub(super) fn serve(&self, registrar: Arc<Registrar>) -> watch::Receiver<Route> {
         self.route.send_replace(Route::Nowhere);
         self.registrar.send_replace(Some(registrar));
         self.route.subscribe()
     }
 
-    /// Never returns. `observes_at_first` applies while this node has never heard of the cluster's settings.
+    /// Follows the cluster's mode, and never returns. `observes_at_first` sets the mode until this node first
+    /// learns the cluster's settings.
     pub(crate) async fn run(&self, observes_at_first: bool) {
         let replica = &self.context.replica;
         let read = |state: &State| state.settings().map(|settings| (settings.mode, settings.armed_at));
         if observes_at_first && replica.read(read).is_none() {
             self.set_link(true).await;
         }
-        // The restored state may be older than what this node has reported.
+        // Catch up first: the state restored from disk may predate an `Armed` that this node has reported.
         replica.caught_up().await;
         let mut registrars = self.registrar.subscribe();
         loop {
@@ -177,13 +179,14 @@ impl Switch {
             (settings.armed_at == armed_at && settings.armed_nodes >> slot & 1 == 0).then_some(settings)
         };
         if self.files.is_some() && registrar.is_none() && unarmed().is_some() {
-            // Cancelled as soon as the SMB service is prepared. Its smbd has to register first.
+            // The caller cancels this wait once the SMB service is prepared. smbd must register before
+            // arming.
             sleep(PREPARED_WITHIN).await;
         }
         let shown = self.files.as_ref().and_then(ModeFiles::page).and_then(|page| page.mode());
         let is_resumed = shown == Some(frame::Mode::Arming) && matches!(*self.route.borrow(), Route::Nowhere);
         if unarmed().is_some() && !is_resumed {
-            // This node may not have seen a short observation.
+            // This node may have missed a short period in observe mode, so it starts from that mode.
             self.stop_protecting(registrar).await;
             self.end_observer(armed_at).await;
             self.route_to(registrar, armed_at);
@@ -206,10 +209,10 @@ impl Switch {
         }
     }
 
-    /// Whether an `smbd` runs that would end at a change of the mode, because it has no lease.
+    /// Whether an `smbd` is running without a lease. Such an `smbd` would be killed when the mode changes.
     fn has_unbound_smbd(&self, registrar: Option<&Registrar>) -> bool {
         let Some(registrar) = registrar else {
-            // This sidecar may still be starting. Only the page of the previous one knows the process.
+            // This sidecar may still be starting. Then only the previous sidecar's page names the process.
             let known = self.files.as_ref().and_then(ModeFiles::page).and_then(|page| page.current());
             return known.is_some_and(|lease| has_shim(lease.main_process));
         };
@@ -217,7 +220,8 @@ impl Switch {
             && running::pid_in(&registrar.smbd.shares.config().pid_directory).is_some_and(has_shim)
     }
 
-    /// Ends the trial lease, and declares down what has registered before the entry `armed_at`.
+    /// Ends the trial lease. Declares this node's incarnation down if it registered before the entry
+    /// `armed_at`.
     async fn end_observer(&self, armed_at: u64) {
         let (replica, trial) = (&self.context.replica, self.context.lease.trial());
         let before = replica.read(|state| {
@@ -226,7 +230,7 @@ impl Switch {
                 .filter(|it| it.state == NodeState::Up && it.registered_at < armed_at);
             node.map(|node| Owner { node: replica.id(), incarnation: node.incarnation })
         });
-        // Without a registrar, the page has to keep naming the process.
+        // Without a registrar, keep the trial lease: its entry in the page is the only record of smbd's pid.
         if self.registrar.borrow().is_none() {
             return;
         }
@@ -254,7 +258,7 @@ impl Switch {
         }
     }
 
-    /// Sets the mode in the page, if there is one. No later step is safe before that.
+    /// Writes the mode to the shared page, if a page exists. Retries forever, because later steps rely on it.
     async fn show(&self, mode: frame::Mode) {
         let Some(files) = &self.files else { return };
         loop {
@@ -282,7 +286,8 @@ fn has_shim(pid: u32) -> bool {
     RunningSmbd::of(pid).is_ok_and(|smbd| smbd.is_some_and(|smbd| smbd.has_shim))
 }
 
-/// Removes the orphans that were placed before. Samba would refuse their reclaim, and never expire them.
+/// Removes the orphans that were placed before observe mode began. Samba would refuse their reclaim, and
+/// would never expire them.
 async fn remove_orphans(registrar: &Registrar) {
     // The reconciler may be placing its last batch.
     sleep(SEEN_WITHIN).await;

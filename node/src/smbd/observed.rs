@@ -1,6 +1,6 @@
-//! What this node would have done if the cluster had not only observed, and the timeouts that follow.
+//! Counts what this node would have done in protect mode, and recommends timeouts from these counts.
 //!
-//! The counts are in the data directory, because an observation lasts for days, and for several restarts.
+//! The counts are saved in the data directory, because an observation lasts for days and spans restarts.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -25,7 +25,8 @@ use crate::support::os;
 /// How often the counts are updated.
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A longer pause is an outage, which no timeout should cover: clients are held for 15 s at most.
+/// The longest pause that the recommended timeouts cover. A longer pause counts as an outage, because clients
+/// are held for 15 s at most.
 const COVERED_MAX_MS: u64 = 6000;
 
 /// The recommended lease, as a multiple of the longest pause.
@@ -39,7 +40,7 @@ pub(super) struct Counts {
     fences: u64,
     /// The longest time from the start of a lease to its renewal.
     longest_pause_ms: u64,
-    /// The same, without those over [`COVERED_MAX_MS`].
+    /// The longest pause that did not exceed [`COVERED_MAX_MS`].
     longest_covered_ms: u64,
     /// Durable opens that would have waited noticeably for their commit.
     pub(super) held: u64,
@@ -47,7 +48,7 @@ pub(super) struct Counts {
     pub(super) refused: u64,
     /// Durable opens for which the cluster had no room.
     pub(super) not_durable: u64,
-    /// Handles of any node that was declared down.
+    /// Handles that would have survived the death of their node. Covers all nodes that were declared down.
     kept: u64,
 }
 
@@ -62,7 +63,7 @@ impl Counts {
         self.longest_covered_ms = self.longest_covered_ms.max(covered.unwrap_or_default());
     }
 
-    /// The command for timeouts with which this node would have been fenced only in outages.
+    /// The command that sets timeouts long enough for this node's pauses. `None` if the current ones suffice.
     fn recommendation(&self, timing: &Timing) -> Option<String> {
         let fence = (MARGIN * self.longest_covered_ms).next_multiple_of(100);
         let down = fence + timing.node_down_after.0.saturating_sub(timing.self_fence_after.0);
@@ -84,7 +85,7 @@ impl Counts {
     }
 }
 
-/// The observation of this node.
+/// The counts of this node in observe mode.
 #[derive(Debug)]
 pub(crate) struct Observed {
     file: PathBuf,
@@ -92,7 +93,7 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
-    /// Continues the counts in a data directory. A missing or damaged file counts as empty.
+    /// Loads the counts from a data directory. If the file is missing or damaged, all counts start at zero.
     pub(crate) fn load(data_dir: &Path) -> Self {
         let file = data_dir.join("observed.json");
         let counts = fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
@@ -103,7 +104,7 @@ impl Observed {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts and saves while the cluster observes. The counts end with the observation. Never returns.
+    /// Updates and saves the counts in observe mode, and resets them when that mode ends. Never returns.
     pub(crate) async fn run(&self, replica: &Replica, lease: &ServiceLease) {
         let mut saved = *self.counts();
         loop {
@@ -142,7 +143,8 @@ impl Observed {
         }
     }
 
-    /// Why no handle is protected, for the status. `None` if the cluster protects. `nodes` are all ids.
+    /// The status message that says why no handle is protected. `None` in protect mode. `nodes` has the ids
+    /// of all nodes.
     pub(crate) fn finding(&self, settings: &Settings, nodes: &[u64], has_samba: bool) -> Option<String> {
         match settings.mode {
             Mode::Protect => None,

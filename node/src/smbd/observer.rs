@@ -1,8 +1,8 @@
-//! Replicates the durable opens of an `smbd` that does not wait for it.
+//! Replicates the durable opens of `smbd` in observe mode, where `smbd` does not wait for the sidecar.
 //!
-//! The observer registers an incarnation of its own, with the trial lease. The cluster declares it down as it
-//! would a real one, and the observer then registers the next one. Nothing here can signal a process, reply
-//! to a request, or open a database.
+//! The observer registers an incarnation of its own, with the trial lease. The cluster declares this
+//! incarnation down by the normal rules, and the observer then registers a new one. Nothing here can signal a
+//! process, reply to a request, or open a database.
 //!
 //! Notices are lost while there is no sidecar. So the cluster knows only the opens made since this sidecar
 //! started, each as it was granted.
@@ -24,13 +24,13 @@ use super::processes::is_ending_or_killed;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::registration::Registered;
 
-/// An open that would have waited longer for its commit counts as held.
+/// An open counts as held if it would have waited longer than this for its commit.
 const HELD_AFTER: Duration = Duration::from_millis(100);
 
 /// How many requests are proposed together.
 const BATCH_MAX: usize = 256;
 
-/// The bytes of the opens that wait for their commit. Further opens are ignored.
+/// Limit on the total size of the opens that wait for their commit. Further opens are not replicated.
 const WAITING_BYTES_MAX: usize = 32 << 20;
 
 /// The pause after a registration was refused.
@@ -47,11 +47,12 @@ pub(super) struct Observer {
     changed: Notify,
 }
 
-/// The opens of `smbd`, and how the cluster's list differs.
+/// The opens of `smbd`, and the grants and closes that are not proposed yet.
 #[derive(Debug, Default)]
 struct Opens {
     all: BTreeMap<DurableFileId, Arc<OpenDescription>>,
-    /// Each with the time of its CREATE, unless it is granted again for another incarnation.
+    /// The opens to grant, each with the time of its CREATE. `None` if the grant is repeated for a new
+    /// incarnation.
     to_grant: BTreeMap<DurableFileId, Option<Instant>>,
     to_close: BTreeSet<DurableFileId>,
     /// The length of the images in `to_grant`.
@@ -65,7 +66,7 @@ impl Opens {
         self.all.insert(open.durable_file_id, open);
     }
 
-    /// Returns when the open was made, if it was still waiting for its commit.
+    /// Removes an open. Returns the time of its CREATE if it was still waiting for its commit.
     fn remove(&mut self, id: DurableFileId) -> Option<Instant> {
         let open = self.all.remove(&id)?;
         let waiting = self.to_grant.remove(&id);
@@ -76,7 +77,7 @@ impl Opens {
         waiting.flatten()
     }
 
-    /// The next incarnation has no opens yet.
+    /// Queues all opens for a grant, because the next incarnation starts without opens.
     fn grant_all_again(&mut self) {
         let before = std::mem::take(self);
         for (id, open) in before.all {
@@ -123,7 +124,8 @@ impl Observer {
         if is_main {
             self.running.send_if_modified(|running| running.take_if(|running| *running == smbd).is_some());
         }
-        // If all of smbd has died, the verdict has to find the opens: they would have been given back.
+        // If all of smbd has died, keep the opens, so that the verdict counts them as handles that would have
+        // survived.
         if !is_ending_or_killed(hello.main_process) {
             own.into_iter().for_each(|id| self.remove(id));
         }
@@ -161,7 +163,7 @@ impl Observer {
         Ok(())
     }
 
-    /// `None` if the share is not protected, or a record is missing.
+    /// Describes an open from its records. `None` if the share is not protected, or a record is missing.
     fn describe(
         &self,
         value: &[u8],
@@ -209,7 +211,7 @@ impl Observer {
         self.context.observed.counts().held += u64::from(made_at.is_some_and(|at| at.elapsed() > HELD_AFTER));
     }
 
-    /// Keeps an incarnation while `smbd` runs. Never returns.
+    /// Keeps an incarnation registered while `smbd` runs. Never returns.
     pub(super) async fn run(&self) {
         let Context { replica, lease, .. } = &self.context;
         let (trial, mut running) = (lease.trial(), self.running.subscribe());
@@ -225,7 +227,7 @@ impl Observer {
             trial.begin(owner);
             let replicate = async {
                 let _ = trial.until().wait_for(Option::is_some).await.map(drop);
-                // In the page, so that the next sidecar can measure the pause.
+                // Write the lease to the page, so that a restarted sidecar can measure the pause.
                 trial.bind(owner, smbd.0, smbd.1);
                 self.replicate(&proposer).await;
             };
@@ -243,7 +245,7 @@ impl Observer {
         }
     }
 
-    /// Returns when the incarnation is over.
+    /// Proposes the queued grants and closes until the incarnation is over.
     async fn replicate(&self, proposer: &Proposer) {
         loop {
             let (requests, made_at): (Vec<_>, Vec<_>) = {

@@ -1,5 +1,5 @@
-//! Opens whose clients may reclaim them here: their records in this node's databases, and the files that
-//! should have been deleted with them.
+//! Writes the records of orphans into this node's databases, so that their clients can reclaim them here.
+//! Also completes the deletions that dead processes have left pending.
 
 pub(crate) mod crashed_processes;
 pub(super) mod databases;

@@ -1,7 +1,7 @@
-//! What the sidecar examines of the Samba beside it, all the time, to know whether a failover would work.
+//! Probes that continuously examine this node's Samba, to find out whether a failover would work.
 //!
-//! A new fact is a [`Kind`] and its values in one of these probes. A new option of `smb.conf` is a name in
-//! one of the lists in `samba::config`.
+//! To compare a new fact between nodes, add a [`Kind`] and report its values from one of these probes. To
+//! compare a new option of `smb.conf`, add its name to one of the lists in `samba::config`.
 
 mod storage;
 
@@ -53,19 +53,19 @@ const USER: Kind = Kind {
     is_complete: true,
 };
 
-/// What the probe of the options examines. Until that probe starts, the reason is under this name.
+/// The name of the probe of `smb.conf`. Startup errors are reported under the same name until the probe runs.
 pub(crate) const CONFIGURATION: &str = "the configuration of its Samba";
 
 /// The pause between two runs of a probe.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The same for the probe that sends a request to a domain controller.
+/// The pause between two runs of the logon probe, which sends a request to a domain controller.
 const LOGON_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The SIDs are read again after this time, even if their files look unchanged.
 const SIDS_AGE_MAX: Duration = Duration::from_secs(300);
 
-/// The space that Samba's volatile databases need to take over: this, and [`SPACE_PER_OPEN`] for each open.
+/// A failover needs this much free space for Samba's databases, plus [`SPACE_PER_OPEN`] for each open.
 const SPACE_MIN: u64 = 256 * 1024;
 const SPACE_PER_OPEN: u64 = 2 * 1024;
 
@@ -110,7 +110,7 @@ pub(super) fn start(
 
 fn options(shares: &Shares, has_dfs: bool) -> Found {
     let config = shares.config();
-    // DFS leads clients to servers with different names.
+    // With DFS the servers may have different names, so `netbios name` is not compared.
     let of_server =
         config.server_options.iter().filter(|(option, _)| !(has_dfs && *option == "netbios name"));
     let of_server = of_server.map(|(option, value)| (format!("\"{option}\""), value));
@@ -157,7 +157,7 @@ fn logon(tools: &Tools) -> (Fitness, Option<Finding>) {
     (fitness, Some(finding(cost, text)))
 }
 
-/// Reads the SIDs whenever the files with them have changed.
+/// Caches the SIDs, and reads them again when the files that contain them have changed.
 struct Sids {
     tools: Tools,
     smb_conf: PathBuf,
@@ -173,8 +173,9 @@ impl Sids {
         ];
         let changed_at = || files.each_ref().map(|file| fs::metadata(file).and_then(|it| it.modified()).ok());
         let now @ [smb_conf, secrets, _] = changed_at();
-        // Under CTDB all nodes have one database. A missing file may be on storage that another node has now,
-        // and Samba's tools would create it with a new SID.
+        // The SIDs are not read under CTDB, where all nodes share one database. Nor are they read if a file
+        // is missing: its storage may be on another node, and Samba's tools would create the file with a new
+        // SID.
         let is_absent = config.clustering.is_some() || smb_conf.is_none() || secrets.is_none();
         let is_current = |(read_at, then, found): &(Instant, _, Found)| {
             *then == now && read_at.elapsed() < SIDS_AGE_MAX && found.findings.is_empty()
@@ -196,7 +197,7 @@ impl Sids {
     }
 
     fn facts(&self, config: &samba::config::SambaConfig) -> Result<Vec<Facts>, CommandError> {
-        // The SID of a member's machine matters only to its local users, whose SIDs begin with it.
+        // On a domain member, the machine SID is not compared: it matters only as the prefix of local users.
         let mut facts = vec![match config.is_domain_member {
             true => DOMAIN_SID.facts([("", self.tools.domain_sid()?)]),
             false => MACHINE_SID.facts([("", self.tools.machine_sid()?)]),

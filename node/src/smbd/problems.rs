@@ -40,7 +40,7 @@ impl Problems {
         seen.push((problem, Instant::now()));
     }
 
-    /// Removes all problems of `smbd`: it is protected now.
+    /// Clears the problems of `smbd` as a whole. Called once `smbd` is protected.
     pub(crate) fn clear(&self) {
         self.seen().clear();
     }

@@ -62,7 +62,7 @@ impl Processes {
         let raw = i32::try_from(pid).ok().and_then(Pid::from_raw);
         let raw = raw.ok_or_else(|| io::Error::other(format!("{pid} is no process id")))?;
         let pidfd = Arc::new(pidfd_open(raw, PidfdFlags::NONBLOCK)?);
-        // Open first, then check: while the descriptor is open, no other process can get the id.
+        // Open the pidfd before the check, so that a later reuse of the pid cannot redirect a signal.
         if !descends_from(pid, self.main_process) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -90,7 +90,7 @@ impl Processes {
         }))
     }
 
-    /// Resolves when there has been a process and none is left.
+    /// Resolves when the last process has exited. If none is watched yet, first waits for one.
     pub(crate) async fn all_ended_after_first(&self) {
         let mut count = self.count.subscribe();
         let _ = count.wait_for(|count| *count > 0).await;
@@ -104,7 +104,7 @@ impl Processes {
         let _ = count.wait_for(|count| *count == 0).await;
     }
 
-    /// Resolves when a process is not in the list, or no longer.
+    /// Resolves when a process has exited, or at once if it is not watched.
     pub(crate) async fn without(&self, pid: u32) {
         let mut count = self.count.subscribe();
         while self.has(pid) {
@@ -136,7 +136,7 @@ impl Processes {
         self.is_spared.store(true, Ordering::Relaxed);
     }
 
-    /// Sends SIGKILL to all: they must not serve clients any more.
+    /// Sends SIGKILL to all processes, so that they cannot serve clients any more.
     pub(crate) fn kill_all(&self) {
         self.send(Signal::KILL, |_| true);
     }
@@ -162,8 +162,8 @@ impl Processes {
     }
 }
 
-/// Sends a signal to the process with this id and start time ([`ProcStat::started_at`]), never to a later one
-/// that has got the same id.
+/// Sends a signal to the process with this id and start time ([`ProcStat::started_at`]), never to a later
+/// process that reuses the id.
 ///
 /// # Errors
 ///
@@ -171,7 +171,7 @@ impl Processes {
 pub(crate) fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()> {
     let raw = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
     let pidfd = pidfd_open(raw, PidfdFlags::empty())?;
-    // The descriptor refers to the process that has the id now, which may be another one.
+    // The pid may have been reused, so check the start time of the process behind the pidfd.
     if ProcStat::of(pid.into())?.is_none_or(|stat| stat.started_at != started_at) {
         return Err(io::ErrorKind::NotFound.into());
     }
@@ -183,7 +183,7 @@ pub(crate) fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()
 pub(crate) fn is_ending(pid: u32) -> bool {
     match ProcStat::of(pid.into()) {
         Ok(stat) => stat.is_none_or(|stat| stat.has_ended || stat.is_exiting),
-        // An error, such as too many open files in this process, says nothing about the other one.
+        // An error here, such as EMFILE in the sidecar, does not show that the process is exiting.
         Err(_) => false,
     }
 }
@@ -193,8 +193,8 @@ pub(crate) fn is_ending_or_killed(pid: u32) -> bool {
     is_ending(pid) || has_kill_pending(pid)
 }
 
-/// Whether a process still serves a client: it has a living connection that its parent has accepted. If that
-/// cannot be determined, this returns true.
+/// Whether a process still serves a client, that is, has a live connection on a port on which its parent
+/// listens. Returns true if this cannot be determined.
 pub(crate) async fn has_client(pid: u32) -> bool {
     // On a thread that may block, because a process can have thousands of open files.
     let found = os::run_blocking(move || {
@@ -206,7 +206,7 @@ pub(crate) async fn has_client(pid: u32) -> bool {
     !matches!(found.await, Ok(false))
 }
 
-/// Inspects copies of the process's sockets. Some kernels forbid that (`kernel.yama.ptrace_scope = 3`).
+/// Checks for a client by duplicating the process's sockets. `kernel.yama.ptrace_scope = 3` forbids that.
 fn by_sockets(pid: u32) -> io::Result<bool> {
     let parent = ProcStat::of(pid.into())?.ok_or(io::ErrorKind::NotFound)?.parent;
     let mut ports = BTreeSet::new();
@@ -234,7 +234,7 @@ fn any_socket(pid: u32, mut is_wanted: impl FnMut(&Socket) -> bool) -> io::Resul
     let pidfd = pidfd_open(raw, PidfdFlags::empty())?;
     for descriptor in fs::read_dir(format!("/proc/{pid}/fd"))? {
         let descriptor = descriptor?;
-        // It may have been closed meanwhile.
+        // The descriptor may have been closed meanwhile.
         let Ok(link) = fs::read_link(descriptor.path()) else { continue };
         let number = descriptor.file_name().to_str().and_then(|number| number.parse().ok());
         let Some(number) = number.filter(|_| link.as_os_str().as_encoded_bytes().starts_with(b"socket:"))

@@ -1,4 +1,4 @@
-//! Why a step of a process of `smbd` is not allowed, and what the process is told then.
+//! The reasons why a step of an `smbd` process fails, and the reply that the process gets for each.
 //!
 //! Most errors only mean that opens cannot be protected ([`Refused::cannot_protect`]), and the step is made
 //! anyway. A step is refused only if it could give an open or a file two owners.
@@ -33,21 +33,21 @@ pub(crate) enum Refused {
     /// A message between two processes is invalid.
     #[error("cannot decode an oplock break message; is it from another version of smbd?")]
     Message,
-    /// The VFS module has not seen the request that makes the open.
+    /// The VFS module has not seen the CREATE of the open.
     #[error(
         "smbd has granted a durable open without the VFS module of the library; run `holdfast samba check`"
     )]
     NoTreeConnect,
-    /// The shim would miss a step in the life of the open.
+    /// Samba does not call all interposed functions, so the shim would miss changes of the open.
     #[error("smbd does not call all functions of the library; see `holdfast status`")]
     UnboundHook,
     /// The step has no effect, because this process does not have the open.
     #[error("open {0} belongs to another connection, or is closed")]
     NotOwned(DurableFileId),
-    /// The process cannot send the change.
+    /// The change is too large for the process to send.
     #[error("the change does not fit into a message")]
     Unreported,
-    /// The open has just lost its protection, and this is counted already.
+    /// The open has just lost its protection. The loss has already been counted.
     #[error("open {0} has lost its protection")]
     Unprotected(DurableFileId),
 }
@@ -107,8 +107,8 @@ impl Refused {
         }
     }
 
-    /// The decision for process `pid`. `consequence` says what happens if the cluster does not know of the
-    /// step. It is set if `smbd` takes the step whatever the reply is.
+    /// Turns the error into the decision for process `pid`. `consequence` is set if `smbd` takes the step
+    /// regardless of the reply. It is the warning that is logged, because the step is not replicated.
     pub(crate) fn into_decision(
         self,
         pid: u32,
@@ -133,13 +133,13 @@ impl Refused {
                 debug!(pid, reason = %self, "skipping a store: this smbd process does not own the open");
                 Reply::Skip
             }
-            // The client has asked for an open that is closed or not its own. An operator need not see that.
+            // The client has asked for an open that is closed or not its own. That is normal, so no warning.
             (None, tdb_error @ TdbError::NoExist) => {
                 debug!(pid, reason = %self, "refusing a claim");
                 Reply::Refuse { tdb_error }
             }
             (None, tdb_error) => {
-                warn!(pid, reason = %chain(&self), "refusing a change of smbd");
+                warn!(pid, reason = %chain(&self), "refusing a record change that smbd has requested");
                 Reply::Refuse { tdb_error }
             }
         }))

@@ -1,9 +1,9 @@
-//! The incarnations of this node's SMB service: registered, reattached, fenced, declared down.
+//! Registers the incarnations of this node's SMB service, reattaches and fences them, and declares them down.
 //!
-//! One start of `smbd` is an *instance*, which names itself. When the cluster registers it, it becomes an
-//! *incarnation*. An incarnation ends in one of two ways. Its last process has exited, and this sidecar
-//! commits `NodeDown` within milliseconds. Or the cluster has declared it down, and this sidecar ends its
-//! processes.
+//! One start of `smbd` is an *instance*, with a random name that `smbd` chooses. When the cluster registers
+//! the instance, it becomes an *incarnation*. An incarnation ends in one of two ways. If its last process
+//! exits, this sidecar commits `NodeDown` within milliseconds. If the cluster declares it down first, this
+//! sidecar kills its processes.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -58,7 +58,7 @@ const REREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a registration in progress tells `smbd` to go on holding its clients.
 const HOLD_RENEW_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long that holds at least. It outlasts an election.
+/// The minimum time for which each renewal makes `smbd` hold its clients. Longer than an election.
 const HOLD_MIN: Duration = Duration::from_secs(1);
 
 /// Whether an `smbd` is registered with this run of the sidecar.
@@ -87,7 +87,7 @@ pub(super) struct Registrar {
     phase: watch::Sender<Phase>,
     /// Held during a registration, so that two processes of one instance do not register it twice.
     registration: Mutex<()>,
-    /// Makes the requests of the newest incarnation.
+    /// The proposer of the newest incarnation.
     proposer: watch::Sender<Option<Arc<Proposer>>>,
     ended: SyncMutex<BTreeSet<Instance>>,
 }
@@ -133,7 +133,7 @@ impl Registrar {
         (registrar, reconciler)
     }
 
-    /// The phase, and its changes.
+    /// Subscribes to the phase.
     pub(super) fn phase(&self) -> watch::Receiver<Phase> {
         self.phase.subscribe()
     }
@@ -169,7 +169,7 @@ impl Registrar {
                         current.ended().cancelled().await;
                         current.processes.all_ended().await;
                     }
-                    // The next incarnation is registered after the end of this one.
+                    // A newer incarnation is registered, which happens only after the awaited one has ended.
                     Phase::Registered(_) => {}
                 }
             };
@@ -181,12 +181,12 @@ impl Registrar {
         }
     }
 
-    /// Ends the lease that this sidecar has continued after its restart, if the running service does not
-    /// register again.
+    /// Ends the lease that this sidecar resumed at its restart, if the running `smbd` does not register again
+    /// in time.
     pub(super) async fn end_unclaimed_lease(self: Arc<Self>) {
         let Some(kept) = *self.context.lease.owner().borrow() else { return };
         tokio::time::sleep(REREGISTER_TIMEOUT).await;
-        // Locked while smbd is being registered, which takes longer if it has many opens.
+        // Waits for a registration in progress, which takes longer if smbd has many opens.
         let _registration = self.registration.lock().await;
         if matches!(*self.phase.borrow(), Phase::Unregistered) {
             warn!(incarnation = %kept.incarnation, "smbd is running but has not registered again; ending its lease");
@@ -202,13 +202,14 @@ impl Registrar {
         }
     }
 
-    /// Ends the incarnation, but not its processes, which only observe now. No further one may join.
+    /// Ends the incarnation for a switch to observe mode. Its processes keep running, and no new one may
+    /// join.
     pub(super) async fn release(&self) {
         let _registration = self.registration.lock().await;
         if let Phase::Registered(current) = self.phase.send_replace(Phase::Unregistered) {
             current.processes.spare();
         }
-        // It may be one whose lease this sidecar has resumed, or whose registration was cancelled.
+        // The lease may also belong to an incarnation from before a restart, or to a cancelled registration.
         let owner = *self.context.lease.owner().borrow();
         owner.into_iter().for_each(|owner| self.end_incarnation(owner));
     }
@@ -255,8 +256,8 @@ impl Registrar {
         }
     }
 
-    /// Makes an `smbd` without a lease hold its clients, as long as its registration can succeed. Otherwise
-    /// `smbd` resets their connections, and Windows gives up after three resets.
+    /// Makes an `smbd` without a lease hold its clients while a quorum exists and the registration can
+    /// succeed. Without the hold, `smbd` resets their connections, and Windows gives up after three resets.
     async fn hold_clients(&self) -> Infallible {
         let replica = &self.context.replica;
         loop {
@@ -282,8 +283,8 @@ impl Registrar {
         .ok()
     }
 
-    /// Registers an instance in place of the current one. `None` if it must exit. An instance that is refused
-    /// or must exit leaves the current one unchanged.
+    /// Registers an instance in place of the current one. `None` if the new instance must exit. The current
+    /// instance is not affected if the new one is refused or has already ended.
     async fn replace_current(self: &Arc<Self>, hello: &Hello) -> Result<Option<Arc<Incarnation>>, Refusal> {
         let instance = Instance(hello.instance);
         if self.ended.lock().expect("no holder of this lock can panic").contains(&instance) {
@@ -339,7 +340,8 @@ impl Registrar {
         };
         let Registered { owner, proposer, .. } = registered;
         let incarnation = Arc::new(self.new_incarnation(hello, &proposer, tree_connects).await);
-        // Kept after a restart of this sidecar: the reconciler has already rebuilt the list from the records.
+        // Clear the list only for a new incarnation. After a restart of this sidecar, the reconciler has
+        // already rebuilt the list from the records.
         if *self.context.lease.owner().borrow() != Some(owner) {
             self.crashed_processes.clear();
         }
@@ -373,8 +375,8 @@ impl Registrar {
         let (proposer, replica) = (Arc::clone(proposer), self.context.replica.clone());
         let own = replica.opens_of(proposer.owner()).await;
         info!(incarnation = %proposer.owner().incarnation, opens = own.len(), "smbd is registered");
-        // After a restart of this sidecar there may be hundreds of thousands of opens, and other tasks need
-        // this thread.
+        // Built on a blocking thread: after a restart of this sidecar there may be hundreds of thousands of
+        // opens, and other tasks need this thread.
         let (smbd, key_filter) = (Arc::clone(&self.smbd), Arc::clone(&self.key_filter));
         let degraded = Arc::clone(&self.context.degraded);
         let opens = Arc::new(
@@ -404,8 +406,8 @@ impl Registrar {
         }
     }
 
-    /// Learns from the records which process has which open. They contain something new only after a restart
-    /// of this sidecar.
+    /// Reads from Samba's records which process has which open. This finds something only after a restart of
+    /// this sidecar.
     async fn learn_processes(self: Arc<Self>, incarnation: Arc<Incarnation>) {
         let mut found = self.found.clone();
         let of_this = |found: &Option<FoundOpens>| {
@@ -428,7 +430,7 @@ impl Registrar {
             incarnation.unconnected.expect(process);
             match self.watch_process(&incarnation, process) {
                 Ok(()) => {}
-                // It exited while no sidecar was running.
+                // The process exited while no sidecar was running.
                 Err(_) => incarnation.process_has_ended(process).await,
             }
         }
@@ -464,7 +466,7 @@ impl Registrar {
         }
     }
 
-    /// Why the last process of smbd has ended: it has exited, or its lease was over.
+    /// The log message that says why the last process of smbd has ended: an exit, or the fence.
     fn why_ended(&self) -> String {
         let until = *self.context.lease.until().borrow();
         match until.filter(|until| until.left().is_zero()) {
@@ -502,7 +504,7 @@ impl Registrar {
     }
 }
 
-/// The finding about an `smbd` that does not call these functions of the shim.
+/// The finding for an `smbd` that does not call the shim's functions in `unbound`. `None` if it calls all.
 fn without_hooks(unbound: &str) -> Option<Finding> {
     let text = format!(
         "smbd does not call {unbound} of libholdfast_tdb.so, so it grants no durable handles: put that library first in LD_PRELOAD, and run `holdfast samba check`"

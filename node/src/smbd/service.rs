@@ -39,7 +39,7 @@ use crate::support::{os, tasks};
 /// Pause after a connection could not be accepted.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a shutdown waits for commits. Without a quorum there are none.
+/// How long a shutdown waits for pending commits. Without a quorum they would never complete.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a CREATE may take to make its open durable on a busy node. Exceeding it only causes a warning.
@@ -48,8 +48,8 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backlog of the listening socket.
 const BACKLOG: u32 = 1024;
 
-/// Limit on connections that have not been welcomed yet. Each costs a file descriptor, and
-/// processes that send nothing must not use up those of the log and the peers.
+/// Limit on the connections that have not been welcomed yet. Each takes a file descriptor, and silent
+/// processes must not use up the descriptors that the Raft log and the peer connections need.
 const PENDING_HELLO_MAX: usize = 256;
 
 /// The SMB service of this node.
@@ -70,7 +70,7 @@ impl SmbService {
     ///
     /// # Errors
     ///
-    /// If waiting does not help. The error says what to change.
+    /// If the failure is permanent. The error says what to change.
     pub(crate) async fn start(
         samba: &SambaConfig,
         data_dir: &Path,
@@ -230,8 +230,8 @@ impl SmbService {
         self.registrar.smbd.shares.relaxed()
     }
 
-    /// The drain for which this node has no clients any more and the hooks have run: its
-    /// [`drained_at`](statedb::Node::drained_at). 0 if there is none.
+    /// The [`drained_at`](statedb::Node::drained_at) of the drain that is complete on this node: all clients
+    /// are gone and the hooks have run. 0 if there is none.
     pub(crate) fn emptied_for(&self) -> u64 {
         self.emptied_for.load(Ordering::Relaxed)
     }
@@ -242,8 +242,8 @@ impl SmbService {
         self.registrar.ctdb.is_settled(open, applied).await
     }
 
-    /// Waits until the cluster knows of each CLOSE that `smbd` has acknowledged, with a timeout. Otherwise
-    /// the next sidecar might grant a new open of such a file before it closes the old one.
+    /// Waits, with a timeout, until each CLOSE that `smbd` has acknowledged is committed. Without this wait,
+    /// the next sidecar might grant a new open of a file before it closes the old open.
     pub(crate) async fn settle(&self) {
         if let Some(incarnation) = self.registrar.running() {
             let _ = tokio::time::timeout(SETTLE_TIMEOUT, incarnation.opens.settled()).await;
@@ -256,7 +256,8 @@ impl SmbService {
         self.registrar.end_incarnation(owner);
     }
 
-    /// The reply to an `smbd` that is not this node's. Registering it would end the one that is.
+    /// The reply to an `smbd` that is not this node's own, or `None` for this node's. A foreign `smbd` must
+    /// not be registered, because that would end the incarnation of this node's `smbd`.
     async fn reply_to_stranger(&self, hello: &Hello) -> Option<Reply> {
         let (pid, main_process, theirs) = (hello.pid, hello.main_process, hello.smb_conf.clone());
         if self.registrar.running().is_some_and(|running| running.processes.main_process == main_process) {
@@ -267,17 +268,18 @@ impl SmbService {
         let pid_directory = self.registrar.smbd.shares.config().pid_directory.clone();
         os::run_blocking(move || {
             if may_differ && admission::has_other_smb_conf(main_process, &theirs, &ours) {
-                // With this node's PID file it is this node's smbd. As a stranger it would have no fence.
+                // The smbd in this node's PID file counts as this node's own. A stranger would not be fenced.
                 if samba::running::pid_in(&pid_directory) == Some(main_process) {
                     if pid == main_process {
-                        warn!(main_process, smb_conf = %theirs.display(), "this node's smbd reads another smb.conf than [samba] smb_conf");
+                        warn!(main_process, smb_conf = %theirs.display(), "the smb.conf of this node's smbd differs from [samba] smb_conf");
                     }
                     return None;
                 }
-                info!(main_process, smb_conf = %theirs.display(), "ignoring an smbd with another smb.conf than [samba] smb_conf");
+                info!(main_process, smb_conf = %theirs.display(), "ignoring an smbd whose smb.conf differs from [samba] smb_conf");
                 return Some(Reply::Stranger);
             }
-            // It has the same shares, so it must not serve. The processes of an old smbd are told to end.
+            // A second smbd with the same smb.conf has the same shares, so it is refused. Processes of an old
+            // smbd that is exiting go on to the registrar, which fences them.
             (!is_ending(main_process) && admission::is_second_smbd(main_process, &pid_directory)).then(|| {
                 warn!(main_process, "refusing a second smbd with this node's smb.conf and another pid directory");
                 Reply::Refuse { tdb_error: TdbError::Io }
@@ -295,7 +297,7 @@ impl SmbService {
     ) -> Result<(), ConnectionError> {
         let mut connection = SmbdConnection::new(stream)?;
         let (pid, uid) = (connection.pid(), connection.uid());
-        // Closed at once and without a response, so that it does not count against the limit.
+        // Close the connection at once, so that it does not count against `PENDING_HELLO_MAX`.
         if !admission::is_trusted(uid) {
             warn!(pid, uid, run_dir = %self.registrar.run_dir.display(), "rejecting a connection from a process of another user; the directory {} must not be accessible to other users", frame::PRIVATE_DIR);
             return Ok(());
@@ -318,7 +320,7 @@ impl SmbService {
                 Ok(Route::Nowhere) | Err(_) => Ok(()),
             }
         };
-        // The process connects again.
+        // When the route changes, the connection is closed, and the process reconnects.
         tokio::select! {
             biased;
             Ok(()) = routes.changed() => Ok(()),
@@ -347,8 +349,8 @@ impl SmbService {
         incarnation.unconnected.connected(pid);
         let served = serve_requests(&incarnation, connection, &self.registrar.context).await;
         incarnation.unconnected.closed(pid);
-        // A request that was decided after its process exited leaves an open without a process. A process
-        // that is still exiting is handled later, when it has exited.
+        // If the process has already exited, clean up again: its last request may have added an open after
+        // the first cleanup. A process that is still exiting is cleaned up when it has exited.
         if !incarnation.processes.has(pid) {
             incarnation.process_has_ended(pid).await;
         }
@@ -371,13 +373,13 @@ async fn serve_requests(
     Ok(())
 }
 
-/// Opens the page that `smbd` shares with this sidecar, and shows the lease in it.
+/// Opens the page that `smbd` shares with this sidecar, and publishes the service lease there.
 fn open_page(run_dir: &Path, smbd: &SmbdSetup, context: &Context) -> Result<KeyFilter, SmbServiceError> {
     let self_fence_after = context.replica.timeouts().now().self_fence_after();
     let limits = frame::Limits {
-        // The tick is short enough that a thread which is starved for most of a lease does not end its
-        // process, and long enough for a thousand processes. Near the end of a shorter lease, the shim checks
-        // more often.
+        // The fence ticks ten times in each lease. That is often enough for a process to survive if its fence
+        // thread is starved for most of a lease, and rare enough for a thousand processes. Near the end of a
+        // shorter lease, the shim checks more often.
         fence_tick_ns: u64::try_from(self_fence_after.as_nanos() / 10).unwrap_or(u64::MAX),
         open_global_durable_min_len: samba::allocator::open_global_durable_min_len(smbd.layout),
     };

@@ -23,7 +23,7 @@ use crate::support::error_chain::chain;
 /// How often `smb.conf` is read if no client enters a new share.
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-/// After each run of `testparm`, the sidecar pauses for this many times as long. A run usually takes 30 ms.
+/// The pause after each run of `testparm`, as a multiple of its run time. A run usually takes 30 ms.
 const PAUSE_FACTOR: u32 = 10;
 
 /// The share for named pipes. It has no files.
@@ -47,7 +47,7 @@ struct Known {
     config: Arc<SambaConfig>,
     /// The shares that clients have used.
     used: BTreeSet<ShareName>,
-    /// The sections of those that have had problems, each with one such share.
+    /// The sections of `used` shares that have had problems, each with the name of one of its shares.
     troubled: BTreeMap<ShareName, ShareName>,
 }
 
@@ -84,7 +84,8 @@ impl Shares {
     }
 
     /// Whether the administrator has excluded a share from protection, by its name or that of its section.
-    /// Only `smbd` knows whether the section is `[homes]`: the share may have one that is not read yet.
+    /// `is_home` must come from `smbd`: the share may have its own section, which the sidecar has not read
+    /// yet.
     pub(crate) fn is_unprotected(&self, share: &ShareName, is_home: bool) -> bool {
         let is_named = |section: &ShareSection| {
             section.name.as_str() != HOMES && self.is_named_unprotected(&section.name)
@@ -94,7 +95,7 @@ impl Shares {
             || self.config().section_of(share).is_some_and(is_named)
     }
 
-    /// Like [`Self::is_unprotected`], if `smbd` cannot be asked.
+    /// Like [`Self::is_unprotected`], but guesses from `smb.conf` whether the share is a home directory.
     pub(crate) fn may_be_unprotected(&self, share: &ShareName) -> bool {
         let is_home = self.config().section_of(share).is_some_and(|section| section.name.as_str() == HOMES);
         self.is_unprotected(share, is_home)
@@ -136,8 +137,9 @@ impl Shares {
         self.config().shares.iter().filter(is_wanted).map(|section| section.name.to_string()).collect()
     }
 
-    /// Whether another share may lead to files in these directories, judged by its path. A variable at the
-    /// beginning of the path is known only when a client enters that share.
+    /// Whether another protected share may lead to files in these directories, judged by its path. Ignores a
+    /// share whose path begins with a variable, because that path is known only when a client enters the
+    /// share.
     pub(crate) fn others_may_lead_to(&self, directories: &BTreeSet<Directory>, share: &ShareName) -> bool {
         let config = self.config();
         let own = config.section_of(share).map(|section| &section.name);
@@ -150,7 +152,7 @@ impl Shares {
         })
     }
 
-    /// Reads `smb.conf` again and again, until `stop` is cancelled.
+    /// Rereads `smb.conf` periodically, until `stop` is cancelled.
     pub(crate) async fn watch(self: Arc<Self>, stop: CancellationToken) {
         self.report(&self.known());
         let mut has_failed = false;
@@ -173,7 +175,7 @@ impl Shares {
     /// Runs `testparm`, and reports the problems of the shares that clients have used. Blocks.
     fn read_again(&self) -> Result<(), ConfigError> {
         let config = Arc::new(SambaConfig::read(&self.testparm, &self.smb_conf)?);
-        // Without the lock, because there may be thousands.
+        // The used shares are checked outside the lock, because there may be thousands of them.
         let used = self.known().used.clone();
         let troubled: Vec<_> = used.iter().filter_map(|share| with_problems(&config, share)).collect();
         let mut known = self.known();
@@ -183,7 +185,7 @@ impl Shares {
         Ok(())
     }
 
-    /// Reports the problems of all shares with a section, and of the others that are in use.
+    /// Reports the problems of all shares that have their own section, and of other shares that are in use.
     fn report(&self, known: &Known) {
         let used = known.troubled.values().filter_map(|share| known.config.section_of(share));
         let is_wanted = |section: &&ShareSection| {

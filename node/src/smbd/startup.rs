@@ -1,7 +1,7 @@
 //! Waits until the Samba of this node can be served. The sidecar votes meanwhile.
 //!
-//! `smb.conf` may be on the storage that moves with the service, so a standby does not have it. A sidecar
-//! that exited for such a reason would cost the cluster its spare vote.
+//! `smb.conf` may be on the storage that moves with the service, so a standby does not have it. If the
+//! sidecar exited for that reason, the cluster would lose a voter.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -24,20 +24,20 @@ use crate::support::error_chain::chain;
 use crate::support::health_warning::finding;
 use crate::support::os;
 
-/// How often to look for a missing `smb.conf`. The clients of a failover wait for it.
+/// How often to check whether a missing `smb.conf` has appeared. In a failover, clients wait meanwhile.
 const MISSING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause after another failure. Each attempt runs two programs.
+/// The pause before a retry after any other failure. Each attempt runs `smbd` and `testparm`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long an `smbd` that has outlived the previous sidecar keeps its lease while it cannot be served.
+/// How long a running `smbd` keeps its lease while a restarted sidecar cannot serve it.
 const LEASE_KEPT_FOR: Duration = Duration::from_secs(3);
 
-/// Calls `prepare` until it succeeds, and reports why it has not yet.
+/// Retries `prepare` until it succeeds, and reports the current failure in the node's status.
 ///
 /// # Errors
 ///
-/// The first error that does not pass by itself.
+/// The first permanent error.
 pub(super) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
     samba: &SambaConfig,
     context: &Context,
@@ -75,7 +75,7 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
     }
 }
 
-/// Whether the cause is the contents of `smb.conf` or a full file system, and not the installation.
+/// Whether an error may be transient: a problem in `smb.conf` or a full file system, not a bad installation.
 fn may_pass(error: &SmbServiceError) -> bool {
     let causes = iter::successors(Some(error as &(dyn Error + 'static)), |&cause| cause.source());
     match error {
@@ -87,7 +87,7 @@ fn may_pass(error: &SmbServiceError) -> bool {
     }
 }
 
-/// The finding if `smb.conf` does not exist. That is expected unless an `smbd` waits for this sidecar.
+/// The finding if `smb.conf` does not exist. That is an error only if an `smbd` is waiting for this sidecar.
 fn why_missing(smb_conf: &Path, run_dir: &Path) -> Option<Finding> {
     if smb_conf.try_exists().unwrap_or(true) {
         return None;

@@ -1,8 +1,8 @@
 //! Runs the hooks that release the storage of this node when the `smbd` that used it has ended.
 //!
-//! The machine may live on, and another node has the shares and the public addresses now. That node cannot
-//! use the storage as long as this one has it. If the next `smbd` here gets the shares, hooks take it over
-//! again.
+//! The machine may keep running while another node takes over the shares and the public addresses. That node
+//! cannot use the storage until this node releases it. If the next `smbd` here gets the shares, hooks take
+//! the storage over again.
 
 use std::sync::Arc;
 

@@ -20,7 +20,7 @@ use crate::support::os;
 /// Pause between two searches.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a search relies on what earlier ones have found, such as the `smb.conf` of a stranger.
+/// How long the results of a search are cached, such as the `smb.conf` of another `smbd` (a *stranger*).
 const REMEMBERED_FOR: Duration = Duration::from_secs(10);
 
 /// How many strangers are examined. Under inetd there is one for each client, and each costs a `testparm`.
@@ -29,7 +29,8 @@ const STRANGERS_MAX: usize = 8;
 /// Where Debian's Samba has its configuration.
 const DEFAULT_SMB_CONF: &str = "/etc/samba/smb.conf";
 
-/// Keeps a sentence for each such `smbd` in `found`. Never returns.
+/// Keeps `found` up to date, with one message for each other `smbd` that serves protected files. Never
+/// returns.
 pub(super) async fn watch(config: SambaConfig, shares: Arc<Shares>, found: Arc<HealthWarning>) {
     let (search, directories) = Default::default();
     let mut watch = Watch { config, shares, search, directories, since: Instant::now() };
@@ -59,7 +60,7 @@ impl Watch {
         }
         let (config, mut strangers) = (self.shares.config(), self.search.find());
         let own = running::pid_in(&config.pid_directory);
-        // `unprotected` knows the smbd in the PID file only under its usual name.
+        // The smbd in the PID file is left to `unprotected`, unless it runs under an unusual name.
         strangers.retain(|it| Some(it.pid) != own || matches!(running::RunningSmbd::of(it.pid), Ok(None)));
         if strangers.is_empty() {
             return Vec::new();
@@ -71,7 +72,7 @@ impl Watch {
             let configured = self.directories.entry(stranger.pid);
             let configured = configured.or_insert_with(|| directories_of(stranger, &self.config.testparm));
             let configured: Vec<_> = configured.iter().filter_map(|path| Lineage::of(path)).collect();
-            // These also show the shares that its configuration hides, such as usershares.
+            // The directories in use also reveal shares that are not in its smb.conf, such as usershares.
             let used: Vec<_> =
                 stranger.processes.iter().filter_map(|pid| Lineage::of_process(*pid)).collect();
             let (share, _) = protected.iter().find(|(_, own)| {
@@ -87,8 +88,8 @@ impl Watch {
     }
 }
 
-/// The directory that contains the files of a share for all users. Without one, as for `[homes]`, the usual
-/// parent of home directories.
+/// The directory that contains a share's files for all users. `/home` if the path has no fixed part, as with
+/// `[homes]`.
 fn directory_of(share: &ShareSection) -> PathBuf {
     share.fixed_directory().map_or_else(|| "/home".into(), |directory| directory.as_str().into())
 }

@@ -1,6 +1,7 @@
 //! How the `smbd`s of the nodes are related: separate, or one CTDB cluster.
 //!
-//! Only this module and [`super::ctdb`] know the difference. The others ask for the rule that they need.
+//! Only this module and [`super::ctdb`] know the difference. Other modules ask `Topology` for the rule that
+//! they need.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -31,8 +32,8 @@ pub(crate) struct DrainRules {
     pub batch_max: usize,
     /// How long a process may take to finish its requests and exit before it is killed.
     pub exit_timeout: Duration,
-    /// Whether a process is killed earlier if it is still disconnecting its opens. It needs a few commits for
-    /// each open while its client waits. The sidecar disconnects the remaining opens concurrently.
+    /// Whether a process that is still disconnecting its opens is killed before `exit_timeout`. The process
+    /// needs a few commits for each open while its client waits. The sidecar disconnects them concurrently.
     pub kills_disconnecting: bool,
 }
 
@@ -67,7 +68,7 @@ impl Topology {
         !self.is_ctdb()
     }
 
-    /// Whether each node needs its own range of persistent ids. Under CTDB, all search one database.
+    /// Whether each node needs its own range of persistent ids. Under CTDB, all share one database.
     pub(crate) fn needs_id_ranges(&self) -> bool {
         !self.is_ctdb()
     }
@@ -82,8 +83,8 @@ impl Topology {
         !self.is_ctdb()
     }
 
-    /// Whether an entry or a lock counts as stale if its open is unknown. Then this node must have applied
-    /// all committed entries before it edits records.
+    /// Whether a share-mode entry or a lock counts as stale if the cluster does not know its open. If so,
+    /// this node must apply all committed entries before it edits records.
     pub(crate) fn drops_unknown_entries(&self) -> bool {
         self.is_ctdb()
     }
@@ -94,7 +95,7 @@ impl Topology {
     }
 
     /// Whether a store by `here` can affect an open that it does not hold. Under CTDB it can affect the opens
-    /// of all nodes. Otherwise only the orphans whose files it serves.
+    /// of all nodes. Otherwise it can affect only the orphans whose files `here` serves.
     pub(crate) fn can_affect(&self, state: &State, open: &Open, here: Owner) -> bool {
         match self.is_ctdb() {
             true => open.arbiter == Arbiter::SmbCluster,

@@ -1,7 +1,7 @@
 //! The tree connects of this node to protected shares.
 //!
-//! They are kept in memory only. A restarted sidecar reads them from `smbXsrv_tcon_global.tdb`, because it
-//! would not know the share of a new open otherwise, and would release shares that are in use.
+//! They are kept in memory only. A restarted sidecar reads them from `smbXsrv_tcon_global.tdb`. It needs them
+//! to find the share of a new open, and to avoid releasing shares that are in use.
 //!
 //! [`gate`] decides when a client may enter a share.
 
@@ -35,7 +35,7 @@ pub(crate) struct TreeConnect {
 
 impl TreeConnects {
     /// Reads the tree connects of the `smbd` with this main process from its database. `served` are the
-    /// shares that the cluster knows this `smbd` to serve. Blocks.
+    /// shares that this `smbd` serves according to the cluster. Blocks.
     ///
     /// # Errors
     ///

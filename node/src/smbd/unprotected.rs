@@ -4,9 +4,9 @@
 //! caches of one file. A protected `smbd` is registered with this sidecar. An `smbd` that has the library but
 //! reaches no sidecar refuses its clients itself. Any other `smbd` serves clients as if it were alone.
 //!
-//! It is ended only if it should have been protected: it was started with a part of the required settings, or
-//! this node has had a protected `smbd` before. Otherwise Holdfast is still being installed, and the existing
-//! `smbd` goes on until it is restarted.
+//! Such an `smbd` is ended only if it should have been protected: it was started with some of the required
+//! settings, or this node has had a protected `smbd` before. Otherwise Holdfast is still being installed, and
+//! the existing `smbd` goes on until it is restarted.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -96,7 +96,7 @@ impl fmt::Display for Flaw {
 
 /// What the cluster expects of this node's `smbd`.
 pub(super) struct Standing {
-    /// Otherwise the cluster observes, and no `smbd` is registered or ended.
+    /// Whether the cluster is in protect mode. In observe mode, no `smbd` is registered or ended.
     pub(super) protects: bool,
     /// Whether this node has ever had an `smbd` with the library.
     pub(super) was_protected: bool,
@@ -108,7 +108,7 @@ pub(super) struct Watch<F> {
     pub(super) pid_directory: PathBuf,
     /// The sidecar's run directory.
     pub(super) run_dir: PathBuf,
-    /// Whether the administrator allows the sidecar to end it.
+    /// Whether the administrator allows the sidecar to end an unprotected `smbd`.
     pub(super) may_end: bool,
     /// Whether the main process with this id is registered or being registered.
     pub(super) is_registered: F,
@@ -128,7 +128,8 @@ impl<F: Fn(u32) -> bool> Watch<F> {
             let Standing { protects, was_protected } = standing();
             let found =
                 self.unregistered().filter(|smbd| protects || Flaw::of(smbd, &self.run_dir).is_some());
-            // A new `smbd` may still be loading its libraries, or be about to send its hello.
+            // Act only if two checks in a row find the same `smbd`: a new one may still be loading its
+            // libraries, or be about to send its hello.
             if found.is_none() || found != before {
                 (before, asked_to_end) = (found, false);
                 continue;
@@ -151,7 +152,7 @@ impl<F: Fn(u32) -> bool> Watch<F> {
             };
             problems.report(format!("{flaw}; {consequence}: {}", flaw.advice()));
             if flaw.lets_clients_in() && should_be_protected && self.may_end {
-                // It gets SIGTERM first, and SIGKILL at the next check.
+                // The smbd gets SIGTERM first, and SIGKILL at the next check.
                 let signal = if asked_to_end { Signal::KILL } else { Signal::TERM };
                 warn!(pid = smbd.pid, ?signal, "ending an smbd that is not protected");
                 if let Err(error) = processes::signal(smbd.pid, smbd.started_at, signal) {

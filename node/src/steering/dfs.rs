@@ -30,7 +30,7 @@ use crate::support::os;
 /// How often the links on disk are checked. An administrator may have removed one.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The write bits for group and others.
+/// The permission bits that let the group and other users write.
 const WRITE_OF_OTHERS: u32 = 0o022;
 
 /// Where the namespace of a node is defined.
@@ -75,7 +75,7 @@ impl Namespace {
         Ok(Self { config, site, directory })
     }
 
-    /// All links that have a target from this site, with their targets in order.
+    /// The links with their ordered targets. Omits links that have no target for this node's site.
     pub(crate) fn links(&self, services: &Services) -> Vec<Link<'_>> {
         let leads_anywhere = |link: &&DfsLink| self.config.servers_of(link, &self.site).next().is_some();
         let links = self.config.links.iter().filter(leads_anywhere).map(|config| {
@@ -142,7 +142,7 @@ impl Services {
     fn in_state(state: &State, dfs: &DfsConfig) -> Self {
         let is_up = |node: &u64| {
             let node = state.node(NodeId(*node));
-            // While the cluster observes, no verdict changes the order.
+            // In observe mode, all nodes count as up, so that no verdict changes the order.
             !state.protects()
                 || node.is_some_and(|node| node.state == NodeState::Up && node.drained_at.is_none())
         };
@@ -170,7 +170,7 @@ pub(crate) async fn run(source: DfsSource, replica: &Replica, warning: &HealthWa
     let read = |state: &State| Services::in_state(state, &namespace.config);
     loop {
         let services = replica.read(read);
-        // On a blocking thread, because the file system may hang.
+        // The links are updated on a blocking thread, because the file system may hang.
         let (namespace, current) = (namespace.clone(), services.clone());
         warning.set(os::run_blocking(move || namespace.update(&current)).await);
         let _ = timeout(LINK_CHECK_INTERVAL, replica.changed(&services, read)).await;

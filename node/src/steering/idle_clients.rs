@@ -54,15 +54,15 @@ use crate::support::tcp_table::{TcpCounters, TcpSocket, TcpTable, sockets_of};
 /// How often the local addresses and connections are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum age of the socket table while the kernel's counters are unchanged, which also happens if as many
-/// sockets closed as opened. Reading ten thousand connections takes tens of milliseconds.
+/// The socket table is read again after this time, even if the kernel's counters are unchanged: they miss the
+/// case that equally many sockets close and open. A read of 10,000 connections takes tens of milliseconds.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 /// How often an unchanged list is resent, in case the peer has restarted.
 const LIST_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
-/// How long a connection is retained after its node's last list, or after its address has left the node. A
-/// requested durable timeout is capped at 5 minutes (MS-SMB2 3.3.5.9.10).
+/// How long a connection is remembered after its node last listed it, or after its address left the node.
+/// This covers the longest durable timeout that a client can request (MS-SMB2 3.3.5.9.10).
 const REMEMBERED_FOR: Duration = Duration::from_secs(5 * 60);
 
 /// The client connections of this node's peers.
@@ -192,7 +192,7 @@ pub(crate) fn own_addresses() -> io::Result<BTreeSet<IpAddr>> {
     Ok(getifaddrs()?.filter_map(|entry| ip_of(&entry.address?)).collect())
 }
 
-/// `None` for a hardware address.
+/// The IP address in a socket address. `None` for a hardware address.
 pub(crate) fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
     let ipv4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
     ipv4.or_else(|| address.as_sockaddr_in6().map(|address| address.ip().into()))
@@ -208,7 +208,8 @@ struct Machine {
 }
 
 impl Machine {
-    /// `smb_server` is the main process of the SMB service of this machine.
+    /// Polls the local sockets, updates this node's client list, and sends the tickle ACKs that are due.
+    /// `smb_server` is the main process of this machine's SMB service.
     fn look(&mut self, clients: &IdleClients, smb_server: Option<u32>) -> io::Result<()> {
         let mut lists = clients.lists();
         lists.retain(|_, list| list.arrived_at.elapsed() < REMEMBERED_FOR && !list.connections.is_empty());

@@ -6,18 +6,18 @@
 //! Each node acquires free addresses itself, because only it knows whether it can use them. All nodes compute
 //! the same ranking. The first node tries at once, and the others after increasing delays.
 //!
-//! A live node keeps an address that clients have used, even if it becomes unusable there. Its `smbd` would
-//! not notice the clients leaving, and it would keep the storage, so another node would have to refuse them.
-//! Only a drain (`smbd::drain`) disconnects the clients and releases shares and storage. An address is
-//! withdrawn before it moves.
+//! Once clients have used an address, a live node keeps it, even if the address becomes unusable there.
+//! Moving it would not help: the old `smbd` would not notice that its clients have left, and would keep the
+//! storage. So the new node would have to refuse the clients. Only a drain (`smbd::drain`) disconnects the
+//! clients and releases shares and storage. An address is removed from the interface before it moves.
 //!
 //! An address has a short lifetime in the kernel, renewed only while the service has a lease. So it expires
 //! on a node that is partitioned or has lost its sidecar. That takes a few seconds, during which two nodes
 //! may have the address. This is safe: the old node is fenced, and the new one announces the address for
 //! longer than the overlap. A duplicate that remains must be removed by an administrator.
 //!
-//! While the cluster observes, each address stays where it is, without a lifetime. When protection begins,
-//! the node that has an address on an interface acquires it first.
+//! In observe mode, each address stays where it is, and does not expire. When protection begins, a node that
+//! already has an address on an interface acquires it before any other node can.
 
 mod announce;
 pub(crate) mod config;
@@ -56,14 +56,14 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often address lifetimes are renewed and the interfaces checked.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The margin in seconds of an address's lifetime over the longest lease: one until the next renewal, one for
-/// `ip` on a busy machine, and one for the kernel's rounding.
+/// An address's lifetime exceeds the longest lease by this many seconds. One second lasts until the next
+/// renewal, one is for `ip` on a busy machine, and one is for the kernel's rounding.
 const LIFETIME_SPARE_SECONDS: u64 = 3;
 
 /// The lifetime that the kernel treats as infinite.
 const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 
-/// The delay per rank before a node acquires a free address.
+/// How much longer each node in the ranking waits than the previous one before it acquires a free address.
 const NEXT_TAKES_AFTER: Duration = Duration::from_millis(500);
 
 /// How long an address is reserved for its preferred node after a cluster start. Machines boot at different
@@ -73,24 +73,24 @@ const LEFT_TO_PREFERRED_FOR: Duration = Duration::from_secs(60);
 /// Timeout after which a node releases an address that it acquired but could never add.
 const ADD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Backoff before the node retries such an address.
+/// If a node could not add an address, it waits this long before it acquires the address again.
 const TRIES_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// How much longer a [`Fitness::LastResort`] leaves a free address to the other nodes.
+/// The extra delay before a node with [`Fitness::LastResort`] acquires a free address.
 const LAST_RESORT_AFTER: Duration = Duration::from_secs(5);
 
 /// How often this node probes for duplicates of its addresses.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Timeout for a proposal. No lifetime is renewed meanwhile.
+/// The timeout for a proposal. It is short, because no address is renewed while a proposal is pending.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The public addresses of this node.
 #[derive(Debug)]
 pub struct OwnAddresses {
     configured: Vec<PublicAddressConfig>,
-    /// Whether `smbd::drain` releases the addresses in a drain. Otherwise they are released at once, and the
-    /// SMB server disconnects its clients itself.
+    /// Whether the SMB server is Samba. If so, `smbd::drain` releases the addresses in a drain. If not, they
+    /// are released at once, and the SMB server disconnects its clients itself.
     has_samba: bool,
     replica: Replica,
     lease: Arc<ServiceLease>,
@@ -104,11 +104,12 @@ pub struct OwnAddresses {
 pub(crate) enum Fitness {
     #[default]
     Fit,
-    /// Some can. The node acquires an address only if no other node does.
+    /// Only some clients can log on. The node acquires an address only if no other node does.
     LastResort,
-    /// It is not known yet. The node keeps its addresses, and acquires none.
+    /// It is not known yet whether clients can log on. The node keeps its addresses, and acquires none.
     Unknown,
-    /// None can. The node acquires no address, and releases those through which it serves no share.
+    /// No client can log on. The node acquires no address, and releases each address through which it serves
+    /// no share.
     Unfit,
 }
 
@@ -158,7 +159,7 @@ impl OwnAddresses {
         Self { configured, has_samba, replica, lease, warning, machine, fitness }
     }
 
-    /// Takes effect within [`EXTEND_INTERVAL`].
+    /// Sets whether clients can log on at this node. Takes effect within [`EXTEND_INTERVAL`].
     pub(crate) fn set_fitness(&self, fitness: Fitness) {
         self.fitness.send_replace(fitness);
     }
@@ -209,7 +210,8 @@ impl OwnAddresses {
     async fn do_what_is_due(&self) -> Duration {
         let mut machine = self.machine.lock().await;
         self.update(&mut machine).await;
-        // An address must be claimed before protection begins, or another node takes it.
+        // While the cluster is arming, check every time. This node must acquire the addresses that it already
+        // has before protection begins, or another node takes them.
         let is_arming = self.replica.read(State::mode) == Mode::Arming;
         if is_arming || machine.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= EXTEND_INTERVAL) {
             self.check(&mut machine);
@@ -239,7 +241,7 @@ impl OwnAddresses {
         }
     }
 
-    /// Releases all addresses of this node, which must no longer serve any share.
+    /// Releases all addresses of this node. Call it only when the node serves no share any more.
     pub(crate) async fn free_all(&self) {
         let Some(own) = self.serving() else { return };
         let had: Vec<_> = self.replica.read(|state| {
@@ -357,7 +359,7 @@ impl OwnAddresses {
             for address in settled {
                 let IpAddr::V4(ip) = address else { continue };
                 let find = move || other_machines::find(ip, &Interface::in_network_of(address)?);
-                // The same errors make the announcement fail, which raises a warning.
+                // An error is ignored here. It also makes the announcement fail, which raises a warning.
                 let Ok(found) = os::run_blocking(find).await else { continue };
                 let duplicate = found.map(|other| {
                     let other = other.map(|byte| format!("{byte:02x}")).join(":");
@@ -392,7 +394,7 @@ impl OwnAddresses {
             state.node(self.replica.id()).is_some_and(|node| node.arbiter == Arbiter::SmbCluster)
         });
         let is_foreign = |(address, since): (&IpAddr, &Instant)| {
-            // An earlier run of this process may have added it.
+            // An earlier sidecar may have added the address. In that case it expires after one lifetime.
             let may_be_own = since.elapsed() <= self.lifetime() + EXTEND_INTERVAL;
             (!may_be_own).then(|| {
                 format!("this machine has the public address {address}, which Holdfast has not added: remove it from the configuration of its network, or from [cluster] public_addresses")
@@ -503,7 +505,7 @@ fn owner_of(state: &State, address: &IpAddr) -> Option<Owner> {
     state.address_owner(&key(address))
 }
 
-/// Groups the configured addresses as the cluster's SMB servers require.
+/// Groups the addresses that must stay together. If nodes serve shares concurrently, none are grouped.
 fn groups(state: &State, configured: &[PublicAddressConfig]) -> Vec<AddressGroup> {
     // Whether a share has one serving node at a time.
     let are_separate = state.nodes().any(|(_, node)| node.arbiter == Arbiter::SmbServer);
@@ -516,8 +518,8 @@ fn shares_of(state: &State, owner: Owner, group: &AddressGroup) -> usize {
     state.shares().filter(|(share, serving)| is_served(share, serving.owner)).count()
 }
 
-/// How long an address of this group must be free before `own` acquires it. `None` if it must not. `is_first`
-/// means that no address of the group has had an owner since this sidecar started.
+/// How long an address of this group must be free before `own` acquires it. `None` if `own` is no candidate.
+/// `is_first` means that no address of the group has had an owner since this sidecar started.
 fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) -> Option<Duration> {
     let before = takers(state, group).iter().position(|taker| *taker == own)?;
     let is_left_to = |node| node != own.node && !state.is_drained(node);
@@ -528,8 +530,9 @@ fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) 
     Some(left_to_preferred + NEXT_TAKES_AFTER * u32::try_from(before).ok()?)
 }
 
-/// The candidates for a free address of a group, ranked by: preferred node, most of the group's shares,
-/// fewest addresses. If a candidate owns part of the group, only such owners qualify.
+/// The candidates for a free address of a group, best first. The preferred node comes first, then the node
+/// that serves most of the group's shares, then the node with the fewest addresses. If candidates already own
+/// addresses of the group, only these candidates are returned.
 fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
     let may_have_it = |node: &statedb::Node| {
         node.state == NodeState::Up && node.drained_at.is_none() && node.arbiter != Arbiter::SmbCluster

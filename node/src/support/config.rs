@@ -1,4 +1,4 @@
-//! Checks that several sections of the configuration share.
+//! Validation helpers that several sections of the configuration use.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};

@@ -6,12 +6,12 @@ use std::sync::{Mutex, PoisonError};
 use proto::pb::ops::v1::{Cost, Facts, Finding};
 use tracing::warn;
 
-/// `text` is one sentence that names the remedy.
+/// Builds a finding. `text` is one sentence that names the remedy.
 pub(crate) fn finding(cost: Cost, text: impl Into<String>) -> Finding {
     Finding { cost: cost.into(), text: text.into() }
 }
 
-/// A kind of fact that must be equal on the nodes. [`Facts`] describes the fields.
+/// A kind of fact, which is a value that must be equal on all nodes. [`Facts`] describes the fields.
 pub(crate) struct Kind {
     pub(crate) what: &'static str,
     pub(crate) advice: &'static str,
@@ -20,7 +20,7 @@ pub(crate) struct Kind {
 }
 
 impl Kind {
-    /// This node's values, by their subjects.
+    /// Builds this node's facts of this kind from pairs of a subject and its value.
     pub(crate) fn facts(&self, values: impl IntoIterator<Item = (impl Display, impl Display)>) -> Facts {
         Facts {
             what: self.what.to_owned(),

@@ -1,11 +1,12 @@
 //! The queue between all code that logs and standard error.
 //!
-//! The reader of standard error may hang or be gone, and its disk may be full. Neither may delay the renewal
-//! of a lease. So one thread does all writes. A line that does not fit into the queue, or whose write fails,
-//! is dropped and counted.
+//! The reader of standard error may hang or be gone, and its disk may be full. None of this may delay the
+//! renewal of a lease. So one thread does all writes. A line that does not fit into the queue, or whose write
+//! fails, is dropped and counted.
 //!
-//! `tracing-appender` does not fit: it bounds lines instead of bytes, does not count failed writes, and
-//! prints to standard output when its last flush times out. Under systemd that is the same blocked socket.
+//! The crate `tracing-appender` is not used: it limits lines instead of bytes, and does not count failed
+//! writes. It also prints to standard output if its last flush times out, and under systemd that is the same
+//! blocked socket as standard error.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -37,7 +38,7 @@ pub(crate) struct LogQueue {
 #[derive(Debug)]
 struct State {
     lines: VecDeque<Vec<u8>>,
-    /// The length of `lines`, and of the line that is being written.
+    /// The total bytes in `lines` and in the line that is being written.
     bytes: usize,
     dropped: u64,
 }
@@ -60,8 +61,8 @@ impl LogQueue {
         self.changed.notify_all();
     }
 
-    /// Adds the last words of this process, for which older lines make room. Waits for a short time until
-    /// everything is written.
+    /// Queues the last message of this process, and drops older lines if it needs room. Then waits up to
+    /// [`FLUSH_TIMEOUT`] until everything is written.
     pub(crate) fn finish(&self, last: Option<String>) {
         let mut state = self.state();
         if let Some(last) = last {
@@ -110,7 +111,7 @@ impl LogQueue {
     }
 }
 
-/// Each write is one line of the queue.
+/// Each call of `write` queues one line.
 impl Write for &LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(line.to_vec());

@@ -1,5 +1,5 @@
-//! The age of operations that have not returned. A histogram only shows operations that have ended, so it
-//! looks best when everything hangs.
+//! Tracks the age of operations in progress. A latency histogram only shows completed operations, so it does
+//! not reveal a hang.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +39,7 @@ impl Pending {
         Operation { pending: self.clone(), number }
     }
 
-    /// The age of the oldest operation. Zero if there is none. Takes no lock, for the liveness thread.
+    /// The age of the oldest operation, or zero. Takes no lock, so that the liveness thread can call it.
     pub(crate) fn age(&self) -> Duration {
         match self.0.oldest.load(Ordering::Relaxed) {
             0 => Duration::ZERO,

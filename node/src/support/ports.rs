@@ -1,9 +1,10 @@
 //! The listening TCP sockets, which outlive a restart of the sidecar.
 //!
-//! Any local user may bind a free port, and then no sidecar could start. So each socket is stored with
-//! systemd, which passes it to the next sidecar (`FileDescriptorStoreMax=` in systemd.service(5)).
-//! Connections wait in its backlog meanwhile. `systemctl stop` closes it. The sockets of a socket unit arrive
-//! in the same way. Without a service manager, the sidecar only binds.
+//! If the port were free during a restart, any local user could bind it and keep the sidecar from starting.
+//! So each socket is stored with systemd, which passes it to the next sidecar (`FileDescriptorStoreMax=` in
+//! systemd.service(5)). Connections wait in its backlog meanwhile. `systemctl stop` closes the socket. The
+//! sockets of a socket unit are passed in the same way. Without a service manager, the sidecar binds the port
+//! at each start.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -29,10 +30,10 @@ impl Ports {
         Self(sd_notify::listen_fds_with_names().into_iter().flatten().map(own).collect())
     }
 
-    /// A non-blocking socket that listens at `address`. `purpose` names it in the store.
+    /// Returns a non-blocking socket that listens at `address`. `purpose` is its name in systemd's store.
     pub(crate) fn listen(&mut self, purpose: &str, address: SocketAddr) -> io::Result<TcpListener> {
         let fits = |(socket, name): &(TcpListener, String)| {
-            // A socket unit often names only the port.
+            // A socket unit often names only the port, so its wildcard address is accepted.
             let may_be_any = !name.starts_with(STORED);
             let covers = |at: SocketAddr| at.ip() == address.ip() || (may_be_any && at.ip().is_unspecified());
             socket.local_addr().is_ok_and(|at| at.port() == address.port() && covers(at))
@@ -40,13 +41,14 @@ impl Ports {
         let listener = match self.0.iter().position(fits) {
             Some(position) => self.0.swap_remove(position).0,
             None => {
-                // The configured address has changed, and the old socket may have the same port.
+                // If the configured address has changed, close the old socket first: it may have the same
+                // port.
                 let name = format!("{STORED}{purpose}");
                 self.0.extract_if(.., |(_, old)| *old == name).for_each(close);
                 let listener = TcpListener::bind(address)?;
                 let store = [NotifyState::FdStore, NotifyState::FdName(&name)];
                 if let Err(error) = sd_notify::notify_with_fds(&store, &[listener.as_fd()]) {
-                    warn!(%address, %error, "cannot store a socket with systemd; its port is free during a restart");
+                    warn!(%address, %error, "cannot store a socket with systemd; another process could bind its port during a restart");
                 }
                 listener
             }
@@ -61,7 +63,8 @@ impl Ports {
     }
 }
 
-/// Closes a socket here and in the store. If the message is lost, the socket stays until the service stops.
+/// Closes a socket, and removes it from systemd's store. If the notification is lost, systemd keeps the
+/// socket until the service stops.
 fn close((_socket, name): (TcpListener, String)) {
     let _ = sd_notify::notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(&name)]);
 }

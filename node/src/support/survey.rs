@@ -1,7 +1,7 @@
-//! Examinations of this machine that may block: programs, and system calls on other file systems.
+//! Checks of this machine that may block, because they run programs or access other file systems.
 //!
-//! Each *probe* runs again and again on a blocking thread, and leaves its findings and facts here. So neither
-//! a report nor a request waits for it. A probe that has not answered yet, or hangs, is a finding itself.
+//! Each *probe* runs periodically on a blocking thread, and caches its findings and facts here. So no report
+//! or request waits for a probe. A probe that hangs, or has no result yet, is itself reported as a finding.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,10 +15,10 @@ use tracing::warn;
 use super::health_warning::finding;
 use super::{os, tasks};
 
-/// After this time without an answer, a probe hangs.
+/// A probe that has run for this long is reported as hung.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A probe pauses at least this many times as long as it has run, up to [`PAUSE_MAX`].
+/// The pause after a probe is at least this multiple of its run time, up to [`PAUSE_MAX`].
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -41,7 +41,7 @@ pub(crate) struct Survey(Mutex<Results>);
 
 #[derive(Debug, Default)]
 struct Results {
-    /// By what the probe examines.
+    /// The state of each probe, keyed by the name of what it examines.
     probes: BTreeMap<&'static str, Probed>,
     /// See `NodeReport.facts_version`.
     facts_version: u64,
@@ -54,8 +54,8 @@ struct Probed {
 }
 
 impl Survey {
-    /// Runs `probe` now and after each pause, until `stop` is cancelled. `what` is what it examines, as the
-    /// object of a sentence.
+    /// Runs `probe` now and after each pause, until `stop` is cancelled. `what` names what the probe
+    /// examines, and is inserted into messages after "examines".
     pub(crate) fn start(
         self: &Arc<Self>,
         what: &'static str,
@@ -90,7 +90,7 @@ impl Survey {
         let mut results = self.results();
         results.probes.insert(what, Probed { found: Some(Arc::new(found)), running_since: None });
         if has_new_facts {
-            // Random, so that a restarted sidecar does not repeat a version.
+            // The version is random, so that a restarted sidecar does not reuse an earlier version.
             results.facts_version = rand::random_range(1..u64::MAX);
         }
     }
@@ -116,7 +116,8 @@ impl Survey {
         results.probes.iter().flat_map(of_probe).collect()
     }
 
-    /// The version of the facts of all probes, and the facts themselves if `is_wanted` holds for the version.
+    /// Returns the version of the facts. Also returns the facts of all probes if `is_wanted(version)` is
+    /// true.
     pub(crate) fn facts(&self, is_wanted: impl FnOnce(u64) -> bool) -> (u64, Vec<Facts>) {
         let results = self.results();
         let found = results.probes.values().filter_map(|probed| probed.found.as_ref());

@@ -49,14 +49,15 @@ pub(crate) fn spawn<T: Send + 'static>(
     tokio::spawn(supervised(name, task))
 }
 
-/// Starts a task that serves one outside caller, and changes no shared state. Its panic is logged, and ends
-/// only that connection or call. Otherwise a caller who finds such a bug could stop `smbd`.
+/// Starts a read-only task for one outside caller. A panic is logged, and ends only this connection or call.
+/// If it ended the sidecar, a caller who can trigger the panic could stop `smbd`.
 #[expect(clippy::disallowed_methods, reason = "nothing else depends on the task")]
 pub(crate) fn spawn_reader(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(task);
 }
 
-/// Supervises a future that the caller starts itself, in a `JoinSet` or on another runtime. It may end.
+/// Supervises a future that the caller spawns itself, in a `JoinSet` or on another runtime. Only a panic
+/// counts as a failure.
 pub(crate) fn supervised<T>(name: &'static str, task: impl Future<Output = T>) -> impl Future<Output = T> {
     AssertUnwindSafe(task)
         .catch_unwind()

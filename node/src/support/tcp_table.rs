@@ -32,7 +32,8 @@ pub struct TcpSocket {
 impl TcpSocket {
     /// Parses one line of a table. `None` for the header.
     fn parse(line: &str) -> Option<Self> {
-        // Number, local and remote address, state, queues, timer, retransmissions, user, timeout, inode.
+        // Columns: number, local and remote address, state, queues, timer, retransmissions, user, timeout,
+        // inode.
         let mut fields = line.split_whitespace().skip(1);
         let (local, remote) = (address(fields.next()?)?, address(fields.next()?)?);
         let state = match fields.next()? {

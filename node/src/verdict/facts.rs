@@ -1,7 +1,8 @@
 //! Compares the facts that must be equal on the nodes.
 //!
-//! A report names each kind of fact, with its cost and its remedy. So a new kind needs only its [`Kind`]
-//! where it is found, and nothing here. A node that does not know a kind is left out of its comparison.
+//! A report describes each kind of fact, including the cost of a difference and the remedy. So adding a kind
+//! needs no change here, only a [`Kind`] in the module that collects the values. A node that does not report
+//! a kind is left out of the comparison of that kind.
 //!
 //! [`Kind`]: crate::support::health_warning::Kind
 
@@ -9,13 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto::pb::ops::v1::{Facts, Finding};
 
-/// How many differences of one kind are named. Another machine SID makes the SIDs of all users differ.
+/// Maximum number of differences listed for one kind. A different machine SID alone changes every user's SID.
 const NAMED_MAX: usize = 3;
 
 /// A fact that is not equal on the nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
-    /// The nodes that cannot stand in for each other.
+    /// The nodes that cannot take over from each other because of this difference.
     pub(crate) nodes: BTreeSet<u64>,
     /// Names the fact, two nodes, their values, and the remedy.
     pub(crate) finding: Finding,
@@ -60,7 +61,7 @@ fn compare_kind(of_nodes: &BTreeMap<u64, &Facts>) -> Vec<Difference> {
         .collect()
 }
 
-/// The lines of a value that the other value lacks.
+/// Formats `value` for a message, showing only the lines that `other` lacks.
 fn shown(value: Option<&String>, other: Option<&String>) -> String {
     let (value, other) = match (value, other) {
         (None, _) => return "none".to_owned(),

@@ -36,7 +36,8 @@ impl From<pb::LogId> for Position {
     }
 }
 
-/// `Protect` is not encoded, so that a cluster that has never observed stores nothing about it.
+/// `Protect` is the default value, which is not stored. So a cluster that has never used observe mode stores
+/// no mode.
 impl Field<i32> for Mode {
     fn encode(&self) -> i32 {
         i32::from(match self {
@@ -101,7 +102,8 @@ messages! {
     }
 }
 
-/// No limit can be 0. So 0 means that the data is from before this limit existed.
+/// Implements the conversions of `Limits`. No limit can be 0, so a 0 means that the data predate the limit.
+/// The default applies then.
 macro_rules! limits {
     ($($field:ident = $pb_field:ident),+) => {
         impl From<&Limits> for pb::Limits {

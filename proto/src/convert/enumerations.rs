@@ -9,8 +9,9 @@ use super::field::*;
 use crate::pb::events::v1 as events;
 use crate::pb::smb::v1 as pb;
 
-/// Every message type has a further value for "not set". It is refused, unless it stands for a variant. The
-/// variants with another name come last, as `variant = variant_of_the_message`.
+/// Implements the conversions of enumerations. Every protobuf enumeration has an extra value for "not set".
+/// That value is refused, unless the table maps it to a variant with `or`. Variants whose names differ come
+/// last, as `variant = variant_of_the_message`.
 macro_rules! enumerations {
     ($($checked:ident $(or $not_set:ident)? = $pb:path {
         $($same:ident),+ $(; $($variant:ident = $pb_variant:ident),+)?
@@ -43,7 +44,7 @@ macro_rules! enumerations {
 }
 
 enumerations! {
-    // Data without an arbiter is from before this field existed. Then all SMB servers decided themselves.
+    // Data without an arbiter predate this field. At that time, all SMB servers decided conflicts themselves.
     Arbiter or SmbServer = pb::Arbiter { Cluster, SmbServer, SmbCluster }
     CloseReason = events::CloseReason {
         Expired, Purged, AppInstanceReplaced, Reclaimed, Operator, Dirty, FileChanged, FileRolledBack,
@@ -60,7 +61,7 @@ enumerations! {
     OplockState = pb::OplockState { Held, Breaking }
 }
 
-/// The arbiter in messages in which a missing one stands for the cluster.
+/// Decodes the arbiter of a message in which "not set" means `Arbiter::Cluster`.
 pub(super) fn arbiter_or_cluster(value: i32, at: At) -> Result<Arbiter, WireError> {
     if value == 0 { Ok(Arbiter::Cluster) } else { Field::decode(value, at) }
 }

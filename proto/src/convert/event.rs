@@ -9,7 +9,7 @@ use pb::event::Kind;
 
 messages! {
     Event = pb::Event { sequence, to, kind, subject; at = at_ms } + {
-        // The service for operators adds it. The checked type has only cluster time.
+        // The service for operators fills in `unix_ms`. The checked type has only cluster time.
         encode(_) { unix_ms: 0 }
     }
     Subject = pb::Subject { share, path, durable_owner, client_address }

@@ -16,7 +16,7 @@ pub(super) use crate::WireError;
 /// The message and the field that an error names.
 pub(super) type At = (&'static str, &'static str);
 
-/// A checked value that messages contain as a `P`.
+/// A checked type that is represented as a `P` in protobuf messages.
 pub(super) trait Field<P>: Sized {
     fn encode(&self) -> P;
 
@@ -27,7 +27,7 @@ pub(super) fn invalid((message, field): At, what: String) -> WireError {
     WireError { message, field, what }
 }
 
-/// Converts a message. Some messages are always valid.
+/// Converts a message to its checked type, whether or not that conversion can fail.
 pub(super) fn converted<P, T: TryFrom<P>>(message: P) -> Result<T, WireError>
 where
     WireError: From<T::Error>,
@@ -56,7 +56,7 @@ macro_rules! unchanged {
 }
 unchanged!(bool, i64, u32, u64, Vec<u8>);
 
-/// Types with one unnamed field, by what messages contain.
+/// Implements `Field` for newtypes. The table groups them by their type in protobuf messages.
 macro_rules! newtypes {
     ($($pb:ty: $($newtype:ident)+;)+) => {$($(
         impl Field<$pb> for $newtype {
@@ -178,8 +178,8 @@ impl<P, T: Field<P> + Ord> Field<Vec<P>> for BTreeSet<T> {
     }
 }
 
-/// Implements the fields that contain a message or a oneof. It must be there, unless a missing one stands for
-/// the default.
+/// Implements `Field` for types that are represented as a message or a oneof. A missing field is an error,
+/// unless the table names a default with `or`.
 macro_rules! message_fields {
     ($($checked:ident $(or $default:ident)? = $pb:ty),+) => {$(
         impl From<$checked> for $pb {
@@ -211,8 +211,9 @@ macro_rules! message_fields {
     )+};
 }
 
-/// Implements the conversions between a checked type and a message with the same fields. The fields with
-/// another name come last, as `field = field_of_the_message`. After `+` come fields without a counterpart.
+/// Implements the conversions between a checked type and a message with the same fields. Fields whose names
+/// differ come last, as `field = field_of_the_message`. After `+` come fields that need their own conversion
+/// code.
 macro_rules! messages {
     ($($checked:ident $(or $default:ident)? = $module:ident::$message:ident {
         $($same:ident),* $(; $($field:ident = $pb_field:ident),+)?
@@ -253,8 +254,8 @@ macro_rules! messages {
 ///
 /// - `empty` variants have no data;
 /// - `value` variants have one unnamed value;
-/// - `one` variants have one named value, of which the oneof has only the value;
-/// - `message` variants have named values, and a message with these as its fields.
+/// - `one` variants have one named field, which the oneof holds directly;
+/// - `message` variants have named fields, which the oneof holds in a message.
 macro_rules! oneofs {
     ($($checked:ident = $pb:ty {
         $(empty: $($empty:ident)+;)?

@@ -31,7 +31,8 @@ impl TryFrom<pb::AttachRequest> for Attach {
 pub struct ReceivedRequest {
     /// The incarnation that makes the request.
     pub incarnation: Incarnation,
-    /// The request. A `Cancel` has the `request_id` of the other request instead of its sequence.
+    /// The request. A `Cancel` names the request to cancel by its `request_id`, not yet by its sequence
+    /// number.
     pub request: Request,
 }
 
@@ -44,8 +45,8 @@ impl TryFrom<pb::HandleRequest> for ReceivedRequest {
     }
 }
 
-/// The response to a decided request. `open` is the open of an `Opened` that its server may not know yet.
-/// `now` is cluster time at this node.
+/// The response to a decided request. If the outcome is `Opened` and the SMB server may not know that open
+/// yet, `open` describes it. `now` is cluster time at this node.
 #[must_use]
 pub fn final_response(
     outcome: &Outcome,

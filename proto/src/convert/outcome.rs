@@ -8,8 +8,8 @@ use pb::durable_response::Context;
 use pb::outcome::Outcome as PbOutcome;
 use pb::rejection::Rejection as PbRejection;
 
-/// The largest number from which a receiver may continue to count, so that half of the range is left. The
-/// numbers of a cluster start at the index of a log entry times a few thousand.
+/// The largest accepted `first_sequence`. It leaves the receiver half of the range, so its counter cannot
+/// overflow. Real values are a log index times a few thousand.
 const FIRST_SEQUENCE_MAX: u64 = u64::MAX / 2;
 
 oneofs! {

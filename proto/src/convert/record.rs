@@ -85,7 +85,8 @@ impl TryFrom<PbRecord> for Record {
 message_fields!(Record = PbRecord);
 oneof_messages! { Record = pb::Record { record } }
 
-// The key of a row is not part of its checked type.
+// The key of a row is not part of its checked type, so it is encoded as a placeholder that the caller
+// replaces.
 messages! {
     Node = pb::NodeRecord {
         incarnation, instance, state, first_outstanding, superseded, responses, arbiter, registered_at,
@@ -127,7 +128,7 @@ impl Field<pb::DeleteDue> for Option<Owner> {
     }
 }
 
-/// Maps, as lists of messages with the key and the value.
+/// Implements `Field` for maps, which are encoded as lists of key-value messages.
 macro_rules! maps {
     ($($key_type:ty => $value_type:ty = pb::$message:ident { $key:ident, $value:ident })+) => {$(
         impl Field<Vec<pb::$message>> for BTreeMap<$key_type, $value_type> {

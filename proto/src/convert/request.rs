@@ -18,10 +18,11 @@ const ELEMENTS_MAX: usize = 256;
 /// The largest LockSequenceNumber, which has 4 bits (MS-SMB2 2.2.26).
 const SEQUENCE_NUMBER_MAX: u8 = 15;
 
-/// The stored message and the message of an SMB server have the same list of requests.
+/// Implements the conversions of `Request` for two messages with the same variants: the stored message, and
+/// the message that an SMB server sends.
 ///
-/// A `Cancel` from an SMB server has the `request_id` of the other request. The sidecar replaces it by the
-/// sequence before it proposes the request.
+/// A `Cancel` from an SMB server names the request to cancel by its `request_id`. The sidecar replaces that
+/// id by the sequence number before it proposes the `Cancel`.
 macro_rules! requests {
     ($($pb:ty),+) => {$(
         oneofs! {

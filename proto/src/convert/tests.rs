@@ -217,7 +217,7 @@ fn a_lock_has_a_bounded_number_of_ranges() {
     );
 }
 
-/// A newer release may have added them. A replica that skips them would differ from the others.
+/// A newer release may have added the unknown field or command. A replica that skipped it would diverge.
 #[test]
 fn stored_data_with_an_unknown_field_or_command_is_refused() {
     const UNKNOWN_FIELD: [u8; 3] = [0xf8, 0x7f, 1];

@@ -2,7 +2,7 @@
 //!
 //! All times are those of the file system, in nanoseconds since 1970.
 
-/// The metadata by which two states of a file are told apart.
+/// The metadata that distinguish two states of a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileStamp {
     /// `st_size`, in bytes.
@@ -13,14 +13,14 @@ pub struct FileStamp {
     pub change_time_ns: i64,
 }
 
-/// The states of its file that the client of an open knows of.
+/// The file state: which versions of a file the client of an open may have seen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileState {
     /// The newest state that is known to be on stable storage.
     pub synced: FileStamp,
-    /// Changes up to this time are announced. 0 if there are none since `synced`.
+    /// Changes are announced up to this time. 0 if no change was announced since `synced`.
     pub changing_until_ns: i64,
-    /// Whether the client may know of changes that are not on stable storage.
+    /// Whether the client may have seen changes that are not on stable storage.
     pub is_dirty: bool,
     /// The device of the share's root, as in Samba's file ids. 0 if it is unknown.
     pub root_device: u64,
@@ -33,7 +33,7 @@ pub struct HandleState {
     pub position: u64,
     /// FileAllocationInformation (MS-FSCC 2.4.4), in bytes.
     pub allocation_size: u64,
-    /// Whether the client has set the write time, so that its writes no longer change it.
+    /// Whether the client has set the write time, so that later writes no longer update that time.
     pub is_write_time_sticky: bool,
     /// Whether this open has marked its file for deletion (FileDispositionInformation, MS-FSCC 2.4.11).
     pub has_marked_file: bool,
@@ -43,26 +43,26 @@ pub struct HandleState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Refusal {
-    /// The file is newer than every state that the client knows of.
+    /// The file has changed since the last state that the client may have seen.
     FileChanged = 0,
     /// The file is older than a state that was on stable storage.
     FileRolledBack = 1,
     /// There is no such file, or another file has its name.
     FileMissing = 2,
-    /// The file has another device number here.
+    /// The file has a different device number on this node.
     OtherDevice = 3,
-    /// The share of the request has another path than that of the open.
+    /// The request came through a share whose path differs from that of the open's share.
     OtherSharePath = 4,
     /// Samba could not open the file.
     NotOpened = 5,
-    /// Samba has refused before it opened the file, because of the request or of the share modes.
+    /// Samba rejected the request, or found conflicting share modes, before it opened the file.
     NotTried = 6,
     /// Like `NotTried`, in a share that the client may only read.
     NotTriedReadOnly = 7,
 }
 
 impl Refusal {
-    /// All of them, in the order of their numbers.
+    /// All variants, in numerical order.
     pub const ALL: [Self; 8] = [
         Self::FileChanged,
         Self::FileRolledBack,
@@ -80,13 +80,13 @@ impl Refusal {
 pub struct Deletion {
     /// The name of the share.
     pub share: Vec<u8>,
-    /// The root of the share for the client that wanted the deletion: an absolute path.
+    /// The absolute path of the share's root, as resolved for the client that requested the deletion.
     pub directory: Vec<u8>,
-    /// The path of the file below it.
+    /// The path of the file, relative to `directory`.
     pub path: Vec<u8>,
     /// Samba's id of the file, which is its key in `locking.tdb`.
     pub file: [u8; 24],
-    /// A file in a newer state was saved afterwards, and stays.
+    /// The last known file state. If the file has changed since, it is not deleted.
     pub state: FileState,
     /// The user of the client, as a SID in string form.
     pub owner: Vec<u8>,
@@ -100,20 +100,20 @@ pub struct Deletion {
 pub enum Deleted {
     /// The file is deleted, or has Samba's own mark for deletion.
     Done = 0,
-    /// The file no longer exists; another one may have its name.
+    /// The file no longer exists, but another file may have its name.
     Missing = 1,
-    /// The file was changed afterwards, and stays.
+    /// The file was not deleted, because it has changed since the deletion was requested.
     Changed = 2,
     /// The storage of the share is not mounted, or has another device number.
     NotMounted = 3,
-    /// An open of the file does not share the right to delete it.
+    /// Sharing violation: the file is open without FILE_SHARE_DELETE.
     InUse = 4,
     /// Samba has refused for another reason, such as the rights of the user.
     Failed = 5,
 }
 
 impl Deleted {
-    /// All of them, in the order of their numbers.
+    /// All variants, in numerical order.
     pub const ALL: [Self; 6] =
         [Self::Done, Self::Missing, Self::Changed, Self::NotMounted, Self::InUse, Self::Failed];
 }

@@ -17,9 +17,9 @@
 //!
 //! A connection begins with [`Request::Hello`], followed by [`Reply::Welcome`] or a refusal. After that, a
 //! process has at most one request in flight. [`Reply::Need`] is not a final reply: the process sends the
-//! records ([`Request::Records`]) under the same request id, and continues to wait. It may also send records
-//! that it expects the sidecar to need ahead of its request, under the same id; they satisfy any `Need` that
-//! they cover.
+//! records ([`Request::Records`]) under the same request id, and continues to wait. To save this round trip,
+//! a process may send records ahead of its request, under the same id. The sidecar then does not ask for
+//! these records.
 //!
 //! After a lost connection, the process sends Hello again and retries its request. So the sidecar may get a
 //! request that it has already handled. A new request id cancels the previous request.
@@ -30,14 +30,14 @@
 //! # Obligations of the sidecar
 //!
 //! - It creates its page before it listens, because a process maps the page before it connects.
-//! - It serves each process independently of all others. A process asks while it holds the chain lock of a
-//!   record. So a reply that waits for another process or for that lock may never come, and the records of
-//!   [`Reply::Need`] may take as long as the reply to another process. Only [`Request::Look`],
-//!   [`Request::ReclaimRefused`] and the requests about tree connects are certainly sent without any lock,
-//!   and their replies may wait for a lock.
+//! - It serves each process independently of all others, because a process sends requests while it holds the
+//!   chain lock of a record. A reply that waits for another process or for that lock may deadlock. The
+//!   records for a [`Reply::Need`] may be delayed until another process has got its reply. Only
+//!   [`Request::Look`], [`Request::ReclaimRefused`] and the requests about tree connects are always sent
+//!   without a lock, so only their replies may wait for a lock.
 //! - It replies `Proceed` only after the page names the instance of the process
-//!   ([`crate::LeaseWriter::bind`]) and contains the bits of what was granted.
-//! - It treats a reset connection like a closed one: a process may end with an unread reply.
+//!   ([`crate::LeaseWriter::bind`]) and the page tracks all keys that the reply grants.
+//! - It treats a reset connection like a closed one: a process may exit without reading a reply.
 
 use crate::file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal};
 use crate::tdb::{Database, TdbError};
@@ -53,8 +53,8 @@ pub const HEADER_LEN: usize = 12;
 
 /// The largest frame. A `locking.tdb` record has 132 bytes for each open of the file, so 8 MiB hold 63,000
 /// opens of one file. A lock has 72 bytes. The largest change of locks happens when an open loses its client:
-/// all its locks are released and taken again. So 8 MiB hold such a change of 58,000 locks. A store that does
-/// not fit is announced by [`Request::Unreported`].
+/// all its locks are released and taken again. So 8 MiB hold such a change of 58,000 locks. A larger store is
+/// reported by [`Request::Unreported`].
 pub const MAX_FRAME: usize = 8 << 20;
 
 /// A record that the sidecar needs.
@@ -85,8 +85,8 @@ pub enum Request {
         /// [`PROTOCOL`] of the shim.
         protocol: u16,
         /// Identifies one start of the SMB service: random bytes chosen by the process that opened the
-        /// databases first, and inherited by all processes that it forks. They authenticate a new connection,
-        /// whatever user the process runs as then.
+        /// databases first, and inherited by all processes that it forks. The bytes authenticate a new
+        /// connection, regardless of the process's current user.
         instance: [u8; 16],
         /// The process that chose `instance`.
         main_pid: u32,
@@ -99,11 +99,10 @@ pub enum Request {
         client: Vec<u8>,
         /// The absolute path of its `smb.conf`; empty if it is unknown.
         smb_conf: Vec<u8>,
-        /// The functions that the shim interposes and Samba does not call, as a list for operators. Usually
-        /// empty.
+        /// The shim's interposed functions that Samba bypasses, as a list for operators. Usually empty.
         unbound_hooks: Vec<u8>,
     },
-    /// Asks whether this record, which does not describe an open, may be stored. It is stored only after
+    /// Asks for permission to store a record other than an open's. `smbd` stores it only after
     /// [`Reply::Proceed`].
     Store {
         /// The database.
@@ -114,22 +113,20 @@ pub enum Request {
         value: Vec<u8>,
     },
     /// Asks whether the record of this open may be stored. It is stored only after [`Reply::Proceed`]. The
-    /// fields after the value only count if the open is new, and are in no record.
+    /// fields after `value` matter only for a new open; no record contains them.
     StoreOpen {
         /// The key.
         key: Vec<u8>,
         /// The complete new value.
         value: Vec<u8>,
-        /// The TreeId of the request that this process works on, which is the key of its tree connect's
-        /// record.
+        /// The TreeId of the current SMB request. It is also the key of the tree connect's record.
         tree_id: u32,
-        /// Whether the last CREATE of this process has made an open that deletes its file when it is closed
-        /// (FILE_DELETE_ON_CLOSE).
+        /// Whether the last CREATE of this process has made an open with FILE_DELETE_ON_CLOSE.
         deletes_file: bool,
-        /// The state of the file of the last open that this process has made durable.
+        /// The file state for the open that most recently became durable in this process.
         file_state: FileState,
     },
-    /// Samba has admitted a client to a file share, and has not touched its storage yet. After
+    /// Samba has admitted a client to a file share, but has not accessed the share's storage yet. After
     /// [`Reply::Proceed`], the tree connect lasts until [`Request::LeaveShare`]. After [`Reply::Skip`] the
     /// share is not protected, and no other request follows.
     TreeConnect {
@@ -148,7 +145,7 @@ pub enum Request {
     EnterShare {
         /// The TreeId.
         tree_id: u32,
-        /// Where the share is for this client: an absolute path.
+        /// The absolute path of the share's root, as resolved for this client.
         directory: Vec<u8>,
         /// The device of the directory, as in Samba's file ids; zero if it is unknown.
         device: u64,
@@ -163,8 +160,7 @@ pub enum Request {
         tree_id: u32,
     },
     /// Asks whether the byte-range locks of a file may change in this way. They change only after
-    /// [`Reply::Proceed`]. This replaces `Store` and `Delete` for `brlock.tdb` if no other node uses that
-    /// database.
+    /// [`Reply::Proceed`]. This replaces `Store` and `Delete` for `brlock.tdb`, except under CTDB.
     Locks {
         /// The key of the file's record.
         key: Vec<u8>,
@@ -182,12 +178,12 @@ pub enum Request {
     },
     /// Asks whether this record may be read now. It is sent before `smbd` takes the chain lock of the record,
     /// in these cases:
-    /// - under CTDB, for an open that another node may have had
+    /// - under CTDB, for an open that may have belonged to another node
     ///   ([`crate::PageReader::must_ask_before_read`]);
-    /// - without CTDB, for an open that another process may have.
+    /// - without CTDB, for an open that may belong to another process.
     ///
-    /// The reply may take until CTDB has recovered, or until the other process has given up the open. It is
-    /// valid only for this moment, so it is asked for each time before the lock is taken.
+    /// The reply may be delayed until CTDB has recovered, or until the other process has released the open.
+    /// The reply must not be cached: the process asks again each time before it takes the lock.
     Look {
         /// The database.
         database: Database,
@@ -195,30 +191,30 @@ pub enum Request {
         key: Vec<u8>,
     },
     /// Reports a message that asks another process to break an oplock or a lease of a tracked file. No record
-    /// shows that the break is in flight, and its sender does not always wait for the result. `smbd` sends it
-    /// whatever the reply is.
+    /// shows that the break is in flight, and the sender does not always wait for its result. `smbd` sends
+    /// the message regardless of the reply.
     Break {
         /// The receiver: its server id in Samba's format.
         receiver: [u8; 24],
         /// The message.
         message: Vec<u8>,
     },
-    /// Reports what a client has set on a durable handle, before it gets its response. `smbd` keeps the new
-    /// state whatever the reply is.
+    /// Reports what a client has set on a durable handle, before the client gets its response. `smbd` keeps
+    /// the new state regardless of the reply.
     Handle {
         /// The open: the low half of its persistent id.
         open: u32,
         /// The new state.
         state: HandleState,
     },
-    /// Announces changes of a tracked file. `smbd` makes them whatever the reply is. Without
-    /// [`Reply::Proceed`], it syncs them before it acknowledges them.
+    /// Announces changes of a tracked file. `smbd` makes the changes regardless of the reply. Unless the
+    /// reply is [`Reply::Proceed`], `smbd` syncs each change before acknowledging it.
     Changing {
         /// The key of the file in `locking.tdb`.
         file: [u8; 24],
         /// The durable opens of the file in this process.
         opens: Vec<u32>,
-        /// The process announces again before it makes a change after this time of the file system.
+        /// When the announcement expires, by the file system's clock. Later changes need a new one.
         until_ns: i64,
         /// Whether the data change, and not only the metadata.
         changes_data: bool,
@@ -231,12 +227,12 @@ pub enum Request {
         file: [u8; 24],
         /// The durable opens of the file in this process.
         opens: Vec<u32>,
-        /// The time in its last [`Request::Changing`].
+        /// The `until_ns` of the process's last [`Request::Changing`] for this file.
         until_ns: i64,
         /// The file as it is on stable storage.
         synced: FileStamp,
     },
-    /// Asks with which state the file of a claimed open has to be compared: [`Reply::Compare`], or
+    /// Asks for the expected file state of a claimed open. The reply is [`Reply::Compare`], or
     /// [`Reply::Proceed`] if the open is not protected.
     Reclaiming {
         /// The open.
@@ -248,11 +244,11 @@ pub enum Request {
         open: u32,
         /// The TreeId of the request.
         tree_id: u32,
-        /// Why.
+        /// The reason for the refusal.
         refusal: Refusal,
     },
-    /// May a client open a file that may have to be deleted ([`crate::PageReader::may_delete_file`])? After
-    /// [`Reply::Refuse`], it gets STATUS_DELETE_PENDING.
+    /// Asks whether a client may open a file that is possibly due for deletion
+    /// ([`crate::PageReader::may_delete_file`]). After [`Reply::Refuse`], the client gets DELETE_PENDING.
     Opening {
         /// The key of the file in `locking.tdb`.
         file: [u8; 24],
@@ -261,20 +257,20 @@ pub enum Request {
         /// Whether the client may change its data.
         may_write: bool,
     },
-    /// Asks for a file to delete: [`Reply::Delete`], or [`Reply::Proceed`] if there is none. It comes from a
-    /// process that `smbd` has forked for this ([`crate::PageWriter::want_deleter`]).
+    /// Asks for a file to delete: [`Reply::Delete`], or [`Reply::Proceed`] if there is none. Only a deleter
+    /// process sends this request ([`crate::PageWriter::want_deleter`]).
     NextDeletion,
     /// Reports the result of a deletion.
     Deleted {
         /// The key of the file in `locking.tdb`.
         file: [u8; 24],
-        /// What has become of the file.
+        /// Whether the file was deleted, or why not.
         result: Deleted,
         /// The NTSTATUS with which Samba has refused, or 0.
         status: u32,
     },
-    /// A change of this record, or what the sidecar needs for it, does not fit into a frame or into memory.
-    /// `smbd` makes the change after the reply. Until then, the opens in the record lose their protection.
+    /// Reports a change of this record that is too large for a frame or for the available memory. The opens
+    /// in the record lose their protection. Then the sidecar replies, and `smbd` makes the change.
     Unreported {
         /// The database.
         database: Database,
@@ -290,7 +286,7 @@ pub enum Request {
     /// The records of [`Reply::Need`] could not be read. The process has cancelled its request, and
     /// expects no reply.
     Abandon {
-        /// Why not.
+        /// The error that occurred.
         tdb_error: TdbError,
     },
 }
@@ -300,24 +296,24 @@ pub enum Request {
 pub enum Reply {
     /// Hello was accepted.
     Welcome,
-    /// The reply to the Hello of an `smbd` that is not this node's. It works as without the shim from now on.
+    /// The `smbd` that sent Hello does not belong to this node. From now on, it runs as if without the shim.
     Stranger,
-    /// Make the call: everything that had to be committed is committed.
+    /// Perform the operation. The cluster has committed everything that the operation requires.
     Proceed,
-    /// Do not make the call. It fails, and `tdb_error()` returns this error.
+    /// Do not call libtdb. The operation fails, and `tdb_error()` returns this error.
     Refuse {
         /// The error that `smbd` gets.
         tdb_error: TdbError,
     },
-    /// Do not make the call, but let it succeed. `smbd` will find out by itself that it has nothing to change
-    /// there, and give its client the usual response.
+    /// Do not call libtdb, but return success. `smbd` will then detect by itself that it must not change the
+    /// record, and will send its client the usual response.
     Skip,
-    /// These records are needed before a reply is possible.
+    /// The sidecar needs these records before it can reply.
     Need {
         /// The keys of the records.
         keys: Vec<RecordKey>,
     },
-    /// The process must end at once, without another store or response. Its instance was superseded, or any
+    /// The process must exit at once, without another store or response. Its instance was superseded, or any
     /// response to its client would be wrong. The client reconnects.
     Fence,
     /// The storage of the share may not be mounted yet. Retry shortly.
@@ -330,13 +326,13 @@ pub enum Reply {
     },
     /// The reclaim is refused unless the file is in one of these states.
     Compare {
-        /// What the client knows of the file.
+        /// The states of the file that the client may have seen.
         known: FileState,
     },
     /// Delete this file, and report the result.
     Delete(Box<Deletion>),
-    /// The cluster does not protect the open of this record. A new open is granted without durability. Any
-    /// other store is made.
+    /// The cluster does not protect the open of this record. A new open is granted without durability. For an
+    /// existing open, the store proceeds.
     NotDurable,
 }
 
@@ -373,7 +369,7 @@ pub enum FrameError {
     },
     /// The message would need a frame longer than [`MAX_FRAME`].
     TooLarge {
-        /// The length that it would need.
+        /// The length of that frame.
         length: usize,
     },
     /// There is not enough memory for the message.
@@ -412,7 +408,7 @@ impl std::error::Error for FrameError {}
 macro_rules! messages {
     ($type:ident { $($kind:literal => $variant:ident $({ $($field:ident),* })? $(($inner:ident))?,)* }) => {
         impl $type {
-            /// Appends the frame of this message to `out`, which does not change in case of an error.
+            /// Appends the frame of this message to `out`. On an error, `out` is unchanged.
             ///
             /// # Errors
             ///
@@ -487,8 +483,8 @@ messages!(Reply {
 
 /// Splits the byte stream of a connection into frames.
 ///
-/// An invalid length is refused as soon as the header is there, so the buffer never holds more than
-/// [`MAX_FRAME`] bytes and the data of one `push`.
+/// An invalid length is rejected as soon as the header has arrived. So the buffer never holds more than
+/// [`MAX_FRAME`] bytes plus the data of one `push`.
 #[derive(Debug, Default)]
 pub struct FrameBuffer {
     bytes: Vec<u8>,
@@ -540,7 +536,7 @@ fn checked_length(length: u32) -> Result<usize, FrameError> {
     }
 }
 
-/// Appends one frame. It is measured first and written into reserved memory, so that it cannot fail halfway.
+/// Appends one frame. The memory is reserved first, so that encoding cannot fail halfway.
 fn encode(kind: u8, request_id: u32, fields: &[&dyn Field], out: &mut Vec<u8>) -> Result<(), FrameError> {
     let mut length = HEADER_LEN;
     fields.iter().for_each(|field| field.encode(&mut |bytes| length += bytes.len()));
@@ -554,18 +550,18 @@ fn encode(kind: u8, request_id: u32, fields: &[&dyn Field], out: &mut Vec<u8>) -
     Ok(())
 }
 
-/// A type that has a form on the wire.
+/// A type with a wire encoding.
 trait Field {
     /// Passes the bytes to `put`, piece by piece.
     fn encode(&self, put: &mut dyn FnMut(&[u8]));
 
-    /// Decodes the next field, which errors call `field`.
+    /// Decodes the next field. `field` is its name in error messages.
     fn decode(decoder: &mut Decoder<'_>, field: &'static str) -> Result<Self, FrameError>
     where
         Self: Sized;
 }
 
-/// Implements [`Field`] for integers, for types of one byte with a list of their values, or for structures.
+/// Implements [`Field`] for integers, for one-byte enumerations, or for structures.
 macro_rules! fields {
     (integers: $($type:ty),*) => {$(
         impl Field for $type {

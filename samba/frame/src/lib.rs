@@ -3,12 +3,12 @@
 //! Each `smbd` process and the sidecar share two channels. This crate defines both, so that the two sides
 //! always agree:
 //!
-//! - **Frames** on a unix stream socket ([`frame`]). A process asks before it stores or deletes a record, and
-//!   before it reads the record of an open that another node may have had ([`Request`]). The sidecar replies
-//!   ([`Reply`]). Each process has at most one request in flight, because `smbd` uses its databases in one
-//!   thread.
+//! - **Frames** on a unix stream socket ([`frame`]). A process sends a [`Request`] before it stores or
+//!   deletes a record, and before it reads the record of an open that may have belonged to another node. The
+//!   sidecar replies ([`Reply`]). Each process has at most one request in flight, because `smbd` uses its
+//!   databases in one thread.
 //! - **A shared page** ([`page`]): a small file that the sidecar writes and every process maps. With a few
-//!   memory loads, a process learns for which keys it has to ask, how long this node may serve, and which
+//!   memory loads, a process learns which keys require a request, how long this node may serve, and which
 //!   persistent ids this node may use.
 //!
 //! # What it does not do
@@ -49,11 +49,11 @@ pub const DATA_DIR_ENV: &str = "HOLDFAST_DATA_DIR";
 /// The usual data directory of the sidecar.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/holdfast";
 
-/// A symbolic link to the run directory, in the data directory. While it exists, and no page has a mode, the
-/// mode is [`Mode::Observe`]. So `smbd` knows the mode after a boot, without a sidecar.
+/// A symbolic link to the run directory, in the data directory. If this link exists, the mode defaults to
+/// [`Mode::Observe`] until a page sets the mode. So `smbd` knows the mode after a boot, without a sidecar.
 pub const OBSERVE_LINK: &str = "observe";
 
-/// The name of the shim's thread in `ps -T`. An `smbd` with this thread obeys a sidecar.
+/// The name of the shim's thread in `ps -T`. An `smbd` with this thread is controlled by a sidecar.
 pub const THREAD_NAME: &std::ffi::CStr = c"holdfast-fence";
 
 /// The directory in the run directory for files that only `smbd` and the sidecar may access.
@@ -66,5 +66,5 @@ pub const SOCKET_FILE: &str = "private/shim.sock";
 pub const PAGE_FILE: &str = "private/page";
 
 /// The mode (`st_ex_mode`) in the record of an orphan that the sidecar has placed. No file has this mode. So
-/// Samba's own comparison refuses the reclaim, unless the shim has compared the file in its place.
+/// Samba's own comparison refuses the reclaim, unless the shim has already verified the file.
 pub const MODE_TO_BE_READ: u64 = u64::from_le_bytes(*b"HOLDFAST");

@@ -1,4 +1,4 @@
-//! The shared page: what every `smbd` process can know without a request.
+//! The shared page: state that every `smbd` process can read without a request to the sidecar.
 //!
 //! It is a file of fixed size in the run directory. The sidecar writes it ([`PageWriter`]). Every `smbd`
 //! process maps it read-only ([`PageReader`]), and reads it during its database calls with single atomic
@@ -43,10 +43,11 @@
 //!   corresponding grant is acknowledged, and [`PageWriter::replace_all`] sets the new bits before it clears
 //!   the old ones.
 //! - The file is never truncated: a process that has mapped it would crash. A file with another layout is
-//!   replaced by a new file with the same name. Processes that mapped the old one no longer see any extension
-//!   of the lease, and end at their deadline ([`PageReader::is_current`] lets them notice earlier).
-//! - `lease_deadline_ns` is never read for another instance: it changes from one to the next while
-//!   `instance_tag` is 0 ([`LeaseWriter::bind`], [`PageReader::serving_until`]).
+//!   replaced by a new file with the same name. Processes that mapped the old file see no more lease
+//!   extensions, and are killed at their deadline. [`PageReader::is_current`] detects the replacement
+//!   earlier.
+//! - A process never reads another instance's `lease_deadline_ns`: the deadline passes to a new instance only
+//!   while `instance_tag` is 0 ([`LeaseWriter::bind`], [`PageReader::serving_until`]).
 //!
 //! Bits are read and written with sequentially consistent operations. The sidecar sets a bit and then replies
 //! to a request over the socket. A process that learns of this reply in any way must also see the bit, and
@@ -76,7 +77,7 @@ pub const PAGE_LEN: usize = mem::size_of::<PageLayout>();
 /// durable has about 260 bytes in all supported versions of Samba.
 pub const IN_USE_RECORD_MAX: usize = 1024;
 
-/// Into how many slots the persistent ids are divided.
+/// The number of slots into which the persistent ids are partitioned.
 pub const NODE_SLOTS: u32 = 8;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"HOLDFAST");
@@ -132,14 +133,14 @@ const _: () = {
     assert!(PAGE_LEN == 331_776);
 };
 
-/// What the processes of `smbd` do.
+/// The operating mode of the `smbd` processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// They work as without the shim, whatever the lease says, and only notify the sidecar.
+    /// Processes run as if without the shim, ignore the service lease, and only send notices.
     Observe = 1,
-    /// The same, but only under a lease.
+    /// Like `Observe`, but processes need a service lease.
     Arming = 2,
-    /// They need a lease, and ask the sidecar.
+    /// Processes need a service lease, and ask the sidecar for permission.
     Protect = 3,
 }
 
@@ -160,8 +161,8 @@ pub struct Limits {
     pub open_global_durable_min_len: u32,
 }
 
-/// The first part of a value in `locking.tdb`, with the processes that wait for the record or hold its lock.
-/// It matters only to processes on one node. It begins with the number of items, a u32.
+/// The first part of a value in `locking.tdb`. It lists the processes that wait for the record or hold its
+/// lock, so it matters only within one node. It begins with the number of items, a u32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prelude {
     /// Length without items, including the count.
@@ -184,7 +185,7 @@ impl Prelude {
 pub struct NodeSlot(u8);
 
 impl NodeSlot {
-    /// The slot with this number; `None` from [`NODE_SLOTS`] on.
+    /// The slot with this number; `None` unless the number is below [`NODE_SLOTS`].
     pub fn new(slot: u8) -> Option<Self> {
         (u32::from(slot) < NODE_SLOTS).then_some(Self(slot))
     }
@@ -201,10 +202,10 @@ impl NodeSlot {
 }
 
 /// The clock of the service lease. It cannot be set, and continues while the machine is suspended. The other
-/// nodes do not wait for a suspended machine, so its lease has to end meanwhile.
+/// nodes do not wait for a suspended machine, so its lease must expire during the suspension.
 ///
-/// A time namespace adds an offset to this clock. So all times in the page are without that offset, and mean
-/// the same to all processes of a machine.
+/// A time namespace adds an offset to this clock. The times in the page exclude that offset, so they mean the
+/// same to all processes of a machine.
 pub const CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
 
 /// The present time on [`CLOCK`] outside any time namespace, in nanoseconds. The first call reads a file.
@@ -216,13 +217,13 @@ pub fn now_ns() -> u64 {
     here_ns.saturating_add_signed(-clock_offset_ns())
 }
 
-/// The value that [`CLOCK`] has in this process at a time of [`now_ns`], for a timer. Never 0, which would
+/// Converts a time of [`now_ns`] to this process's [`CLOCK`], for a timer. The result is never 0, which would
 /// disarm the timer.
 pub fn on_own_clock(time_ns: u64) -> u64 {
     time_ns.saturating_add_signed(clock_offset_ns()).max(1)
 }
 
-/// The offset of [`CLOCK`] in the time namespace of this process. A kernel without the file has none.
+/// The offset of [`CLOCK`] in the time namespace of this process. 0 if the kernel has no time namespaces.
 fn clock_offset_ns() -> i64 {
     static OFFSET_NS: OnceLock<i64> = OnceLock::new();
     let read = || boot_offset_in(&std::fs::read_to_string("/proc/self/timens_offsets").ok()?);
@@ -254,8 +255,8 @@ pub fn key_hash(key: &[u8]) -> u64 {
     key.iter().fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
 }
 
-/// All ids of a node have the same last bits ([`NodeSlot::owns`]). The first ones are mixed in, so that a
-/// node uses the whole bitmap: smbd draws ids until it finds one whose bit is clear.
+/// The bit of a persistent id. All ids of a node have the same low bits ([`NodeSlot::owns`]), so the high
+/// bits are mixed in to use the whole bitmap. smbd draws ids until it finds an id whose bit is clear.
 fn id_bit(persistent_id: u32) -> usize {
     let id = persistent_id as usize;
     (id ^ (id / ID_BITS)) % ID_BITS
@@ -267,13 +268,13 @@ fn key_bit(key: &[u8]) -> usize {
     (hash ^ (hash >> 32)) as usize % KEY_BITS
 }
 
-/// The key that stands for a shared file, among those of the tracked files.
+/// The key in the `files` bitmap that marks a file with several tracked opens.
 fn shared(file_id: &[u8]) -> Vec<u8> {
     const SHARED: &[u8] = b"shared";
     [file_id, SHARED].concat()
 }
 
-/// The same for a file that is to be deleted.
+/// The key in the `files` bitmap that marks a file as due for deletion.
 fn deleted(file_id: &[u8]) -> Vec<u8> {
     const DELETED: &[u8] = b"deleted";
     [file_id, DELETED].concat()
@@ -310,7 +311,7 @@ impl fmt::Display for PageError {
                 write!(f, "cannot {operation} the shared page {}", path.display())
             }
             Self::InUseRecord { length } => {
-                write!(f, "an in-use record has 1 to {IN_USE_RECORD_MAX} bytes, not {length}")
+                write!(f, "the in-use record must have 1 to {IN_USE_RECORD_MAX} bytes, not {length}")
             }
         }
     }
@@ -337,15 +338,15 @@ pub struct PageWriter {
 }
 
 impl PageWriter {
-    /// Opens the page, or creates one if there is none with this layout. The contents that an earlier sidecar
-    /// has left remain valid for running processes. Its bits stay set until [`Self::replace_all`].
+    /// Opens the page, or creates one if there is none with this layout. An existing page keeps its contents,
+    /// which remain valid for running processes. Its bits stay set until [`Self::replace_all`].
     ///
     /// # Errors
     ///
     /// [`PageError::Io`] if the file can be neither opened nor created.
     pub fn open(path: &Path, limits: Limits) -> Result<Self, PageError> {
-        // The page contains a part of the instance, which authenticates a process, so only the owner may read
-        // it.
+        // Only the owner may read the page: it contains part of the instance id, which authenticates
+        // processes.
         let mapping = Mapping::open_or_create(path, 0o600)?;
         let layout = mapping.layout();
         layout.fence_tick_ns.store(limits.fence_tick_ns, Ordering::SeqCst);
@@ -378,8 +379,8 @@ impl PageWriter {
             return Err(PageError::InUseRecord { length });
         }
         let layout = self.mapping.layout();
-        // A sequence lock: readers retry while the version is odd or has changed. It may still be odd if an
-        // earlier sidecar died here.
+        // A sequence lock: readers retry while the version is odd or has changed. The version may already be
+        // odd if an earlier sidecar died during this update.
         let version = layout.in_use_version.load(Ordering::Relaxed) | 1;
         layout.in_use_version.store(version, Ordering::Relaxed);
         fence(Ordering::Release);
@@ -394,8 +395,8 @@ impl PageWriter {
         Ok(())
     }
 
-    /// Tracks a persistent id: processes ask before they store or delete its record, and no new open gets it
-    /// here. Idempotent.
+    /// Tracks a persistent id: processes ask before they store or delete its record, and no new open on this
+    /// node gets the id. Idempotent.
     pub fn set_id(&mut self, persistent_id: u32) {
         self.ids.insert(&self.mapping.layout().ids, persistent_id, id_bit(persistent_id));
     }
@@ -415,7 +416,7 @@ impl PageWriter {
         self.files.remove(&self.mapping.layout().files, file_id, key_bit(file_id));
     }
 
-    /// Marks a file that several tracked opens have.
+    /// Marks a file as having several tracked opens.
     pub fn set_shared_file(&mut self, file_id: &[u8]) {
         self.set_file(&shared(file_id));
     }
@@ -435,8 +436,8 @@ impl PageWriter {
         self.mapping.layout().deleters_wanted.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Sets until when, on [`CLOCK`], an `smbd` without a lease may expect one. It holds its clients until
-    /// then, and resets their connections afterwards.
+    /// Sets the deadline, on [`CLOCK`], for an `smbd` that is waiting for a service lease. Until the
+    /// deadline, `smbd` keeps its clients waiting; afterwards it resets their connections.
     pub fn expect_lease_until(&mut self, deadline_ns: u64) {
         self.mapping.layout().expected_until_ns.store(deadline_ns, Ordering::SeqCst);
     }
@@ -446,13 +447,13 @@ impl PageWriter {
         self.leases.insert(&self.mapping.layout().leases, lease.to_vec(), key_bit(lease));
     }
 
-    /// Stops tracking a lease, when no tracked open with it is left.
+    /// Stops tracking a lease, when no tracked open uses the lease any more.
     pub fn clear_lease(&mut self, lease: &[u8]) {
         self.leases.remove(&self.mapping.layout().leases, lease, key_bit(lease));
     }
 
-    /// Marks an open, by its persistent id, that another node may have or have had. Under CTDB, processes ask
-    /// before they read its record ([`PageReader::must_ask_before_read`]).
+    /// Marks an open as possibly belonging to another node, now or earlier. Under CTDB, processes ask before
+    /// they read its record ([`PageReader::must_ask_before_read`]).
     pub fn mark_remote_open(&mut self, persistent_id: u32) {
         self.elsewhere.insert(&self.mapping.layout().elsewhere, persistent_id, id_bit(persistent_id));
     }
@@ -476,15 +477,15 @@ impl PageWriter {
         self.elsewhere.remove(&self.mapping.layout().elsewhere, &persistent_id, id_bit(persistent_id));
     }
 
-    /// Sets whether this node may not know all opens of other nodes. Until it does, processes ask before they
-    /// read the record of any open.
+    /// Sets whether processes must ask before they read the record of any open. This is needed while this
+    /// node may not know all opens of other nodes.
     pub fn set_ask_before_all_reads(&mut self, look_at_all: bool) {
         self.mapping.layout().look_at_all.store(u32::from(look_at_all), Ordering::SeqCst);
     }
 
-    /// Tracks exactly these keys, and no other that this or an earlier sidecar has tracked. A key that was
-    /// tracked before and still is, is never untracked in between. `shared_files` are those of `files` that
-    /// are marked by [`Self::set_shared_file`], and `elsewhere` the ids marked by [`Self::mark_remote_open`].
+    /// Replaces all tracked keys, including those of an earlier sidecar. A key in both the old and the new
+    /// set stays tracked throughout. `shared_files` are those of `files` that are marked by
+    /// [`Self::set_shared_file`], and `elsewhere` the ids marked by [`Self::mark_remote_open`].
     pub fn replace_all(
         &mut self,
         ids: impl IntoIterator<Item = u32>,
@@ -502,7 +503,7 @@ impl PageWriter {
     }
 }
 
-/// One start of the SMB service, as far as a restarted sidecar needs to know it.
+/// What a restarted sidecar needs to know about the running instance of the SMB service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BoundService {
     /// The instance.
@@ -567,7 +568,7 @@ impl LeaseWriter {
     }
 
     /// Lets `service` serve until `deadline_ns` on the clock of [`now_ns`]. Processes of any other instance
-    /// end when they next check the page.
+    /// exit when they next check the page.
     pub fn bind(&self, service: &BoundService, deadline_ns: u64) {
         let (layout, tag) = (self.mapping.layout(), instance_tag(&service.instance));
         if layout.instance_tag.load(Ordering::SeqCst) != tag {
@@ -581,17 +582,17 @@ impl LeaseWriter {
         layout.instance_tag.store(tag, Ordering::SeqCst);
     }
 
-    /// Lets no instance serve. All bound processes end when they next check the page.
+    /// Revokes the service lease. All bound processes exit when they next check the page.
     pub fn unbind(&self) {
         self.mapping.layout().instance_tag.store(0, Ordering::SeqCst);
     }
 
-    /// Sets the end of the lease. It may be earlier than before; 0 ends the processes at once.
+    /// Sets the deadline of the lease. It may be earlier than before; 0 kills the processes at once.
     pub fn extend(&self, deadline_ns: u64) {
         self.mapping.layout().lease_deadline_ns.store(deadline_ns, Ordering::SeqCst);
     }
 
-    /// Counts an instance that was fenced.
+    /// Increments the count of fenced instances.
     pub fn count_fence(&self) {
         self.mapping.layout().times_fenced.fetch_add(1, Ordering::SeqCst);
     }
@@ -601,7 +602,7 @@ impl LeaseWriter {
         self.mapping.layout().times_fenced.load(Ordering::SeqCst)
     }
 
-    /// Sets what the processes do.
+    /// Sets the operating mode of the `smbd` processes.
     pub fn set_mode(&self, mode: Mode) {
         self.mapping.layout().mode.store(mode as u32, Ordering::SeqCst);
     }
@@ -679,7 +680,7 @@ impl<K: Hash + Eq> KeyBits<K> {
     }
 }
 
-/// The access of an `smbd` process to the page. It never allocates memory or takes a lock, so it remains
+/// An `smbd` process's read-only view of the page. It never allocates memory or takes a lock, so it remains
 /// usable after a fork at any moment.
 #[derive(Debug)]
 pub struct PageReader {
@@ -709,9 +710,9 @@ impl PageReader {
     pub fn serving_until(&self, instance: &[u8; 16]) -> Option<u64> {
         let layout = self.mapping.layout();
         let bound = || layout.instance_tag.load(Ordering::SeqCst) == instance_tag(instance);
-        // The tag is read before the deadline, because it is written after it: so the deadline is not an
-        // older one. It is read again afterwards, because the tag is removed before the deadline of another
-        // instance is written.
+        // The tag is read twice. The writer sets it after the deadline, so the first read rules out a stale
+        // deadline. The writer clears it before it writes another instance's deadline, so the second read
+        // rules out a foreign deadline.
         let before = bound();
         let lease_deadline_ns = layout.lease_deadline_ns.load(Ordering::SeqCst);
         (before && bound()).then_some(lease_deadline_ns)
@@ -761,8 +762,8 @@ impl PageReader {
         u8::try_from(slot).ok().and_then(NodeSlot::new)
     }
 
-    /// Copies the record for ids that are not free, and returns its length. `None` if there is none yet, or
-    /// if it is being changed.
+    /// Copies the fake record that marks an id as in use, and returns its length. `None` if the record is not
+    /// set yet, or is being changed.
     pub fn in_use_record(&self, copy: &mut [u8; IN_USE_RECORD_MAX]) -> Option<usize> {
         let layout = self.mapping.layout();
         let version = layout.in_use_version.load(Ordering::Acquire);
@@ -781,7 +782,7 @@ impl PageReader {
         is_set(&self.mapping.layout().ids, id_bit(persistent_id))
     }
 
-    /// Whether another node may have, or have had, the open with this persistent id. Never a false negative.
+    /// Whether this open may belong, or may have belonged, to another node. Never a false negative.
     pub fn must_ask_before_read(&self, persistent_id: u32) -> bool {
         let layout = self.mapping.layout();
         is_set(&layout.elsewhere, id_bit(persistent_id)) || layout.look_at_all.load(Ordering::SeqCst) != 0
@@ -792,7 +793,7 @@ impl PageReader {
         is_set(&self.mapping.layout().files, key_bit(file_id))
     }
 
-    /// Whether several tracked opens may have this file. Never a false negative.
+    /// Whether this file may have several tracked opens. Never a false negative.
     pub fn may_share_file(&self, file_id: &[u8]) -> bool {
         self.may_track_file(&shared(file_id))
     }
@@ -865,7 +866,7 @@ impl Mapping {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove")(error)),
             _ => {}
         }
-        // Never an existing file, or one to which a link leads: others may write in this directory.
+        // Do not reuse an existing file or follow a symlink: other users may write to this directory.
         let mut file = File::create_new(&new_path).map_err(failed("make"))?;
         file.write_all(&header).map_err(failed("write"))?;
         let permissions = std::os::unix::fs::PermissionsExt::from_mode(mode);
@@ -895,8 +896,8 @@ impl Mapping {
         }
         // SAFETY: takes nothing.
         let is_own = stat.st_uid == unsafe { libc::geteuid() };
-        // Checked before mapping: reading beyond the end of a shorter file would raise SIGBUS. Another owner
-        // could shorten the page of a writer later.
+        // Check the size before mapping: reading beyond the end of the file would raise SIGBUS. A writer also
+        // checks the owner, because another user could truncate the file later.
         if stat.st_size != PAGE_LEN as libc::off_t || (writable && !is_own) {
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -1033,7 +1034,7 @@ mod tests {
         }
     }
 
-    /// Otherwise smbd would find no free id long before the cluster has as many opens as allowed.
+    /// If a node used only part of the bitmap, smbd would run out of ids long before the limit of opens.
     #[test]
     fn the_ids_of_each_node_use_the_whole_bitmap() {
         for slot in 0..NODE_SLOTS {

@@ -1,4 +1,4 @@
-//! Creates the run directory, and its private directory that no other user can access.
+//! Creates the run directory, and in it a private directory that no other user can access.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind};

@@ -34,8 +34,8 @@ impl Database {
         }
     }
 
-    /// The database whose file has this name in Samba's `lock directory`, if it is one of these. For the
-    /// files of CTDB, see [`DatabaseFile`].
+    /// The database with this file name in Samba's `lock directory`; `None` for any other file. For the files
+    /// of CTDB, see [`DatabaseFile`].
     pub fn from_file_name(file_name: &[u8]) -> Option<Self> {
         Self::ALL.into_iter().find(|database| database.file_name().as_bytes() == file_name)
     }
@@ -62,12 +62,12 @@ pub struct DatabaseFile {
     pub is_clustered: bool,
 }
 
-/// Length of CTDB's header in front of each value, which says which node has the record and how often it has
-/// moved. A value that consists only of the header means that there is no record.
+/// Length of CTDB's header in front of each value. The header says which node has the record, and how often
+/// the record has moved. A value that consists only of the header means that there is no record.
 pub const CTDB_HEADER_LEN: usize = 24;
 
 impl DatabaseFile {
-    /// The database file with this name, if it is one of these.
+    /// Parses the name of a database file; `None` unless it belongs to a [`Database`].
     pub fn from_name(file_name: &[u8]) -> Option<Self> {
         if let Some(database) = Database::from_file_name(file_name) {
             return Some(Self { database, is_clustered: false });
@@ -88,9 +88,9 @@ impl DatabaseFile {
 
 /// libtdb's `enum TDB_ERROR`: the result of `tdb_error()` after a failed call.
 ///
-/// `smbd` maps it to the NTSTATUS for its client, so a refusal uses the code with the intended status. The
-/// variants say what Samba 4.17 makes of each if the store of a tree connect or of a durable open fails.
-/// There is no `TDB_SUCCESS`: with it, a failed store would count as `STATUS_OK`.
+/// `smbd` maps the error to an NTSTATUS for its client, so a refusal picks the error that yields the intended
+/// status. Each variant names the status that Samba 4.17 sends if it fails to store a tree connect or a
+/// durable open. There is no `TDB_SUCCESS`: with it, a failed store would count as `STATUS_OK`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum TdbError {
@@ -104,7 +104,7 @@ pub enum TdbError {
     Oom = 4,
     /// `STATUS_OBJECT_NAME_COLLISION`.
     Exists = 5,
-    /// A lock that should be held is not.
+    /// A required lock is not held.
     NoLock = 6,
     /// A wait for a lock has timed out.
     LockTimeout = 7,

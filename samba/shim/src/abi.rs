@@ -1,4 +1,4 @@
-//! The ABI of Samba and its libraries: types, and the real functions. Nothing here decides anything.
+//! The ABI of Samba and its libraries: types, and the real functions. This layer contains no policy.
 //!
 //! The functions are looked up at their first use and not when this library is loaded, because their
 //! libraries may not be loaded yet at that time.
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicPtr, Ordering};
 
 use self::syslog::Problem;
 
-/// A pointer to something that this library does not look into.
+/// A pointer that this library never dereferences.
 pub(crate) type Opaque = *mut c_void;
 
 /// Samba's `NTSTATUS`, and the values that this library uses (MS-ERREF 2.3.1).
@@ -69,7 +69,7 @@ pub(crate) fn keeping_errno<R>(action: impl FnOnce() -> R) -> R {
 
 /// A function or variable that is looked up at its first use.
 pub(crate) struct Symbol {
-    /// Its names in the versions of Samba, each with a zero byte at its end.
+    /// The symbol's names in the different Samba versions, each NUL-terminated.
     names: &'static [&'static str],
     address: AtomicPtr<c_void>,
 }

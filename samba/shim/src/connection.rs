@@ -3,23 +3,24 @@
 //!
 //! # Connecting
 //!
-//! Only the thread of [`fence`] connects. The socket is in a directory that only the user that started `smbd`
-//! can access. This thread keeps that user, while the thread that sends requests mostly acts as its client's
-//! user. So the sidecar sees the same user on every connection, and other users cannot connect.
+//! Only the [`fence`] thread connects. The socket's directory is accessible only to the user that started
+//! `smbd`. The fence thread always runs as that user, while the thread that sends requests mostly runs as its
+//! client's user. So the sidecar sees the same user on every connection, and other users cannot connect.
 //!
 //! # Timeouts
 //!
-//! A bound process waits without a timeout, because the fence will end it. An unbound process resets the
-//! connection of its client as soon as no lease is in sight ([`fence::is_without_service`]). Its request
-//! fails after [`UNBOUND_WAIT_MAX_NS`]. After one timeout, it refuses stores at once until the sidecar is
-//! back, because `smbd` makes several calls before it exits. It also refuses them at once for
-//! [`REFUSAL_BACKOFF_NS`] after the sidecar has refused its hello.
+//! A process is *bound* once it has a service lease. A bound process waits without a timeout, because the
+//! fence kills it when the lease expires. An unbound process resets its client's connection as soon as no
+//! lease is expected ([`fence::is_without_service`]), and its requests time out after
+//! [`UNBOUND_WAIT_MAX_NS`]. After one timeout, further stores fail at once until the sidecar is back, because
+//! `smbd` makes several calls before it exits. Stores also fail at once for [`REFUSAL_BACKOFF_NS`] after a
+//! refused hello.
 //!
 //! # Robustness
 //!
-//! Nothing that is received is trusted. A malformed reply counts as a broken connection, and a reply to an
-//! earlier request is ignored. If `smbd` has closed the descriptor and reused its number, this is noticed
-//! before any data is sent.
+//! Received data is never trusted. A malformed reply counts as a broken connection, and a reply to an earlier
+//! request is ignored. If `smbd` has closed the descriptor and reused its number, the shim detects that
+//! before it sends any data.
 
 #![expect(unsafe_code, reason = "sockets are C interfaces")]
 
@@ -45,7 +46,7 @@ use crate::fence::instance::{self, Process};
 /// tree connect after 20 s, Windows after 60 s.
 const UNBOUND_WAIT_MAX_NS: u64 = 15_000_000_000;
 
-/// How long to wait for a connection before the thread is woken again.
+/// How long to wait for a connection before the fence thread is woken again.
 const RECONNECT_INTERVAL_NS: u64 = 20_000_000;
 
 /// The backoff after a refused hello. The refusal may be temporary, so processes retry, but hundreds of them
@@ -60,8 +61,8 @@ const HELLO_RESPONSE_LEN_MAX: usize = HEADER_LEN + 1;
 
 /// The minimum number of the connection's descriptor. When a process dies, the kernel closes its descriptors
 /// from the highest number to the lowest. `smbd` gets its client's socket first, with a low number. So the
-/// sidecar notices the end before the client does, which may reconnect within a millisecond. The number is
-/// below every usual limit of open files.
+/// sidecar notices the death first, even if the client reconnects within a millisecond. The number is below
+/// every usual limit of open files.
 const DESCRIPTOR_MIN: c_int = 500;
 
 /// The request id of Hello. Other requests have higher ones.
@@ -70,7 +71,7 @@ const HELLO_ID: u32 = 0;
 /// Sends a request and waits for the reply. Does not return if this process is fenced. `expected` are records
 /// that the sidecar will probably need. Returns `None` if an unbound process times out.
 ///
-/// A [passive](fence::is_passive) process asks nothing, and may always proceed.
+/// A [passive](fence::is_passive) process sends no request, and always gets `Proceed`.
 pub(crate) fn ask(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     if !fence::is_passive() {
         let reply = ask_sidecar(request, expected);
@@ -83,8 +84,8 @@ pub(crate) fn ask(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     Some(Reply::Proceed)
 }
 
-/// Sends a notice if that is possible at once. If not, the connection is closed, so that the sidecar forgets
-/// the earlier notices, too.
+/// Sends a notice without blocking. If that fails, closes the connection, so that the sidecar also discards
+/// the earlier notices.
 pub(crate) fn notify(request: &Request, records: Vec<Record>) {
     let Some(frame) = frame_of(request, records, NOTICE_ID) else { return };
     CONNECTION.with(|connection| {
@@ -94,7 +95,7 @@ pub(crate) fn notify(request: &Request, records: Vec<Record>) {
     });
 }
 
-/// A request, after the records that go with it. `None` if there is not enough memory.
+/// Encodes `records`, followed by the request. `None` if there is not enough memory.
 fn frame_of(request: &Request, records: Vec<Record>, request_id: u32) -> Option<Vec<u8>> {
     let mut frame = Vec::new();
     if !records.is_empty() {
@@ -114,7 +115,7 @@ fn ask_sidecar(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     }
     fence::check();
     let answer = reply_to(request, expected);
-    // The lease may have ended meanwhile. Then the reply is no longer valid.
+    // Check again: the reply is not valid if the lease has expired during the wait.
     fence::check();
     answer
 }
@@ -144,10 +145,12 @@ fn reply_to(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     }
 }
 
-/// Connects if there is no connection, and closes a broken one. So a restarted sidecar finds all living
-/// processes. Only for the thread of [`fence`]. It neither waits nor allocates memory.
+/// Connects if there is no connection, and closes a broken one. So all live processes reconnect to a
+/// restarted sidecar. Only the [`fence`] thread calls this function, which neither blocks nor allocates
+/// memory.
 ///
-/// Also resets the client of a process that cannot serve it, whatever the other thread is waiting for.
+/// Also resets the client's connection if no service lease is expected, even while the main thread is
+/// blocked.
 pub(crate) fn keep_connected() {
     let Some(process) = instance::current() else { return };
     if fence::is_without_service() {
@@ -166,7 +169,7 @@ pub(crate) fn keep_connected() {
     }
 }
 
-/// Prepares the connection of this process, which may be a fork of one with a connection.
+/// Initialises the connection state of this process, and drops any connection inherited by fork.
 pub(crate) fn begin() {
     let Some(process) = instance::current() else { return };
     // SAFETY: called at the start of this process, by its only thread.
@@ -207,7 +210,7 @@ static CONNECTION: Exclusive<Connection> = Exclusive::new(Connection {
 struct Connection {
     /// -1 without a connection.
     fd: c_int,
-    /// Device and inode of the socket, to recognise it.
+    /// Device and inode of the socket, to detect that `smbd` has reused the descriptor's number.
     file: (libc::dev_t, libc::ino_t),
     /// Whether the reply to Hello has been read.
     welcomed: bool,
@@ -235,7 +238,7 @@ impl Connection {
         Some((self.request_id, frame_of(request, expected, self.request_id)?))
     }
 
-    /// Sends a request and waits for the reply. Closes the connection if there is none.
+    /// Sends a request and waits for the reply. Disconnects if the connection or the hello fails.
     fn converse(&mut self, request_id: u32, frame: &[u8], wait: &Wait) -> Result<Reply, Failure> {
         if let Some(tdb_error) = self.refusal().filter(|_| !fence::is_bound()) {
             return Ok(Reply::Refuse { tdb_error });
@@ -345,7 +348,7 @@ impl Connection {
         }
     }
 
-    /// Closes the connection if the descriptor still belongs to it.
+    /// Drops the connection. Closes the descriptor unless `smbd` has reused its number.
     fn disconnect(&mut self) {
         if self.fd >= 0 && self.is_own() {
             // SAFETY: the descriptor is ours.
@@ -404,7 +407,7 @@ impl Connection {
         // Consume the reply: a process that exits with unread data resets the connection.
         let answer = answer.get_mut(..len)?;
         self.receive_whole(answer, 0)?;
-        // None of the replies of this length allocates memory when it is decoded.
+        // Decoding a reply of this length never allocates memory.
         Some(Reply::decode(answer).map_or(NONSENSE, |(_, reply)| reply))
     }
 
@@ -427,7 +430,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends as much as possible without waiting. `None`: errno has the reason.
+    /// Sends as much as possible without waiting. On an error, returns `None` and leaves errno set.
     fn send_some(&self, bytes: &[u8]) -> Option<usize> {
         // SAFETY: the bytes are readable for their length.
         let sent = unsafe {
@@ -436,8 +439,8 @@ impl Connection {
         usize::try_from(sent).ok()
     }
 
-    /// The next reply to this request. Replies to earlier ones are ignored, except for `Fence`, which always
-    /// counts.
+    /// The next reply to this request. Replies to earlier requests are ignored, except for `Fence`, which
+    /// always takes effect.
     fn receive(&mut self, request_id: u32, wait: &Wait) -> Result<Reply, Failure> {
         let mut chunk = [0_u8; 4096];
         loop {
@@ -465,8 +468,8 @@ impl Connection {
     }
 }
 
-/// The records that the sidecar needs, as they are stored now. A database that this process has not opened
-/// contains nothing about its opens.
+/// The records that the sidecar needs, as they are stored now. If this process has not opened a database, the
+/// record is reported as missing: that database has nothing about this process's opens.
 pub(crate) fn records_of(keys: Vec<RecordKey>) -> Result<Vec<Record>, TdbError> {
     let mut records = Vec::new();
     for RecordKey { database, key } in keys {
@@ -525,8 +528,8 @@ impl Wait {
         Self { began_ns: now_ns() }
     }
 
-    /// Fails if the timeout has passed, or the process has become passive. Ends the process if the lease has
-    /// ended.
+    /// Fails if the timeout has passed, or the process has become passive. Kills the process if the lease has
+    /// expired.
     fn check(&self) -> Result<(), Failure> {
         fence::check();
         if fence::is_passive() || (!fence::is_bound() && now_ns() - self.began_ns >= UNBOUND_WAIT_MAX_NS) {
@@ -543,8 +546,8 @@ impl Wait {
         self.check()
     }
 
-    /// Wakes the fence thread, and waits until its count of connections differs from `connections`, for at
-    /// most [`RECONNECT_INTERVAL_NS`].
+    /// Wakes the fence thread, and waits up to [`RECONNECT_INTERVAL_NS`] for it to reconnect. `connections`
+    /// is the number of connections that it had made before.
     fn for_connection(&self, connections: u32) -> Result<(), Failure> {
         fence::wake_thread();
         CONNECTED.wait(connections, RECONNECT_INTERVAL_NS);

@@ -8,25 +8,25 @@
 //! |---|---|
 //! | the lease is not extended: no quorum, or no sidecar | the timer, at the end of the lease |
 //! | the process is stopped, or hangs | the timer, at the end of the lease |
-//! | the machine is suspended | the timer, when the machine continues: its clock includes the suspension |
-//! | the page names another instance, or none | the thread, at its next check |
+//! | the machine is suspended | the timer, on resume: the timer's clock includes the suspension |
+//! | the page names another instance, or none | the fence thread, at its next check |
 //!
 //! The threads of `smbd` are not involved. So their system calls may take any time, for example on a frozen
 //! file system or while a storage path fails over.
 //!
-//! Nothing is enforced until the page has named this instance for the first time (*bound*). No durable open
-//! can exist before, because every tree connect waits for the sidecar. From then on, the timer is always set.
+//! A process is *bound* once the page has named its instance. Until then nothing is enforced, and no durable
+//! open can exist, because every tree connect waits for the sidecar. From then on, the timer is always set.
 //! If a bound process loses its page, it keeps the last deadline.
 //!
-//! While the cluster observes, there is no timer ([`mode`]).
+//! In observe mode, there is no timer ([`mode`]).
 //!
 //! # The thread
 //!
-//! The thread also maintains the connection to the sidecar, through a callback. All signals are blocked
-//! in this thread, so `smbd`'s handlers run in the same threads as without it. The one exception is the
-//! signal with which the C library's `setuid` changes all threads of a process; it cannot be blocked. Samba
-//! does not use that function: it changes the user of one thread with system calls, so this thread keeps the
-//! user that started `smbd`.
+//! The thread also maintains the connection to the sidecar, through a callback. All signals are blocked in
+//! this thread, so `smbd`'s handlers run in the same threads as without it. The one exception is the signal
+//! with which the C library's `setuid` changes all threads of a process; it cannot be blocked. Samba does not
+//! use `setuid`: it changes the user of one thread with system calls, so this thread keeps the user that
+//! started `smbd`.
 //!
 //! After its start, the thread never allocates memory or takes a lock that would stay locked after a fork.
 //! Each forked process starts its own thread.
@@ -40,8 +40,8 @@
 //!
 //! In these cases, only the storage or the host can fence the node; `docs/operating/install.md` says how.
 //!
-//! SIGKILL does not reach a process with id 1 in its PID namespace. The thread ends it at its next check.
-//! This is the parent `smbd`, which does not serve clients.
+//! SIGKILL does not reach a process with id 1 in its PID namespace. There, the fence thread calls `_exit` at
+//! its next check. Such a process is the parent `smbd`, which does not serve clients.
 
 #![expect(unsafe_code, reason = "timers, signals and threads are C interfaces")]
 
@@ -65,32 +65,31 @@ use self::event::{Event, NS_PER_SEC, timespec};
 use self::exclusive::Exclusive;
 use crate::abi::syslog::Problem;
 
-/// How often the thread checks the lease as long as there is no page.
+/// How often the fence thread checks the lease as long as there is no page.
 const FENCE_TICK_DEFAULT_NS: u64 = 100_000_000;
 
-/// The accepted range for the interval in the page: long enough not to cause much load, and short enough for
-/// any useful lease.
+/// The accepted range for the check interval that the page specifies. The minimum limits the load, and the
+/// maximum is short enough for any useful lease.
 const FENCE_TICK_NS: std::ops::RangeInclusive<u64> = 1_000_000..=NS_PER_SEC;
 
-/// How long a running sidecar may take to notice a new `smbd`. Clients are held meanwhile.
+/// How long a running sidecar may take to notice a new `smbd`. Clients are kept waiting meanwhile.
 const FIRST_CONTACT_TIMEOUT_NS: u64 = NS_PER_SEC;
 
 /// The minimum number of checks during a lease, in case the lease is short compared with the interval.
 const CHECKS_IN_A_LEASE: u64 = 4;
 
-/// The niceness of the thread, in case it may not have a real-time [`priority`].
+/// The niceness of the fence thread, as a fallback if real-time [`priority`] is not permitted.
 const NICENESS: c_int = -20;
 
-/// The stack of the thread. It needs a few KiB, and space for the frame of a signal with all registers of the
-/// processor.
+/// The stack size of the fence thread. It needs a few KiB, plus a signal frame with all CPU registers.
 const STACK_LEN: usize = 64 * 1024;
 
 /// The maximum number of pages that a process maps in its life. Usually it is one. Another one is only needed
 /// if the run directory was emptied, or if a new sidecar has another page layout.
 const PAGES_MAX: usize = 8;
 
-/// The pages mapped so far. The last one is valid. The others stay mapped, because another thread may be
-/// reading one.
+/// The pages mapped so far. Only the last page is valid. Older pages stay mapped, because another thread may
+/// still be reading them.
 static PAGES: Pages = Pages {
     pages: [const { UnsafeCell::new(MaybeUninit::uninit()) }; PAGES_MAX],
     count: AtomicUsize::new(0),
@@ -108,19 +107,20 @@ static BOUND: AtomicBool = AtomicBool::new(false);
 /// Whether this process has had a lease. Unlike [`BOUND`], it stays set if the page is replaced.
 static HAS_SERVED: AtomicBool = AtomicBool::new(false);
 
-/// Whether this process may have a client, and no lease. It ends if it has none when the mode changes.
+/// Whether this process may be serving a client without a service lease. If it still has no lease when
+/// observe mode ends, the process is killed.
 static SERVES_UNBOUND: AtomicBool = AtomicBool::new(false);
 
 /// Whether this process has both its timer and its thread.
 static ARMED: AtomicBool = AtomicBool::new(false);
 
-/// Wakes the thread before its next check.
+/// Wakes the fence thread before its next check.
 static WAKE: Event = Event::new();
 
-/// Creates the timer and the thread of this process. The thread calls `after_check` after each check; it must
-/// neither wait nor allocate memory.
+/// Creates the timer and the fence thread of this process. The thread calls `after_check` after each check.
+/// That callback must neither block nor allocate memory.
 pub(crate) fn begin(after_check: fn()) {
-    // The first call reads a file and allocates memory, which the thread must not do.
+    // The first call of `now_ns` reads a file and allocates memory, which the fence thread must not do.
     now_ns();
     // SAFETY: no other thread of this process uses it. This process was just forked, or did not belong to an
     // instance before.
@@ -143,7 +143,7 @@ pub(crate) fn begin(after_check: fn()) {
     }
 }
 
-/// Whether this process can be fenced. Otherwise it must not serve.
+/// Whether this process can be fenced. A process that cannot be fenced must not serve.
 pub(crate) fn is_armed() -> bool {
     ARMED.load(Ordering::Relaxed)
 }
@@ -153,8 +153,8 @@ pub(crate) fn is_bound() -> bool {
     BOUND.load(Ordering::Relaxed)
 }
 
-/// Whether this process has never had a lease, and none is in sight: the sidecar is absent or hangs, has no
-/// quorum, or has refused this `smbd`. Its client is better off with another node.
+/// Whether this process has never had a service lease and cannot expect one: the sidecar is absent or hangs,
+/// has no quorum, or has refused this `smbd`. The client should then try another node.
 pub(crate) fn is_without_service() -> bool {
     let Some(process) = instance::current() else { return false };
     let promised_ns = page().map_or(0, PageReader::lease_expected_until);
@@ -162,7 +162,7 @@ pub(crate) fn is_without_service() -> bool {
     !is_passive() && !HAS_SERVED.load(Ordering::Relaxed) && now_ns() >= expected_until_ns
 }
 
-/// Whether this process works as without this library. See [`mode`].
+/// Whether this process runs as if this library were not loaded. See [`mode`].
 pub(crate) fn is_passive() -> bool {
     match mode::current(page()) {
         Mode::Observe => true,
@@ -171,7 +171,7 @@ pub(crate) fn is_passive() -> bool {
     }
 }
 
-/// The incarnation whose sidecar decides about this process. `None` if the process is passive.
+/// The incarnation that this process belongs to. `None` if the process is passive.
 pub(crate) fn incarnation() -> Option<u64> {
     page().filter(|_| !is_passive()).map(PageReader::incarnation)
 }
@@ -182,7 +182,7 @@ pub(crate) fn serves_passively() {
     check();
 }
 
-/// Makes this process passive for good, unless it is bound: then it has protected opens.
+/// Makes this process permanently passive. A no-op in a bound process, which has protected opens.
 pub(crate) fn become_stranger() {
     if !is_bound() {
         mode::set_stranger();
@@ -194,7 +194,7 @@ pub(crate) fn page() -> Option<&'static PageReader> {
     PAGES.newest().filter(|_| !mode::is_stranger())
 }
 
-/// What the page allows this process.
+/// The state of this process's service lease, according to the page.
 enum Lease {
     NotNeeded,
     Until(u64),
@@ -205,7 +205,7 @@ fn lease() -> Lease {
     let page = page();
     let before = mode::current(page);
     let until = page.zip(instance::current()).and_then(|(page, it)| page.serving_until(&it.instance));
-    // Read twice: the sidecar binds before it leaves this mode, and unbinds after it has entered it.
+    // Read the mode twice: the sidecar binds before it leaves observe mode, and unbinds after it enters it.
     if [before, mode::current(page)].contains(&Mode::Observe) {
         return Lease::NotNeeded;
     }
@@ -230,8 +230,8 @@ pub(crate) fn follow_page(path: &CStr) -> bool {
     })
 }
 
-/// Ends this process if it must not continue. If this returns and the page names this instance, the kernel
-/// will end the process at the end of the lease at the latest.
+/// Kills this process if it has lost its service lease. If the function returns and the page names this
+/// instance, the timer is set to kill the process when the lease expires.
 pub(crate) fn check() {
     match lease() {
         Lease::Until(deadline_ns) if now_ns() >= deadline_ns => end_process(),
@@ -242,21 +242,21 @@ pub(crate) fn check() {
     }
 }
 
-/// Makes the thread check at once, and connect if there is no connection.
+/// Makes the fence thread check the lease at once, and connect if there is no connection.
 pub(crate) fn wake_thread() {
     WAKE.signal();
 }
 
-/// Ends this process without executing any more code of `smbd`.
+/// Kills this process without executing any more code of `smbd`.
 pub(crate) fn end_process() -> ! {
-    // SAFETY: neither takes memory. The second call is for a process that SIGKILL does not reach (see above).
+    // SAFETY: neither call takes a pointer. `_exit` is for PID 1, which SIGKILL does not reach.
     unsafe {
         libc::kill(libc::getpid(), libc::SIGKILL);
         libc::_exit(128 + libc::SIGKILL)
     }
 }
 
-/// Sets the timer to the end of the lease, or ends this process if it has lost the lease. Returns the
+/// Sets the timer to the end of the lease, or kills this process if it has lost the lease. Returns the
 /// remaining lease time if this process is bound.
 fn follow_lease() -> Option<u64> {
     DEADLINE_NS.with(|set_to| {
@@ -289,12 +289,12 @@ fn follow_lease() -> Option<u64> {
     })
 }
 
-/// The main loop of the thread.
+/// The main loop of the fence thread.
 extern "C" fn run_thread(after_check: *mut c_void) -> *mut c_void {
     // SAFETY: `start_thread` passes such a function.
     let after_check = unsafe { mem::transmute::<*mut c_void, fn()>(after_check) };
-    // SAFETY: the first takes a C string. Both apply only to this thread. An ordinary user may not raise the
-    // priority; then it does not change.
+    // SAFETY: `prctl` gets a C string. Both calls affect only this thread. For an unprivileged user,
+    // `setpriority` fails and changes nothing.
     unsafe {
         libc::prctl(libc::PR_SET_NAME, frame::THREAD_NAME.as_ptr());
         libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS);
@@ -310,8 +310,8 @@ extern "C" fn run_thread(after_check: *mut c_void) -> *mut c_void {
 }
 
 fn start_thread(after_check: fn()) -> bool {
-    // SAFETY: all-zero bytes are valid for these types, and each is initialised before it is read. The
-    // thread's function gets a function, and uses only statics.
+    // SAFETY: all-zero bytes are valid for these types, and each is initialised before it is read.
+    // `run_thread` gets a function pointer, and uses only statics.
     unsafe {
         let (mut all, mut before): (libc::sigset_t, libc::sigset_t) = mem::zeroed();
         libc::sigfillset(&mut all);
@@ -341,7 +341,7 @@ fn create_timer() -> Option<libc::timer_t> {
     }
 }
 
-/// `None` stops the timer.
+/// Sets the kill timer to this deadline. `None` disarms it.
 fn set_timer(deadline_ns: Option<u64>) {
     let time = libc::itimerspec {
         it_interval: timespec(0),

@@ -27,21 +27,24 @@
 //!
 //! # Limits
 //!
-//! It knows no record layout except for the length of CTDB's header, keeps no records, prints nothing and
-//! links only libc. It starts one thread in each process, which never uses a database. It does not interpose
-//! `tdb_append`, `tdb_wipe_all` and transactions, because Samba does not use them on these databases.
+//! The library does not decode records. It knows only their keys, the length of CTDB's header, and where a
+//! byte-range lock has the id of its open. It keeps no records, prints nothing and links only libc. It starts
+//! a fence thread in each process, and a thread for each background sync; neither uses a database. It does
+//! not interpose `tdb_append`, `tdb_wipe_all` and transactions, because Samba does not use them on these
+//! databases.
 //!
 //! # What must stay true
 //!
-//! - Without [`frame::RUN_DIR_ENV`], `smbd` works as if the library were not loaded. With it, a process in
-//!   which the library cannot work refuses all tree connects, and writes the reason to syslog once.
+//! - Without [`frame::RUN_DIR_ENV`], `smbd` works as if the library were not loaded. If the variable is set
+//!   but the library cannot work, the process refuses all tree connects, and writes the reason to syslog
+//!   once.
 //! - Only functions that Samba calls from another library are interposed. The linker may bind calls within
 //!   one library (`-Bsymbolic-functions`).
 //! - `errno` after a call is that of libtdb.
-//! - A process that was ever bound never outlives the service lease: the kernel has the timer.
+//! - A process that was ever bound never outlives the service lease: a kernel timer kills it.
 //! - A forked child never uses its parent's connection or timer.
 //! - A process waits for the sidecar while it holds the chain lock of a record. So the sidecar must serve
-//!   each process independently of all others, and must not need a chain lock for that. The exceptions are in
+//!   each process independently of all others, and must not need a chain lock to reply. The exceptions are in
 //!   [`frame::frame`].
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
@@ -66,7 +69,7 @@ pub fn built_library_path() -> std::io::Result<std::path::PathBuf> {
     let directory = program.parent().unwrap_or(std::path::Path::new("."));
     let candidates =
         [directory.join(FILE), directory.join("deps").join(FILE), directory.join("../deps").join(FILE)];
-    // The newest one, because the directory of the programs may contain one from an earlier build.
+    // Take the newest file, because the program's directory may contain a stale copy from an earlier build.
     candidates
         .into_iter()
         .filter_map(|path| Some((path.metadata().ok()?.modified().ok()?, path)))

@@ -6,12 +6,12 @@
 //! | module | contents |
 //! |---|---|
 //! | `tree_connect` | the gate, and the options of a share |
-//! | `create_file` | a CREATE, the moment at which its open becomes durable, and its end |
+//! | `create_file` | an open from its CREATE to its close, and how it becomes durable |
 //! | `changes` | the operations that change a file |
 //! | `response` | what has to happen before a client gets a response |
 //! | `reclaim`, `moved_file`, `create_contexts` | a reclaim, and the comparison of its file |
 //! | `deletion` | files that a dead process should have deleted |
-//! | `durability` | the two modes: when a change is announced, synced and reported |
+//! | `durability` | `strict` and `relaxed`: when a change is announced, synced and reported |
 //! | `files` | the files with durable opens in this process |
 //! | `sync` | syncs of files and directories |
 //! | `unsynced` | which files of this machine have changes that are not synced |
@@ -73,8 +73,8 @@ pub(crate) fn start() {
 
 /// Adds this module to the `vfs objects` of a share. The list is valid until the next call.
 ///
-/// The module is registered at the first call, when Samba has registered its built-in ones. If that fails,
-/// Samba does not find the module, and refuses the tree connect.
+/// The module is registered at the first call, after Samba has registered its built-in modules. If the
+/// registration fails, Samba does not find the module, and refuses the tree connect.
 ///
 /// # Safety
 ///

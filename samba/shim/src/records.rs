@@ -1,6 +1,6 @@
 //! The functions of libtdb that this library interposes, by which it sees Samba's records. Each has the C
-//! signature and the contract of libtdb's function with the same name. The comments describe only the
-//! additions.
+//! signature and the contract of libtdb's function with the same name. The comments describe only what the
+//! shim adds.
 
 #![expect(unsafe_code, reason = "these are C functions")]
 
@@ -26,12 +26,12 @@ use crate::{connection, fence, module};
 /// The number of hash chains of a new database if Samba specifies none. Samba uses the same number for
 /// `locking.tdb`.
 ///
-/// A process waits for the sidecar while it holds the lock of a record's chain. With libtdb's default of 131
-/// chains, which Samba 4.17 takes for three of the five databases, other clients would often wait for that
-/// lock.
+/// A process waits for the sidecar while it holds the lock of a record's chain. Samba 4.17 uses libtdb's
+/// default of 131 chains for three of the five databases. With so few chains, other clients would often wait
+/// for that lock.
 const HASH_SIZE: c_int = 10007;
 
-/// Records which database was opened. The first of the five makes this process part of an instance.
+/// Remembers which database was opened. Opening any of the five watched databases starts the instance.
 ///
 /// # Safety
 ///
@@ -79,7 +79,7 @@ extern "C" fn begin() {
     fence::begin(connection::keep_connected);
 }
 
-/// Removes the database from the table.
+/// Removes the database from the table of open contexts.
 ///
 /// # Safety
 ///
@@ -166,7 +166,7 @@ unsafe extern "C" fn tdb_chainlock(tdb: *mut Context, key: Data) -> c_int {
     result
 }
 
-/// Counts the released lock.
+/// Decrements the number of chain locks that this process holds.
 ///
 /// # Safety
 ///
@@ -181,7 +181,7 @@ unsafe extern "C" fn tdb_chainunlock(tdb: *mut Context, key: Data) -> c_int {
     result
 }
 
-/// Returns the error of the last call if it was refused here, because libtdb does not know it.
+/// If the shim refused the last call, returns the shim's error, which libtdb does not know.
 ///
 /// # Safety
 ///
@@ -279,9 +279,9 @@ unsafe extern "C" fn call_watched(key: Data, data: Data, watched: *mut c_void) -
     unsafe { (watched.parser)(key, data, watched.private_data) }
 }
 
-/// Asks the sidecar if the store concerns the cluster. Returns the result for the caller if the store must
-/// not be made. CTDB's header is not part of the value, and a value that consists only of the header deletes
-/// the record.
+/// Asks the sidecar if the store concerns the cluster. Returns `None` if the store may proceed, or else the
+/// result that the caller must return instead. CTDB's header is not part of the value, and a value that
+/// consists only of the header deletes the record.
 ///
 /// # Safety
 ///
@@ -334,8 +334,8 @@ unsafe fn instead_of_delete(tdb: *mut Context, key: Data) -> Option<c_int> {
     instead_of(database, key, TdbWrite::Delete, |key| Some(Request::Delete { database, key }))
 }
 
-/// Asks the sidecar if the record concerns the cluster, and returns whether it must not be read. Never asks
-/// under a lock, because the reply may depend on a process that waits for this lock.
+/// Asks the sidecar if the record concerns the cluster, and returns whether the read is refused. Never asks
+/// while holding a chain lock, because the reply may depend on a process that waits for that lock.
 ///
 /// # Safety
 ///
@@ -390,20 +390,21 @@ fn instead_of(
             Ok(None) => return None,
             Err(tdb_error) => Some(Reply::Refuse { tdb_error }),
         };
-        // The change is too large to report. `smbd` panics if it cannot store share modes or locks.
+        // A change that is too large to send must not fail: `smbd` panics if it cannot store share modes or
+        // locks. So the shim sends only the record's key.
         let reply = match reply == Some(Reply::Refuse { tdb_error: TdbError::Oom }) {
             true => connection::ask(&Request::Unreported { database, key: key.to_vec() }, Vec::new()),
             false => reply,
         };
         let error = match (reply, database, change) {
-            // The record of a new open stays as its CREATE has stored it first: not durable.
+            // For a new open, skip this store: the non-durable record from earlier in the CREATE remains.
             (Some(Reply::NotDurable), _, _) => {
                 return concern::global_id(key).is_some_and(module::withhold_durability).then_some(DONE);
             }
             (Some(Reply::Proceed), _, _) => return None,
             (Some(Reply::Skip), _, _) => return Some(DONE),
-            // A tree connect that was never admitted may be deleted without a reply. If the delete failed,
-            // `smbd` would close the connection instead of sending its client an error.
+            // The record of a tree connect that was never admitted may be deleted after a timeout. If the
+            // delete failed, `smbd` would close the connection instead of sending its client an error.
             (None, Database::TconGlobal, TdbWrite::Delete) => return None,
             (Some(Reply::Refuse { tdb_error }), _, _) => tdb_error,
             _ => TdbError::Io,
@@ -428,8 +429,7 @@ fn expected_records(database: Database, key: &[u8], change: TdbWrite) -> Vec<Rec
     connection::records_of(keys).unwrap_or_default()
 }
 
-/// Whether the sidecar need not know of a change of this record, because it will learn that the open is
-/// closed.
+/// Whether this change is part of a CLOSE, and so needs no request of its own.
 ///
 /// To close an open, Samba changes the share modes up to three times, the lease, and the byte-range locks,
 /// and then deletes the record of the open. The sidecar has to know only of the last step, unless the file
@@ -441,18 +441,18 @@ fn is_part_of_close(database: Database, key: &[u8]) -> bool {
     }
     match database {
         Database::Locking | Database::Brlock => module::closes_only_open(key),
-        // Samba stores the share modes before the lease, so the lease is that of the last file.
+        // Samba stores the share modes before the lease, so the lease belongs to the file stored last.
         Database::Leases => recent::is_of_last_file(module::closes_only_open),
         Database::OpenGlobal | Database::TconGlobal => false,
     }
 }
 
 /// The part of a change that the sidecar has to know; `None` if nothing in it concerns opens. The new value
-/// is compared with the stored one, which the cluster knows because it approves every store (except during a
-/// CLOSE that concerns no other open).
+/// is compared with the stored value. The cluster knows the stored value, because it approves every store,
+/// except those of a CLOSE that concerns no other open.
 ///
-/// Two values of share modes often differ only in the processes that wait for the record or hold its lock.
-/// For byte-range locks, only the added and removed locks are sent. Under CTDB the whole value is sent,
+/// The old and the new share modes often differ only in the processes that wait for the record or hold its
+/// lock. For byte-range locks, only the added and removed locks are sent. Under CTDB the whole value is sent,
 /// because the stored value may lack locks that the cluster knows.
 fn relevant_change(request: Request) -> Result<Option<Request>, TdbError> {
     let (database, key, new) = match &request {
@@ -499,7 +499,7 @@ fn stored(database: Database, key: &[u8]) -> Option<Option<Vec<u8>>> {
     stored.pop().map(|record| record.value)
 }
 
-/// Whether the record exists. True if that cannot be found out.
+/// Whether the record exists. Also true if the database cannot be read.
 fn is_there(database: Database, key: &[u8]) -> bool {
     stored(database, key) != Some(None)
 }

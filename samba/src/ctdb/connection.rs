@@ -20,15 +20,15 @@ use super::packet::{Call, DatabaseId, Fields, Opcode, Packet, PacketError, Pnn, 
 use super::record::RecordHeader;
 use crate::records::ServerId;
 
-/// The retry interval while ctdbd has too many connections to accept.
+/// The interval between attempts to connect while ctdbd's listen backlog is full.
 const CONNECT_POLL: Duration = Duration::from_millis(10);
 
 /// The maximum number of requests in flight. Their replies fit into the socket's buffers, so ctdbd need not
 /// queue them. A higher limit would not speed up a migration: the other ctdbds are already busy.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// How long to wait for a migration before the request is retried. During a recovery, ctdbd drops some
-/// requests. For records that are here already, it replies at once.
+/// How long to wait for a migration before the request is retried, because ctdbd drops some requests during a
+/// recovery. For a record that is already on this node, ctdbd replies at once.
 const MIGRATION_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How many bytes are read at once.
@@ -88,7 +88,7 @@ impl Connection {
         Ok(NodeStatus::decode_all(&reply.data)?)
     }
 
-    /// Whether the cluster is recovering its databases now. Until it has finished, no record can be migrated.
+    /// Whether CTDB is recovering its databases now. No record can be migrated during a recovery.
     ///
     /// # Errors
     ///
@@ -108,8 +108,9 @@ impl Connection {
         Ok(self.tunable("EnableBans")? != 0)
     }
 
-    /// The minimum time that this node's ctdbd may be silent before the other nodes recover without it:
-    /// `KeepaliveInterval` × (`KeepaliveLimit` − 1), because the silence may begin anywhere in an interval.
+    /// The minimum time that this node's ctdbd must be silent before the other nodes recover without it. That
+    /// is `KeepaliveInterval` × (`KeepaliveLimit` − 1), because the silence may begin anywhere in an
+    /// interval.
     ///
     /// # Errors
     ///
@@ -119,7 +120,7 @@ impl Connection {
         Ok(interval * self.tunable("KeepaliveLimit")?.saturating_sub(1))
     }
 
-    /// A tunable of ctdb-tunables(7), as this node has it.
+    /// This node's value of a tunable of ctdb-tunables(7).
     fn tunable(&mut self, name: &str) -> Result<u32, CtdbError> {
         let name = terminated(name);
         let data = [&length_of(&name)?.to_ne_bytes()[..], &name].concat();
@@ -145,8 +146,9 @@ impl Connection {
         Ok((generation != INVALID).then_some(generation))
     }
 
-    /// Bans this node for a time in whole seconds, as `ctdb ban` does. From then on, its copies of volatile
-    /// databases do not count. In the next recovery in which it participates, it gets all records anew.
+    /// Bans this node for `time` (in whole seconds), as `ctdb ban` does. CTDB then ignores this node's copies
+    /// of the volatile databases. The node gets all records anew in the next recovery in which it
+    /// participates.
     ///
     /// If bans are not allowed, this has no effect and returns no error.
     ///
@@ -159,8 +161,8 @@ impl Connection {
         self.query("ban this node", Opcode::SetBanState, &data).map(drop)
     }
 
-    /// The `cluster lock` of ctdb.conf(5), formerly `recovery lock`: it prevents a split brain. `None` if
-    /// there is none.
+    /// The `cluster lock` of ctdb.conf(5), formerly `recovery lock`, which prevents a split brain. `None` if
+    /// no lock is configured.
     ///
     /// # Errors
     ///
@@ -171,8 +173,8 @@ impl Connection {
         Ok((!lock.is_empty()).then(|| String::from_utf8_lossy(lock).into_owned()))
     }
 
-    /// The volatile database with this name, which is created if it does not exist. Waits for the end of a
-    /// recovery.
+    /// Attaches the volatile database with this name, and creates it if necessary. Blocks while a recovery is
+    /// in progress.
     ///
     /// # Errors
     ///
@@ -183,7 +185,8 @@ impl Connection {
         Ok(DatabaseId(fields.u32("id")?))
     }
 
-    /// Those of the named databases that exist. Works during a recovery, too.
+    /// Looks up the ids of the named databases, and omits names that do not exist. Works during a recovery,
+    /// too.
     ///
     /// # Errors
     ///
@@ -222,7 +225,8 @@ impl Connection {
         Ok(PathBuf::from(OsString::from_vec(reply.data)))
     }
 
-    /// The flags with which ctdbd has opened its copy of a database. All other processes must use the same.
+    /// The flags with which ctdbd has opened its copy of a database. All other processes must open the file
+    /// with the same flags.
     ///
     /// # Errors
     ///
@@ -234,7 +238,7 @@ impl Connection {
         Ok(i32::from_ne_bytes(fields.take("flags")?))
     }
 
-    /// Whether a process that a record names still runs, on any node.
+    /// Whether a process is still running, on any node of the cluster.
     ///
     /// The processes of a node that is disconnected from this ctdbd count as dead. If a node is hung but CTDB
     /// still considers it connected, this call times out.
@@ -244,13 +248,14 @@ impl Connection {
     /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn process_exists(&mut self, process: ServerId) -> Result<bool, CtdbError> {
         const ASK: &str = "get a process";
-        /// The status for "no". Any other means "unknown".
+        /// The status that means "no such process". Any other nonzero status means "unknown".
         const NO: i32 = -1;
         const NODES_MAX: u32 = 0xF000_0000;
-        /// The unique id of a process that has registered none.
+        /// The `unique_id` of a process that has not registered one.
         const UNVERIFIED: u64 = u64::MAX;
 
-        // Larger process ids do not exist, and larger node numbers stand for groups of nodes.
+        // A process id above `i32::MAX` does not exist. Node numbers from `NODES_MAX` on stand for groups of
+        // nodes.
         let pid = i32::try_from(process.pid).ok().filter(|_| process.vnn < NODES_MAX);
         let Some(pid) = pid else { return Ok(false) };
         let node = Some(Pnn(process.vnn));
@@ -268,7 +273,7 @@ impl Connection {
         }
     }
 
-    /// The value of a record, wherever it is. Waits for the end of a recovery.
+    /// Fetches the value of a record from whichever node has it. Blocks while a recovery is in progress.
     ///
     /// CTDB does not distinguish an empty record from a missing one. The record migrates to this node,
     /// because the databases of opens were not created with support for remote reads.
@@ -287,10 +292,10 @@ impl Connection {
         Ok(replies.into_iter().next().map(|reply| reply.data).filter(|value| !value.is_empty()))
     }
 
-    /// Moves records to this node, many at a time. Waits for the end of a recovery.
+    /// Migrates records to this node, in batches. Blocks while a recovery is in progress.
     ///
-    /// The records may migrate away again at once. To be sure of a record, a process must lock its chain and
-    /// then check that this node is the master.
+    /// The records may migrate away again at once. Before it relies on a record, a process must lock the
+    /// record's chain and then check that this node is the master.
     ///
     /// # Errors
     ///
@@ -315,7 +320,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Tells ctdbd that a record of this node was emptied, which it would otherwise notice later.
+    /// Tells ctdbd that a record on this node is now empty and can be deleted. Without this hint, ctdbd would
+    /// notice that only later.
     pub(super) fn schedule_for_deletion(
         &mut self,
         database: DatabaseId,
@@ -378,8 +384,8 @@ impl Connection {
         Ok(replies)
     }
 
-    /// The next request id. Ids increase, so that a late reply is not mistaken for that of a newer request. 0
-    /// is reserved for messages.
+    /// The next request id. Ids increase, so that a late reply is not mistaken for the reply to a newer
+    /// request. Id 0 is reserved for messages.
     fn next_request(&mut self) -> u32 {
         self.last_request = self.last_request.wrapping_add(1).max(1);
         self.last_request
@@ -428,7 +434,7 @@ impl Connection {
                 self.receive_some(operation, deadline)?;
                 continue;
             };
-            // Other packets are messages of the cluster, or late replies.
+            // Skip a packet that no request waits for: it is a message of the cluster, or a late reply.
             let reply = match waiting.remove(&packet.request) {
                 Some(place) => Some((place, packet.reply_to(&requests[place].1)?)),
                 None => None,
@@ -459,12 +465,12 @@ impl Connection {
     }
 
     fn close(&self) {
-        // It may be closed already.
+        // Ignore the error: the socket may be closed already.
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 }
 
-/// Connects, and waits while ctdbd has too many connections to accept.
+/// Connects to ctdbd. Retries until the deadline while its listen backlog is full.
 fn connect(socket: &Path, deadline: Instant) -> io::Result<UnixStream> {
     let address = SockAddr::unix(socket)?;
     loop {
@@ -479,7 +485,7 @@ fn connect(socket: &Path, deadline: Instant) -> io::Result<UnixStream> {
     }
 }
 
-/// Reads or writes before a deadline. Retries when a signal interrupts it.
+/// Runs one read or write, which must finish before the deadline. Retries on EINTR.
 fn bounded(
     operation: &'static str,
     deadline: Instant,
@@ -509,8 +515,8 @@ fn terminated(name: &str) -> Vec<u8> {
 /// ctdbd cannot be reached, or refuses a request.
 #[derive(Clone, Debug, Error)]
 pub enum CtdbError {
-    /// There is no connection.
-    #[error("cannot connect to ctdbd at {}; does it run, and is this its socket?", socket.display())]
+    /// Connecting to ctdbd failed.
+    #[error("cannot connect to ctdbd at {}; is ctdbd running, and is this its socket?", socket.display())]
     Connect {
         /// Its socket.
         socket: PathBuf,
@@ -525,7 +531,7 @@ pub enum CtdbError {
         /// The cause.
         source: Arc<io::Error>,
     },
-    /// ctdbd has ended, or has closed the connection.
+    /// ctdbd has exited, or has closed the connection.
     #[error("cannot {operation}: ctdbd has closed the connection")]
     Closed {
         /// What was tried.
@@ -573,8 +579,9 @@ pub enum CtdbError {
         /// The database.
         name: String,
     },
-    /// A record moved to this node several times, but always moved on before it could be locked.
-    #[error("a record of {name} moved to another node each time before it could be changed")]
+    /// A record was migrated to this node several times, but migrated away each time before it could be
+    /// locked.
+    #[error("a record of {name} moved to another node on every attempt to change it")]
     Elsewhere {
         /// The database.
         name: String,

@@ -12,9 +12,9 @@ use crate::tdb::{LibtdbError, OpenFlags, RawRecord, Tdb, TdbFile};
 ///
 /// # What must stay true
 ///
-/// - A record is changed only under the lock of its chain, and only if its header names this node as master
-///   under that lock. A migration a moment ago proves nothing: the record may have moved on, and a recovery
-///   gives every record a new master.
+/// - A record is changed only while its chain is locked, and only if its header, read under that lock, names
+///   this node as master. A recent migration is not enough: the record may have migrated away again, and a
+///   recovery gives every record a new master.
 /// - A store keeps the record's existing header.
 /// - A record that Samba keeps on disk is not changed.
 /// - To delete a record, only its header is stored. ctdbd removes the record when no node needs it any more.
@@ -59,8 +59,8 @@ impl ClusterDatabase {
         Ok(self.fetch_here(key, here)?.is_some())
     }
 
-    /// A record's value, wherever it is. A record of another node moves here. Waits for the end of a
-    /// recovery.
+    /// Fetches a record's value. If another node has the record, it migrates to this node. Blocks while a
+    /// recovery is in progress.
     ///
     /// # Errors
     ///
@@ -77,9 +77,9 @@ impl ClusterDatabase {
         }
     }
 
-    /// Moves a record to this node and changes it as `decide` says, while nothing else can change it. Without
-    /// an error, `decide` is called exactly once; with an error, at most once. It must not block. Waits for
-    /// the end of a recovery.
+    /// Migrates a record to this node, locks it, and applies the edit that `decide` returns. `decide` must
+    /// not block. It is called exactly once on success, and at most once on error. This method blocks while a
+    /// recovery is in progress.
     ///
     /// # Errors
     ///
@@ -94,7 +94,7 @@ impl ClusterDatabase {
     ) -> Result<(), DatabaseError> {
         loop {
             let edited = match self.edit_here(key, connection.pnn(), deadline, decide) {
-                // A recovery locks all records at once.
+                // The lock may have timed out because of a recovery, which locks all records at once.
                 Err(LibtdbError::ChainLockTimeout { .. }) if connection.is_recovering()? => {
                     return Err(CtdbError::Recovering.into());
                 }
@@ -129,7 +129,7 @@ impl ClusterDatabase {
         Ok(of_this_node.collect())
     }
 
-    /// The record's value if this node is its master: `Some(None)` if the record does not exist.
+    /// The record's value. `None` if this node is not its master, `Some(None)` if the record is empty.
     fn fetch_here(&mut self, key: &[u8], here: Pnn) -> Result<Option<Option<Vec<u8>>>, LibtdbError> {
         let stored = self.file.fetch(key)?;
         let split = stored.as_deref().and_then(RecordHeader::split);
@@ -171,19 +171,19 @@ enum Edited {
     Elsewhere,
     /// Samba keeps the record on disk. It was not changed.
     OnDisk,
-    /// The record is as `decide` wanted it.
+    /// The edit that `decide` returned was applied.
     Here,
-    /// The record was deleted, and this header is left.
+    /// The record was deleted. Only this header remains in the file.
     Emptied(RecordHeader),
 }
 
 /// An operation on a [`ClusterDatabase`] has failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum DatabaseError {
-    /// In this node's copy of the database.
+    /// libtdb failed on this node's copy of the database.
     #[error(transparent)]
     Tdb(#[from] LibtdbError),
-    /// In ctdbd.
+    /// A request to ctdbd failed.
     #[error(transparent)]
     Ctdb(#[from] CtdbError),
 }

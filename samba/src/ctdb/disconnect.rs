@@ -16,11 +16,11 @@ const SS: &str = "ss";
 /// The timeout for `ss`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Closes the connections between the ctdbd of this node, which listens at `own`, and the one at `other`.
-/// Each then considers the other dead. They connect again as soon as both respond.
+/// Closes the TCP connections between the local ctdbd, which listens at `own`, and the ctdbd at `other`. Each
+/// ctdbd then considers the other dead. They reconnect as soon as both respond.
 ///
-/// Without the necessary rights (CAP_NET_ADMIN) nothing is closed, and that is no error here. The node map
-/// shows whether the nodes are disconnected.
+/// Without CAP_NET_ADMIN nothing is closed, but no error is returned. Check the node map to see whether the
+/// nodes are disconnected.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! Whether this node's copies of the cluster's records are current.
+//! Checks whether this node's copies of CTDB's records are current.
 //!
 //! CTDB considers an unresponsive node dead, and recovers without it. If the node was only hung or
 //! partitioned, its ctdbd later joins the others again with outdated copies. CTDB compares copies by how
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::connection::{Connection, CtdbError};
 
-/// Within this time, all nodes learn that a recovery has begun. CTDB tells them at the same moment.
+/// The time within which all nodes learn that a recovery has begun. CTDB notifies all nodes at once.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The state of this node's records.
@@ -21,9 +21,9 @@ pub enum Membership {
     /// The other nodes have recovered without this node, which has not noticed yet. Its records are outdated
     /// and must not reach the other nodes.
     Stale,
-    /// A recovery has just begun, and some nodes know of it before others.
+    /// A recovery has just begun, and not all nodes know of it yet.
     Undecided,
-    /// This node is inactive: it has just started, or is banned or stopped. Its records do not count.
+    /// This node is inactive: it has just started, or is banned or stopped. CTDB ignores its records.
     Outside,
     /// No other active node is reachable.
     Alone,
@@ -49,7 +49,7 @@ impl Connection {
                     return Ok(if is_same { Membership::Stale } else { Membership::Undecided });
                 }
                 Ok(Some(_)) => membership = Membership::Member,
-                // The node is inactive, or has just been lost.
+                // The other node is inactive, or has just become unreachable.
                 Ok(None) | Err(CtdbError::Refused { .. } | CtdbError::Timeout { .. }) => {}
                 Err(error) => return Err(error),
             }

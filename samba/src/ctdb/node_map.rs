@@ -11,7 +11,7 @@ pub struct NodeStatus {
     pub pnn: Pnn,
     /// The address of its ctdbd for other nodes. `None` if the address family is unknown.
     pub address: Option<SocketAddr>,
-    /// Its condition: CTDB's `NODE_FLAGS_*`.
+    /// The node's state: CTDB's `NODE_FLAGS_*`.
     flags: u32,
 }
 

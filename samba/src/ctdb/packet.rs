@@ -13,8 +13,8 @@
 //!     32     …  body         by operation
 //! ```
 //!
-//! Numbers have the byte order of the machine, since both ends are on the same one. In a body, lengths come
-//! last, and the bytes that they count follow.
+//! Numbers are in native byte order, since both ends run on the same machine. In a body, the length fields
+//! come after all other fixed fields, and the variable-length data follow them.
 
 use derive_more::Display;
 use frame::frame::MAX_FRAME;
@@ -30,24 +30,24 @@ pub(super) const PACKET_MAX: usize = MAX_FRAME + (64 << 10);
 const MAGIC: u32 = 0x4354_4442;
 const VERSION: u32 = 1;
 
-/// Stands for the node of the ctdbd that gets the packet.
+/// The destination that addresses the local ctdbd.
 const CURRENT_NODE: u32 = 0xF000_0001;
 
-/// Operations (the header's field).
+/// The values of the header field `operation`.
 const REQ_CALL: u32 = 0;
 const REPLY_CALL: u32 = 1;
 const REPLY_ERROR: u32 = 4;
 const REQ_CONTROL: u32 = 7;
 const REPLY_CONTROL: u32 = 8;
 
-/// The flag of a control without a reply.
+/// The flag that tells ctdbd not to reply to a control.
 const CONTROL_FLAG_NO_REPLY: u32 = 1;
 
 /// A node of a CTDB cluster, by its position in the `nodes` file. Server ids call it vnn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub struct Pnn(pub u32);
 
-/// A database of the cluster; the same on all nodes.
+/// The id of a CTDB database. It is the same on all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DatabaseId(pub u32);
 
@@ -106,7 +106,7 @@ pub(super) enum Request<'a> {
     Control { opcode: Opcode, node: Option<Pnn>, data: &'a [u8] },
     /// A control for this node, without a reply.
     Order { opcode: Opcode, data: &'a [u8] },
-    /// An operation on a record, wherever it is.
+    /// An operation on a record, on whichever node has it.
     Call { call: Call, database: DatabaseId, key: &'a [u8] },
 }
 
@@ -140,7 +140,7 @@ impl Request<'_> {
         Ok(())
     }
 
-    /// Whether a packet with this operation can be the reply.
+    /// Whether a packet with this operation can be the reply to this request.
     fn expects(&self, operation: u32) -> bool {
         match self {
             Self::Control { .. } => operation == REPLY_CONTROL,
@@ -162,7 +162,7 @@ fn encode_control(opcode: Opcode, flags: u32, data: &[u8], bytes: &mut Vec<u8>) 
     Ok(())
 }
 
-/// The length of data to send.
+/// The length of `bytes`, for a length field. Fails above [`PACKET_MAX`].
 pub(super) fn length_of(bytes: &[u8]) -> Result<u32, PacketError> {
     let length = bytes.len();
     let fits = u32::try_from(length).ok().filter(|_| length <= PACKET_MAX);
@@ -173,7 +173,7 @@ pub(super) fn length_of(bytes: &[u8]) -> Result<u32, PacketError> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Packet<'a> {
     operation: u32,
-    /// The number of the request to which it belongs.
+    /// The id of the request that this packet answers.
     pub(super) request: u32,
     body: &'a [u8],
 }
@@ -219,7 +219,7 @@ impl<'a> Packet<'a> {
         Ok(Some((Self { operation, request, body: fields.rest }, length)))
     }
 
-    /// The packet as the reply to this request.
+    /// Decodes the packet as the reply to `request`.
     pub(super) fn reply_to(&self, request: &Request<'_>) -> Result<Reply, PacketError> {
         if !request.expects(self.operation) {
             return Err(PacketError::Value { field: "operation", value: self.operation });

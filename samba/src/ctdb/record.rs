@@ -13,12 +13,12 @@ use super::packet::Pnn;
 pub struct RecordHeader([u8; CTDB_HEADER_LEN]);
 
 impl RecordHeader {
-    /// The flags of a record that is being written to the disks of all nodes, or was (since Samba 4.25, for
-    /// persistent handles). While it is being written, other data precede the value.
+    /// The flags that mark a record as written, or being written, to the disks of all nodes. Samba does that
+    /// for persistent handles, since 4.25. During the write, other data precede the value.
     const IS_ON_DISK: u32 = 0x3;
 
-    /// The flag of a record of which other nodes have read-only copies. These have to be revoked before the
-    /// record may change.
+    /// The flag that says that other nodes have read-only copies of the record. These copies have to be
+    /// revoked before the record may change.
     const HAS_READ_ONLY_COPIES: u32 = 0x0100_0000;
 
     /// Splits a stored record into its header and its value. The value is `None` for a tombstone (a deleted
@@ -41,8 +41,8 @@ impl RecordHeader {
         self.master() == node && self.flags() & Self::HAS_READ_ONLY_COPIES == 0
     }
 
-    /// Whether Samba also keeps the record on the disks of all nodes. A change in this database alone would
-    /// make it differ from those copies.
+    /// Whether Samba also keeps the record on the disks of all nodes. If such a record were changed only in
+    /// this database, it would differ from the copies on disk.
     #[must_use]
     pub fn is_on_disk(&self) -> bool {
         self.flags() & Self::IS_ON_DISK != 0

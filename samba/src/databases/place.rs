@@ -17,15 +17,15 @@ use crate::records::{
 };
 
 /// The batch size, in orphans, for prefetching records and for storing the records of a file. With larger
-/// batches, other processes would migrate or change the first records before they are used. With smaller
-/// batches, there would be more waits for other nodes.
+/// batches, other processes would migrate or change the first prefetched records before they are used.
+/// Smaller batches would need more round trips to other nodes.
 const PLACED_AT_ONCE: usize = 64;
 
 /// An orphan whose records are missing or may be incomplete.
 struct Unplaced<'a> {
     orphan: &'a Orphan<'a>,
     traces: Traces,
-    /// Whether its own record exists.
+    /// Whether the orphan's own record exists.
     is_there: bool,
 }
 
@@ -43,7 +43,7 @@ impl Orphan<'_> {
         placing::place_open_global(local, self.image, self.disconnected_at.into(), is_alive)
     }
 
-    /// The keys of all its records.
+    /// The keys of all records of the orphan.
     fn records(&self) -> impl Iterator<Item = (Table, Vec<u8>)> {
         let (own, file) = (open_global_key(self.id()), file_key(self.image.file()));
         let lease = self.image.lease_record_key().map(|key| (Table::Leases, key.to_vec()));
@@ -52,7 +52,7 @@ impl Orphan<'_> {
     }
 }
 
-/// The records that the opens of a file share, as read for the check for contradictions.
+/// The records that all opens of a file share, as they were when the check for contradictions read them.
 struct FileRecords {
     locking: Option<Vec<u8>>,
     brlock: Option<Vec<u8>>,
@@ -62,20 +62,20 @@ impl LocalDatabases {
     /// Places orphans, so that their clients can reclaim them from smbd. Returns one result for each, in
     /// order.
     ///
-    /// An orphan that is already placed is not changed. Remains of a dead process are replaced. If an orphan
-    /// cannot be placed, all its records are removed again. When the cluster's databases cannot be used, the
-    /// remaining orphans are not tried. Placing many takes time, so each is placed only if the cluster still
-    /// knows it.
+    /// An orphan that is already placed is not changed. Records left by a dead process are replaced. If an
+    /// orphan cannot be placed, all its records are removed again. If CTDB's databases become unusable, the
+    /// remaining orphans are not tried. A large call takes time, so each orphan is placed only if the cluster
+    /// still knows it at that moment.
     ///
-    /// All orphans of a file must be placed in one call: at its end, the remains of dead processes are
-    /// removed from the file's records.
+    /// All orphans of a file must be placed in one call, because the call finally removes what dead processes
+    /// have left in the file's records.
     pub fn place(&mut self, orphans: &[Orphan<'_>]) -> Vec<Result<(), PlaceError>> {
         let file = |at: usize| orphans[at].image.file();
         let mut order: Vec<usize> = (0..orphans.len()).collect();
         order.sort_by_key(|at| file(*at));
         let mut results: Vec<_> = orphans.iter().map(|_| Err(PlaceError::NotTried)).collect();
         self.leases.clear();
-        // How many of the orphans, in this order, were tried, and how many are prefetched.
+        // Positions in `order`: how many orphans have been tried, and how many have been prefetched.
         let (mut tried, mut fetched) = (0, 0);
         for places in order.chunk_by(|one, next| file(*one) == file(*next)) {
             let (end, mut has_failed) = (tried + places.len(), false);
@@ -100,7 +100,8 @@ impl LocalDatabases {
                 }
             }
             if has_failed && places.len() > PLACED_AT_ONCE {
-                // Fail the whole file: a client that reclaims early could contradict the unplaced orphans.
+                // Fail all orphans of the file. If some were reported as placed, their clients could reclaim
+                // them and then contradict the unplaced orphans.
                 for at in places {
                     if results[*at].is_ok() {
                         results[*at] = Err(PlaceError::NotTried);
@@ -118,7 +119,7 @@ impl LocalDatabases {
 
     /// Places some orphans of one file.
     fn place_in_file(&mut self, orphans: &[&Orphan<'_>]) -> Vec<Result<(), PlaceError>> {
-        // Dead processes stay dead. Live ones may have died since.
+        // Keep only dead processes in the cache: a process cached as alive may have died since.
         self.alive.retain(|_, alive| !*alive);
         let found = for_each(orphans, |orphan| self.unplaced(orphan));
         let unplaced: Vec<_> = found.iter().filter_map(|found| found.as_ref().ok()?.as_ref()).collect();
@@ -133,7 +134,7 @@ impl LocalDatabases {
         })
     }
 
-    /// Looks for what is left of an orphan. `None` if it is placed already.
+    /// Reads which records of an orphan already exist. Returns `None` if the orphan is placed already.
     fn unplaced<'a>(&mut self, orphan: &'a Orphan<'a>) -> Result<Option<Unplaced<'a>>, PlaceError> {
         let (id, image) = (orphan.id(), orphan.image);
         if !(self.is_known)(id) {
@@ -144,10 +145,11 @@ impl LocalDatabases {
             return Err(PlaceError::NotPreserved { id });
         }
         let local = self.open_global(id)?;
-        // Check for conflicts before anything is stored, and again under the record's lock. If the orphan's
-        // own record exists, leave the other records alone: smbd may have purged the open for another client,
-        // and then its entry must not come back. The exception is CTDB, where a recovery may have lost the
-        // entry. Placing it again is safe because the cluster closes an open before smbd purges it.
+        // Conflicts are checked here, before anything is stored, and again under the record's lock. If the
+        // orphan's own record exists, its other records are left alone: smbd may have purged the open for
+        // another client, and then the share-mode entry must not come back. Under CTDB, however, a recovery
+        // may have lost the entry, so it is placed again. That is safe because the cluster closes an open
+        // before smbd purges it.
         let is_there = self.decide(|is_alive| orphan.own_record(local.as_ref(), is_alive))?? == Edit::Keep;
         if is_there && !self.store.can_revert() {
             return Ok(None);
@@ -156,7 +158,8 @@ impl LocalDatabases {
         Ok(Some(Unplaced { orphan, traces, is_there }))
     }
 
-    /// Stores an orphan's own record after the shared ones. `shared` has the orphans that are contradicted.
+    /// Stores an orphan's own record, after the shared records. `shared` is the result of `place_shared`: the
+    /// ids of the contradicted orphans.
     fn place_own(
         &mut self,
         Unplaced { orphan, traces, is_there }: &Unplaced<'_>,
@@ -173,7 +176,8 @@ impl LocalDatabases {
                 Ok((edit.map(|open| open.encode(layout)), ()))
             })
         };
-        // If this clean-up fails, the next removal retries it. The first error is the important one.
+        // Remove the records of an orphan that could not be placed. Errors are ignored here, because the next
+        // removal retries, and the caller needs the original error.
         match &placed {
             Err(PlaceError::Contradicted { .. }) if *is_there => drop(self.remove(id, file)),
             Err(_) if !is_there => drop(self.remove_shared(file, *traces)),
@@ -238,7 +242,7 @@ impl LocalDatabases {
         Ok(unplaced.iter().map(|unplaced| unplaced.orphan.id()).filter(|id| !placed.contains(id)).collect())
     }
 
-    /// Carries out an edit of a record of a file, if the record is still as it was.
+    /// Applies an edit to a record of a file, if the record still has the value `before` (compare-and-swap).
     fn replace(
         &mut self,
         table: Table,
@@ -251,8 +255,9 @@ impl LocalDatabases {
         })
     }
 
-    /// Returns the orphans of a file that no open or lock contradicts and whose caches are not outdated, and
-    /// stores their leases. `before` has the current records of the file.
+    /// Returns the orphans of a file that can be placed, and stores their leases. An orphan is left out if an
+    /// open or a lock contradicts it, or if its client's cache may be outdated. `before` has the current
+    /// records of the file.
     fn without_contradictions<'a, 'b>(
         &mut self,
         unplaced: &[&'a Unplaced<'b>],
@@ -269,7 +274,8 @@ impl LocalDatabases {
             let present = LiveHolders { is_alive, is_known: &*is_known };
             Ok::<_, PlaceError>((present.entries_of(&record, &traces), present.locks_of(&locks)))
         })??;
-        // Only the clients of connected opens can have changed their leases.
+        // Drop the cached lease states of connected opens. Only these leases can have been changed by their
+        // clients.
         let in_use = entries_of(&record).iter().filter(|entry| entry.server_id != ServerId::DISCONNECTED);
         for lease in in_use.filter_map(ShareModeEntry::lease) {
             self.leases.remove(&lease);
@@ -284,7 +290,8 @@ impl LocalDatabases {
             }
             let mut is_contradicted = self.is_contradicted(&record, &locks, image, *traces)?;
             if is_contradicted && may_be_outdated {
-                // Another node may have restored a lease since.
+                // Check again with fresh lease states: another node may have restored a lease since it was
+                // cached.
                 self.leases.clear();
                 self.read_leases(&record)?;
                 may_be_outdated = false;
@@ -294,7 +301,7 @@ impl LocalDatabases {
                 continue;
             }
             self.place_lease(image)?;
-            // The next orphans are compared with this one, too.
+            // Add this orphan to the working copies, so that the next orphans are checked against it.
             placing::place_entry(&mut record, image, *traces)?;
             locks = placing::place_byte_range_locks(&locks, image, *traces).applied_to(locks);
             found.push(*unplaced);
@@ -357,9 +364,9 @@ impl LocalDatabases {
         Ok(())
     }
 
-    /// Removes the stale entries in the files of these orphans: those of processes that were killed, and
-    /// those that a recovery of CTDB has brought back. None of the orphans needs the remains of dead
-    /// processes any more.
+    /// Removes stale entries from the files of these orphans. Stale entries belong to killed processes, or
+    /// were brought back by a CTDB recovery. At this point no orphan needs the entries of dead processes any
+    /// more.
     fn remove_stale_entries_of(&mut self, orphans: &[Orphan<'_>], results: &mut [Result<(), PlaceError>]) {
         let placed = orphans.iter().map(|orphan| orphan.image.file()).zip(results);
         let mut files: BTreeMap<FileKey, Vec<&mut Result<(), PlaceError>>> = BTreeMap::new();
@@ -371,7 +378,8 @@ impl LocalDatabases {
         files.retain(|_, results| results.iter().all(is_settled));
         let removed = for_each(files.keys(), |file| self.remove_stale_entries(*file));
         for (removed, mut results) in removed.into_iter().zip(files.into_values()) {
-            // smbd refuses a reclaim beside a stale entry. Fail one orphan, so that the file is retried.
+            // smbd refuses a reclaim while the file has a stale entry. Report one orphan as failed, so that
+            // the file is retried.
             if let (Err(error), Some(result)) = (removed, results.iter_mut().find(|result| result.is_ok())) {
                 **result = Err(error);
             }
@@ -379,7 +387,7 @@ impl LocalDatabases {
     }
 }
 
-/// Calls `place` for each item, until the databases fail for all records.
+/// Calls `place` for each item. Once the databases are unavailable, the remaining items get `NotTried`.
 fn for_each<T, R>(
     items: impl IntoIterator<Item = T>,
     mut place: impl FnMut(T) -> Result<R, PlaceError>,
@@ -399,7 +407,8 @@ fn is_about_file(result: &Result<(), PlaceError>) -> bool {
     matches!(result, Err(Changed { .. } | Edit(EditError::Locked { .. }) | NotTried | Record(_) | Store(_)))
 }
 
-/// Whether the databases cannot be used now. Each further attempt would take as long as this one.
+/// Whether the error means that the databases are unavailable. Each further attempt would then take as long
+/// to fail.
 fn is_unavailable<R>(result: &Result<R, PlaceError>) -> bool {
     matches!(result, Err(PlaceError::Store(error)) if !error.is_about_one_record())
 }

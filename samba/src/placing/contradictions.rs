@@ -1,16 +1,17 @@
-//! Whether opens or locks contradict an orphan because they were granted while it was not in the records.
+//! Checks whether an orphan is contradicted by opens or locks that were granted while it was missing from the
+//! records.
 //!
-//! Once an orphan is in its records, smbd applies the protocol's rules to every other open of the file. But
-//! with CTDB, the records that a node used last die with it, and another client may open a file before its
-//! orphans are placed again. If that client's open contradicts the orphan, the open stays and the orphan is
-//! closed, because smbd has already granted the open.
+//! Once an orphan is in the records, smbd applies the protocol's rules to every other open of the file. But
+//! with CTDB, a node's death loses the records that were last used on that node. Another client may then open
+//! a file before its orphans are placed again. If that client's open contradicts the orphan, the open stays
+//! and the orphan is closed, because smbd has already granted the open.
 //!
 //! # What must stay true
 //!
 //! - In case of doubt, report a contradiction. Closing an orphan needlessly costs its client a handle.
 //!   Placing an orphan wrongly costs another client its data.
-//! - Opens that existed together while all were in the records do not contradict each other. So all orphans
-//!   of a file can be placed one after the other.
+//! - Opens that were in the records at the same time never contradict each other. So all orphans of a file
+//!   can be placed one after the other.
 //!
 //! # What cannot be known
 //!
@@ -24,15 +25,16 @@ use super::Traces;
 use crate::image::OpenImage;
 use crate::records::{BrlockEntry, LockingRecord, ServerId, ShareModeData, ShareModeEntry};
 
-/// Whether an open in the share modes of an orphan's file contradicts the orphan: their share modes exclude
-/// each other, or one of them caches data that the other open would have broken.
+/// Whether another open in the share modes of the file contradicts an orphan. Two opens contradict each other
+/// if their share modes conflict, or if one would have broken the other's caching.
 ///
-/// Returns false while the orphan's own entry exists, disconnected or left by its dead process, because smbd
-/// would have removed that entry when it granted a conflicting open. So this function can be called before an
-/// orphan is placed, whatever is left of it, and on a value that is about to be stored.
+/// Returns false if the orphan's own entry is still in the record (disconnected, or left by its dead
+/// process). smbd would have removed that entry if it had granted a conflicting open. So this function can be
+/// called before an orphan is placed, even if some of its records exist, and on a value that is about to be
+/// stored.
 ///
-/// Entries of dead processes do not count. `lease_state` returns the state of other entries' leases. If it is
-/// unknown (`None`), the lease may allow everything.
+/// Entries of dead processes are ignored. `lease_state` returns the state of another entry's lease. If it
+/// returns `None`, the lease is assumed to allow all caching.
 #[must_use]
 pub fn has_contradicting_open(
     record: &LockingRecord,
@@ -70,14 +72,14 @@ pub fn has_contradicting_open(
 /// The state that is assumed for an unknown lease.
 const ALL_CACHING: LeaseState = LeaseState(LeaseState::READ | LeaseState::HANDLE | LeaseState::WRITE);
 
-/// An open of a file, and its caching.
+/// An open of a file, and what its client may cache.
 struct Caching<'a> {
     entry: &'a ShareModeEntry,
     state: LeaseState,
 }
 
 impl<'a> Caching<'a> {
-    /// An open whose lease, if any, has this state.
+    /// Combines an entry with the state of its lease, if it has a lease.
     fn of(entry: &'a ShareModeEntry, lease: Option<LeaseState>) -> Self {
         let state = match entry.op_type {
             ShareModeEntry::NO_OPLOCK => LeaseState::NONE,
@@ -119,8 +121,9 @@ fn contradicts(orphan: &Caching<'_>, other: &Caching<'_>, other_is_disconnected:
     if orphan.entry.lease().is_some() && orphan.entry.lease() == other.entry.lease() {
         return false;
     }
-    // A connected open with write access may have written to the file. A disconnected open has not: it either
-    // predates the loss of the orphan's records, or was checked when it was made.
+    // A connected open with write access may have written to the file. A disconnected open cannot have
+    // written unnoticed: it either predates the loss of the orphan's records, or was checked for
+    // contradictions when it was made.
     let may_have_written =
         !other_is_disconnected && other.may(AccessMask::WRITE_DATA | AccessMask::APPEND_DATA);
     orphan.hides_writes_from(other)
@@ -128,9 +131,10 @@ fn contradicts(orphan: &Caching<'_>, other: &Caching<'_>, other_is_disconnected:
         || (may_have_written && orphan.has_data())
 }
 
-/// Whether a byte-range lock of another open contradicts an orphan whose own locks were not in the records:
-/// the two locks conflict, or the other one would have broken the orphan's caching, and closed the orphan
-/// (MS-SMB2 3.3.4.7). `record` has the share modes of the file.
+/// Whether a byte-range lock of another open contradicts an orphan whose own locks were missing from the
+/// records. It does if it conflicts with a lock of the orphan. It also does if it would have broken the
+/// orphan's caching, which would have closed the orphan (MS-SMB2 3.3.4.7). `record` has the share modes of
+/// the file.
 #[must_use]
 pub fn has_contradicting_lock(
     locks: &[BrlockEntry],
@@ -149,8 +153,8 @@ pub fn has_contradicting_lock(
     })
 }
 
-/// Whether a lock certainly belongs to an open under the orphan's lease. A lock names its process, but not
-/// its lease.
+/// Whether a lock certainly belongs to an open that shares the orphan's lease. A lock names only its process,
+/// so all of that process's opens of the file must have this lease.
 fn is_under_lease_of(lock: &BrlockEntry, record: &LockingRecord, image: &OpenImage) -> bool {
     let may_have_it = |entry: &&ShareModeEntry| {
         entry.server_id == lock.server_id

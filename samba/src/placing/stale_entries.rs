@@ -1,14 +1,14 @@
 //! Stale entries, which a recovery of CTDB brings back.
 //!
-//! When a node dies, the records that it used last die with it. The recovery then finds an older copy on
-//! another node, as the record was when it left that node. This copy may contain opens that were closed
-//! since, or that another process holds now.
+//! When a node dies, the records that were last used on it are lost. The recovery then finds an older copy on
+//! another node, from the time when the record migrated away from that node. This copy may contain opens that
+//! were closed since, or that another process holds now.
 //!
-//! Entries of live processes in such a copy are correct. A process adds and removes only its own entries, its
-//! node keeps the copy that it has stored, and every newer copy contains them, too. All other entries are
-//! checked: an entry is *stale* if its process is dead, or if its open is disconnected and the cluster does
-//! not know it. Stale entries must not exclude other opens. smbd refuses reclaims beside them, so they are
-//! removed.
+//! In such a copy, the entries of live processes are correct. A process adds and removes only its own
+//! entries, its node keeps the copy that the process stored, and every newer copy has the same entries. All
+//! other entries are checked: an entry is *stale* if its process is dead, or if its open is disconnected and
+//! unknown to the cluster. Stale entries must not exclude other opens. They are removed, because smbd refuses
+//! reclaims while a file has stale entries.
 //!
 //! A known gap: CTDB's vacuuming deletes the copies of an empty record node by node, and may stop half-way.
 //! The newest remaining copy can then be even older, and contain entries that a live process has removed
@@ -54,8 +54,8 @@ impl<A: Fn(ServerId) -> bool, K: Fn(DurableFileId) -> bool> LiveHolders<A, K> {
         record
     }
 
-    /// Drops the data of share modes that have only stale entries. Its name, marks and times are outdated,
-    /// too.
+    /// Drops the common data of the share modes if all entries are stale. The name, marks and times in that
+    /// data are then outdated, too.
     pub fn drop_stale_data(&self, record: &mut LockingRecord) {
         if let Some(share_modes) = record.lock.as_mut().and_then(|lock| lock.share_modes.as_mut())
             && !share_modes.entries.iter().any(|entry| self.has_entry(entry))

@@ -18,11 +18,11 @@ pub(crate) struct ClusterStore {
 }
 
 impl ClusterStore {
-    /// Opens the cluster's databases through the ctdbd with this socket. They must exist.
+    /// Opens CTDB's databases through the ctdbd at `socket`. The databases must exist.
     pub(crate) fn open(libtdb: &Tdb, socket: &Path, lock_timeout: Duration) -> Result<Self, StoreError> {
         let mut connection = Connection::open(socket, lock_timeout)?;
-        // Looked up, not attached: ctdbd refuses to attach databases during a recovery and for one second
-        // after it.
+        // Look the databases up instead of attaching them, because ctdbd refuses to attach during a recovery
+        // and for one second after it.
         let found = connection.find_databases(&Table::ALL.map(Table::name))?;
         let databases = Table::try_map(|table| {
             let name = table.name();

@@ -34,7 +34,7 @@ impl BrlockEntry {
         ByteRangeLock { offset: self.start, length: self.size, exclusive: self.exclusive }
     }
 
-    /// The ranges that an open has locked, taken from all locks of its file. A lock names its open by the
+    /// The ranges that `open` has locked. `locks` are all locks of its file; each names its open by the
     /// persistent id.
     #[must_use]
     pub fn ranges_of(open: DurableFileId, locks: &[Self]) -> Vec<ByteRangeLock> {
@@ -52,7 +52,7 @@ impl BrlockEntry {
             size: range.length,
             fnum: 0,
             exclusive: range.exclusive,
-            // Durable handles have only locks with the rules of Windows.
+            // Durable handles have only Windows locks, never POSIX locks.
             posix: false,
             persistent,
         }

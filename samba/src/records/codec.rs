@@ -1,6 +1,6 @@
 //! The structures that differ between layouts.
 //!
-//! `smbXsrv_open_global` and `smbXsrv_tcon_global` are structures in an envelope with the version. The blobs
+//! `smbXsrv_open_global` and `smbXsrv_tcon_global` are structures inside a versioned envelope. The blobs
 //! inside `locking` and inside the durable cookie are plain structures. All of them are marshalled as NDR.
 //! The rest of `locking` is packed by hand without alignment, and `brlock` is an array of C structures.
 //!
@@ -34,7 +34,8 @@ use crate::version::Layout;
 /// The length of a `struct lock_struct` of version 0 on a 64-bit machine.
 const LOCK_STRUCT_LEN: usize = 72;
 
-/// Version 1 appends a flag. The compiler adds this padding, which makes the length a multiple of 8.
+/// Version 1 appends a flag byte to `struct lock_struct`. The compiler then adds this many bytes of padding,
+/// to make the length a multiple of 8.
 const LOCK_STRUCT_PADDING: usize = 7;
 
 impl Layout {
@@ -287,10 +288,10 @@ impl Layout {
         writer.raw(&data.delete_tokens.security_tokens);
     }
 
-    /// Reads the marks for deletion, without their tokens. Their count is stored twice before them.
+    /// Reads the marks for deletion, without their tokens. The number of marks precedes them twice.
     fn read_delete_marks(self, reader: &mut NdrReader<'_>) -> Result<Vec<DeleteMark>, RecordError> {
         let (has_key, v1) = (self.marks_have_lease_keys(), self.has_version_1());
-        // Three numbers, a lease key and a persistent id.
+        // A mark has three 32-bit numbers and, depending on the layout, a lease key and a persistent id.
         let mark_len = 12 + 16 * usize::from(has_key) + 8 * usize::from(v1);
         let announced = reader.u32("num_delete_tokens")?;
         let position = reader.position();
@@ -425,7 +426,8 @@ impl BrlockEntry {
         Ok(locks)
     }
 
-    /// The value of a record of `brlock.tdb`, byte for byte what smbd would store. Empty without a lock.
+    /// The value of a record of `brlock.tdb`, byte for byte what smbd would store. Empty if there are no
+    /// locks.
     #[must_use]
     pub fn encode_all(layout: Layout, locks: &[Self]) -> Vec<u8> {
         let mut writer = NdrWriter::default();
@@ -444,7 +446,8 @@ impl BrlockEntry {
     }
 }
 
-/// The epoch and the flags. Version 1 stores them twice, outside and inside of the structure proper.
+/// Reads the content epoch and the flags. Version 1 stores them twice: before the inner structure, and inside
+/// it.
 fn read_summary(reader: &mut NdrReader<'_>) -> Result<(u64, u16), RecordError> {
     Ok((reader.hyper("unique_content_epoch")?, reader.u16("flags")?))
 }

@@ -34,7 +34,7 @@ pub enum Problem {
         /// The number of bytes.
         left: usize,
     },
-    /// Samba pads with zeros.
+    /// A padding byte is not zero, although Samba always pads with zeros.
     #[error("the padding is not zero")]
     Padding,
     /// The field has an impossible value.
@@ -48,14 +48,14 @@ pub enum Problem {
     /// The two copies of a time stamp differ. Samba marshals each time stamp twice.
     #[error("the two copies of the time stamp differ")]
     SecondPass,
-    /// A string has no terminator at its end, or one before its end.
+    /// A string lacks its terminating zero, or contains a zero before its end.
     #[error("the string is not terminated at its end")]
     Unterminated,
-    /// Samba stores these strings in UTF-8.
+    /// A string is not valid UTF-8, although Samba stores these strings in UTF-8.
     #[error("the string is not UTF-8")]
     NotUtf8,
     /// The cookie of a durable handle is from an unknown VFS module.
-    #[error("it is not the cookie of Samba's default VFS")]
+    #[error("the durable cookie was not made by Samba's default VFS")]
     ForeignCookie,
 }
 

@@ -15,7 +15,7 @@ pub enum SharedRecord {
 }
 
 impl SharedRecord {
-    /// The record with this key. `None` if the database has no such record.
+    /// The shared record with this key. `None` if the key is malformed or the database has no shared records.
     #[must_use]
     pub fn of_key(database: Database, key: &[u8]) -> Option<Self> {
         match database {

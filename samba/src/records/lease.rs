@@ -11,12 +11,12 @@ pub struct LeaseRecord {
     pub breaking: bool,
     /// The state to which the client was told to break.
     pub breaking_to_requested: LeaseState,
-    /// The state to which it finally has to break.
+    /// The state to which the lease must be reduced when the break is complete.
     pub breaking_to_required: LeaseState,
     /// The version of the lease context, 1 or 2.
     pub lease_version: u16,
-    /// Incremented at every upgrade of the lease, and when a break begins. Clients with version 1 do not see
-    /// it.
+    /// Incremented at every upgrade of the lease, and when a break begins. Clients with a version 1 lease do
+    /// not see the epoch.
     pub epoch: LeaseEpoch,
     /// The files that are open under the lease. There are several only with hard links and renames.
     pub files: Vec<LeaseFile>,
@@ -60,8 +60,8 @@ impl LeaseRecord {
         }
     }
 
-    /// Whether the file may have changed before the holder has acknowledged the break. smbd does not wait for
-    /// the acknowledgement if the holder caches only reads.
+    /// Whether the holder's cache may be outdated because of an unacknowledged break. If the holder caches
+    /// only reads, smbd lets the file change without waiting for the acknowledgement.
     #[must_use]
     pub fn may_be_outdated(&self) -> bool {
         self.breaking
@@ -69,11 +69,11 @@ impl LeaseRecord {
             && !self.breaking_to_required.has_read_caching()
     }
 
-    /// Whether another record of the same lease is newer.
+    /// Whether this record is older than `other`, another record of the same lease.
     ///
     /// An upgrade and the beginning of a break increment the epoch. Later steps of the same break do not
-    /// (`downgrade_lease` and `process_oplock_break_message` in smbd's `smb2_oplock.c`), but they only reduce
-    /// the lease.
+    /// (`downgrade_lease` and `process_oplock_break_message` in smbd's `smb2_oplock.c`). They only reduce the
+    /// lease, so at equal epochs the record with the smaller lease is newer.
     #[must_use]
     pub fn is_older_than(&self, other: &Self) -> bool {
         let lost = |before: LeaseState, after: LeaseState| before != after && before.0 & after.0 == after.0;

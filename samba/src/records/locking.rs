@@ -20,7 +20,7 @@ pub struct LockingRecord {
 pub struct Watcher {
     /// The process.
     pub server_id: ServerId,
-    /// The number of this wait in the process.
+    /// Distinguishes several waits of the same process.
     pub instance: u64,
 }
 
@@ -42,7 +42,7 @@ pub struct ShareModeLock {
 /// The opens of one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShareModes {
-    /// The data that the opens share. `None` between two stores of a CREATE.
+    /// The data that all opens of the file share. `None` in the interval between two stores of a CREATE.
     pub data: Option<ShareModeData>,
     /// One entry for each open, in the order of [`ShareModes::sort`].
     pub entries: Vec<ShareModeEntry>,
@@ -65,7 +65,7 @@ pub struct ShareModeData {
     pub num_persistent: u32,
     /// The marks for deletion.
     pub delete_tokens: DeleteTokens,
-    /// The last write time when the first open was made. Before 4.25.
+    /// The file's last write time at the moment of its first open. Before 4.25.
     pub old_write_time: NtTime,
     /// The last write time that a client has set. Before 4.25.
     pub changed_write_time: NtTime,
@@ -74,17 +74,17 @@ pub struct ShareModeData {
 }
 
 impl ShareModeData {
-    /// An open may cache reads.
+    /// At least one open may cache reads.
     pub const LEASE_READ: u16 = 0x001;
-    /// An open may cache writes.
+    /// At least one open may cache writes.
     pub const LEASE_WRITE: u16 = 0x002;
-    /// An open may cache the handle.
+    /// At least one open may cache the handle.
     pub const LEASE_HANDLE: u16 = 0x004;
-    /// An open reads.
+    /// At least one open has read access.
     pub const ACCESS_READ: u16 = 0x008;
-    /// An open writes.
+    /// At least one open has write access.
     pub const ACCESS_WRITE: u16 = 0x010;
-    /// An open may delete.
+    /// At least one open has delete access.
     pub const ACCESS_DELETE: u16 = 0x020;
     /// Every open allows others to read.
     pub const SHARE_READ: u16 = 0x040;
@@ -123,7 +123,7 @@ impl ShareModeData {
 /// The marks for deletion on a file. The security tokens are kept but not decoded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteTokens {
-    /// One for each name under which the file is to be deleted.
+    /// One mark for each name under which the file is to be deleted.
     pub marks: Vec<DeleteMark>,
     /// The security tokens of the users that set the marks, as smbd has marshalled them.
     pub security_tokens: Vec<u8>,
@@ -134,7 +134,7 @@ pub struct DeleteTokens {
 pub struct DeleteMark {
     /// The hash of the name to delete; compare with [`ShareModeEntry::name_hash`].
     pub name_hash: u32,
-    /// The lease key of the parent directory that the client gave for the open that set the mark. Since 4.22.
+    /// The parent directory's lease key, as the client sent it for the open that set the mark. Since 4.22.
     pub parent_lease_key: LeaseKey,
     /// The open that set the mark. Since 4.25.
     pub open_persistent_id: DurableFileId,
@@ -165,10 +165,10 @@ pub struct ShareModeEntry {
     pub share_access: ShareAccess,
     /// Options of the CREATE that only smbd's own emulations need. Before 4.25.
     pub private_options: u32,
-    /// When the open was made. This identifies its record in `smbXsrv_open_global.tdb`.
+    /// When the open was made. This time links the entry to the open's record in `smbXsrv_open_global.tdb`.
     pub time: UnixMicros,
-    /// The number of the open in its process. The persistent id if the open is disconnected, and always since
-    /// 4.25.
+    /// The number of the open within its process, or the persistent id if the open is disconnected. Since
+    /// 4.25 it is always the persistent id.
     pub share_file_id: u64,
     /// The Unix user.
     pub uid: u32,
@@ -209,8 +209,8 @@ impl ShareModes {
         self.entries.sort_by_key(|entry| place_of(entry.server_id, entry.share_file_id));
     }
 
-    /// The entry of an open with this process and number. The entries must be sorted: a file may have
-    /// thousands of opens.
+    /// Finds the entry with this process and number by binary search, because a file may have thousands of
+    /// opens. The entries must be sorted.
     fn find(&self, server_id: ServerId, share_file_id: u64) -> Option<&ShareModeEntry> {
         let place = place_of(server_id, share_file_id);
         let found =
@@ -218,7 +218,7 @@ impl ShareModes {
         found.ok().and_then(|at| self.entries.get(at))
     }
 
-    /// Whether a disconnected open with that persistent id is among them.
+    /// Whether the share modes contain a disconnected open with this persistent id.
     #[must_use]
     pub fn has_disconnected(&self, id: DurableFileId) -> bool {
         self.find(ServerId::DISCONNECTED, id.0).is_some()
@@ -251,7 +251,8 @@ impl LockingRecord {
         self.share_modes().is_some_and(|modes| modes.has_disconnected(id))
     }
 
-    /// Releases locks of dead processes. smbd does the same when it finds one.
+    /// Removes dead processes from the holders of the record's lock. smbd does the same when it finds a dead
+    /// holder.
     pub fn release_dead_holders(&mut self, is_alive: impl Fn(ServerId) -> bool) {
         if let Some(lock) = &mut self.lock {
             if lock.exclusive != ServerId::NONE && !is_alive(lock.exclusive) {

@@ -2,8 +2,8 @@
 //! use it.
 //!
 //! Reading is strict: padding must be zero, referent ids must be those of Samba's marshaller, and lengths
-//! must agree with each other. So a valid value is encoded to the same bytes again, and most damage is
-//! reported where it is.
+//! must agree with each other. So a valid value is encoded to the same bytes again, and most corruption is
+//! reported at the offset where it occurs.
 
 use frame::Database;
 
@@ -23,7 +23,8 @@ pub(crate) struct NdrReader<'a> {
     record: Database,
     bytes: &'a [u8],
     offset: usize,
-    /// The offset of the blob in the value. Alignment counts from the blob, error offsets from the value.
+    /// The offset of the blob in the value. Alignment is relative to the blob; offsets in errors are relative
+    /// to the value.
     base: usize,
     next_referent: u32,
 }
@@ -151,7 +152,7 @@ impl<'a> NdrReader<'a> {
         Ok(())
     }
 
-    /// A unique pointer. Returns whether it is not null; then its target follows.
+    /// Reads a unique pointer. Returns true if the pointer is not null, in which case its target follows.
     pub(crate) fn pointer(&mut self, field: &'static str) -> Result<bool, RecordError> {
         let found = self.u32(field)?;
         if found == 0 {
@@ -180,7 +181,7 @@ impl<'a> NdrReader<'a> {
         self.constant(field, REFERENCE, "a reference")
     }
 
-    /// A blob that contains a structure, after its length. `None` if the length is zero.
+    /// Reads a length-prefixed blob that contains a structure. `None` if the length is zero.
     pub(crate) fn blob<T>(
         &mut self,
         field: &'static str,
@@ -198,7 +199,7 @@ impl<'a> NdrReader<'a> {
         Ok(Some(content))
     }
 
-    /// An array up to the end, whose items have this length and are marshalled separately.
+    /// Reads the rest of the blob as an array. Each item has `item_len` bytes and is marshalled separately.
     pub(crate) fn items<T>(
         &mut self,
         field: &'static str,
@@ -214,7 +215,7 @@ impl<'a> NdrReader<'a> {
         Ok(items)
     }
 
-    /// The string of a pointer that is not null.
+    /// Reads a string if `is_some` is true, that is, if its pointer was not null.
     pub(crate) fn string_if(
         &mut self,
         is_some: bool,
@@ -230,7 +231,7 @@ impl<'a> NdrReader<'a> {
         let count_position = self.position();
         let actual_count = self.u32(field)?;
         if actual_count != max_count {
-            let problem = Problem::unexpected(actual_count, "the string's length as said before");
+            let problem = Problem::unexpected(actual_count, "equal to the string's maximum count");
             return Err(self.error_at(count_position, field, problem));
         }
         let position = self.position();

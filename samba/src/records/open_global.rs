@@ -10,7 +10,7 @@ use super::keys::open_global_key;
 /// Fields that a layout does not have are zero or false.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenGlobal {
-    /// Counts the stores of this record.
+    /// Incremented each time this record is stored.
     pub seqnum: u32,
     /// The process that has the open.
     pub server_id: ServerId,
@@ -32,13 +32,13 @@ pub struct OpenGlobal {
     pub open_owner: SecurityId,
     /// When the open was made, to the microsecond. A reclaim does not change it.
     pub open_time: NtTime,
-    /// Zero for a v1 handle and for one that is not durable.
+    /// The CreateGuid. Zero for a durable v1 handle and for a non-durable open.
     pub create_guid: CreateGuid,
     /// The client that made the open.
     pub client_guid: ClientGuid,
-    /// Zero if the client sent none.
+    /// The AppInstanceId; zero if the client sent none.
     pub app_instance_id: [u8; 16],
-    /// Zero if the client sent none. Since 4.25.
+    /// The AppInstanceVersion; zero if the client sent none. Since 4.25.
     pub app_instance_version: AppInstanceVersion,
     /// The CreateAction of the response (MS-SMB2 2.2.14). Since 4.25.
     pub create_action: u32,
@@ -104,7 +104,7 @@ pub struct DurableCookie {
     pub close_write_time: NtTime,
     /// Whether the open was made with FILE_DELETE_ON_CLOSE. Since 4.25.
     pub initial_delete_on_close: bool,
-    /// The file's metadata. Without the shim, smbd refuses a reclaim if they have changed.
+    /// The file's metadata. Without the shim, smbd refuses a reclaim if the file no longer matches them.
     pub stat: CookieStat,
 }
 
@@ -141,7 +141,8 @@ pub struct CookieStat {
     pub blocks: u64,
     /// `st_flags`; 0 on Linux.
     pub flags: u32,
-    /// Samba's own flags. 1: the creation time is not stored, but computed from the other times.
+    /// Samba's own flags. The value 1 means that the creation time is computed from the other times, not
+    /// stored.
     pub internal_flags: u32,
 }
 

@@ -1,19 +1,19 @@
-//! The message from one smbd process to another that has to break an oplock or a lease.
+//! The message with which one smbd process asks another to break an oplock or a lease.
 
 use statedb::{FileKey, LeaseState};
 
 use super::identity::ServerId;
 use super::locking::{LockingRecord, ShareModeEntry};
 
-/// A message that asks the smbd process with an oplock or a lease to break it (`MSG_SMB_BREAK_REQUEST` with
-/// an `oplock_break_message`; the same in all versions from 4.17 to 4.25).
+/// A message that asks an smbd process to break its oplock or lease (`MSG_SMB_BREAK_REQUEST` with an
+/// `oplock_break_message`). The format is the same in all versions from 4.17 to 4.25.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OplockBreak {
     /// The file.
     pub file: FileKey,
-    /// The receiver's open, by the number in its share-mode entry.
+    /// The `share_file_id` of the open to break, in the receiving process.
     pub share_file_id: u64,
-    /// The caching that remains, as a lease state.
+    /// The lease state to break to.
     pub break_to: LeaseState,
 }
 

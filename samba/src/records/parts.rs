@@ -194,7 +194,8 @@ pub(super) fn write_unix_micros(writer: &mut NdrWriter, time: UnixMicros) {
     writer.u32(time.micros);
 }
 
-/// The security tokens of the marks, which are the remaining bytes. Without a mark there are none.
+/// Reads the security tokens of the marks, which fill the rest of the blob. If there are no marks, there are
+/// no tokens.
 pub(super) fn read_security_tokens(reader: &mut NdrReader<'_>, marks: Vec<DeleteMark>) -> DeleteTokens {
     let security_tokens = if marks.is_empty() { Vec::new() } else { reader.rest().to_vec() };
     DeleteTokens { marks, security_tokens }

@@ -2,11 +2,11 @@
 
 use super::identity::{NtTime, ServerId};
 
-/// A record of `smbXsrv_tcon_global.tdb`. smbd stores it twice: at the beginning of the tree connect, and at
-/// its end with the flags filled in.
+/// A record of `smbXsrv_tcon_global.tdb`. smbd stores it twice while it handles a TREE_CONNECT: at the start,
+/// and at the end with the flags filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TconGlobal {
-    /// Counts the stores of this record.
+    /// Incremented each time this record is stored.
     pub seqnum: u32,
     /// The record's own key.
     pub tcon_global_id: u32,
@@ -18,10 +18,10 @@ pub struct TconGlobal {
     pub creation_time: NtTime,
     /// The share, as the client wrote it.
     pub share_name: String,
-    /// The encryption of the connection so far.
+    /// Samba's flags for how the connection has been encrypted so far.
     pub encryption_flags: u8,
     /// The session.
     pub session_global_id: u32,
-    /// The signing of the connection so far.
+    /// Samba's flags for how the connection has been signed so far.
     pub signing_flags: u8,
 }

@@ -194,7 +194,8 @@ impl LockingRecord {
                 instance: u64::from_le_bytes(reader.array("watchers")?),
             })
         })?;
-        // A record that is neither watched nor locked would have been deleted.
+        // A record may end after its watchers, but only if it has some. smbd deletes a record that has
+        // neither watchers nor a lock.
         if reader.remaining() == 0 && !watchers.is_empty() {
             return Ok(Self { watchers, lock: None });
         }

@@ -7,7 +7,7 @@ pub struct ByteRangeLock {
     pub offset: u64,
     /// The length in bytes; may be 0.
     pub length: u64,
-    /// Whether it excludes other readers, too.
+    /// Whether the lock is exclusive. Otherwise it is shared.
     pub exclusive: bool,
 }
 
@@ -21,8 +21,8 @@ impl ByteRangeLock {
     }
 }
 
-/// Whether two ranges overlap (MS-FSA 2.1.4.10). A range of length 0 lies between two bytes, and overlaps a
-/// range that contains both.
+/// Whether two ranges overlap (MS-FSA 2.1.4.10). A range of length 0 lies between two bytes. It overlaps only
+/// a range that contains both of these bytes.
 fn overlap(one: ByteRangeLock, other: ByteRangeLock) -> bool {
     let end = |range: ByteRangeLock| u128::from(range.offset) + u128::from(range.length);
     u128::from(one.offset) < end(other) && u128::from(other.offset) < end(one)

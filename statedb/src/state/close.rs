@@ -21,7 +21,8 @@ impl State {
         Ok(Outcome::Closed)
     }
 
-    /// Closes an open whose description `owner` cannot keep up to date, so that it is never reclaimed.
+    /// Closes an open because `owner` cannot replicate its changes. No client can then reclaim an outdated
+    /// open.
     pub(super) fn unprotect(
         &mut self,
         owner: Owner,
@@ -33,7 +34,7 @@ impl State {
         Ok(Outcome::Closed)
     }
 
-    /// Checks that `owner` may close an open. Returns what such a close means; `None` for a client's CLOSE.
+    /// Checks that `owner` may close an open. Returns the reason for the close; `None` for a client's CLOSE.
     fn reason_of_close_by(&self, owner: Owner, id: DurableFileId) -> Result<Option<CloseReason>, Rejection> {
         let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
         Ok(match open.holder() {
@@ -43,8 +44,8 @@ impl State {
                 OpenState::Disconnected { .. } if open.has_expired(self.now) => Some(CloseReason::Expired),
                 OpenState::Disconnected { .. } => Some(CloseReason::Purged),
             },
-            // The node that serves an orphan's share may close the orphan: another client wants the file, or
-            // the node cannot place the orphan.
+            // The serving node may close an orphan of its share. It does so if another client wants the file,
+            // or if the orphan cannot be placed.
             None if self.serves_files_of(owner, &open.description.share) => Some(CloseReason::Purged),
             // SMB servers with common records may close each other's opens.
             _ if self.has_records_of(owner, open) => Some(CloseReason::Purged),
@@ -75,7 +76,8 @@ impl State {
         let due = self.opens.due(self.now).take(max).collect();
         close_all(self, due);
         let breaks_ended = self.end_overdue_breaks(max);
-        // Waiting requests are decided at the end of this entry, so first close expired opens in their way.
+        // Waiting requests are decided at the end of this entry. First close the expired opens that could
+        // block them.
         while let overdue = self.overdue_opens_before_recheck()
             && !overdue.is_empty()
         {
@@ -84,14 +86,14 @@ impl State {
         Outcome::Expired { closed, breaks_ended }
     }
 
-    /// Removes an open and everything that belongs to it. With a `reason`, its client has not requested the
-    /// close, and the open's SMB server is told.
+    /// Removes an open and everything that belongs to it. A `reason` means that the client did not request
+    /// the close. In that case an event notifies the open's SMB server.
     pub(super) fn close_open(&mut self, id: DurableFileId, reason: Option<CloseReason>) {
         self.close_open_for(id, reason, None);
     }
 
-    /// Like `close_open`, for an SMB server that wants the file (`requested_by`). If the close makes a
-    /// deletion due, that server deletes the file.
+    /// Like `close_open`, but on behalf of an SMB server that wants the file (`requested_by`). If the file
+    /// has to be deleted after this close, that server deletes it.
     pub(super) fn close_open_for(
         &mut self,
         id: DurableFileId,
@@ -101,12 +103,12 @@ impl State {
         let Some(open) = self.remove_open(id) else { return };
         let loss = self.loss_of(&open);
         self.transitions.push(Transition::of(&open, TransitionKind::Closed { reason, loss }));
-        // A client that has closed its open does not reclaim it.
+        // A client's own CLOSE is not a revocation, because the client will not reclaim the open.
         if reason.is_some() || loss != Loss::Nothing {
             self.note_caching(open.description.caching_after_reclaim(), LeaseState::NONE);
         }
         if let Some(reason) = reason {
-            // An incarnation that this command declares down gets no more events.
+            // Do not send the event to an incarnation that this command declares down.
             let holder = open.holder().filter(|holder| self.is_up(*holder));
             let subject = Subject::from(&open.description);
             self.emit_about(holder, EventKind::OpenClosed { open: id, reason }, Some(subject));
@@ -123,11 +125,11 @@ impl State {
         self.forget_unused_share(&open.description.share);
     }
 
-    /// Disconnects an open. Returns until when its client can reclaim it; `None` if the protocol does not
-    /// keep the open, which is closed then.
+    /// Disconnects an open, and returns the deadline for its reclaim. If the protocol does not preserve the
+    /// open, closes it and returns `None`.
     ///
     /// The client was promised a timeout after the disconnect (MS-SMB2 2.2.14.2.12). The timeout starts at
-    /// this entry or at the verdict on the open's SMB server, even if a node noticed the loss earlier. An
+    /// this entry, or at the `NodeDown` of the open's SMB server, even if a node noticed the loss earlier. An
     /// open that is already disconnected keeps its first deadline.
     pub(super) fn disconnect_open(&mut self, id: DurableFileId, keeper: Option<Owner>) -> Option<Timestamp> {
         let open = self.opens.get(id)?;
@@ -162,7 +164,7 @@ impl State {
         self.transitions.extend(moved.map(|kind| Transition::of(&open, kind)));
         self.set_open_state(id, OpenState::Disconnected { keeper, durable_open_scavenger_timeout: until });
         self.holder_disconnected(target);
-        // This client cannot acknowledge any more, so requests must not wait for it.
+        // This client can no longer acknowledge a break, so recheck the requests that wait for it.
         self.recheck_waiting_for(file);
         Some(until)
     }
@@ -206,8 +208,8 @@ impl State {
             .ok_or(Rejection::FileClosed(id))
     }
 
-    /// Changes the description of an open. `edit` must not change an indexed field: its id, ClientGuid,
-    /// CreateGuid, file and lease key.
+    /// Changes the description of an open. `edit` must not change an indexed field: the id, ClientGuid,
+    /// CreateGuid, file or lease key.
     pub(super) fn edit_open(&mut self, id: DurableFileId, edit: impl FnOnce(&mut OpenDescription)) {
         let caching = self.opens.edit(id, |description| {
             let before = description.caching_after_reclaim();
@@ -220,8 +222,8 @@ impl State {
         }
     }
 
-    /// Records that a client has used its open. So it has received the response to its CREATE, and will not
-    /// replay it any more (MS-SMB2 3.3.5.14, 3.3.5.22).
+    /// Records that a client has used its open. The client has therefore received the CREATE response, and
+    /// will not replay the CREATE (MS-SMB2 3.3.5.14, 3.3.5.22).
     pub(super) fn clear_replay_eligible(&mut self, id: DurableFileId) {
         self.edit_open(id, |open| open.is_replay_eligible = false);
     }
@@ -238,9 +240,9 @@ impl State {
     }
 }
 
-/// Whether a reported durable open is closed with its connection because it deletes its file. Samba keeps no
-/// such open, whether it was opened with delete-on-close or marked later. After a clean loss of the
-/// connection, Samba reports the close itself. If Samba dies, the cluster has to apply this rule.
+/// Whether a reported durable open has delete-on-close, and so must be closed at a disconnect. Samba never
+/// preserves such an open, whether the flag was set in the CREATE or later. After a lost connection, Samba
+/// reports the close itself. If Samba dies, the cluster has to apply this rule.
 fn deletes_its_file(open: &Open) -> bool {
     let description = &open.description;
     open.arbiter != Arbiter::Cluster
@@ -248,12 +250,12 @@ fn deletes_its_file(open: &Open) -> bool {
         && description.deletes_its_file()
 }
 
-/// Whether a durable open is closed with its connection because nothing would protect its byte-range locks.
-/// An open that is already disconnected passed this check at its disconnect. It is kept when its keeper dies,
-/// even if the other opens of its lease have given up write caching since.
+/// Whether a durable open must be closed at a disconnect, because nothing would protect its byte-range locks.
+/// Only connected opens are checked. A disconnected open has already passed the check, so it survives the
+/// death of its keeper even if its lease has lost write caching since.
 ///
-/// SMB servers that decide for themselves have their own rules for this. Those of Samba's versions are in
-/// `samba/src/placing.rs`.
+/// SMB servers that decide for themselves have their own rules for such locks. The rules of each Samba
+/// version are in `samba/src/placing.rs`.
 fn loses_its_locks(open: &Open) -> bool {
     open.arbiter == Arbiter::Cluster
         && open.connected_through().is_some()

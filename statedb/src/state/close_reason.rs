@@ -2,20 +2,20 @@
 
 use crate::state::display::display_names;
 
-/// Why an open was closed without a request of its client.
+/// Why an open was closed although its client did not request it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseReason {
     /// Its client did not reclaim it in time.
     Expired,
-    /// It was disconnected, and another client wants the file. Or no node could place it.
+    /// The open was disconnected, and either another client wants the file or no node could place the open.
     Purged,
     /// A later instance of its application has taken over the file (MS-SMB2 3.3.5.9.13).
     AppInstanceReplaced,
-    /// Its client has reclaimed it through another session, where it continues.
+    /// The client has reclaimed the open in another session. Only the old session's handle is closed.
     Reclaimed,
-    /// An operator has closed it.
+    /// An operator has closed the open.
     Operator,
-    /// Its process or node has died while acknowledged changes were not on stable storage.
+    /// The open's process or node has died while acknowledged changes were not on stable storage.
     Dirty,
     /// Another client or a local program has changed its file.
     FileChanged,
@@ -27,9 +27,9 @@ pub enum CloseReason {
     OtherDevice,
     /// Its share has another path on the node of the reclaim.
     OtherSharePath,
-    /// Its file has other opens, in which case this version of Samba refuses a reclaim.
+    /// The file has other opens, and this version of Samba refuses a reclaim in that case.
     SeveralOpens,
-    /// Samba has refused the reclaim for another reason, which is in its log.
+    /// Samba has refused the reclaim for another reason. See Samba's log.
     SambaRefused,
     /// It is not protected: the opens of its user have used up their budget.
     UserBudget,
@@ -48,7 +48,8 @@ impl CloseReason {
     pub const UNPROTECTED: [Self; 5] =
         [Self::UserBudget, Self::ClusterBudget, Self::TooLarge, Self::DiskFull, Self::NotReplicated];
 
-    /// Whether the open was protected, but could not be reclaimed even by a client that reconnected in time.
+    /// Whether this reason is a refused reclaim: the open was protected, but even a client that reconnected
+    /// in time could not get it back.
     #[must_use]
     pub fn is_refusal(self) -> bool {
         !matches!(

@@ -16,10 +16,10 @@ use crate::state::{
 /// One entry of the log that changes the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// The SMB service of `node`, or its sidecar, has started. The same instance keeps its incarnation. A new
-    /// instance supersedes the node's earlier incarnation, and implies a `NodeDown` if that incarnation was
-    /// up. The proposer must have made sure that the earlier service has ended. An instance that was
-    /// superseded or declared down is always refused.
+    /// The SMB service of `node`, or its sidecar, has started. An instance that registers again keeps its
+    /// incarnation. A new instance supersedes the node's earlier incarnation, and implies a `NodeDown` if
+    /// that incarnation was up. The proposer must have made sure that the earlier service has exited. An
+    /// instance that was superseded or declared down is always refused.
     RegisterNode {
         /// The node.
         node: NodeId,
@@ -39,13 +39,13 @@ pub enum Command {
         /// end of its SMB service. No rule depends on this field.
         silence: Option<Silence>,
     },
-    /// Closes the disconnected opens whose deadline has passed, and ends the breaks whose acknowledgement is
-    /// overdue. [`Limits::opens_per_entry_max`](super::Limits::opens_per_entry_max) limits both numbers. What
-    /// is overdue depends on cluster time, not on the proposer.
+    /// Closes the disconnected opens whose deadline has passed, and ends the breaks that have timed out. One
+    /// entry handles at most [`Limits::opens_per_entry_max`](super::Limits::opens_per_entry_max) of each.
+    /// Cluster time decides what has expired, not the proposer's clock.
     ExpireOpens,
-    /// Turns opens of dead incarnations into orphans, or closes them, as the protocol says. `NodeDown` does
-    /// this itself if there are few. Otherwise the leader proposes this command until none is left. No effect
-    /// on other opens.
+    /// Turns opens of dead incarnations into orphans, or closes them if the protocol does not preserve them.
+    /// `NodeDown` does this itself for a small number of opens. Otherwise the leader proposes this command
+    /// until no such open is left. Other opens are not affected.
     OrphanOpens {
         /// A batch of the opens of dead incarnations.
         opens: Vec<DurableFileId>,
@@ -67,8 +67,8 @@ pub enum Command {
     Barrier,
     /// Changes nothing. Each node proposes one every second, to learn whether it can commit.
     Canary,
-    /// An operator keeps clients away from a node: it gets no new ones, and disconnects those that it has.
-    /// Holds until [`Self::UndrainNode`], also after a restart of the node.
+    /// An operator drains a node: the node accepts no new clients and disconnects its current clients. The
+    /// drain lasts until [`Self::UndrainNode`], even across a restart of the node.
     DrainNode {
         /// The node.
         node: NodeId,
@@ -78,16 +78,16 @@ pub enum Command {
         /// The node.
         node: NodeId,
     },
-    /// A hook has ended on a node. Changes nothing: it is in the log for operators.
+    /// Reports the result of a hook on a node. Changes nothing: the entry is only for operators.
     ReportHook(HookReport),
-    /// An SMB service acquires a free public address, or its owner releases or transfers it. No effect if the
-    /// address belongs to another one by now.
+    /// An SMB service acquires a free public address, or the owner of an address releases or transfers it. No
+    /// effect if the address no longer belongs to `from`.
     MoveAddress {
         /// The address.
         address: PublicAddress,
-        /// The incarnation that has it. `None` if it is free.
+        /// The current owner of the address. `None` if the address is free.
         from: Option<Owner>,
-        /// The incarnation that gets it. `None` if it becomes free.
+        /// The new owner of the address. `None` to release the address.
         to: Option<Owner>,
     },
     /// A request of an SMB server. Fenced by incarnation, and applied exactly once.
@@ -99,21 +99,21 @@ pub enum Command {
     },
 }
 
-/// A node whose heartbeats the leader misses. For the failover history.
+/// The missed heartbeats of a node, as the leader saw them. Used only for the failover history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Silence {
     /// The time since its last heartbeat.
     pub lasted: Millis,
     /// The leader.
     pub leader: NodeId,
-    /// How long this leader has led.
+    /// How long `leader` has been the leader.
     pub led_for: Millis,
 }
 
 /// What a surviving node has done for the opens of a dead SMB service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
-    /// The log index of the verdict on that service.
+    /// The log index of the entry that declared the SMB service down.
     pub failover: u64,
     /// The surviving node.
     pub node: NodeId,
@@ -137,9 +137,9 @@ pub enum ObservationKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
 #[display("{owner}#{sequence}")]
 pub struct Origin {
-    /// The node, and the incarnation that it believes to have.
+    /// The proposing node, and the incarnation that the node believes is its current one.
     pub owner: Owner,
-    /// Numbers the requests of this incarnation. A retry has the number of the original.
+    /// The sequence number of the request within this incarnation. A retry reuses the original's number.
     pub sequence: u64,
     /// Every request below this sequence is complete, so its cached response can be evicted. A restarted
     /// sidecar sets this above every sequence that its previous run may still have in flight.
@@ -175,7 +175,7 @@ pub enum Request {
     },
     /// A client locks or unlocks byte ranges (MS-SMB2 3.3.5.14).
     Lock(Lock),
-    /// A client is about to change a file in a way that breaks what others cache of it.
+    /// A client is about to change a file, which may require breaks of other clients' oplocks or leases.
     Operate {
         /// The open that it uses.
         open: DurableFileId,
@@ -196,7 +196,8 @@ pub enum Request {
     /// A session has ended: its last connection is lost, or its client has logged off. Its opens are kept or
     /// closed as the protocol says.
     EndSession(SessionId),
-    /// A client of the proposer has set up a session that replaces this one, which may be on another node.
+    /// A client of the proposer has set up a session that replaces `previous`. The previous session may be on
+    /// another node.
     ReplaceSession {
         /// `PreviousSessionId`.
         previous: SessionId,
@@ -210,16 +211,16 @@ pub enum Request {
         /// The share.
         share: ShareName,
     },
-    /// The SMB server has deleted a file as it was told, or has found that it cannot.
+    /// The SMB server has deleted a file as instructed, or has failed to delete it.
     FileDeleted(FileKey),
     /// A client is about to be told that this open is granted.
     Grant(Box<OpenDescription>),
-    /// Opens have changed that the proposer holds, or whose records it shares with other SMB servers. The
-    /// update is atomic: if one change is refused, none is made. The id, CreateGuid, owner's SID, share, file
-    /// and state of an open do not change.
+    /// Reports changes of opens. The proposer must hold the opens, or share their records with the holder
+    /// (CTDB). The update is atomic: if one change is refused, none is made. The id, CreateGuid, owner's SID,
+    /// share, file and state of an open do not change.
     Update(Update),
-    /// The connection of this open is lost, and the SMB server of the proposer keeps the open. An open that
-    /// does not outlive its connection is closed.
+    /// The open has lost its connection, and the proposer's SMB server keeps it for a reclaim. If the
+    /// protocol does not preserve the open, the cluster closes it.
     Disconnect(DurableFileId),
     /// A client is about to be told that it has reclaimed its open.
     Reclaim(Reclaim),
@@ -240,20 +241,20 @@ pub enum Request {
         directories: BTreeSet<Directory>,
     },
     /// Like [`Self::Reclaim`], for a proposer that has further checks to make. The reclaim is complete only
-    /// after [`Self::GrantClaim`]. After a [`Self::Disconnect`] instead, the client can retry.
+    /// after [`Self::GrantClaim`]. If the proposer sends [`Self::Disconnect`] instead, the client can retry.
     Claim(Reclaim),
     /// The SMB server is about to grant a claimed reclaim.
     GrantClaim {
         /// The open.
         open: DurableFileId,
-        /// The time that was left until its deadline at the claim.
+        /// The time that was left until the open's deadline when it was claimed.
         left: Millis,
     },
-    /// A claimed open cannot be reclaimed by any client. It is closed.
+    /// Closes a claimed open, because the SMB server has found that no client can reclaim it.
     RefuseClaim {
         /// The open.
         open: DurableFileId,
-        /// Why not.
+        /// Why the reclaim was refused.
         reason: CloseReason,
     },
     /// A file is about to be changed.
@@ -261,7 +262,7 @@ pub enum Request {
     /// Changes of a file are on stable storage.
     FileSynced(FileSynced),
     /// Cancels the deletion that a dead SMB server left undone, because a client wants to write to the file.
-    /// Refused if a client has the file open, or if it is being deleted.
+    /// Refused if a client has the file open, or if the deletion is in progress.
     KeepFile(FileKey),
     /// A change of an open cannot be replicated. The cluster closes the open, so that no client reclaims an
     /// outdated one. A connected client keeps its handle at the SMB server.
@@ -278,11 +279,11 @@ pub enum Request {
 pub struct Update {
     /// Their new descriptions.
     pub opens: Vec<OpenDescription>,
-    /// For compare-and-swap: the digest of the image on which each of `opens` is based. If a digest no longer
-    /// matches, another SMB server with the same records was faster, and nothing is changed. Empty if no
-    /// other server can have changed these opens.
+    /// For compare-and-swap: the digest of the previous image of each of `opens`. If a digest does not match,
+    /// another SMB server has changed that open first, and the update is refused. Empty if no other server
+    /// can have changed these opens.
     pub replaces: Vec<ImageDigest>,
-    /// Changed byte-range locks of opens that have not changed otherwise.
+    /// Changes of byte-range locks, for opens in which nothing else has changed.
     pub locks: Vec<LocksChange>,
 }
 
@@ -330,7 +331,7 @@ impl LocksChange {
         change
     }
 
-    /// Drops the taken locks that the open already has (`known`), in case this change was already applied.
+    /// Drops the acquired locks that the open already has (`known`), so that a retry is idempotent.
     #[must_use]
     pub fn without_known(mut self, known: &[ByteRangeLock]) -> Self {
         self.taken.retain(|lock| !known.contains(lock));
@@ -365,8 +366,8 @@ impl LocksChange {
 pub struct Reclaim {
     /// The open.
     pub durable_file_id: DurableFileId,
-    /// The CreateGuid of the open; zero for v1. A v1 reconnect contains none, so its SMB server takes it from
-    /// its own record of the open.
+    /// The CreateGuid of the open; zero for v1. A v1 reconnect request has no CreateGuid, so the SMB server
+    /// takes the value from its own record of the open.
     pub create_guid: CreateGuid,
 }
 
@@ -388,7 +389,7 @@ pub enum Operation {
     SetDeletePending(bool),
 }
 
-/// Changes of an open; `None` for what has not changed.
+/// Changes of an open. Fields that have not changed are `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
     /// The open.
@@ -397,7 +398,7 @@ pub struct Note {
     pub position: Option<u64>,
     /// What the SMB server needs to rebuild the open.
     pub image: Option<Arc<[u8]>>,
-    /// Whether its client has used it. If so, its CREATE cannot be replayed any more.
+    /// Whether the client has used the open. If so, the CREATE can no longer be replayed.
     pub is_used: bool,
 }
 
@@ -444,7 +445,7 @@ impl fmt::Display for Command {
 }
 
 impl Command {
-    /// The cluster version that the cluster has after this command, if it is raised.
+    /// The new cluster version, if this command raises it.
     #[must_use]
     pub fn upgrades_to(&self) -> Option<ClusterVersion> {
         match self {
@@ -551,7 +552,7 @@ impl Operation {
 }
 
 impl fmt::Display for Request {
-    /// The arguments; the alternate form omits the verb.
+    /// Writes the verb and the arguments. The alternate form omits the verb.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !f.alternate() {
             f.write_str(self.verb())?;

@@ -8,9 +8,9 @@ use crate::state::{
     LeaseId, Millis, Oplock, SessionId, ShareAccess, ShareName, Sid,
 };
 
-/// A CREATE request, field for field (MS-SMB2 2.2.13). Its SMB server has found or created the file, and has
-/// checked the user's access. It has not responded to the client yet. Nor has it emptied a file that is to be
-/// overwritten: other clients may first have to write back what they cache.
+/// A CREATE request, field for field (MS-SMB2 2.2.13). The SMB server has found or created the file, and has
+/// checked the user's access. It has not responded to the client yet. It also has not truncated a file that
+/// is to be overwritten, because other clients may first have to flush their caches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Create {
     /// The persistent id for the open. `None` lets the cluster choose one that was never used.
@@ -19,8 +19,8 @@ pub struct Create {
     pub client: Client,
     /// The share.
     pub share: Share,
-    /// The path below the share's root, with `/` between components. A reconnect of an open with a lease has
-    /// to name the same path.
+    /// The path below the share's root, with `/` between components. If the open has a lease, a reconnect
+    /// must name the same path.
     pub path: Arc<str>,
     /// The file. Ignored in a reconnect.
     pub file: FileKey,
@@ -66,7 +66,7 @@ pub struct Client {
     pub persistent_handles: bool,
     /// Whether the user's maximal access to the file includes GENERIC_READ.
     pub may_read: bool,
-    /// The address of its machine. Empty if unknown. For operators only.
+    /// The address of the client's machine. Empty if unknown. For operators only.
     pub address: Arc<str>,
 }
 

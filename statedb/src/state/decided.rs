@@ -5,7 +5,7 @@
 //!   and [`app_instance`].
 //! - [`caching`] says which oplocks and leases can exist together. [`breaks`] has the breaks in progress, and
 //!   [`waiting`] the requests that wait for them.
-//! - [`lock`], [`operate`], [`resiliency`] and [`session`] are for later requests of the client.
+//! - [`lock`], [`operate`], [`resiliency`] and [`session`] handle the client's requests after the CREATE.
 
 mod app_instance;
 pub(super) mod breaks;

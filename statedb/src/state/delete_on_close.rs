@@ -1,13 +1,13 @@
 //! Files that are to be deleted: FileDeleteOnClose (MS-SMB2 3.3.1.12, MS-FSA 2.1.5.5).
 //!
 //! The deletion of a file is *pending* once it is decided: an open with delete-on-close was closed, or the
-//! client has set FileDispositionInformation. It is *due* when the file has no opens any more. Then one SMB
-//! server is told to delete the file, and reports the deletion. Until then the file cannot be opened. If that
-//! server dies, another one is told.
+//! client has set FileDispositionInformation. The deletion is *due* when the file has no opens any more. Then
+//! one SMB server is told to delete the file. The file cannot be opened until that server reports the
+//! deletion. If the server dies, the deletion is reassigned.
 //!
-//! SMB servers that decide for themselves also delete files themselves, unless the server dies with an open
-//! whose file it would have deleted at the disconnect. That file is deleted by the next serving node of the
-//! share, or by any SMB server with the same records. If a client saves the file first, the deletion is
+//! SMB servers that decide for themselves normally delete their files themselves. The cluster takes over only
+//! if such a server dies with a delete-on-close open. Then the next serving node of the share, or any SMB
+//! server with the same records, deletes the file. If a client saves the file first, the deletion is
 //! cancelled.
 
 use std::collections::btree_map::Entry;
@@ -27,21 +27,23 @@ pub struct DeletePending {
     pub path: Arc<str>,
     /// The directory of the file. `None` if leases on it do not matter.
     pub parent_directory: Option<FileKey>,
-    /// The lease on the directory that the deletion does not break, because its client has requested that.
+    /// The parent lease that the deleting client has named. The deletion does not break this lease.
     pub parent_lease: Option<LeaseId>,
     /// The arbiter of its opens.
     pub arbiter: Arbiter,
-    /// The image of the open that requested the deletion, by which another SMB server recognises the file.
+    /// The image of the open that requested the deletion. Another SMB server uses it to identify the file.
     /// Empty if the cluster is the arbiter.
     pub image: Arc<[u8]>,
-    /// The file state that the deleting client knew. A file in another state was saved afterwards.
+    /// The file state that the deleting client knew. If the file differs from this state, it was saved after
+    /// the deletion was requested.
     pub file_state: Option<FileState>,
     /// Whether the deletion is due, and which SMB server has to do it.
     pub state: DeleteState,
 }
 
 impl DeletePending {
-    /// What the deletion counts against the budget of the cluster: no more than the open that it replaces.
+    /// The bytes that the deletion counts against the cluster's budget. Never more than those of the closed
+    /// open.
     pub(super) fn held_bytes(&self) -> u64 {
         OpenDescription::FIXED_BYTES + (self.path.len() + self.image.len()) as u64
     }
@@ -67,7 +69,7 @@ impl State {
         let pending = self.deletes.get(&description.file).map(|pending| (pending.state, pending.arbiter));
         let Some((DeleteState::Pending, arbiter)) = pending else { return };
         if self.opens.of_file(description.file).next().is_none() {
-            // The SMB server that wants the file deletes it, or else the last one that had it open.
+            // Prefer the SMB server that wants the file, then the server that last had the file open.
             let closest = requested_by.or(closed.holder());
             let closest = closest.filter(|owner| arbiter == Arbiter::Cluster && self.is_up(*owner));
             let deleter = closest.or_else(|| self.some_deleter(arbiter, &description.share));
@@ -106,15 +108,15 @@ impl State {
         }
     }
 
-    /// Cancels a due deletion if an SMB server reports that the file is open: it exists again.
+    /// Cancels a due deletion, because an SMB server has reported a new open of the file.
     pub(super) fn keep_reopened_file(&mut self, file: FileKey) {
         if self.deletes.get(&file).is_some_and(|pending| pending.state != DeleteState::Pending) {
             self.clear_delete_pending(file);
         }
     }
 
-    /// Cancels the deletion of a file that a client wants to write to, as long as no client has the file open
-    /// and no SMB server is deleting it.
+    /// Cancels the deletion of a file that a client wants to write to. Refused if a client has the file open,
+    /// or if an SMB server is deleting it.
     pub(super) fn keep_file(&mut self, file: FileKey) -> Result<Outcome, Rejection> {
         if self.is_delete_pending(file) {
             return Err(Rejection::DeletePending(file));
@@ -123,9 +125,9 @@ impl State {
         Ok(Outcome::Updated)
     }
 
-    /// Whether a pending deletion prevents opening the file (STATUS_DELETE_PENDING, MS-FSA 2.1.5.1.2). If SMB
-    /// servers decide for themselves, the file can be opened while all its opens are disconnected and no
-    /// server has been told to delete it.
+    /// Whether a pending deletion prevents opening the file (STATUS_DELETE_PENDING, MS-FSA 2.1.5.1.2). With
+    /// SMB servers that decide for themselves, it does so only while the file has a connected open, or after
+    /// a server has been told to delete the file.
     #[must_use]
     pub fn is_delete_pending(&self, file: FileKey) -> bool {
         self.deletes.get(&file).is_some_and(|pending| {
@@ -135,7 +137,7 @@ impl State {
         })
     }
 
-    /// Changes what is known about a file that is to be deleted.
+    /// Edits the file state that is recorded with a pending deletion.
     pub(super) fn edit_deleted_file(&mut self, file: FileKey, edit: impl FnOnce(&mut FileState)) {
         if let Some(known) = self.deletes.get_mut(&file).and_then(|pending| pending.file_state.as_mut()) {
             edit(known);
@@ -156,7 +158,7 @@ impl State {
         }
     }
 
-    /// Tells an SMB server to do a due deletion. With `None`, the deletion waits for a server.
+    /// Assigns a due deletion to an SMB server. With `None`, the deletion stays unassigned.
     pub(super) fn assign_delete(&mut self, file: FileKey, deleter: Option<Owner>) {
         let Some(pending) = self.deletes.get_mut(&file) else { return };
         pending.state = DeleteState::Due(deleter);
@@ -172,7 +174,7 @@ impl State {
         self.assign_deletes_that_are(DeleteState::Due(Some(dead)));
     }
 
-    /// Assigns the deletions that have no SMB server, now that one has come up.
+    /// Assigns the unassigned deletions, after an SMB server has come up.
     pub(super) fn assign_unassigned_deletes(&mut self) {
         self.assign_deletes_that_are(DeleteState::Due(None));
     }
@@ -188,8 +190,8 @@ impl State {
         }
     }
 
-    /// An SMB server that can delete a file of a share safely: one that is up and has the same arbiter. Among
-    /// separate SMB servers only the serving node knows that the file is not open.
+    /// Chooses an SMB server that can safely delete a file of a share. The server must be up and have the
+    /// same arbiter. Among separate SMB servers, only the serving node knows that the file is not open.
     fn some_deleter(&self, arbiter: Arbiter, share: &ShareName) -> Option<Owner> {
         if arbiter == Arbiter::SmbServer {
             return self.serving_node(share).map(|serving| serving.owner).filter(|owner| self.is_up(*owner));

@@ -1,6 +1,6 @@
 //! Implementations of `Display` that several types have in common.
 
-/// Displays each of these wrappers as the value in it.
+/// Implements `Display` for each newtype by displaying its inner value.
 macro_rules! display_inner {
     ($($name:ident),+) => {$(
         impl std::fmt::Display for $name {

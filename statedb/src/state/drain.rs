@@ -6,14 +6,14 @@
 use crate::state::{EventKind, NodeId, NodeState, Outcome, Owner, Rejection, State};
 
 impl State {
-    /// Whether an operator keeps clients away from a node.
+    /// Whether a node is drained.
     #[must_use]
     pub fn is_drained(&self, node: NodeId) -> bool {
         self.node(node).is_some_and(|node| node.drained_at.is_some())
     }
 
-    /// Whether a client could reclaim an open anywhere: an SMB service is up on a node that is not drained.
-    /// Otherwise the leader stops cluster time, and with it all timeouts.
+    /// Whether any undrained node has a live SMB service, so that clients can reclaim their opens. While no
+    /// node has one, the leader stops cluster time, and with it all timeouts.
     #[must_use]
     pub fn has_service(&self) -> bool {
         self.nodes.values().any(|node| node.state == NodeState::Up && node.drained_at.is_none())
@@ -45,7 +45,7 @@ impl State {
         Ok(Outcome::Updated)
     }
 
-    /// Returns the newest incarnation of the node.
+    /// Sets or clears the drain of a node. Returns the node's newest incarnation.
     fn set_drained(&mut self, id: NodeId, drained_at: Option<u64>) -> Result<Owner, Rejection> {
         let node = self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?;
         node.drained_at = drained_at;

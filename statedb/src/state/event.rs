@@ -1,8 +1,7 @@
-//! Events: what the cluster tells SMB servers and operators unsolicited.
+//! Events: the cluster's notifications to SMB servers and operators.
 //!
-//! Every replica gives the same events the same numbers, so a listener can continue at another node. The
-//! state contains only the next number, not the events. A listener that has missed events reads the state
-//! instead, which has all that still matters.
+//! All replicas number the events alike, so a listener can resume at another node. The state contains only
+//! the next number, not the events. A listener that has missed events reads the current state instead.
 
 use std::fmt;
 
@@ -24,11 +23,11 @@ pub struct Event {
     pub kind: EventKind,
     /// When it happened.
     pub at: Timestamp,
-    /// The open that it is about. `None` if it is about none, or if the cluster does not know the open.
+    /// The open that the event is about. `None` if the event is not about an open, or if the open is unknown.
     pub subject: Option<Subject>,
 }
 
-/// The open that an event is about, as it was then. For operators.
+/// The open that an event is about, as it was at the time of the event. For operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subject {
     /// Its share.
@@ -42,7 +41,7 @@ pub struct Subject {
 }
 
 impl EventKind {
-    /// Whether this is about an open: it happened to the open, or because of it.
+    /// Whether the event happened to the open `id`, or because of it.
     #[must_use]
     pub fn is_about(&self, id: DurableFileId) -> bool {
         match self {
@@ -84,18 +83,18 @@ pub enum EventKind {
     OplockBreak {
         /// The open.
         open: DurableFileId,
-        /// The level that is left.
+        /// The oplock level after the break.
         to: OplockLevel,
         /// The deadline for the acknowledgement; `None` if none is needed.
         ack_until: Option<Timestamp>,
     },
-    /// A client must give up caching by a lease: Lease Break Notification (MS-SMB2 2.2.23.2, 3.3.4.7).
+    /// A client must give up caching under a lease: Lease Break Notification (MS-SMB2 2.2.23.2, 3.3.4.7).
     LeaseBreak {
         /// The lease.
         lease: LeaseId,
-        /// The state before.
+        /// The lease state before the break.
         from: LeaseState,
-        /// The state that is left, after the acknowledgement if one is needed.
+        /// The lease state after the break. It applies after the acknowledgement, if one is needed.
         to: LeaseState,
         /// `NewEpoch`: 0 for a lease of version 1.
         epoch: LeaseEpoch,
@@ -104,7 +103,7 @@ pub enum EventKind {
         /// The deadline for the acknowledgement; `None` if none is needed.
         ack_until: Option<Timestamp>,
     },
-    /// A request that had to wait is decided.
+    /// A request that waited for a break has been decided.
     RequestFinished {
         /// The sequence of the request.
         sequence: u64,
@@ -115,23 +114,23 @@ pub enum EventKind {
     Reclaimed {
         /// The open.
         open: DurableFileId,
-        /// Through which SMB service.
+        /// The SMB service through which the client has reclaimed the open.
         owner: Owner,
     },
     /// A reclaim was refused.
     ReclaimRefused {
         /// The open that the client has named.
         open: DurableFileId,
-        /// The SMB service that has asked for it.
+        /// The SMB service that requested the reclaim.
         owner: Owner,
-        /// Why.
+        /// Why the reclaim was refused.
         rejection: Rejection,
     },
-    /// An open was closed without a request of its client.
+    /// An open was closed although its client did not request it.
     OpenClosed {
         /// The open.
         open: DurableFileId,
-        /// Why.
+        /// Why the open was closed.
         reason: CloseReason,
     },
     /// A client has replaced this session by another one. The session and its opens on this SMB server have
@@ -162,11 +161,11 @@ pub enum EventKind {
         disconnected: u64,
         /// How many of its opens are closed.
         closed: u64,
-        /// How many of its opens still have to become orphans, or be closed. If there are any, the other two
-        /// counts are 0.
+        /// How many of its opens have yet to be orphaned or closed. If this is not 0, the other two counts
+        /// are 0.
         left: u64,
     },
-    /// An operator has drained a node. Its SMB service has to disconnect its clients, and gets no new ones.
+    /// An operator has drained a node. Its SMB service must disconnect its clients and accept no new ones.
     NodeDrained {
         /// The newest incarnation of the node.
         owner: Owner,
@@ -178,22 +177,23 @@ pub enum EventKind {
     },
     /// A hook has ended.
     HookEnded(HookReport),
-    /// An SMB server has reported an open that excludes an open of another one. The serving node of a share
-    /// prevents this, so the file is reachable by a second path. The later open was refused.
+    /// The cluster has refused a new open, because it conflicts with an open of another SMB server. A
+    /// share has only one serving node, so the file must be reachable by a second path.
     ConflictRefused {
         /// The open that was refused.
         open: DurableFileId,
-        /// The open that it excludes.
+        /// The existing open that conflicts with it.
         with: DurableFileId,
-        /// The owner or keeper of that open.
+        /// The owner or keeper of the existing open.
         holder: Option<Owner>,
     },
-    /// An SMB server that decides for itself has reported an open that excludes another open. Both are
-    /// recorded, except that an orphan is closed if the report comes from a separate SMB server.
+    /// An SMB server that decides for itself has reported an open that conflicts with an existing open.
+    /// Normally both stay recorded. If the report comes from a separate SMB server, a conflicting orphan is
+    /// closed.
     Contradiction {
         /// The open that was reported.
         open: DurableFileId,
-        /// The open that it excludes.
+        /// The existing open that conflicts with it.
         with: DurableFileId,
     },
 }
@@ -244,7 +244,7 @@ impl fmt::Display for Event {
     }
 }
 
-/// `until=70s` where an acknowledgement is waited for.
+/// Displays the deadline of an acknowledgement: `ack until=70s`, or `no ack`.
 struct Ack(Option<Timestamp>);
 
 impl fmt::Display for Ack {

@@ -1,8 +1,9 @@
-//! What the cluster knows about the data behind an open, so that a handle is reclaimed only with its data.
+//! What the cluster knows about the file of an open, so that a reclaim fails if the file's data was lost or
+//! changed.
 //!
 //! An SMB server announces that it is about to change a file ([`FileChanging`]), and reports when the changes
-//! are on stable storage ([`FileSynced`]). One announcement covers all changes until a time that it names, so
-//! a WRITE needs no log entry of its own. At a reclaim, the SMB server compares the file with the recorded
+//! are on stable storage ([`FileSynced`]). One announcement covers all changes up to a given time, so a WRITE
+//! needs no log entry of its own. At a reclaim, the SMB server compares the file with the recorded
 //! [`FileState`].
 //!
 //! All times are those of the file system, in nanoseconds since 1970. They are never compared with cluster
@@ -10,7 +11,7 @@
 
 use crate::state::{CloseReason, DurableFileId, FileKey};
 
-/// The metadata by which two states of a file are told apart.
+/// The metadata that is compared to detect a change of a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileStamp {
     /// `st_size`, in bytes.
@@ -21,14 +22,14 @@ pub struct FileStamp {
     pub change_time_ns: i64,
 }
 
-/// The states of a file that the client of an open knows: the last synced state, and announced changes.
+/// What the client of an open knows about its file: the last synced state, and the announced changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileState {
     /// The newest state that is known to be on stable storage.
     pub synced: FileStamp,
-    /// Changes up to this time are announced. 0 if there are none since `synced`.
+    /// Changes are announced up to this time. 0 if no change was announced since `synced`.
     pub changing_until_ns: i64,
-    /// Whether the client was told of changes that are not on stable storage.
+    /// Whether the client has received acknowledgements for changes that are not on stable storage.
     pub is_dirty: bool,
     /// Whether another client has changed the data while this open's client still caches reads.
     pub is_stale: bool,
@@ -43,7 +44,7 @@ pub struct FileChanging {
     pub file: FileKey,
     /// The opens of the file that this process serves. There may be none.
     pub opens: Vec<DurableFileId>,
-    /// The process announces again before it makes a change after this time.
+    /// The end of the announcement. The process must announce again before any later change.
     pub until_ns: i64,
     /// Whether the data change, and not only the metadata.
     pub changes_data: bool,
@@ -58,14 +59,16 @@ pub struct FileSynced {
     pub file: FileKey,
     /// The opens of the file that this process serves.
     pub opens: Vec<DurableFileId>,
-    /// The `until_ns` of the process's last announcement. A later announcement by another process stays.
+    /// The `until_ns` of the process's last announcement. A later announcement by another process remains in
+    /// effect.
     pub until_ns: i64,
-    /// The file as it is on stable storage.
+    /// The size and times of the file after the sync.
     pub synced: FileStamp,
 }
 
 impl FileState {
-    /// Why an open with this state cannot be reclaimed, whatever its file looks like.
+    /// Why the open cannot be reclaimed even if its file is unchanged: it is stale or dirty. Otherwise
+    /// `None`.
     pub(crate) fn loss(&self) -> Option<CloseReason> {
         let stale = self.is_stale.then_some(CloseReason::FileChanged);
         stale.or(self.is_dirty.then_some(CloseReason::Dirty))

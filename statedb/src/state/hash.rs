@@ -1,6 +1,6 @@
 //! A hash that is the same on every node and in every release, unlike those of the standard library.
 
-/// The 64-bit FNV-1a hash. Only for accidental differences: it is easy to make two inputs with the same hash.
+/// The 64-bit FNV-1a hash. It is not collision resistant, so use it only to detect accidental differences.
 #[must_use]
 pub fn fnv_1a(bytes: &[u8]) -> u64 {
     const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;

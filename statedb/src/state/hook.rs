@@ -1,5 +1,5 @@
-//! The results of hooks: programs of the administrator that run when something happens to a node. Nothing
-//! depends on them. They are in the log so that operators read them on every node.
+//! The results of hooks, which are the administrator's programs that run on node events. No rule depends on
+//! these results. They are in the log so that operators can read them on every node.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,15 +9,15 @@ use crate::state::NodeId;
 /// The result of a hook.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HookReport {
-    /// The node on which it has run.
+    /// The node on which the hook ran.
     pub node: NodeId,
-    /// The name of its file.
+    /// The file name of the hook.
     pub program: Arc<str>,
-    /// Its arguments: the event, and what it is about.
+    /// The hook's arguments: the event and its subject.
     pub event: Arc<str>,
-    /// Why it has failed. `None` if it has succeeded.
+    /// Why the hook failed. `None` if it succeeded.
     pub failure: Option<Arc<str>>,
-    /// The end of what it has printed.
+    /// The tail of the hook's output.
     pub output: Arc<str>,
 }
 

@@ -23,8 +23,8 @@ pub struct LogId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
-/// One start of the SMB service of a node; it only grows. This is the fencing token: all requests of an
-/// incarnation that was superseded or declared down are refused.
+/// The number of one start of a node's SMB service. It increases with each start, and is the fencing token:
+/// all requests of a superseded or dead incarnation are refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u64);
 
@@ -90,8 +90,8 @@ impl ShareName {
     }
 }
 
-/// A directory in which clients of a share find their files: an absolute path without links, as the SMB
-/// servers of all nodes know it.
+/// A directory that contains files of a share. The path is absolute, has no links, and is the same for the
+/// SMB servers of all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Directory(Arc<str>);
 
@@ -130,14 +130,14 @@ impl Directory {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sid(pub Arc<str>);
 
-/// `Session.SessionId` (MS-SMB2 3.3.1.8). Sessions end with their node. The cluster knows only the id, to
-/// find the opens of a session that its client has replaced through another node. So each SMB server has to
-/// choose the ids from a range of its own.
+/// `Session.SessionId` (MS-SMB2 3.3.1.8). Sessions end with their node. The cluster stores only the id, to
+/// find a session's opens when its client replaces the session through another node. The ids must be unique
+/// in the cluster, so each SMB server chooses them from its own range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u64);
 
-/// The identity of a clustered application, by which its next instance can take over the files of the earlier
-/// one (MS-SMB2 2.2.13.2.13 and 2.2.13.2.15).
+/// The identity of a clustered application. It lets a new instance of the application take over the files of
+/// the earlier instance (MS-SMB2 2.2.13.2.13 and 2.2.13.2.15).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AppInstance {
     /// `Open.AppInstanceId`.
@@ -146,8 +146,8 @@ pub struct AppInstance {
     pub version: Option<AppInstanceVersion>,
 }
 
-/// Orders the instances of an application: the later one has the greater version, by `high` first, then by
-/// `low`.
+/// Orders the instances of an application: the later instance has the greater version. `high` is compared
+/// first, then `low`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AppInstanceVersion {
     /// The more significant half.

@@ -3,8 +3,8 @@
 //!
 //! Tests check this after every command. A running node does not, because each check reads the whole state.
 //!
-//! Share modes, caching and locks are checked only between opens on which the cluster has decided
-//! ([`Arbiter::Cluster`]). For other opens the state only records the decisions of their SMB servers.
+//! Share modes, caching and locks are checked only between opens that the cluster has arbitrated
+//! ([`Arbiter::Cluster`]). For other opens, the state only records the decisions of their SMB servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -136,8 +136,8 @@ fn opens_of_a_served_share_are_held_by_its_serving_node(state: &State, found: &m
     }
 }
 
-/// Every orphan is reclaimable. Kept opens are exempt, and so are orphans of SMB servers with common records:
-/// they may have lost their handle caching, and a server is then about to close them.
+/// Every orphan is reclaimable. Opens that have a keeper are not checked. Nor are orphans of SMB servers with
+/// common records: such an orphan may have lost its handle caching, and a server is then about to close it.
 fn orphans_outlive_their_connection(state: &State, found: &mut Vec<String>) {
     for open in state.opens().filter(|open| open.arbiter != Arbiter::SmbCluster) {
         if open.holder().is_none() && !open.description.outlives_its_connection() {
@@ -221,7 +221,7 @@ fn indexes_agree_with_the_records(state: &State, found: &mut Vec<String>) {
 
 fn limits_are_kept(state: &State, found: &mut Vec<String>) {
     let limits = state.limits();
-    // Renames and deletions can exceed the budget by a little, but never the number of opens that it holds.
+    // Renames and deletions can exceed the byte budget slightly, so check only the number of opens.
     if state.opens_len() as u64 * OpenDescription::FIXED_BYTES > limits.state_bytes_max {
         found.push(format!("{} opens in a budget of {} bytes", state.opens_len(), limits.state_bytes_max));
     }
@@ -235,12 +235,12 @@ fn limits_are_kept(state: &State, found: &mut Vec<String>) {
     }
 }
 
-/// Whether the cluster has decided on this open.
+/// Whether the cluster is the arbiter of this open.
 fn is_arbitrated_by_the_cluster(open: &Open) -> bool {
     open.arbiter == Arbiter::Cluster
 }
 
-/// For each file, the opens on which the cluster has decided.
+/// The opens that the cluster has arbitrated, grouped by file.
 fn opens_that_the_cluster_arbitrates(state: &State) -> BTreeMap<FileKey, Vec<&Open>> {
     let mut files = BTreeMap::<FileKey, Vec<&Open>>::new();
     for open in state.opens().filter(|open| is_arbitrated_by_the_cluster(open)) {
@@ -285,7 +285,8 @@ fn breaks_of_a_connected_holder_have_a_deadline(state: &State, found: &mut Vec<S
     }
 }
 
-/// A disconnected open takes no part in a break of its lease, unless it is persistent.
+/// An open that is marked as breaking has a break in progress. During a break, all connected or persistent
+/// opens of the oplock or lease are marked.
 fn breaking_opens_have_a_break(state: &State, found: &mut Vec<String>) {
     for open in state.opens().filter(|open| is_arbitrated_by_the_cluster(open)) {
         let OpenDescription { oplock_state, durability, .. } = open.description;
@@ -313,7 +314,8 @@ fn opens_of_a_lease_agree(state: &State, found: &mut Vec<String>) {
     }
 }
 
-/// The client of such an open could not acknowledge the break, and would not be asked after a reclaim.
+/// A disconnected durable open is never breaking. Its client could not acknowledge the break, and the break
+/// is not resent after a reclaim.
 fn disconnected_durable_opens_are_not_breaking(state: &State, found: &mut Vec<String>) {
     for open in state.opens().filter(|open| is_arbitrated_by_the_cluster(open)) {
         let is_durable = matches!(open.description.durability, Durability::DurableV1 | Durability::DurableV2);
@@ -345,7 +347,8 @@ fn waiting_requests_wait_for_a_break(state: &State, found: &mut Vec<String>) {
     }
 }
 
-/// Reported opens are exempt, because their SMB servers open files without asking first.
+/// A file whose deletion is due has no opens. Reported opens are exempt, because their SMB servers open files
+/// without asking the cluster first.
 fn files_that_are_due_for_deletion_are_closed(state: &State, found: &mut Vec<String>) {
     for (file, pending) in state.deletes_pending() {
         match pending.state {
@@ -363,7 +366,7 @@ fn files_that_are_due_for_deletion_are_closed(state: &State, found: &mut Vec<Str
     }
 }
 
-/// MS-SMB2 3.3.1.10: 64 entries, each with a number of four bits, or not valid.
+/// A lock sequence array has at most 64 entries. Each is a four-bit number or invalid (MS-SMB2 3.3.1.10).
 fn lock_sequence_arrays_are_well_formed(state: &State, found: &mut Vec<String>) {
     const ENTRIES: usize = 64;
     const NUMBER_MAX: u8 = 0xF;
@@ -420,8 +423,8 @@ fn cachings_are_compatible(opens: &[&Open], found: &mut Vec<String>) {
     }
 }
 
-/// Whether the open can see what others cache (MS-FSA 2.1.4.12): it has more than FILE_READ_ATTRIBUTES,
-/// FILE_WRITE_ATTRIBUTES, READ_CONTROL and SYNCHRONIZE.
+/// Whether the open has more access than FILE_READ_ATTRIBUTES, FILE_WRITE_ATTRIBUTES, READ_CONTROL and
+/// SYNCHRONIZE. Such an open can see data that other clients cache (MS-FSA 2.1.4.12).
 fn touches_content(description: &OpenDescription) -> bool {
     const ATTRIBUTES_ONLY: u32 = 0x0080 | 0x0100 | 0x0002_0000 | 0x0010_0000;
     description.granted_access.0 & !ATTRIBUTES_ONLY != 0
@@ -441,7 +444,8 @@ fn locks_are_compatible(opens: &[&Open], found: &mut Vec<String>) {
     }
 }
 
-/// MS-FSA 2.1.4.10. A lock of length 0 lies between two bytes, and overlaps only a lock that covers both.
+/// Whether two locks overlap (MS-FSA 2.1.4.10). A lock of length 0 lies between two bytes, and overlaps only
+/// a lock that covers both bytes.
 fn overlap(one: &ByteRangeLock, other: &ByteRangeLock) -> bool {
     let end = |lock: &ByteRangeLock| u128::from(lock.offset) + u128::from(lock.length);
     u128::from(one.offset) < end(other) && u128::from(other.offset) < end(one)
@@ -485,7 +489,7 @@ fn windows_only_move_forward(before: &State, after: &State, found: &mut Vec<Stri
                 found.push(format!("the window of node {node} went back"));
             }
             for (sequence, outcome) in &earlier.responses {
-                // Only an interim response may be replaced by another one.
+                // A cached response never changes, unless it is the interim response `BreakPending`.
                 let is_final = *outcome != Outcome::BreakPending;
                 if is_final && later.responses.get(sequence).is_some_and(|later| later != outcome) {
                     found.push(format!("node {node} would get another response to {sequence} than before"));
@@ -524,9 +528,10 @@ fn opens_stay_the_same_open(earlier: &Open, later: &Open, found: &mut Vec<String
     }
 }
 
-/// An open leaves an incarnation that is up only by becoming an orphan first. There are exceptions. Where the
-/// cluster decides, or SMB servers have common records, a kept open can be reclaimed through another node.
-/// Where the cluster decides, a persistent one can be reclaimed even while it is connected.
+/// An open must become an orphan before it moves from a live incarnation to another incarnation. There are
+/// two exceptions. If the cluster decides, or the SMB servers have common records, a disconnected open can be
+/// reclaimed through a node other than its keeper. If the cluster decides, a persistent open can be reclaimed
+/// even while it is connected.
 fn opens_are_orphans_before_they_move(before: &State, earlier: &Open, later: &Open, found: &mut Vec<String>) {
     let is_persistent = later.description.durability == Durability::Persistent;
     let may_be_fetched = match later.arbiter {
@@ -566,10 +571,11 @@ fn event_numbers_only_grow(before: &State, after: &State, found: &mut Vec<String
     }
 }
 
-/// Set in the ids that the cluster chooses. The other bits are the log index of the CREATE.
+/// This bit is set in the ids that the cluster chooses. The other bits are the log index of the CREATE.
 const CHOSEN_BY_THE_CLUSTER: u64 = 1 << 63;
 
-/// A new open has a new id: that of the current entry, or the one that a waiting CREATE has reserved.
+/// The cluster never reuses an id. It derives the id of a new open from the current log index, or uses the id
+/// that a waiting CREATE has reserved.
 fn closed_opens_do_not_come_back(before: &State, after: &State, found: &mut Vec<String>) {
     let applied = after.applied().map_or(0, |applied| applied.index);
     for open in after.opens().filter(|open| before.open(id(open)).is_none()) {
@@ -584,8 +590,8 @@ fn closed_opens_do_not_come_back(before: &State, after: &State, found: &mut Vec<
     }
 }
 
-/// MS-SMB2 3.3.1.12: the epoch grows by one with every change of the state, and only then. The start of a
-/// break counts as a change.
+/// The epoch of a lease grows by one with every change of the lease state, and only then (MS-SMB2 3.3.1.12).
+/// The start of a break counts as a change.
 fn leases_change_with_their_epoch(earlier: &Open, later: &Open, found: &mut Vec<String>) {
     if !is_arbitrated_by_the_cluster(later) {
         return;

@@ -1,14 +1,14 @@
 //! Bounds on what the state may hold.
 //!
-//! Opens are limited in bytes, because a client chooses their size: a path has up to 4 KiB, and Samba has it
-//! in three records. There is one budget for the cluster, and one for each user.
+//! Opens are limited in bytes, because a client controls their size: a path has up to 4 KiB, and Samba stores
+//! it in three records. There is one budget for the cluster, and one for each user.
 //!
-//! New opens may fill three quarters of a budget. The rest lets existing opens grow, by locks or by a longer
-//! name. So a flood of new opens costs no existing open its protection.
+//! New opens may fill three quarters of a budget. The rest is reserved for existing opens, which grow by
+//! locks or by a longer name. So a flood of new opens cannot make an existing open lose its protection.
 
 use crate::state::{Millis, OpenDescription, Rejection, Sid, State};
 
-/// Bounds on what the state may hold. The same on every node, or replicas would disagree.
+/// Bounds on the size of the state. They must be the same on every node, or the replicas would diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Bytes of all opens ([`OpenDescription::held_bytes`]) and pending deletions.
@@ -19,19 +19,19 @@ pub struct Limits {
     pub open_bytes_max: u64,
     /// How long an open may outlive its connection.
     pub durable_open_timeout_max: Millis,
-    /// Shares that have a serving node.
+    /// The maximum number of shares that have a serving node.
     pub shares_max: u64,
     /// How far a proposer's sequence may be ahead of its oldest outstanding request. A proposer that stays
     /// within this window never gets `TooManyOutstanding`. At least 1.
     pub outstanding_max: u64,
-    /// Requests that wait for breaks.
+    /// The maximum number of requests that wait for breaks.
     pub waiting_max: u64,
-    /// Byte-range locks of one open.
+    /// The maximum number of byte-range locks of one open.
     pub locks_max: u64,
     /// `MaxResiliencyTimeout` (MS-SMB2 3.3.1.5).
     pub resiliency_timeout_max: Millis,
-    /// How many opens one log entry closes because they have expired, or disconnects because their node has
-    /// died. Further entries do the rest. At least 1.
+    /// The maximum number of opens that one log entry expires, or disconnects after the death of their node.
+    /// Further entries handle the rest. At least 1.
     pub opens_per_entry_max: u64,
     /// The timeout for the acknowledgement of a break (MS-SMB2 3.3.2.1, 3.3.2.5).
     pub break_timeout: Millis,
@@ -45,16 +45,17 @@ impl Limits {
     /// The limits of a new cluster.
     ///
     /// - `state_bytes_max`: about 200,000 new opens of 2 KiB each.
-    /// - `user_bytes_max`: about 50,000 such opens, three times as many as Samba allows one connection.
+    /// - `user_bytes_max`: about 50,000 such opens, three times Samba's limit for one connection.
     /// - `open_bytes_max`: an image consists of a few records of Samba. The longest contains two paths of at
     ///   most 4 KiB.
-    /// - `durable_open_timeout_max`: SMB servers promise minutes, an administrator may promise hours.
+    /// - `durable_open_timeout_max`: SMB servers grant timeouts of minutes, but an administrator may set
+    ///   hours.
     /// - `shares_max`: every home directory can be a share.
-    /// - `outstanding_max`: more than the SMB server processes that wait on a node at the same time.
-    /// - `waiting_max`: this many waiting requests take no more memory than as many opens.
+    /// - `outstanding_max`: more than the number of a node's SMB server processes that wait at the same time.
+    /// - `waiting_max`: a waiting request takes no more memory than an open.
     /// - `locks_max`: a database may lock tens of thousands of records in one file.
-    /// - `opens_per_entry_max`: disconnecting a thousand opens takes some milliseconds, for which all other
-    ///   requests wait.
+    /// - `opens_per_entry_max`: disconnecting a thousand opens blocks all other requests for some
+    ///   milliseconds.
     /// - The timeouts are those of Windows (MS-SMB2 appendix A, notes on 3.3.4.6, 3.3.4.7 and 3.3.5.15.9).
     pub const DEFAULT: Self = Self {
         state_bytes_max: 512 * 1024 * 1024,
@@ -90,13 +91,13 @@ impl State {
         self.check_new_open(&description.durable_owner, description.held_bytes())
     }
 
-    /// Refuses a new open of `bytes` bytes if its user or the cluster has too much.
+    /// Refuses a new open of `bytes` bytes if its user or the cluster would exceed 3/4 of the budget.
     pub(super) fn check_new_open(&self, user: &Sid, bytes: u64) -> Result<(), Rejection> {
         self.check_budgets(user, bytes, |limit| limit / 4 * 3)
     }
 
-    /// Refuses `bytes` more bytes for existing opens of a user. A change that adds nothing is accepted even
-    /// after a budget was lowered.
+    /// Checks that the existing opens of a user may grow by `bytes` bytes. A change that adds no bytes is
+    /// always accepted, even after a budget was lowered.
     pub(super) fn check_growth(&self, user: &Sid, bytes: u64) -> Result<(), Rejection> {
         if bytes == 0 { Ok(()) } else { self.check_budgets(user, bytes, |limit| limit) }
     }
@@ -113,8 +114,8 @@ impl State {
         Ok(())
     }
 
-    /// Refuses a description that exceeds a limit. An open may keep the `locks_before` that it has had before
-    /// the limit was lowered.
+    /// Refuses a description that exceeds a limit. If the lock limit was lowered, an open may keep its
+    /// previous number of locks (`locks_before`).
     pub(super) fn check_limits(
         &self,
         description: &OpenDescription,

@@ -2,9 +2,9 @@
 
 use crate::state::{Dialect, DurableFileId};
 
-/// A LOCK request (MS-SMB2 2.2.26). Its elements either all lock or all unlock. Either all locks are taken or
-/// none. Unlocking stops at the first element that fails; the elements before it stay unlocked (MS-SMB2
-/// 3.3.5.14.1).
+/// A LOCK request (MS-SMB2 2.2.26). It contains either only locks or only unlocks. Locking is atomic.
+/// Unlocking stops at the first element that fails; the elements before it stay unlocked
+/// (MS-SMB2 3.3.5.14.1).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lock {
     /// The open.
@@ -24,7 +24,7 @@ pub struct Lock {
 pub struct LockSequence {
     /// An entry of `Open.LockSequenceArray`, 1 to 64. With any other value, replays are not detected.
     pub index: u32,
-    /// Four bits. The client changes them with every request that uses the entry.
+    /// A four-bit number. The client changes it with every request that uses this entry.
     pub number: u8,
 }
 
@@ -39,8 +39,8 @@ pub struct LockElement {
     pub kind: LockKind,
 }
 
-/// What to do with a range. A server that lets its client wait (without SMB2_LOCKFLAG_FAIL_IMMEDIATELY)
-/// retries.
+/// What to do with a range. No lock blocks here: without SMB2_LOCKFLAG_FAIL_IMMEDIATELY, the SMB server
+/// retries the request while its client waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockKind {
     /// SMB2_LOCKFLAG_SHARED_LOCK.

@@ -7,16 +7,16 @@
 //!
 //! # What must stay true
 //!
-//! - Unless the mode is `Protect`, there are no orphans: the opens of a dead SMB server are forgotten. The
-//!   server may still have them, because nothing fences it. So no file is deleted for them either.
-//! - `Protect` begins without opens, and without an incarnation that has observed.
+//! - There are orphans only in `Protect`. In the other modes, the cluster forgets the opens of a dead SMB
+//!   server, and deletes no file for them. Nothing fences that server, so it may still have the opens.
+//! - When `Protect` begins, there are no reported opens, and no incarnation from observe mode is up.
 //!
-//! SMB servers that let the cluster decide ([`Arbiter::Cluster`]) cannot work without it, so the mode does
-//! not apply to them.
+//! The mode does not apply to SMB servers that let the cluster decide ([`Arbiter::Cluster`]), because they
+//! cannot work without the cluster.
 
 use crate::state::{Arbiter, CloseReason, DurableFileId, Mode, NodeState, Open, Owner, ShareName, State};
 
-/// How many forgotten opens the outcome of a verdict lists, so that it fits into a message.
+/// The maximum number of forgotten opens that a `NodeDown` outcome lists, so that it fits into a message.
 const LISTED_MAX: usize = 100_000;
 
 impl State {
@@ -37,8 +37,8 @@ impl State {
         self.opens.holders_in_share(share).map(|(holder, _)| holder)
     }
 
-    /// Gives up what dead SMB servers have left. This entry is not bounded, but it is rare, and no lease
-    /// waits for it.
+    /// Drops the opens and pending deletions of dead SMB servers, at the switch to observe mode. The work of
+    /// this log entry is not bounded, but the switch is rare, and no service lease waits for it.
     pub(super) fn end_protection(&mut self) {
         for id in self.reported_opens(|open| open.holder().is_none_or(|holder| !self.is_up(holder))) {
             self.close_open(id, Some(CloseReason::Operator));
@@ -49,7 +49,8 @@ impl State {
         }
     }
 
-    /// Forgets everything from before the entry `armed_at`. The mode is still `Arming`.
+    /// Declares down the incarnations that registered before the entry `armed_at`, and forgets all reported
+    /// opens. The mode is still `Arming` during this call.
     pub(super) fn prepare_protection(&mut self, armed_at: u64) {
         let observers = self.nodes().filter(|(_, node)| {
             node.state == NodeState::Up && node.registered_at < armed_at && node.arbiter != Arbiter::Cluster
@@ -72,7 +73,7 @@ impl State {
         ids
     }
 
-    /// Ordered by id.
+    /// The ids of the reported opens that match `is_wanted`, sorted.
     fn reported_opens(&self, is_wanted: impl Fn(&Open) -> bool) -> Vec<DurableFileId> {
         let opens = self.opens.iter().filter(|open| open.arbiter != Arbiter::Cluster && is_wanted(open));
         let mut ids: Vec<_> = opens.map(|open| open.description.durable_file_id).collect();

@@ -13,7 +13,7 @@ use crate::state::{
 const NODES_MAX: usize = 256;
 
 /// How many superseded instances of a node are remembered. An old instance can register again only through a
-/// delayed message, or if its SMB service was never ended. Neither survives this many restarts.
+/// delayed message, or if its SMB service was never killed. Neither case outlasts this many restarts.
 const SUPERSEDED_INSTANCES_MAX: usize = 16;
 
 /// Whether the SMB service of a node may act.
@@ -25,7 +25,7 @@ pub enum NodeState {
     /// Its current incarnation was declared down, and is fenced. A new one may register.
     #[display("down since={since}")]
     Down {
-        /// When that was decided.
+        /// When the incarnation was declared down.
         since: Timestamp,
     },
 }
@@ -44,18 +44,18 @@ pub struct Node {
     pub arbiter: Arbiter,
     /// Whether its SMB service may act.
     pub state: NodeState,
-    /// The dead incarnations with opens that are not orphans yet, and when each of them was declared down.
+    /// The dead incarnations whose opens are not all orphans yet, each with the time of its `NodeDown`.
     pub dead_incarnations: BTreeMap<Incarnation, Timestamp>,
-    /// The log index of the newest start's registration. The service that has been up for longest has the
-    /// smallest.
+    /// The log index at which the current incarnation registered. The SMB service with the longest uptime has
+    /// the smallest index.
     pub registered_at: u64,
-    /// The proposer has every response below this sequence. Those are evicted from the cache, and requests
-    /// below it are refused.
+    /// The proposer has received every response below this sequence. These responses are evicted from the
+    /// cache, and requests with a lower sequence are refused.
     pub first_outstanding: u64,
     /// The responses that the proposer may not have received yet, by sequence. There are at most
     /// `Limits::outstanding_max`. Empty while the node is down.
     pub responses: BTreeMap<u64, Outcome>,
-    /// The log index of the command by which an operator has drained the node. `None` if it may have clients.
+    /// The log index of the `DrainNode` command. `None` if the node is not drained.
     pub drained_at: Option<u64>,
 }
 
@@ -75,7 +75,7 @@ impl Node {
         }
     }
 
-    /// The node after its next start, which counts its requests from the beginning.
+    /// The node's record for its next incarnation, whose request sequence starts anew.
     fn superseded_by(&self, instance: Instance, arbiter: Arbiter, registered_at: u64) -> Self {
         let mut superseded = self.superseded.clone();
         superseded.insert(self.incarnation, self.instance);
@@ -166,7 +166,7 @@ impl State {
             self.node_down(id, before.incarnation);
         }
         let incarnation = registered.incarnation;
-        // These outlive an incarnation.
+        // The dead incarnations and the drain carry over to the new incarnation.
         let (dead_incarnations, drained_at) = match self.nodes.remove(&id) {
             Some(before) => (before.dead_incarnations, before.drained_at),
             None => Default::default(),
@@ -180,11 +180,11 @@ impl State {
 
     /// The response to a registration.
     ///
-    /// Each completed request takes a log entry, and at most `outstanding_max` others are in flight. A run of
-    /// the sidecar that registers at entry *i* starts its sequence at *i* × `outstanding_max`. So it has not
-    /// reached *j* × `outstanding_max` when a later run registers at entry *j*: no two runs use the same
-    /// sequence. The first request of the later run moves the window past everything that the earlier run can
-    /// still have in flight.
+    /// The first sequence is chosen so that no two runs of the sidecar use the same sequence. A run that
+    /// registers at entry *i* starts at *i* × `outstanding_max`. Each completed request takes a log entry,
+    /// and at most `outstanding_max` others are in flight. So the run has not reached *j* × `outstanding_max`
+    /// when a later run registers at entry *j*. The first request of the later run moves the window past all
+    /// requests that the earlier run can still have in flight.
     fn registered(&self, incarnation: Incarnation) -> Outcome {
         let first_sequence = self.registration_index().saturating_mul(self.limits.outstanding_max);
         Outcome::Registered { incarnation, first_sequence }
@@ -216,7 +216,8 @@ impl State {
         self.release_shares_of(owner);
         self.free_addresses_of(owner);
         self.forget_waiting_of(owner);
-        // No event says so, because nothing may follow: no hook, and no report of a failover.
+        // Without protection, emit no `NodeDown` event, because no hook may run and no failover may be
+        // reported.
         if !self.protects() && self.arbiter_of(owner) != Arbiter::Cluster {
             return Outcome::NodeDown { disconnected, closed: self.forget_opens_of(owner) };
         }

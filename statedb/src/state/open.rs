@@ -55,8 +55,8 @@ pub enum CreateAction {
 /// What the client was promised about its open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// Nothing: the open is closed with its connection. The cluster has to know such opens if it decides
-    /// about share modes and caching.
+    /// No promise: the open is closed with its connection. If the cluster is the arbiter, it records such
+    /// opens too, because they count for share modes and caching.
     NotDurable,
     /// Durable handle, version 1 (MS-SMB2 3.3.5.9.6).
     DurableV1,
@@ -80,13 +80,13 @@ impl ImageDigest {
     }
 }
 
-/// What an SMB server reports about an open, when it is granted and whenever it changes. Flat, like `Open` of
-/// MS-SMB2 3.3.1.10.
+/// What an SMB server reports about an open, when it is granted and whenever it changes. A flat structure,
+/// like `Open` of MS-SMB2 3.3.1.10.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenDescription {
     /// The persistent half of its FileId.
     pub durable_file_id: DurableFileId,
-    /// Zero for a v1 open. Never changes, except to zero.
+    /// The CreateGuid; zero for a v1 open. The only allowed change is to zero.
     pub create_guid: CreateGuid,
     /// The client. If the open has a lease, only this client can reclaim it.
     pub client_guid: ClientGuid,
@@ -119,13 +119,13 @@ pub struct OpenDescription {
     pub oplock_state: OplockState,
     /// What its client was promised.
     pub durability: Durability,
-    /// How long the open outlives its connection. The client was told this time (v2) or relies on the
-    /// server's constant (v1), so an earlier end would break a promise.
+    /// How long the open outlives its connection. The client was told this timeout (v2), or relies on the
+    /// server's constant (v1). So the open must not expire earlier.
     pub durable_open_timeout: Millis,
     /// Its byte-range locks.
     pub byte_range_locks: Vec<ByteRangeLock>,
-    /// `Open.LockSequenceArray` (MS-SMB2 3.3.1.10): the last sequence number for index 1 to 64, from 0 to 15,
-    /// or 0xFF if none is valid. Empty if no lock had a sequence.
+    /// `Open.LockSequenceArray` (MS-SMB2 3.3.1.10): the last sequence number for each index from 1 to 64. An
+    /// entry is 0 to 15, or 0xFF if it is invalid. Empty if no lock had a sequence.
     pub lock_sequence_array: Vec<u8>,
     /// Whether the file is deleted when the open is closed.
     pub delete_on_close: bool,
@@ -137,20 +137,21 @@ pub struct OpenDescription {
     pub is_replay_eligible: bool,
     /// The address of the client's machine when it opened the file. Empty if unknown. For operators only.
     pub client_address: Arc<str>,
-    /// The states of its file that its client knows of. `None` if its SMB server reports none.
+    /// The last synced state of the file, and the announced changes. `None` if the SMB server reports none.
     pub file_state: Option<FileState>,
     /// What the SMB server needs to rebuild its own records; opaque here.
     pub image: Arc<[u8]>,
 }
 
 impl OpenDescription {
-    /// What every open counts against the budgets: its fields of fixed size, and its entries in indexes.
+    /// The bytes that every open counts against the budgets for its fixed-size fields and its index entries.
     pub const FIXED_BYTES: u64 = 1024;
 
-    /// What a byte-range lock counts. It is no larger in memory or in a log entry.
+    /// The bytes that a byte-range lock counts against the budgets. An upper bound on its size in memory and
+    /// in a log entry.
     pub const LOCK_BYTES: u64 = 32;
 
-    /// What the open counts against the budgets. Its encoded form is smaller.
+    /// The bytes that the open counts against the budgets. Its encoded form is smaller.
     #[must_use]
     pub fn held_bytes(&self) -> u64 {
         Self::FIXED_BYTES + self.variable_bytes() + self.byte_range_locks.len() as u64 * Self::LOCK_BYTES
@@ -162,16 +163,17 @@ impl OpenDescription {
         self.delete_on_close || self.create_options.deletes_on_close()
     }
 
-    /// Whether its client was told of changes that are not on stable storage. The open is closed if it loses
-    /// its connection in this state.
+    /// Whether the client has received acknowledgements for changes that are not on stable storage. A dirty
+    /// open is closed when it loses its connection.
     #[must_use]
     pub fn is_dirty(&self) -> bool {
         self.file_state.is_some_and(|known| known.is_dirty)
     }
 
-    /// Whether the open outlives the loss of its connection (MS-SMB2 3.3.7.1). A durable open does not if a
-    /// break is in progress, because its client cannot acknowledge it any more. `State::disconnect_open` also
-    /// closes some opens because of their locks, or because their file is deleted.
+    /// Whether the open outlives the loss of its connection (MS-SMB2 3.3.7.1). A durable open is not
+    /// preserved during a break, because its client can no longer acknowledge the break.
+    /// `State::disconnect_open` also closes some opens because of their locks, or because their file is
+    /// deleted.
     #[must_use]
     pub fn outlives_its_connection(&self) -> bool {
         match self.durability {
@@ -183,8 +185,8 @@ impl OpenDescription {
         }
     }
 
-    /// Whether it has byte-range locks and no write caching. Then nothing protects the locked ranges while
-    /// its client is disconnected.
+    /// Whether the open has byte-range locks and no write caching. Then nothing protects the locked ranges
+    /// while its client is disconnected.
     pub(super) fn has_unprotected_locks(&self) -> bool {
         !self.byte_range_locks.is_empty() && !self.oplock.caching().has_write_caching()
     }
@@ -201,15 +203,15 @@ impl OpenDescription {
         self.oplock.lease().map(|lease| LeaseId { client_guid: self.client_guid, key: lease.key })
     }
 
-    /// The lease on the directory of the file that the client has named. Changes through this open do not
-    /// break it (MS-SMB2 3.3.4.20).
+    /// The parent directory's lease, if the client has named one. Changes through this open do not break that
+    /// lease (MS-SMB2 3.3.4.20).
     pub(super) fn parent_lease(&self) -> Option<LeaseId> {
         let key = self.oplock.lease()?.parent?;
         Some(LeaseId { client_guid: self.client_guid, key })
     }
 
-    /// Whether `other` describes the same open at a later time. Its CreateGuid may be missing then: Samba
-    /// drops it when a client reclaims a v2 open with DHnC (MS-SMB2 2.2.13.2.4).
+    /// Whether `other` describes the same open at a later time. The CreateGuid of `other` may be zero,
+    /// because Samba drops it when a client reclaims a v2 open with DHnC (MS-SMB2 2.2.13.2.4).
     pub(super) fn is_same_open(&self, other: &Self) -> bool {
         let has_lost_guid = other.create_guid == CreateGuid::default();
         self.durable_file_id == other.durable_file_id
@@ -252,7 +254,7 @@ pub enum OpenState {
 pub struct Open {
     /// What its SMB server reported last.
     pub description: OpenDescription,
-    /// The arbiter that checked it against the other opens of its file: the arbiter of its latest holder.
+    /// The arbiter of the open's latest holder. It has checked the open against the other opens of the file.
     pub arbiter: Arbiter,
     /// Whether it is connected, and which SMB server has it.
     pub state: OpenState,
@@ -281,8 +283,7 @@ impl OpenState {
 }
 
 impl Open {
-    /// Whether the deadline of a disconnected open has passed, even if the entry that closes it is still to
-    /// come.
+    /// Whether the deadline of a disconnected open has passed, even if no log entry has closed the open yet.
     pub(super) fn has_expired(&self, now: Timestamp) -> bool {
         self.deadline().is_some_and(|deadline| deadline <= now)
     }

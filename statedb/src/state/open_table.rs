@@ -32,11 +32,11 @@ pub(super) struct OpenTable {
     by_share: UnorderedMap<ShareName, Slot>,
     by_lease: UnorderedMap<LeaseId, Slot>,
     by_session: UnorderedMap<SessionId, Slot>,
-    /// Without v1 opens, which have no CreateGuid.
+    /// Excludes v1 opens, which have no CreateGuid.
     by_create_guid: UnorderedMap<(ClientGuid, CreateGuid), Slot>,
     by_app_instance: UnorderedMap<[u8; 16], Slot>,
     by_deadline: BTreeSet<(Timestamp, DurableFileId)>,
-    /// The opens for which [`deletes_in_smb_cluster`] holds.
+    /// The opens for which [`deletes_in_smb_cluster`] is true.
     deleting: BTreeSet<DurableFileId>,
     /// The number of opens of each SMB server. Servers without opens have no entry.
     counts: BTreeMap<Owner, OpenCounts>,
@@ -54,7 +54,7 @@ struct Usage {
 }
 
 impl Usage {
-    /// Replaces `before` bytes of a user by `after` bytes.
+    /// Updates the sums after an open of `user` has changed in size from `before` to `after` bytes.
     fn change(&mut self, user: &Sid, before: u64, after: u64) {
         if before == after {
             return;
@@ -130,7 +130,7 @@ impl OpenTable {
         self.slots.sorted(self.by_share.get(share), Index::Share)
     }
 
-    /// The SMB servers that have opens of a share, and how many, by owner.
+    /// The SMB servers that have opens in a share, each with its number of opens. Sorted by owner.
     pub(super) fn holders_in_share(
         &self,
         share: &ShareName,
@@ -213,12 +213,12 @@ impl OpenTable {
         self.slots.copy()
     }
 
-    /// The slot of an open, here and in a copy that is taken now.
+    /// The slot of an open. The slot is also valid in a copy that is taken now.
     pub(super) fn slot(&self, id: DurableFileId) -> Option<Slot> {
         self.by_id.get(&id).copied()
     }
 
-    /// The opens for which [`deletes_in_smb_cluster`] holds, by id.
+    /// The opens for which [`deletes_in_smb_cluster`] is true, by id.
     pub(super) fn deleting(&self) -> impl Iterator<Item = &Open> {
         self.deleting.iter().filter_map(|id| self.get(*id))
     }
@@ -233,13 +233,13 @@ impl OpenTable {
         self.usage.total
     }
 
-    /// The same for the opens of a user.
+    /// The bytes that the opens of a user count against the budgets.
     pub(super) fn bytes_of(&self, user: &Sid) -> u64 {
         self.usage.by_user.get(user).copied().unwrap_or(0)
     }
 
-    /// Changes the description of an open, but neither its user nor a key of an index. `None` if there is no
-    /// such open.
+    /// Changes the description of an open. `edit` must not change the user or an index key. Returns `None` if
+    /// the open does not exist.
     pub(super) fn edit<R>(
         &mut self,
         id: DurableFileId,
@@ -377,8 +377,8 @@ impl OpenTable {
 }
 
 impl PartialEq for OpenTable {
-    /// Whether both tables have the same opens, and find them in the same ways. Slots and the order of chains
-    /// do not matter.
+    /// Whether both tables have the same opens, and their indexes return the same results. Slots and the
+    /// order of chains do not matter.
     fn eq(&self, other: &Self) -> bool {
         let keys = |open: &Open| Keys::of(&open.description);
         self.iter().eq(other.iter())
@@ -414,7 +414,7 @@ impl PartialEq for OpenTable {
 
 impl Eq for OpenTable {}
 
-/// Whether an open deletes its file and belongs to SMB servers that agree among themselves. Opens that the
+/// Whether an open has delete-on-close and belongs to SMB servers that agree among themselves. Opens that the
 /// cluster arbitrates are excluded, because their descriptions can change without an update of the indexes.
 fn deletes_in_smb_cluster(open: &Open) -> bool {
     open.arbiter == Arbiter::SmbCluster && open.description.deletes_its_file()
@@ -427,7 +427,7 @@ impl OpenCounts {
         self.connected + self.kept
     }
 
-    /// Whether there is none.
+    /// Whether the SMB server has no opens.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.len() == 0

@@ -20,7 +20,7 @@ impl LeaseState {
     /// Nothing may be cached.
     pub const NONE: Self = Self(0);
 
-    /// Whether the lease has handle caching, without which an open with a lease is not durable.
+    /// Whether the lease has handle caching. An open with a lease needs handle caching to be durable.
     #[must_use]
     pub fn has_handle_caching(self) -> bool {
         self.0 & Self::HANDLE != 0
@@ -32,25 +32,25 @@ impl LeaseState {
         self.0 & Self::READ != 0
     }
 
-    /// Whether it has write caching: the newest data may be with its holder only.
+    /// Whether the lease has write caching. If so, the newest data may exist only in the client's cache.
     #[must_use]
     pub fn has_write_caching(self) -> bool {
         self.0 & Self::WRITE != 0
     }
 
-    /// Whether it allows nothing that `other` does not allow.
+    /// Whether this state is a subset of `other`.
     #[must_use]
     pub fn is_within(self, other: Self) -> bool {
         self.0 & !other.0 == 0
     }
 
-    /// What both allow.
+    /// The intersection of both states.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
-    /// This state without some kinds of caching.
+    /// This state without the bits in `caching`.
     #[must_use]
     pub fn without(self, caching: u32) -> Self {
         Self(self.0 & !caching)
@@ -78,14 +78,14 @@ pub enum LeaseVersion {
     V2,
 }
 
-/// The lease of an open. All opens of a lease agree on it, except for the parent key.
+/// The lease of an open. All opens of a lease have the same values here, except for the parent key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// Its key; unique within the ClientGuid.
     pub key: LeaseKey,
     /// What it allows.
     pub state: LeaseState,
-    /// How often it has changed.
+    /// How often the lease state has changed.
     pub epoch: LeaseEpoch,
     /// The version, which decides the form of break notifications.
     pub version: LeaseVersion,
@@ -95,8 +95,8 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// The epoch after the next grant, upgrade or break: for a v2 lease, one more than its client knows
-    /// (MS-SMB2 3.3.1.12).
+    /// The epoch after the next grant, upgrade or break: the current epoch plus one for a v2 lease, and
+    /// always 0 for a v1 lease (MS-SMB2 3.3.1.12).
     #[must_use]
     pub fn next_epoch(self) -> LeaseEpoch {
         match self.version {
@@ -149,7 +149,7 @@ impl Oplock {
         }
     }
 
-    /// What it allows its holder to cache, in the terms of leases.
+    /// The caching that the oplock or lease allows, expressed as a lease state.
     #[must_use]
     pub fn caching(self) -> LeaseState {
         LeaseState(match self {
@@ -161,7 +161,7 @@ impl Oplock {
         })
     }
 
-    /// The lease, if it is one.
+    /// The lease; `None` for an oplock.
     #[must_use]
     pub fn lease(self) -> Option<Lease> {
         match self {

@@ -1,17 +1,16 @@
 //! What happens to the opens of a dead SMB server.
 //!
-//! The verdict fences the incarnation at once. Disconnecting its opens takes a few microseconds for each of
-//! them, and all other requests wait meanwhile. So the entry of the verdict disconnects at most
-//! [`opens_per_entry_max`](super::Limits::opens_per_entry_max) opens. If there are more, the leader
-//! proposes further entries until none is left
-//! ([`Command::OrphanOpens`](super::Command::OrphanOpens)).
+//! `NodeDown` fences the incarnation at once. Disconnecting an open takes a few microseconds, and all other
+//! requests wait meanwhile. So the `NodeDown` entry disconnects at most
+//! [`opens_per_entry_max`](super::Limits::opens_per_entry_max) opens. If there are more, the leader proposes
+//! further entries until none is left ([`Command::OrphanOpens`](super::Command::OrphanOpens)).
 //!
 //! # What must stay true in between
 //!
-//! - Before a request about a file is decided, the file's opens of dead incarnations become orphans. So each
-//!   response is the same as if all `OrphanOpens` entries had been applied already.
-//! - Deadlines count from the verdict, no matter when an open becomes an orphan.
-//! - A share gets a serving node only after all its opens are orphans, or closed.
+//! - Before a request about a file is decided, the opens that dead incarnations have of that file become
+//!   orphans. So each response is the same as if all `OrphanOpens` entries had been applied already.
+//! - Deadlines count from the `NodeDown` entry, no matter when an open becomes an orphan.
+//! - A share gets a new serving node only after all its opens are orphaned or closed.
 
 use std::collections::BTreeSet;
 
@@ -29,9 +28,9 @@ impl State {
         dead.map(|owner| (owner, self.opens.counts(owner).len()))
     }
 
-    /// Up to `max` opens for the next [`OrphanOpens`](super::Command::OrphanOpens); none if no dead
-    /// incarnation has any. Opens that a deletion or a waiting request depends on come first. The order
-    /// differs between replicas.
+    /// Selects up to `max` opens of dead incarnations for the next
+    /// [`OrphanOpens`](super::Command::OrphanOpens). Opens that block a deletion or a waiting request come
+    /// first. The order differs between replicas.
     #[must_use]
     pub fn opens_to_orphan(&self, max: usize) -> Vec<DurableFileId> {
         if self.dead_incarnations().next().is_none() {
@@ -48,7 +47,7 @@ impl State {
         urgent.iter().copied().chain(others).take(max).collect()
     }
 
-    /// Disconnects the opens of dead incarnations in the files of these opens.
+    /// For the file of each of `opens`, disconnects all opens that dead incarnations have of that file.
     pub(super) fn orphan_opens(&mut self, opens: &[DurableFileId]) -> Outcome {
         let (mut disconnected, mut closed) = (Vec::new(), Vec::new());
         let mut seen = BTreeSet::new();
@@ -59,8 +58,8 @@ impl State {
         Outcome::NodeDown { disconnected, closed }
     }
 
-    /// Disconnects the opens of dead incarnations that could affect a request. Then decides the requests that
-    /// have waited for them, because those came first.
+    /// Disconnects the opens of dead incarnations that could affect `request`. Then decides the waiting
+    /// requests that this unblocks, because they are earlier in the log than `request`.
     pub(super) fn orphan_affected_opens(&mut self, request: &Request) {
         if self.dead_incarnations().next().is_none() {
             return;
@@ -71,7 +70,7 @@ impl State {
         self.decide_rechecked();
     }
 
-    /// Disconnects the opens of dead incarnations in a file.
+    /// Disconnects the opens that dead incarnations have of a file.
     pub(super) fn orphan_opens_of_file(&mut self, file: FileKey) {
         if self.dead_incarnations().next().is_some() {
             self.orphan_in_file(file, &mut Vec::new(), &mut Vec::new());
@@ -99,7 +98,7 @@ impl State {
             Request::AckLeaseBreak { lease, .. } => {
                 self.opens.of_lease(*lease).map(|open| open.description.file).collect()
             }
-            // The end of a session does not end its opens on a dead node.
+            // The end of a session does not affect its opens on a dead node, so skip those opens.
             Request::EndSession(session)
             | Request::ReplaceSession { previous: session, .. }
             | Request::EndTreeConnect { session, .. } => {
@@ -131,8 +130,8 @@ impl State {
             Request::Reclaim(reclaim) | Request::Claim(reclaim) => {
                 self.file_of(reclaim.durable_file_id).into_iter().collect()
             }
-            // These requests name no open. Before one of them breaks a lease, the opens of dead nodes are
-            // disconnected.
+            // These requests name no open. If one of them breaks a lease, `break_for` disconnects the opens
+            // of dead nodes first.
             Request::Cancel { .. }
             | Request::FileDeleted(_)
             | Request::ServeShare(_)
@@ -151,7 +150,7 @@ impl State {
         }
     }
 
-    /// The file itself, and for the rename of a directory also those below it.
+    /// The file of the open. For the rename of a directory, also the open files below the directory.
     fn files_affected_by_operation(&self, open: DurableFileId, operation: &Operation) -> BTreeSet<FileKey> {
         let mut files = match operation {
             Operation::Rename { .. } => self.files_below(open),
@@ -161,8 +160,8 @@ impl State {
         files
     }
 
-    /// The file itself, and the files of the opens that the CREATE may reclaim, replay, replace, or share a
-    /// lease with.
+    /// The file of the CREATE, and the files of related opens: opens that the CREATE may reclaim, replay or
+    /// replace, and opens of the same lease.
     fn files_affected_by_create(&self, create: &Create) -> BTreeSet<FileKey> {
         let contexts = &create.contexts;
         let again = contexts.durable_reconnect_v2;
@@ -184,7 +183,7 @@ impl State {
         self.opens.get(id).map(|open| open.description.file)
     }
 
-    /// When the incarnation that has an open was declared down; `None` if it is up, or the open is an orphan.
+    /// When the holder of an open was declared down; `None` if the holder is up, or the open is an orphan.
     pub(super) fn declared_down_at(&self, open: &Open) -> Option<Timestamp> {
         let holder = open.holder()?;
         self.nodes.get(&holder.node)?.dead_incarnations.get(&holder.incarnation).copied()

@@ -9,21 +9,21 @@ use crate::state::{CreateAction, DurableFileId, FileKey, Incarnation, Millis, Op
 pub enum Outcome {
     /// The SMB service may act, as this incarnation.
     Registered {
-        /// New for a new instance; otherwise the incarnation that the instance already has.
+        /// A new incarnation for a new instance. An instance that registers again keeps its incarnation.
         incarnation: Incarnation,
-        /// The sequence for the proposer's first request. It is above all that an earlier run of the sidecar
-        /// can still have in flight, so their requests cannot be confused.
+        /// The sequence for the proposer's first request. It is higher than any sequence that an earlier run
+        /// of the sidecar can still have in flight, so the requests of two runs cannot be confused.
         first_sequence: u64,
     },
-    /// The incarnation is fenced. Nothing has changed if it already was. The opens that are not listed here
-    /// follow in the responses to `OrphanOpens`.
+    /// The incarnation is fenced. If it was already fenced, nothing has changed. Opens that are not listed
+    /// here are listed in the responses to later `OrphanOpens` commands.
     NodeDown {
         /// The opens that are orphans now.
         disconnected: Vec<DurableFileId>,
         /// The opens that are closed, because they do not outlive a connection.
         closed: Vec<DurableFileId>,
     },
-    /// These opens, or the acknowledgements of these breaks, have timed out.
+    /// Disconnected opens have expired, or breaks have timed out.
     Expired {
         /// The closed opens, ordered by deadline.
         closed: Vec<DurableFileId>,
@@ -35,8 +35,8 @@ pub enum Outcome {
     /// The CREATE or operation waits until others have given up caching. A `RequestFinished` event reports
     /// the result, and so does a retry of the request.
     BreakPending,
-    /// The CREATE has purged a disconnected open whose client wanted the file deleted. The SMB server has to
-    /// delete the file, report `FileDeleted`, and retry.
+    /// The CREATE has purged a disconnected open with delete-on-close. The SMB server has to delete the file,
+    /// report `FileDeleted`, and retry the CREATE.
     DeleteFirst {
         /// The file.
         file: FileKey,
@@ -77,10 +77,10 @@ pub enum Outcome {
     Reclaimed,
     /// The open is closed.
     Closed,
-    /// The proposer serves the share, and has to place its orphans before it admits a client. In response to
-    /// a release, this means that the proposer keeps the share because a client still has an open there.
+    /// The proposer serves the share, and has to place its orphans before it admits a client. As the response
+    /// to `ReleaseShare`, it means that the release failed because a client still has an open in the share.
     ShareServed,
-    /// The proposer does not serve the share, or does so no longer.
+    /// The proposer does not serve the share, or no longer serves it.
     ShareReleased,
     /// The settings have changed.
     SettingsChanged,
@@ -108,11 +108,11 @@ pub struct Opened {
 /// How a client got its open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenedHow {
-    /// By a new open.
+    /// The CREATE made a new open.
     Created,
-    /// By a replay: the open existed already, with its client connected.
+    /// The CREATE was a replay: the open already existed, and was connected.
     Replayed,
-    /// By a reclaim.
+    /// The CREATE reclaimed an existing open.
     Reconnected,
 }
 

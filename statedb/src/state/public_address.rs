@@ -1,20 +1,20 @@
 //! Which SMB service has which public address.
 //!
 //! Clients connect to public addresses, which move between the nodes. An address belongs to one incarnation
-//! at a time. It is free when that one is declared down, or has released it. The nodes themselves acquire
-//! free addresses: only they know whether they can use one.
+//! at a time. It becomes free when its owner releases it or is declared down. The nodes acquire free
+//! addresses themselves, because only a node knows whether it can use an address.
 
 use std::sync::Arc;
 
 use crate::state::display::display_inner;
 use crate::state::{Outcome, Owner, State};
 
-/// An IP address to which clients connect. Only its text matters here.
+/// An IP address to which clients connect. The state treats it as an opaque string.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PublicAddress(Arc<str>);
 
 impl PublicAddress {
-    /// How many there may be. A node has one or a few of them.
+    /// The maximum number of public addresses in a cluster. A node has one or a few.
     pub const COUNT_MAX: usize = 256;
 
     /// The address with this text.

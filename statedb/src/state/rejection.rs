@@ -17,19 +17,19 @@ mod ntstatus {
     pub(super) const FILE_FORCED_CLOSED: u32 = 0xC000_00B6;
     pub(super) const REQUEST_NOT_ACCEPTED: u32 = 0xC000_00D0;
     pub(super) const INVALID_OPLOCK_PROTOCOL: u32 = 0xC000_00E3;
-    /// No client can cause this, only a bug in its SMB server or in the sidecar.
+    /// Only a bug in the SMB server or in the sidecar causes this status. No client can cause it.
     pub(super) const INTERNAL_ERROR: u32 = 0xC000_00E5;
     pub(super) const CANCELLED: u32 = 0xC000_0120;
     pub(super) const FILE_CLOSED: u32 = 0xC000_0128;
     pub(super) const INVALID_DEVICE_STATE: u32 = 0xC000_0184;
     pub(super) const INVALID_LOCK_RANGE: u32 = 0xC000_01A1;
     pub(super) const DUPLICATE_OBJECTID: u32 = 0xC000_022A;
-    /// The client should retry, here or at another node, and must not consider its handle lost: its own
-    /// CREATE is in progress, a persistent open has precedence, or the open is at another node.
+    /// The client should retry, here or at another node, and must not consider its handle lost. The cause is
+    /// that its own CREATE is in progress, a persistent open has precedence, or the open is at another node.
     pub(super) const FILE_NOT_AVAILABLE: u32 = 0xC000_0467;
 }
 
-/// Defines the enumeration, and the NTSTATUS after each variant.
+/// Defines `Rejection`, and maps each variant to the NTSTATUS that is written after it.
 macro_rules! with_ntstatus {
     (
         $(#[$about:meta])+
@@ -70,15 +70,15 @@ with_ntstatus! {
             /// The node's newest incarnation, if it ever registered.
             current: Option<Incarnation>,
         } => FILE_NOT_AVAILABLE,
-        /// The sequence is below the proposer's window. The response was acknowledged and evicted from the
-        /// cache; or an earlier run of the sidecar has sent the request.
+        /// The sequence is below the proposer's window. Either the response was acknowledged and evicted from
+        /// the cache, or the request comes from an earlier run of the sidecar.
         #[error("the response to request {sequence} is no longer stored")]
         ResponseEvicted {
             /// The sequence of the request.
             sequence: u64,
         } => INTERNAL_ERROR,
-        /// The proposer has too many outstanding requests. This one was not processed, and can be retried
-        /// after others have completed.
+        /// The proposer has too many outstanding requests. The request was not processed, and can be retried
+        /// after other requests have completed.
         #[error("more than {limit} requests are outstanding")]
         TooManyOutstanding {
             /// The limit.
@@ -115,7 +115,7 @@ with_ntstatus! {
         /// An open with a lease can be reclaimed only by the client that made it.
         #[error("the lease of open {0} belongs to another client")]
         ClientGuidMismatch(DurableFileId) => OBJECT_NAME_NOT_FOUND,
-        /// The open has a lease and the request no lease context, or the other way round.
+        /// The open has a lease but the request has no lease context, or vice versa.
         #[error("only one of open {0} and the request has a lease")]
         LeaseContextMismatch(DurableFileId) => OBJECT_NAME_NOT_FOUND,
         /// The lease context has another key or version than the lease of the open.
@@ -140,31 +140,31 @@ with_ntstatus! {
         /// The share modes of the request and an open exclude each other.
         #[error("open {with} does not allow this kind of sharing")]
         SharingViolation {
-            /// That open.
+            /// The conflicting open.
             with: DurableFileId,
         } => SHARING_VIOLATION,
         /// The file belongs to a disconnected persistent open, whose client must be able to reclaim it.
         #[error("the file is reserved for the client of persistent open {0}")]
         HeldByPersistentOpen(DurableFileId) => FILE_NOT_AVAILABLE,
-        /// The directory cannot be renamed, because this open is below it.
+        /// The directory cannot be renamed, because a file below it is open.
         #[error("open {0} is below this directory")]
         OpenBelowDirectory(DurableFileId) => ACCESS_DENIED,
         /// The file is to be deleted.
         #[error("file {0} is to be deleted")]
         DeletePending(FileKey) => DELETE_PENDING,
-        /// The SMB server was not told to delete this file: another one was, or it is deleted.
+        /// The deletion of this file is assigned to another SMB server, or is already done.
         #[error("this SMB server was not told to delete file {0}")]
         DeletionNotAssigned(FileKey) => INTERNAL_ERROR,
         /// An open with this CreateGuid exists already.
         #[error("open {0} already has this CreateGuid")]
         CreateGuidInUse(DurableFileId) => DUPLICATE_OBJECTID,
-        /// The CREATE that this one replays still waits.
+        /// The request replays a CREATE that is still waiting for a break.
         #[error("the same CREATE is still waiting")]
         CreatePending => FILE_NOT_AVAILABLE,
-        /// The replay of a CREATE for a persistent open that does not exist, or has been used since.
+        /// The request replays a CREATE for a persistent open, but that open does not exist or has been used.
         #[error("this CREATE has no persistent open that can be replayed")]
         NothingToReplay => FILE_NOT_AVAILABLE,
-        /// The replay differs from the CREATE that made the open: in the lease key, or in whether there is a
+        /// The replay names another lease key than the original CREATE, or only one of the two requests has a
         /// lease.
         #[error("open {0} was made by another CREATE")]
         ReplayMismatch(DurableFileId) => ACCESS_DENIED,
@@ -174,7 +174,7 @@ with_ntstatus! {
         /// The lease key is in use for another file.
         #[error("lease {} belongs to another file", .0.key)]
         LeaseKeyInUse(LeaseId) => INVALID_PARAMETER,
-        /// The range conflicts with a lock of another open, or of the same one.
+        /// The range conflicts with an existing lock. The lock may belong to the same open.
         #[error("open {with} has locked the range")]
         LockNotGranted {
             /// The open that has the lock.
@@ -186,10 +186,10 @@ with_ntstatus! {
         /// The request mixes locking and unlocking, has no ranges, or concerns a directory.
         #[error("the lock request for open {0} is not valid")]
         InvalidLockRequest(DurableFileId) => INVALID_PARAMETER,
-        /// The range goes beyond the last byte that an offset can name.
+        /// The range ends beyond the largest 64-bit offset.
         #[error("the lock range for open {0} ends beyond the largest offset in a file")]
         InvalidLockRange(DurableFileId) => INVALID_LOCK_RANGE,
-        /// The open would have more locks than it may.
+        /// The open would exceed its limit on byte-range locks.
         #[error("an open can have at most {limit} locks")]
         TooManyLocks {
             /// The limit.
@@ -213,7 +213,7 @@ with_ntstatus! {
         /// No break of this lease is in progress.
         #[error("no break of lease {} is in progress", .0.key)]
         LeaseNotBreaking(LeaseId) => UNSUCCESSFUL,
-        /// A lease break was acknowledged with more than the client was offered.
+        /// The acknowledgement of a lease break keeps more caching than the break allows.
         #[error("the acknowledgement of lease {} keeps more than its break allows", .0.key)]
         LeaseStateNotAccepted(LeaseId) => REQUEST_NOT_ACCEPTED,
         /// The dialect has no resilient opens.
@@ -241,8 +241,8 @@ with_ntstatus! {
         /// the open.
         #[error("an update must not change the CreateGuid, owner, share or file of open {0}")]
         IdentityChanged(DurableFileId) => INTERNAL_ERROR,
-        /// Another SMB server with the same records has changed the open first. The proposer has to read them
-        /// again.
+        /// Another SMB server with the same records has changed the open first. The proposer has to read the
+        /// records again.
         #[error("open {0} has changed in the meantime")]
         OpenChanged(DurableFileId) => INTERNAL_ERROR,
         /// Another node serves the share, or has a connected open in it.
@@ -253,23 +253,23 @@ with_ntstatus! {
             /// The incarnation on that node.
             owner: Owner,
         } => FILE_NOT_AVAILABLE,
-        /// The opens of all users have as many bytes as they may.
+        /// The opens of all users together would exceed the cluster's budget.
         #[error("the opens of the cluster would exceed their budget of {limit} bytes")]
         ClusterOverBudget {
             /// The budget.
             limit: u64,
         } => INSUFFICIENT_RESOURCES,
-        /// The opens of this user have as many bytes as they may.
+        /// The opens of this user would exceed the user's budget.
         #[error("the opens of the user would exceed their budget of {limit} bytes")]
         UserOverBudget {
             /// The budget.
             limit: u64,
         } => INSUFFICIENT_RESOURCES,
-        /// The node of the proposer, or a quorum, has too little disk space for new opens. That node decides
-        /// this, without a log entry.
+        /// The proposer's node, or a quorum, has too little disk space for new opens. The proposer's node
+        /// refuses the request locally, without a log entry.
         #[error("the disks of the cluster have no space for new opens")]
         DiskFull => INSUFFICIENT_RESOURCES,
-        /// The cluster has as many served shares as it may.
+        /// The limit on served shares is reached.
         #[error("{limit} shares are served, which is the limit")]
         TooManyShares {
             /// The limit.
@@ -283,7 +283,7 @@ with_ntstatus! {
             /// The limit, in bytes.
             limit: u64,
         } => INSUFFICIENT_RESOURCES,
-        /// The open would outlive its connection for longer than allowed.
+        /// The durable timeout of the open exceeds the limit.
         #[error("the timeout of open {open} is longer than {limit}")]
         TimeoutTooLong {
             /// The open.
@@ -291,13 +291,13 @@ with_ntstatus! {
             /// The limit.
             limit: Millis,
         } => INSUFFICIENT_RESOURCES,
-        /// An operator keeps clients away from the node of the proposer.
+        /// The proposer's node is drained.
         #[error("node {0} is drained: it gets no clients until an operator undrains it")]
         NodeDrained(NodeId) => FILE_NOT_AVAILABLE,
         /// The node has never registered an SMB service.
         #[error("node {0} has never had an SMB service, or is not in this cluster")]
         NodeNotFound(NodeId) => INTERNAL_ERROR,
-        /// As many nodes as allowed have registered.
+        /// The limit on registered nodes is reached.
         #[error("{limit} nodes have registered, which is the limit")]
         TooManyNodes {
             /// The limit.
@@ -306,7 +306,7 @@ with_ntstatus! {
         /// The settings have changed since the proposer read them.
         #[error("the settings have changed in the meantime")]
         SettingsOutdated => INTERNAL_ERROR,
-        /// With these timeouts, two SMB services could have the same open.
+        /// These timeouts would allow a split brain: two SMB services could have the same open.
         #[error(
             "self_fence_after + clock_skew_max < node_down_after does not hold: \
              two nodes could have the same open"

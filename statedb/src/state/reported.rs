@@ -1,7 +1,7 @@
-//! SMB servers that decide for themselves, like Samba ([`Arbiter::SmbServer`] and [`Arbiter::SmbCluster`]),
-//! and report what they have granted, changed and let clients reclaim. The cluster checks only what such a
-//! server cannot know: opens of other servers ([`conflicts`]), and whether an open can still be reclaimed, by
-//! this node.
+//! Rules for SMB servers that decide for themselves, like Samba ([`Arbiter::SmbServer`] and
+//! [`Arbiter::SmbCluster`]). Such a server reports its grants, changes and reclaims. The cluster checks only
+//! what the server cannot know: conflicts with opens of other servers ([`conflicts`]), and whether an open
+//! can still be reclaimed through this node.
 
 mod conflicts;
 mod file_state;
@@ -23,7 +23,8 @@ impl State {
             self.check_serving_node(owner, &description.share)?;
         }
         let arbiter = self.arbiter_of(owner);
-        // An observed open is recorded once, so a later break of its lease is unknown.
+        // Check conflicts only in protect mode. An observed open is recorded only once, so the cluster does
+        // not learn of later breaks of its lease.
         if self.protects() {
             self.refuse_conflict(owner, arbiter, description)?;
         }
@@ -39,7 +40,8 @@ impl State {
 
     pub(super) fn update(&mut self, owner: Owner, update: &Update) -> Result<Outcome, Rejection> {
         let mut updated = Vec::with_capacity(update.opens.len());
-        // The growth of the whole update counts for each of its users. A refused update is split anyway.
+        // For the budget check, each user is charged with the growth of the whole update. That may refuse too
+        // much, but a refused update is split anyway.
         let mut added = 0;
         let mut check_growth = |user, bytes| {
             added += bytes;
@@ -66,7 +68,8 @@ impl State {
         for change in &update.locks {
             let open = self.reported_open(owner, change.open)?;
             let locks = &open.description.byte_range_locks;
-            // Count exactly only near the limit, because the change may release locks that do not exist.
+            // Near the limit, apply the change to a copy and count the result, because the change may release
+            // locks that do not exist.
             if (locks.len() + change.taken.len()) as u64 > limit {
                 let mut locks = locks.clone();
                 change.apply_to(&mut locks);
@@ -91,15 +94,16 @@ impl State {
         Ok(Outcome::Updated)
     }
 
-    /// Accepts or refuses a reclaim that an SMB server reports. The server has compared the user, the
-    /// ClientGuid, the lease context and the name.
+    /// Accepts or refuses a reclaim that an SMB server reports. The server has already checked the user, the
+    /// ClientGuid, the lease context and the file name.
     pub(super) fn reclaim(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<Outcome, Rejection> {
         self.take_over_open(owner, reclaim)?;
         self.connect_reclaimed_open(reclaim.durable_file_id, owner, None);
         Ok(Outcome::Reclaimed)
     }
 
-    /// Like `reclaim`, for a server that has further checks to make. It owns the open meanwhile.
+    /// Like `reclaim`, for a server that has further checks to make. The server owns the open during these
+    /// checks.
     pub(super) fn claim(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<Outcome, Rejection> {
         let id = reclaim.durable_file_id;
         self.take_over_open(owner, reclaim)?;
@@ -131,7 +135,7 @@ impl State {
         Ok(Outcome::Closed)
     }
 
-    /// Checks that `owner` may have a disconnected open, and gives the open its arbiter.
+    /// Checks that `owner` may take over a disconnected open, and sets the open's arbiter to that of `owner`.
     fn take_over_open(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<(), Rejection> {
         let id = reclaim.durable_file_id;
         let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
@@ -156,14 +160,14 @@ impl State {
         Ok(())
     }
 
-    /// Whether `owner` has the records of an open, even if another server holds it. That is so if both
-    /// servers agree among themselves (CTDB). A change to those records is a change to the open.
+    /// Whether `owner` has the records of an open, even if another server holds the open. This is true if
+    /// both servers share their records (CTDB). A change to those records is a change to the open.
     pub(super) fn has_records_of(&self, owner: Owner, open: &Open) -> bool {
         open.arbiter == Arbiter::SmbCluster && self.arbiter_of(owner) == Arbiter::SmbCluster
     }
 
-    /// The open, if `owner` may report changes of it: as its owner or keeper, or because its SMB server has
-    /// the same records as theirs.
+    /// Returns the open if `owner` may report changes of it. The open's holder may, and so may any SMB server
+    /// that shares the holder's records.
     fn reported_open(&self, owner: Owner, id: DurableFileId) -> Result<&Open, Rejection> {
         match self.held_open(owner, id) {
             Err(Rejection::NotOwner { open, holder }) => {
@@ -175,19 +179,20 @@ impl State {
     }
 }
 
-/// The checks of MS-SMB2 3.3.5.9.12 that only the cluster can do, in their order, then the expiry check.
+/// Runs the checks of MS-SMB2 3.3.5.9.12 that only the cluster can do, in the specified order. Then checks
+/// for expiry.
 fn check_reclaimable(open: &Open, reclaim: &Reclaim, now: Timestamp) -> Result<(), Rejection> {
     let id = reclaim.durable_file_id;
-    // The CreateGuid is compared before the state. So a client that tries out DurableFileIds cannot learn
-    // which of them are connected.
+    // Compare the CreateGuid before the state, so that a client that probes DurableFileIds cannot learn which
+    // opens are connected.
     if open.description.create_guid != reclaim.create_guid {
         return Err(Rejection::CreateGuidMismatch(id));
     }
     if let Some(owner) = open.connected_through() {
         return Err(Rejection::OpenConnected { open: id, owner });
     }
-    // The open has expired, or has lost its handle caching while it was disconnected. It cannot be reclaimed,
-    // even if the entry that closes it is still to come.
+    // An open cannot be reclaimed if it has expired, or has lost its handle caching while disconnected. This
+    // applies even if no log entry has closed the open yet.
     if open.has_expired(now) || !open.description.outlives_its_connection() {
         return Err(Rejection::OpenNotFound(id));
     }

@@ -1,21 +1,21 @@
-//! Detects when an entry *revokes* caching: a client that reclaims its open afterwards gets less of its
-//! oplock or lease back than before, or no open at all.
+//! Detects log entries that *revoke* caching. After such an entry, a reclaim returns less caching than
+//! before, or fails.
 //!
-//! Other clients may then change the file. If a power failure undid such an entry, the first client would
-//! reclaim a stale cache. So the node needs to know which entries have to be on disk. No rule of the state
-//! depends on this.
+//! After a revocation, other clients may change the file. If a power failure undid the entry, the first
+//! client would reclaim its open with a stale cache. So the node needs to know which entries must be synced.
+//! No rule of the state depends on this.
 
 use crate::state::{LeaseState, OpenDescription, State};
 
 impl OpenDescription {
-    /// What its client may cache if it loses its connection now, and reclaims the open.
+    /// The caching that the client would get back if it lost its connection now and reclaimed the open.
     pub(super) fn caching_after_reclaim(&self) -> LeaseState {
         if self.outlives_its_connection() { self.oplock.caching() } else { LeaseState::NONE }
     }
 }
 
 impl State {
-    /// Whether an entry since the last call has revoked caching that its client could have reclaimed.
+    /// Whether any entry since the last call has revoked caching that a client could have reclaimed.
     pub fn take_revocation(&mut self) -> bool {
         std::mem::take(&mut self.has_revoked)
     }

@@ -1,23 +1,23 @@
 //! The timeouts and limits that the cluster has agreed on, and how they change while SMB services run. The
-//! [`ClusterVersion`] is beside them.
+//! settings also contain the [`ClusterVersion`].
 //!
 //! # What the timeouts guarantee
 //!
 //! No two SMB services may have the same open. Three timeouts ensure that, together with the rule that
 //! `self_fence_after + clock_skew_max < node_down_after` ([`Timing::is_safe`]):
 //!
-//! - A leader grants **service leases**. A service lease ends `self_fence_after` after the leader sent the
-//!   newest heartbeats that a quorum has accepted. The response that grants it contains its length, so the
+//! - A leader grants **service leases**. A service lease lasts `self_fence_after`, counted from when the
+//!   leader sent its newest quorum-accepted heartbeats. The lease response contains the length, so the
 //!   settings of the requesting node do not matter.
-//! - A follower that accepts a heartbeat votes for no other node for **`leader_lease`**, by its own settings,
-//!   however old they are. A leader relies on the shortest value that the cluster ever had
-//!   ([`Settings::leader_lease_min`]).
+//! - A follower that accepts a heartbeat votes for no other node for **`leader_lease`**. The follower uses
+//!   its own settings, which may be outdated. So a leader relies on the shortest value that the cluster ever
+//!   had ([`Settings::leader_lease_min`]).
 //! - A leader declares a node **down** `node_down_after` after its last response to that node, and no earlier
 //!   than `node_down_after − leader_lease_min` after its own election
 //!   ([`Settings::node_down_after_election`]).
 //!
-//! A leader grants no service lease and declares no node down before the first entry of its own term is
-//! applied. So it knows all settings that were committed before.
+//! A leader applies the first entry of its own term before it grants a service lease or declares a node down.
+//! So it knows all settings that were committed earlier.
 //!
 //! # How they change
 //!
@@ -29,26 +29,27 @@
 //!  settle-settings   from here on only the new times apply
 //! ```
 //!
-//! *Safer* is the shorter service lease and the longer wait ([`Timing::safer`]). The leader proposes the
-//! second entry in its own term, after it has led for the longer `node_down_after` with the first entry
-//! applied.
+//! *Safer* means the shorter service lease and the longer wait ([`Timing::safer`]). The leader proposes the
+//! second entry in its own term. First it must have applied the first entry, and then have led for the longer
+//! of the two `node_down_after` values.
 //!
 //! # Why that is safe
 //!
-//! Take a service lease that leader *G* granted while the timeouts *P* applied there. A quorum accepted
-//! heartbeats that *G* had sent at *f*, so the lease ends at *f* + `self_fence_after`(P). Let *L* be a leader
-//! that declares the node down later. It must not do so before that end.
+//! Take a service lease that leader *G* granted under the timeouts *P*. A quorum accepted heartbeats that *G*
+//! had sent at time *f*, so the lease expires at *f* + `self_fence_after`(P). Let *L* be a leader that
+//! declares the node down later. *L* must not do so before the lease expires.
 //!
-//! - **P still applies at L,** alone or with others. If *L* is *G*, it waits for `node_down_after`(P) or
-//!   longer since its last response. Otherwise *L* was elected `leader_lease_min` after *f* or later, because
-//!   a member of that quorum voted for it. It waits for `node_down_after`(P) − `leader_lease_min` more, or
-//!   longer.
+//! - **P still applies at L,** alone or with other timeouts. If *L* is *G*, it waits at least
+//!   `node_down_after`(P) after its last response. Otherwise *L* was elected at least `leader_lease_min`
+//!   after *f*, because a member of that quorum voted for it. After its election, *L* waits at least
+//!   `node_down_after`(P) − `leader_lease_min`.
 //! - **P does not apply at L any more.** Then some leader *M* has proposed to settle, after it had led for
-//!   `node_down_after`(P) with the change applied. If *M* is *G*, it has granted no lease of that length
-//!   since. If *M* was elected after *G*, no quorum has accepted a heartbeat of *G* since. In both cases the
-//!   lease was over before the proposal. *G* cannot have been elected after *M*. If its log had the entry,
-//!   *G* had applied it before its first response. If not, the first entry of *G*'s term was committed, and
-//!   so the entry of the change never can be.
+//!   `node_down_after`(P) with the change applied. If *M* is *G*, it has granted no lease of the old length
+//!   since it applied the change. If *M* was elected after *G*, no quorum has accepted a heartbeat of *G*
+//!   since that election. In both cases the lease expired before the proposal. *G* cannot have been elected
+//!   after *M*. If *G*'s log had the change, *G* would have applied it before its first response. If its log
+//!   lacked the change, the committed first entry of *G*'s term would prevent the change from ever being
+//!   committed.
 //!
 //! Nothing here depends on when a node applies an entry, on cluster time, or on how long a commit takes. A
 //! leader that is slow to apply a change continues to grant longer leases, but it begins to wait only after
@@ -76,7 +77,8 @@ pub struct Timing {
     pub leader_lease: Millis,
     /// How long a disk may take to sync the log.
     pub disk_sync_max: Millis,
-    /// How long an SMB service may serve after its leader has sent heartbeats that a quorum accepted.
+    /// How long an SMB service may serve, counted from when the leader sent heartbeats that a quorum
+    /// accepted.
     pub self_fence_after: Millis,
     /// How far the clocks of two nodes may drift apart within `node_down_after`.
     pub clock_skew_max: Millis,
@@ -85,18 +87,19 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Whether an SMB service has ended before another one can get its opens.
+    /// Whether these timeouts guarantee that an SMB service is fenced before another service can get its
+    /// opens.
     #[must_use]
     pub fn is_safe(&self) -> bool {
         let fenced = self.self_fence_after.0.checked_add(self.clock_skew_max.0);
         fenced.is_some_and(|fenced| fenced < self.node_down_after.0)
     }
 
-    /// The longest time that SMB services go without a response when their leader dies: until its leader
-    /// lease is over, a new leader is elected, and a quorum has synced the new leader's first entry. That
-    /// takes five heartbeats: the age of the last response, noticing that there is no leader, the election
-    /// (two), and the next lease request. It takes two syncs, because a sync may have to wait for the
-    /// previous one.
+    /// The longest time that SMB services go without a response when the leader dies. The leader lease must
+    /// expire, a new leader must be elected, and a quorum must sync that leader's first entry. Besides the
+    /// leader lease, this takes five heartbeat intervals: one for the age of the last response, one to notice
+    /// the missing leader, two for the election, and one for the next lease request. It also takes two syncs,
+    /// because a sync may have to wait for the previous one.
     #[must_use]
     pub fn leaderless_at_most(&self) -> Millis {
         let heartbeats = self.heartbeat_interval.0.saturating_mul(5);
@@ -122,12 +125,12 @@ impl Timing {
 /// Whether the cluster protects handles.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// It keeps all its promises.
+    /// The cluster protects handles.
     #[default]
     Protect,
-    /// It only records and counts.
+    /// The cluster only records and counts opens.
     Observe,
-    /// It is told to protect, and waits until no node serves without a lease any more.
+    /// The cluster is switching to `Protect`, and waits until every node serves only under a service lease.
     Arming,
 }
 
@@ -138,8 +141,8 @@ pub struct Settings {
     pub changed_at: u64,
     /// The requested timeouts.
     pub timing: Timing,
-    /// Earlier timeouts, which apply as well until every promise made with them has expired. `None` if only
-    /// `timing` applies.
+    /// The previous timeouts. They apply together with `timing` until every promise made with them has
+    /// expired. `None` if only `timing` applies.
     pub earlier: Option<Timing>,
     /// The shortest `leader_lease` that the cluster ever had. Nodes that lag behind may still use it.
     pub leader_lease_min: Millis,
@@ -151,7 +154,8 @@ pub struct Settings {
     pub mode: Mode,
     /// The log index at which the mode last became [`Mode::Arming`]; 0 if it never did.
     pub armed_at: u64,
-    /// The nodes that have armed their fence since then: a bit for each, by the rank of its id.
+    /// A bitmap of the nodes that have armed their fence since `armed_at`. The bit number is the rank of the
+    /// node's id.
     pub armed_nodes: u32,
 }
 
@@ -194,10 +198,10 @@ pub enum SettingsChange {
         timing: Timing,
         /// The limits.
         limits: Limits,
-        /// Whether the cluster is to observe. Otherwise it protects, once all nodes are armed.
+        /// Whether to use observe mode. If false, the cluster protects handles once all nodes are armed.
         observes: bool,
     },
-    /// No `smbd` of a node serves without a lease any more.
+    /// A node has armed its fence: each of its `smbd` processes now serves only under a service lease.
     Armed {
         /// The rank of the node's id, from 0.
         rank: u32,

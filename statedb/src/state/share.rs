@@ -1,12 +1,11 @@
 //! Which node serves a share.
 //!
-//! Between separate SMB servers, only the cluster keeps share modes and oplocks coherent. So a share has one
-//! serving node at a time: from its first tree connect until the last one has ended, or the node is declared
-//! down.
+//! Separate SMB servers do not know each other's share modes and oplocks. So a share has one serving node at
+//! a time. A node serves the share from its first tree connect until its last tree connect has ended, or
+//! until the node is declared down.
 //!
-//! Two shares may contain the same files: one is inside the other, or links or mounts lead there. So a node
-//! reports the directories in which clients find the files of a share, and no two nodes serve shares that
-//! have a directory in common.
+//! Two shares may contain the same files, because they are nested, or through links or mounts. So a node
+//! reports the directories of each share. Shares with a common directory are never served by different nodes.
 //!
 //! SMB servers that agree among themselves need no serving node, and never ask for one. Their opens are in
 //! the same tables.
@@ -15,8 +14,8 @@ use std::collections::BTreeSet;
 
 use crate::state::{Directory, Outcome, Owner, Rejection, ShareName, State};
 
-/// How many directories are known of one share. If its clients have more, their common ancestor replaces
-/// them.
+/// The maximum number of directories that are recorded for one share. If there are more, their common
+/// ancestor replaces them.
 const DIRECTORIES_MAX: usize = 1024;
 
 /// The node that serves a share now.
@@ -27,7 +26,8 @@ pub struct ServingNode {
 }
 
 impl State {
-    /// Makes `owner` the serving node of a share. `directories` are where it says the share's files are.
+    /// Makes `owner` the serving node of a share. `directories` are the share's directories, as `owner`
+    /// reports them.
     pub(super) fn serve_share(
         &mut self,
         owner: Owner,
@@ -62,8 +62,8 @@ impl State {
         Ok(Outcome::ShareServed)
     }
 
-    /// Orphans the opens that an earlier serving node still keeps, in the same log entry in which `owner`
-    /// gets the files. So only the serving node ever keeps opens of a served share.
+    /// Orphans the opens that an earlier serving node still keeps. This happens in the log entry that gives
+    /// the share to `owner`, so only the serving node ever keeps opens of a served share.
     fn take_over_share(&mut self, owner: Owner, share: &ShareName) {
         if self.opens.holders_in_share(share).any(|(holder, _)| holder != owner) {
             let kept_elsewhere =
@@ -79,7 +79,8 @@ impl State {
         if !self.serves(owner, share) {
             return Outcome::ShareReleased;
         }
-        // Keep the share: a connected open implies a tree connect, even if the proposer has counted none.
+        // Do not release the share: a connected open implies a tree connect, even if the proposer counts
+        // none.
         if self.opens.holders_in_share(share).any(|(_, held)| held.connected > 0) {
             return Outcome::ShareServed;
         }
@@ -87,7 +88,7 @@ impl State {
         Outcome::ShareReleased
     }
 
-    /// The directories of a share. Known while the share is in use, if a node has reported them.
+    /// The directories of a share. `None` if the share is not in use, or no node has reported them.
     #[must_use]
     pub fn directories_of(&self, share: &ShareName) -> Option<&BTreeSet<Directory>> {
         self.directories.get(share)
@@ -134,7 +135,7 @@ impl State {
         self.shares.get(share).is_some_and(|serving| serving.owner == owner)
     }
 
-    /// Whether `owner` serves a share, or another one with the same files.
+    /// Whether `owner` serves this share, or another share with the same files.
     #[must_use]
     pub fn serves_files_of(&self, owner: Owner, share: &ShareName) -> bool {
         let serves_another =
@@ -142,9 +143,9 @@ impl State {
         self.serves(owner, share) || self.directories_of(share).is_some_and(serves_another)
     }
 
-    /// The incarnation, if any, that prevents `owner` from serving a share. That incarnation serves the
-    /// share, or has connected opens there (whose oplocks `owner` would not know), or is down and still has
-    /// opens there that are not orphans yet.
+    /// The incarnation, if any, that prevents `owner` from serving a share. There are three cases. The
+    /// incarnation serves the share. Or it has connected opens there, whose oplocks `owner` would not know.
+    /// Or it is down, and its opens there are not orphans yet.
     #[must_use]
     pub fn used_elsewhere(&self, owner: Owner, share: &ShareName) -> Option<Owner> {
         let serving = self.shares.get(share).map(|serving| serving.owner);

@@ -1,7 +1,7 @@
-//! Share modes: which opens of a file exclude each other (MS-FSA 2.1.5.1.2.2), and which access does not
-//! affect what others cache.
+//! Share modes: which opens of a file exclude each other (MS-FSA 2.1.5.1.2.2). Also, which kinds of access
+//! break no oplock or lease.
 //!
-//! An open counts as long as it exists, also while it is disconnected.
+//! The share mode of an open applies as long as the open exists, even while it is disconnected.
 
 use crate::state::{AccessMask, Oplock, ShareAccess};
 
@@ -58,7 +58,7 @@ impl ShareAccess {
 pub type ShareMode = (AccessMask, ShareAccess);
 
 /// Whether two opens of a file exclude each other (MS-FSA 2.1.5.1.2.2): one of them has access that the other
-/// does not share. An open without access to read, write or delete excludes no other.
+/// does not share. Only opens with read, write or delete access can conflict.
 #[must_use]
 pub fn excludes(one: ShareMode, other: ShareMode) -> bool {
     has_data_access(one)

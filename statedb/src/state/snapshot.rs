@@ -7,10 +7,11 @@ use crate::state::{
     Owner, PublicAddress, ServingNode, Settings, ShareName, State, Timestamp, WaitingRequest,
 };
 
-/// A row of one of the tables. A snapshot is the stream of all rows; the stored copy keeps them by key.
+/// A row of one of the tables. A snapshot is the stream of all rows. The stored copy of the state keeps the
+/// rows by key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// The position of the state in the log. There is exactly one.
+    /// The position of the state in the log. A snapshot has exactly one such record.
     Meta {
         /// The newest applied entry.
         applied: Option<LogId>,
@@ -60,16 +61,17 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The meta record, the settings, and the records of each table by key: nodes, shares, their directories,
-    /// breaks, waiting requests, deletions, public addresses, opens. Sorting a million opens takes a moment.
+    /// All records in a deterministic order: the meta record, the settings, nodes, shares, their directories,
+    /// breaks, waiting requests, deletions, public addresses, opens. Each table is sorted by key, which takes
+    /// a moment for a million opens.
     pub fn into_records(self) -> impl Iterator<Item = Record> {
         let mut opens: Vec<_> = self.opens.iter().cloned().map(Box::new).collect();
         opens.sort_unstable_by_key(|open| open.description.durable_file_id);
         std::iter::once(self.meta).chain(self.others).chain(opens.into_iter().map(Record::Open))
     }
 
-    /// The same records. The opens are in an order that differs between replicas, and are copied one by one,
-    /// so this needs little memory.
+    /// All records, with the opens in an order that differs between replicas. The opens are copied one by
+    /// one, so this needs little memory.
     pub fn unordered_records(&self) -> impl Iterator<Item = Record> {
         let opens = self.opens.iter().map(|open| Record::Open(Box::new(open.clone())));
         std::iter::once(&self.meta).chain(&self.others).cloned().chain(opens)
@@ -100,7 +102,7 @@ impl State {
         }
     }
 
-    /// All records, as [`Snapshot::into_records`] has them.
+    /// All records, in the order of [`Snapshot::into_records`].
     pub fn records(&self) -> impl Iterator<Item = Record> + use<> {
         self.snapshot().into_records()
     }
@@ -109,7 +111,7 @@ impl State {
     ///
     /// # Errors
     ///
-    /// If the stream cannot be all records of one state.
+    /// If the meta record is missing, or two records have the same key.
     pub fn from_records(
         limits: Limits,
         records: impl IntoIterator<Item = Record>,

@@ -1,4 +1,4 @@
-//! Cluster time: instants and lengths, kept apart by type.
+//! Cluster time, with separate types for instants and durations.
 
 use std::fmt;
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl fmt::Display for Timestamp {
 }
 
 impl fmt::Display for Millis {
-    /// `70s` where it is whole seconds, `1500ms` where it is not.
+    /// Displays whole seconds as `70s`, and other values as `1500ms`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_multiple_of(1000) { write!(f, "{}s", self.0 / 1000) } else { write!(f, "{}ms", self.0) }
     }

@@ -1,36 +1,36 @@
-//! What becomes of opens: they are lost, reclaimed or closed.
+//! Transitions in the life of an open: it is disconnected, reclaimed or closed.
 //!
-//! This is output for operators: for the history of failovers and of single opens, and for statistics.
-//! Nothing is decided by it. Unlike events, transitions have no numbers, and are not sent to SMB servers.
-//! Most closes emit no event, because a busy cluster closes thousands of opens in a second.
+//! Transitions are output for operators: they feed the history of failovers and of single opens, and
+//! statistics. No rule depends on them. Unlike events, transitions have no numbers, and are not sent to SMB
+//! servers. Most closes emit no event, because a busy cluster closes thousands of opens in a second.
 
 use crate::state::{CloseReason, DurableFileId, Millis, Open, OpenState, Owner, State, Subject};
 
-/// What has become of an open.
+/// One transition of an open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transition {
     /// The open.
     pub open: DurableFileId,
-    /// What has become of it.
+    /// What happened to the open.
     pub kind: TransitionKind,
     /// Its share, path, user and client.
     pub subject: Subject,
 }
 
-/// What can become of an open.
+/// What can happen to an open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransitionKind {
     /// It is an orphan now, because its SMB service was declared down.
     Orphaned {
-        /// That SMB service.
+        /// The SMB service that was declared down.
         from: Owner,
     },
     /// Its client was disconnected because its node is drained.
     Disconnected {
-        /// The SMB service of that node.
+        /// The SMB service of the drained node.
         from: Owner,
     },
-    /// An SMB server has it, and checks whether a client may reclaim it.
+    /// An SMB server has claimed the open, and is checking whether the client may reclaim it.
     Claimed,
     /// Its client has reclaimed it.
     Reclaimed {
@@ -41,7 +41,8 @@ pub enum TransitionKind {
     },
     /// It was closed.
     Closed {
-        /// Why. `None` if its client has closed it, or if the protocol does not keep it after a loss.
+        /// Why the open was closed. `None` if its client closed it, or if the protocol does not preserve it
+        /// after a disconnect.
         reason: Option<CloseReason>,
         /// Whether the open had already lost its client or its SMB service.
         loss: Loss,
@@ -51,11 +52,11 @@ pub enum TransitionKind {
 /// What an open has lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Nothing: its client is connected.
+    /// The open has lost nothing: its client is connected.
     Nothing,
-    /// The connection to its client.
+    /// The open has lost the connection to its client.
     Client,
-    /// Its SMB service, which was declared down. It is not an orphan yet.
+    /// The open's SMB service was declared down, and the open is not an orphan yet.
     SmbService(Owner),
 }
 

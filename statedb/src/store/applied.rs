@@ -5,7 +5,7 @@
 //! state after some entry. It is written without a sync and may lag behind the log, which is replayed from
 //! that position. Only committed entries are applied, but after a power loss the copy may be ahead of the
 //! synced part of the log. [`AppliedStore::sync`] protects everything written so far against a loss of power.
-//! It has to be called before the log is purged.
+//! Call it before the log is purged.
 //!
 //! # Damage
 //!
@@ -16,8 +16,8 @@
 //!
 //! # Replacing everything
 //!
-//! A snapshot is written to a tree of its own, synced, and made current by one small write. A crash before
-//! that write leaves the old state, a crash after it the new one.
+//! A snapshot is written to a tree of its own, synced, and made current by one small write. So a crash leaves
+//! either the old state or the new state.
 
 mod redo;
 
@@ -48,13 +48,13 @@ const GENERATION_TREE_PREFIX: &str = "applied-";
 /// The key of the meta record. All other keys begin with another byte.
 const META_KEY: &[u8] = &[0];
 
-/// How many bytes sled may hold in memory. The state is in memory already, so this only serves writes.
+/// The size of sled's cache in bytes. It only serves writes, because the state is in memory already.
 const CACHE_CAPACITY: u64 = 16 * 1024 * 1024;
 
 /// A batch of more records is written in parts ([`redo`]). sled needs about 80 MiB for a batch of this size.
 const WHOLE_RECORDS_MAX: usize = 16 * 1024;
 
-/// So is a batch of more bytes.
+/// A batch of more bytes than this is also written in parts.
 const WHOLE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// A part of a large batch or of a snapshot ends at this many records, or at [`PART_BYTES`].
@@ -63,7 +63,7 @@ const PART_RECORDS: usize = 1024;
 /// See [`PART_RECORDS`].
 const PART_BYTES: usize = 2 * 1024 * 1024;
 
-/// About how many bytes the frames of a change take on disk, beside its key and its value.
+/// The approximate framing overhead of one change on disk, in bytes.
 const RECORD_OVERHEAD: usize = 64;
 
 /// The table of a record. 0 is reserved for the meta record.
@@ -137,7 +137,7 @@ struct Generation {
     summary: Summary,
 }
 
-/// A change of a key of sled.
+/// A write or removal of one sled key.
 struct Put {
     key: Vec<u8>,
     /// `None` removes the key.
@@ -165,10 +165,10 @@ impl AppliedStore {
     }
 
     fn try_open(dir: &Path) -> Result<Self, StoreError> {
-        // Opening writes, too.
+        // sled also writes when it opens a database, so make room first.
         let _room = make_room(dir, 0)?;
         guarded(dir, "open the applied state in", || {
-            // Only explicit syncs: a background thread could not report a failure.
+            // Disable sled's background flush, which could not report a failure.
             let config = sled::Config::new().path(dir).flush_every_ms(None).cache_capacity(CACHE_CAPACITY);
             let db = config.open().map_err(|error| explain_open_error(dir, error))?;
             Self::with_current_tree(dir, db.clone()).inspect_err(|_| leak(&db))
@@ -254,7 +254,7 @@ impl AppliedStore {
     }
 
     /// Whether the disk has space for a [write](Self::write) of these changes. With `is_urgent`, the
-    /// [`reserve`] counts too, except for the part of the log.
+    /// [`reserve`] counts too, except for the part that is kept for the log.
     #[must_use]
     pub fn has_room_for(&self, changes: &[RecordChange], is_urgent: bool) -> bool {
         let available = reserve::available(&self.path, is_urgent.then_some(RESERVED_FOR_LOG));
@@ -268,7 +268,7 @@ impl AppliedStore {
         reserve::available(&self.path, None) >= FREE_MIN + 2 * records.iter().map(len).sum::<usize>() as u64
     }
 
-    /// What has to be written for these changes, and the summary of all records afterwards.
+    /// Builds the sled batch for these changes, and the summary of all records after the batch.
     fn batch_of(
         &self,
         current: &Generation,
@@ -283,7 +283,7 @@ impl AppliedStore {
             let framed = value.map(|value| format::seal(Kind::AppliedRecord, &key, &value));
             before.iter().for_each(|before| summary.remove(before));
             framed.iter().for_each(|framed| summary.add(framed));
-            // Skip the removal of a record that was never stored. Most opens are closed that early.
+            // Skip the removal of a record that was never stored. Most opens close before they are stored.
             if before.is_some() || framed.is_some() {
                 batch.push(Put { key, framed });
             }
@@ -316,7 +316,7 @@ impl AppliedStore {
             let name = format!("{GENERATION_TREE_PREFIX}{number}");
             let sled_error = |error| explain(&self.path, "write a snapshot to", error);
             let tree = self.db.open_tree(name).map_err(sled_error)?;
-            // An earlier attempt may not have been finished.
+            // Remove what an interrupted earlier attempt may have left.
             tree.clear().map_err(sled_error)?;
 
             let mut summary = Summary::default();
@@ -359,15 +359,15 @@ impl AppliedStore {
         StoreError::damaged(&self.path, format_args!("key {}", Hex(key)), found)
     }
 
-    /// Like `guarded`, for a write of about `bytes` bytes. The size of a snapshot is not known.
+    /// Like `guarded`, but first makes room for about `bytes` bytes. A snapshot, of unknown size, passes 0.
     fn guarded_write(
         &self,
         operation: &'static str,
         bytes: usize,
         run: impl FnOnce(&mut Generation) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        // Another program may fill the disk while sled writes. So the file of sled grows into allocated
-        // space.
+        // Preallocate beyond the end of sled's file, because another program may fill the disk while sled
+        // writes.
         reserve::allocate_ahead(&self.path, &self.path.join("db"), FREE_MIN + FREE_MIN.min(bytes as u64));
         let _room = make_room(&self.path, bytes)?;
         self.guarded(operation, run).inspect_err(|_| self.has_failed.store(true, Ordering::Relaxed))
@@ -405,10 +405,10 @@ fn apply(dir: &Path, tree: &Tree, changes: impl IntoIterator<Item = Put>) -> Res
     tree.apply_batch(batch).map_err(|error| explain(dir, "write", error))
 }
 
-/// Waits until everything is on disk that was written to the store in `dir`, to any of its trees.
+/// Syncs everything that was written to any tree of the store in `dir`.
 ///
-/// sled 0.34 only calls `sync_file_range` on Linux, which leaves out the size of the file and the cache of
-/// the disk. It does not sync its *blobs* at all, the files with its largest pages.
+/// On Linux, sled 0.34 only calls `sync_file_range`, which neither syncs the file size nor flushes the disk's
+/// cache. sled does not sync its *blobs* at all, the files that contain its largest pages.
 fn sync(dir: &Path, tree: &Tree) -> Result<(), StoreError> {
     tree.flush().map_err(|error| explain(dir, "sync", error))?;
     let blobs = dir.join("blobs");
@@ -449,7 +449,7 @@ fn space_for(changes: &[RecordChange]) -> (usize, bool) {
 /// may not be able to read the database any more.
 fn make_room(dir: &Path, bytes: usize) -> Result<Room, StoreError> {
     let needed = FREE_MIN + bytes as u64;
-    // Checked first, so that the reserve is not released in vain.
+    // Check the available space first, so that the reserve is not released for a write that cannot fit.
     let room = (reserve::available(dir, Some(0)) >= needed).then(|| reserve::make_room(dir, needed));
     let room = room.filter(|room| room.bytes >= needed);
     room.ok_or_else(|| StoreError::io("write", dir, Errno::NOSPC.into()))
@@ -469,7 +469,7 @@ impl fmt::Debug for AppliedStore {
 }
 
 impl Summary {
-    /// Its length in the meta record, where it comes before the caller's value.
+    /// The length of a summary in the meta record, where it precedes the caller's value.
     const LEN: usize = 16;
 
     fn add(&mut self, framed: &[u8]) {
@@ -482,7 +482,7 @@ impl Summary {
         self.digest = self.digest.wrapping_sub(Self::term(framed));
     }
 
-    /// A frame's term in the digest. 0 if the frame is too short for a checksum; reading it reports that.
+    /// A frame's contribution to the digest. 0 for a truncated frame, which is reported when it is read.
     fn term(framed: &[u8]) -> u64 {
         format::stored_checksum(framed).unwrap_or_default().into()
     }
@@ -502,7 +502,8 @@ impl Summary {
     }
 }
 
-/// Turns a panic of sled, which damaged data can cause, into an error, so the node stops with a message.
+/// Converts a panic of sled into an error, so that the node stops with a message. Damaged data can make sled
+/// panic.
 fn guarded<T>(
     path: &Path,
     operation: &'static str,
@@ -522,8 +523,8 @@ fn guarded<T>(
     })
 }
 
-/// The number of the current generation. It is written before the first tree is created, so a tree without it
-/// is damage.
+/// The number of the current generation. It is written before the first tree is created, so a tree without a
+/// stored number means that the store is damaged.
 fn current_generation(db: &Db, dir: &Path) -> Result<u64, StoreError> {
     const PLACE: &str = "the number of the generation";
     if let Some(bytes) = get(db, dir, GENERATION_KEY, Kind::Generation)? {

@@ -1,10 +1,10 @@
 //! What a node has to remember for elections, even if its process or its machine crashes.
 //!
-//! A vote must not wait for a slow disk, or no leader is elected. So it is only *written* before it is given:
-//! the page cache survives the process. After a crash of the machine the newest votes may be lost. Therefore
-//! the terms for votes are reserved in advance, in blocks, and a reservation is *synced* before its terms are
-//! used. After such a crash the node may have voted in any term below the end of its reservation
-//! ([`LostState::Votes`]).
+//! If votes waited for a slow disk, no leader would be elected. So a vote is *written* but not synced before
+//! it is sent: the page cache survives a crash of the process. After a crash of the machine the newest votes
+//! may be lost. Therefore the terms for votes are reserved in advance, in blocks, and a reservation is
+//! *synced* before its terms are used. After such a crash the node may have voted in any term below the end
+//! of its reservation ([`LostState::Votes`]).
 //!
 //! A node may also acknowledge entries before they are synced, once it has recorded that it does so. If its
 //! log cannot be fully restored after a restart, it may have forgotten entries, too
@@ -12,13 +12,13 @@
 //!
 //! A node also numbers its starts, and remembers the newest start of each peer. If a peer knows a [`Start`]
 //! of this node that the node itself does not know, then the node's data directory is stale
-//! ([`LostState::Everything`]). The number of a start is reused unless a peer was told of it. Otherwise a
-//! stale directory that is started often enough would pass for a newer one.
+//! ([`LostState::Everything`]). The start number is incremented only after a peer was told of it. Otherwise
+//! enough restarts would make a stale directory look current.
 //!
 //! # What must stay true
 //!
-//! - The term of every vote that was given is below the end of the reservation on disk.
-//! - A start that a peer knows is on disk.
+//! - Every vote that was sent has a term below the end of the synced reservation.
+//! - A start is synced before any peer learns of it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -34,18 +34,18 @@ use super::slot_file::SlotFile;
 /// The name of the file with the [`Record`].
 const ELECTION_FILE: &str = "election";
 
-/// How many terms are reserved at once. An election takes one term, so a sync ends long before they are used
-/// up.
+/// How many terms are reserved at once. An election uses one term, so the next reservation is synced long
+/// before the reserved terms run out.
 const TERMS_AHEAD: u64 = 1000;
 
-/// How far [`ElectionStore::evict`] advances a peer's start number. The evicted peer needs this many
-/// starts to be accepted again unnoticed, which takes half a year at one start a second.
+/// How far [`ElectionStore::evict`] advances a peer's start number. To rejoin without a rebuild, the evicted
+/// peer would need this many starts, which takes half a year at one start a second.
 const STARTS_AWAY: u64 = 1 << 24;
 
 /// The maximum number of peers whose starts are stored. A cluster has at most 7 nodes.
 const PEERS_MAX: usize = 14;
 
-/// The length of a vote in its file: the term, the node voted for, and whether it is a leader's.
+/// The length of a vote in its file: the term, the node voted for, and the `committed` flag.
 const VOTE_LEN: usize = 8 + 8 + 1;
 
 /// The length of the first part of a [`Record`] in its file: start, end of the reservation, boot, two flags,
@@ -62,9 +62,9 @@ pub enum LostState {
     Nothing,
     /// Votes in terms below the end of its reservation. Its log is complete.
     Votes,
-    /// These votes, and entries that it has acknowledged before they were synced.
+    /// Votes as in [`Self::Votes`], and entries that the node acknowledged before they were synced.
     NewestEntries,
-    /// Votes, and entries that it has acknowledged.
+    /// Any of its votes and acknowledged entries, synced or not.
     Everything,
 }
 
@@ -96,29 +96,29 @@ impl Start {
         self.0 as u32
     }
 
-    /// Whether `known` is a different start with the same or a greater number. If so, this start runs on a
-    /// stale data directory.
+    /// Whether `known` is a different start with the same or a greater number. If so, the data directory of
+    /// `self` is stale.
     #[must_use]
     pub fn is_superseded_by(self, known: Self) -> bool {
         known != self && known.count() >= self.count()
     }
 }
 
-/// For messages. 0 means no start.
+/// Converts a start for a protocol message, in which 0 means no start.
 impl From<Start> for u64 {
     fn from(start: Start) -> Self {
         start.0
     }
 }
 
-/// What a node remembers for elections. The methods that write wait for the disk, those that read do not.
+/// The stored election state of a node. Methods that write may wait for the disk. Methods that read do not.
 #[derive(Debug)]
 pub struct ElectionStore {
     dir: PathBuf,
     vote: Mutex<VoteFile>,
     /// Held during a sync.
     file: Mutex<RecordFile>,
-    /// What is in the file, and synced. Locked only for a moment.
+    /// A copy of the synced record in the file. This lock is held only briefly.
     record: Mutex<Record>,
 }
 
@@ -140,20 +140,20 @@ struct RecordFile {
 struct Record {
     /// The newest start on this directory.
     start: Start,
-    /// Whether no peer can have stored this start yet.
+    /// True until a peer is told of this start.
     is_start_untold: bool,
     /// Votes are given only in terms below this one.
     terms_end: u64,
-    /// The boot of the machine during which the node was last started.
+    /// The boot id of the machine when the node was last started.
     boot: u128,
-    /// Whether the node has stopped since then, with all its votes on disk.
+    /// Whether the node has stopped cleanly since its last start, with all its votes synced.
     is_stopped: bool,
     forgotten: LostState,
     /// The newest start of each peer that this node knows.
     peers: BTreeMap<u64, Start>,
     /// Whether the node may have acknowledged entries that are not synced.
     acknowledges_early: bool,
-    /// The node votes for no candidate with an older log.
+    /// The node refuses to vote for a candidate whose log ends before this position.
     oldest_log: Option<Position>,
 }
 
@@ -172,8 +172,8 @@ pub fn newest_start(dir: &Path) -> Result<Start, StoreError> {
 impl ElectionStore {
     /// Opens the files in `dir`, and numbers this start, with a random `nonce`. `boot` identifies the boot of
     /// the machine, and `log` is the state of the node's log, which is synced. `log_is_restored` says whether
-    /// the log has everything that the last process has written ([`tail`](super::tail)). Starts are
-    /// remembered only of `peers`, of which there are at most 14.
+    /// the log has everything that the last process has written ([`tail`](super::tail)). Start numbers are
+    /// stored only for `peers`, at most 14 of them.
     ///
     /// # Errors
     ///
@@ -195,10 +195,10 @@ impl ElectionStore {
             Some(bytes) => {
                 Record::decode(&bytes).map_err(|what| StoreError::damaged(dir, ELECTION_FILE, what))?
             }
-            // New, or written by an earlier build, which synced each vote.
+            // The directory is new, or was written by an earlier build that synced each vote.
             None => Record::new(boot),
         };
-        // Each vote is written to the file first, and then to the log.
+        // A vote is written to the vote file before the log, so within one boot the file is never older.
         if stored.is_some() && before.boot == boot && voted < log.vote {
             return Err(StoreError::damaged(
                 &vote_path,
@@ -244,13 +244,13 @@ impl ElectionStore {
         self.record().forgotten
     }
 
-    /// This start.
+    /// The current start of this node.
     #[must_use]
     pub fn start(&self) -> Start {
         self.record().start
     }
 
-    /// Whether [`Self::tell_start`] has not been called since this start.
+    /// True until [`Self::tell_start`] is called for the current start.
     #[must_use]
     pub fn is_start_untold(&self) -> bool {
         self.record().is_start_untold
@@ -265,7 +265,7 @@ impl ElectionStore {
         self.change(|record| record.is_start_untold = false)
     }
 
-    /// The newest start of a peer that this node knows. The default stands for none.
+    /// The newest start of a peer that this node knows, or [`Start::NONE`].
     #[must_use]
     pub fn start_of(&self, peer: u64) -> Start {
         self.record().peers.get(&peer).copied().unwrap_or_default()
@@ -277,7 +277,7 @@ impl ElectionStore {
         self.vote_file().newest
     }
 
-    /// Writes a vote, which may be given when this returns. Waits for the disk only if the vote's term is not
+    /// Writes a vote, which may be sent when this returns. Waits for the disk only if the vote's term is not
     /// reserved, see [`Self::reserve_terms`].
     ///
     /// # Errors
@@ -293,8 +293,8 @@ impl ElectionStore {
         Ok(())
     }
 
-    /// Reserves more terms if few are left after the newest vote. To be called after each vote, when no
-    /// request waits for it.
+    /// Reserves more terms if few are left after the newest vote. Call this after each vote, in the
+    /// background, because it may wait for a sync.
     ///
     /// # Errors
     ///
@@ -401,7 +401,7 @@ impl ElectionStore {
         })
     }
 
-    /// Records that everything forgotten is known again, or does not bind this node any more.
+    /// Records that recovery is complete: the lost votes and entries are restored, or no longer matter.
     ///
     /// # Errors
     ///
@@ -516,7 +516,7 @@ impl Record {
             1 => LostState::Votes,
             2 => LostState::Everything,
             3 => LostState::NewestEntries,
-            other => return Err(format!("{other} is not a value for what the node may have forgotten")),
+            other => return Err(format!("invalid lost-state value {other}")),
         };
         let peers = (0..PEERS_MAX).map(|_| (fields.u64(), Start(fields.u64())));
         // Ids begin at 1.

@@ -20,7 +20,7 @@ pub enum StoreError {
     Damaged {
         /// The file, or the directory of the database.
         path: PathBuf,
-        /// The place in it: an offset, or a tree and a key.
+        /// The location of the damage: an offset, or a tree and a key.
         place: String,
         /// What was found there.
         found: String,
@@ -48,7 +48,7 @@ pub enum StoreError {
         path: PathBuf,
     },
 
-    /// The directory was written by a release whose format this one does not know.
+    /// The directory has a format version that this release does not know.
     #[error(
         "{} has format version {found}, this release reads version {supported}; run the release that wrote \
          it",
@@ -95,13 +95,13 @@ impl StoreError {
         Self::Damaged { path: path.to_owned(), place: place.to_string(), found: found.to_string() }
     }
 
-    /// A store that accepts nothing more.
+    /// A [`StoreError::Stopped`].
     pub(super) fn stopped(path: &Path, reason: impl fmt::Display) -> Self {
         Self::Stopped { path: path.to_owned(), reason: reason.to_string() }
     }
 }
 
-/// What to do about a failed operation, if that is certain.
+/// The advice that is appended to an I/O error. Empty unless the remedy is certain.
 fn remedy(error: &io::Error) -> &'static str {
     use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
     match error.kind() {

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The *context* is the key under which the value is stored. It is not part of the frame, but the checksum
-//! covers it: a valid frame under another key is damage, too.
+//! covers it, so a valid frame under the wrong key is detected as damaged.
 
 /// The first bytes of every frame.
 const MAGIC: [u8; 2] = *b"HF";
@@ -43,7 +43,7 @@ pub enum Kind {
     Vote = 5,
     /// A node's election state besides its vote.
     Election = 6,
-    /// A change of the log, in the memory of the machine.
+    /// A change of the log, in the tail on tmpfs.
     TailChange = 7,
     /// A change of the applied state, in the redo file of a large batch.
     AppliedRedo = 8,
@@ -69,8 +69,8 @@ pub enum FrameError {
     /// A format version that this release does not know.
     #[error("format version {0}, this release knows {FORMAT_VERSION}")]
     Version(u8),
-    /// The header contains another length.
-    #[error("{found} bytes where {stated} are stated")]
+    /// The length in the header differs from the length of the payload.
+    #[error("{found} bytes, but the header says {stated}")]
     Length {
         /// The length in the header.
         stated: usize,
@@ -91,7 +91,7 @@ pub enum FrameError {
 ///
 /// # Panics
 ///
-/// If the payload is longer than 4 GiB, which its limits rule out.
+/// If the payload is longer than 4 GiB. The size limits of stored values rule that out.
 #[must_use]
 pub fn seal(kind: Kind, context: &[u8], payload: &[u8]) -> Vec<u8> {
     let mut framed = Vec::new();
@@ -99,7 +99,7 @@ pub fn seal(kind: Kind, context: &[u8], payload: &[u8]) -> Vec<u8> {
     framed
 }
 
-/// Appends a frame to `frames`, whose payload consists of several parts. Otherwise like [`seal`].
+/// Like [`seal`], but appends the frame to `frames`, and takes the payload in several `parts`.
 pub(super) fn append_sealed(frames: &mut Vec<u8>, kind: Kind, context: &[u8], parts: &[&[u8]]) {
     let len: usize = parts.iter().map(|part| part.len()).sum();
     frames.reserve(HEADER_LEN + len);
@@ -147,7 +147,7 @@ pub fn open<'a>(kind: Kind, context: &[u8], framed: &'a [u8]) -> Result<&'a [u8]
     Ok(payload)
 }
 
-/// Splits off the first of several frames, by the length that it states.
+/// Splits off the first of several frames, using the length in its header.
 pub(super) fn split_first(frames: &[u8]) -> Option<(&[u8], &[u8])> {
     let len = frames.get(LEN_OFFSET..CHECKSUM_OFFSET)?.try_into().ok()?;
     frames.split_at_checked(HEADER_LEN + u32::from_le_bytes(len) as usize)

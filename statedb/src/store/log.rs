@@ -1,8 +1,8 @@
 //! The Raft log and the vote, in a write-ahead log.
 //!
 //! The `raft-log` crate writes the chunks, checks a crc32 for each record, and syncs on a thread of its own.
-//! This module adds encodings that tell damage from a torn tail, group commit, and errors that name file and
-//! offset.
+//! This module adds encodings that distinguish damage from a torn tail. It also adds group commit, and errors
+//! that name the file and the offset.
 //!
 //! # Group commit
 //!
@@ -19,14 +19,15 @@
 //! # Torn tails and damaged bytes
 //!
 //! A process that dies during a write leaves an incomplete record at the end of the newest chunk. That record
-//! was never acknowledged, so the next start cuts it off. A damaged byte must not be mistaken for this, or
-//! everything after it would be lost unnoticed. `raft-log` considers any record incomplete whose decoding
-//! runs past the end of the file. So no length or tag is used before it is checked: positions and votes have
-//! a fixed size and a crc32 of their own, payloads a checked header. A damaged byte then always fails a
-//! checksum, wherever it is, and the log does not open.
+//! was never acknowledged, so the next start cuts it off. A damaged byte must not be mistaken for a torn
+//! tail, or all later records would be lost unnoticed. `raft-log` considers any record incomplete whose
+//! decoding runs past the end of the file. So no length or tag is used before it is checked: positions and
+//! votes have a fixed size and their own crc32, and payloads have a checksummed header. A damaged byte then
+//! always fails a checksum, wherever it is, and the log does not open.
 //!
 //! After a failed sync, Linux keeps the pages that it could not write, and reports the next sync as
-//! successful. So each start compares the newest chunks with the disk, and writes them again if they differ.
+//! successful. So each start compares the cached pages of the newest chunks with the disk, and rewrites a
+//! chunk that differs.
 //!
 //! One kind of damage cannot be detected here: a file system that has lost the end of a file after a sync.
 
@@ -57,16 +58,16 @@ const LOG_FORMAT_VERSION: u32 = 1;
 /// takes up to one chunk more than it needs. The entries of the open chunk are always held in memory.
 const CHUNK_SIZE_MAX: usize = 16 * 1024 * 1024;
 
-/// How much more than its size is allocated for a chunk, because its last append ends beyond that size.
+/// The extra space that is allocated for a chunk, because its last append can exceed the size limit.
 const CHUNK_OVERRUN: u64 = 2 * 1024 * 1024;
 
-/// More bytes than a record has besides its payload.
+/// An upper bound on the bytes that a record takes in addition to its payload.
 const RECORD_OVERHEAD: u64 = 128;
 
-/// How much of the reserve the stored state leaves to the log: one chunk.
+/// The part of the reserve that is kept for the log, and that the stored state must not use: one chunk.
 pub(super) const RESERVED_FOR_LOG: u64 = CHUNK_SIZE_MAX as u64 + CHUNK_OVERRUN;
 
-/// How many chunks a process may leave that are not synced: the open one, and the one that it was closing.
+/// How many unsynced chunks a killed process can leave: the open chunk, and the chunk that it was closing.
 const UNSYNCED_CHUNKS_MAX: usize = 2;
 
 /// How many bytes of payloads are held in memory: the open chunk, and the one before it. So followers that
@@ -80,8 +81,8 @@ const CACHE_ITEMS_MAX: usize = CACHE_SIZE_MAX / 64;
 /// The buffer with which a chunk is read at start. It is allocated once per chunk.
 const READ_BUFFER_SIZE: usize = 1024 * 1024;
 
-/// The pause between two syncs while nobody waits for them. Then a busy log costs a hundred syncs a second,
-/// however many entries it gets.
+/// The pause between two syncs if no caller waits for them. It limits a busy log to a hundred syncs a second,
+/// however many entries are appended.
 pub const SYNC_PAUSE: Duration = Duration::from_millis(10);
 
 /// The longest payload of one entry. Longer ones are refused when they are appended.
@@ -98,8 +99,7 @@ pub struct Position {
 
 /// A vote of this node.
 ///
-/// The order of the fields is the order in which votes replace each other: by later term, and within a term
-/// by the leader that a quorum has elected.
+/// The field order defines which vote is newer: a later term wins, and within a term a committed vote wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Vote {
     /// The term.
@@ -132,10 +132,10 @@ pub struct LogState {
     pub last: Option<Position>,
 }
 
-/// Called once: when a write is on disk, with the duration of the sync, or when it has failed.
+/// Called once when a write is synced or has failed, with the duration of the sync or with the error.
 pub type OnSynced = Box<dyn FnOnce(Result<Duration, StoreError>) + Send>;
 
-/// The log of one node. Dropping it writes and syncs the rest, and releases the directory.
+/// The log of one node. Dropping it syncs all pending writes, and unlocks the directory.
 pub struct LogStore {
     shared: Arc<Shared>,
 }
@@ -153,7 +153,7 @@ struct Shared {
 /// When the sync of a write has to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Hurry {
-    /// As soon as the one in progress has ended.
+    /// As soon as the sync in progress has ended.
     Now,
     /// [`SYNC_PAUSE`] later.
     AfterPause,
@@ -164,9 +164,9 @@ struct Inner {
     raft_log: Option<RaftLog<WalTypes>>,
     /// The offset in the log of the newest chunk whose space is allocated.
     allocated: Option<u64>,
-    /// At least so many bytes fit into the open chunk.
+    /// A lower bound on the bytes that still fit into the open chunk.
     left_in_chunk: u64,
-    /// Whether a sync is in progress. Its callbacks are with the sync thread.
+    /// Whether a sync is in progress. The sync thread owns the callbacks of that sync.
     syncing: bool,
     /// The callbacks for the next sync.
     waiting: Vec<OnSynced>,
@@ -328,8 +328,8 @@ impl LogStore {
         })
     }
 
-    /// Records that entries are committed up to `position`, or up to the last entry if that comes first. Not
-    /// synced by itself: it saves time after a restart, and nothing depends on it.
+    /// Records that entries are committed up to `position`, or up to the last entry if that comes first.
+    /// Triggers no sync, because the commit index only speeds up a restart.
     ///
     /// # Errors
     ///
@@ -382,8 +382,8 @@ impl LogStore {
         })
     }
 
-    /// Reports when everything that is in the log now is on disk, including what a killed process has
-    /// written.
+    /// Calls `on_synced` when everything that is in the log now is on disk, including unsynced writes of a
+    /// killed process.
     ///
     /// # Errors
     ///
@@ -413,7 +413,7 @@ impl Drop for LogStore {
             inner.raft_log.take()
         };
         self.shared.hurried.notify_all();
-        // Outside the lock: this waits for the sync thread, which takes the lock for its callbacks.
+        // Drop outside the lock: the drop waits for the sync thread, which takes the lock for its callbacks.
         drop(raft_log);
     }
 }
@@ -445,8 +445,8 @@ impl Shared {
         }
     }
 
-    /// Runs one write in memory. With `on_synced` it is part of the next sync; without, it reaches the disk
-    /// with a later one.
+    /// Runs one write in memory. With `on_synced`, the write requests a sync. Without it, the write reaches
+    /// the disk with a later sync.
     fn write(
         self: &Arc<Self>,
         operation: &'static str,
@@ -467,7 +467,8 @@ impl Shared {
         write: impl FnOnce(&mut RaftLog<WalTypes>) -> io::Result<()>,
     ) -> Result<(), StoreError> {
         let mut inner = self.lock();
-        // raft-log writes the first records of a new chunk before its space can be allocated.
+        // Make room if this write may begin a new chunk: raft-log writes the first records of a chunk before
+        // its space can be allocated.
         let room = (len >= inner.left_in_chunk).then(|| reserve::make_room(&self.dir, len + CHUNK_OVERRUN));
         let Inner { raft_log: Some(raft_log), failure: None, .. } = &mut *inner else {
             return Err(inner.why_stopped(&self.dir));
@@ -609,10 +610,10 @@ fn config(dir: &Path, chunk_size_max: usize) -> Result<Config, StoreError> {
             chunk_max_size: Some(chunk_size_max),
             read_buffer_size: Some(READ_BUFFER_SIZE),
             truncate_incomplete_record: Some(true),
-            // Writes are batched above; waiting for more would only add latency.
+            // Group commit already batches the writes, so waiting in raft-log would only add latency.
             flush_batch_wait: Some(Duration::ZERO),
-            // At most one sync is queued, so there is nothing to limit. And a callback that starts the next
-            // sync must not wait until the bytes of its own sync are released.
+            // The queue needs no limit, because at most one sync is queued. A limit would also block a
+            // callback that starts the next sync, since the bytes of its own sync are not released yet.
             flush_queue_max_bytes: Some(usize::MAX / 2),
             ..WalConfig::new(dir_name)
         },
@@ -630,7 +631,7 @@ fn check_version(dir: &Path, raft_log: &mut RaftLog<WalTypes>) -> Result<(), Sto
             Err(StoreError::UnknownVersion { path: dir.to_owned(), found, supported: LOG_FORMAT_VERSION })
         }
         None if state.vote().is_none() && state.last().is_none() => {
-            // Synced with the first write that is synced.
+            // The version reaches the disk with the first sync.
             raft_log
                 .save_user_data(Some(StoreHeader { version: LOG_FORMAT_VERSION }))
                 .map_err(|error| StoreError::io("write the format version of", dir, error))?;
@@ -640,7 +641,7 @@ fn check_version(dir: &Path, raft_log: &mut RaftLog<WalTypes>) -> Result<(), Sto
     }
 }
 
-/// Checks that the first entry is there. raft-log does not notice that its first file is missing.
+/// Checks that the first entry exists. raft-log does not notice if its first chunk file is missing.
 fn check_first_entry(dir: &Path, raft_log: &RaftLog<WalTypes>) -> Result<(), StoreError> {
     let state = raft_log.log_state();
     let first = state.purged().map_or(0, |purged| purged.index + 1);
@@ -654,7 +655,7 @@ fn check_first_entry(dir: &Path, raft_log: &RaftLog<WalTypes>) -> Result<(), Sto
     }
 }
 
-/// Distinguishes a lock, a failing disk and damage, and finds out where the damage is.
+/// Classifies an error as a locked directory, an I/O failure or damage, and locates any damage.
 fn explain_open_error(dir: &Path, config: &Config, error: io::Error) -> StoreError {
     match error.kind() {
         io::ErrorKind::WouldBlock => StoreError::Locked { path: dir.to_owned() },

@@ -1,8 +1,9 @@
-//! Disk space that is set aside, so that the stores work on when the disk is full.
+//! Disk space that is set aside, so that the stores keep working when the disk is full.
 //!
-//! The reserve is a preallocated file in the data directory. A store that lacks space cuts off as much as it
-//! needs, immediately before it writes, so that another program has little time to take it. The node
-//! [refills](refill) the file from space that becomes free. Without the file, there is no reserve.
+//! The reserve is a preallocated file in the data directory. A store that lacks space truncates the file by
+//! as much as it needs. It does so immediately before it writes, so that other programs have little time to
+//! take the space. The node [refills](refill) the file from space that becomes free. Without the file, there
+//! is no reserve.
 
 use std::fs::File;
 use std::io;
@@ -17,14 +18,14 @@ const MIB: u64 = 1024 * 1024;
 /// The name of the file.
 const FILE: &str = "reserve";
 
-/// The size of a whole reserve, unless that is more than a quarter of the disk: two chunks of the log, and
-/// 28 MiB for changes of the stored state.
+/// The target size of the reserve: two chunks of the log, and 28 MiB for changes of the stored state. On a
+/// small disk, the reserve is limited to a quarter of the disk.
 const LEN: u64 = 64 * MIB;
 
 /// The reserve grows in steps of this size, and leaves one step free for small files.
 const STEP: u64 = MIB;
 
-/// The free space without which the applied state is not written. sled buffers some MiB.
+/// The minimum free space for a write of the applied state, because sled buffers several MiB.
 pub(super) const FREE_MIN: u64 = 8 * MIB;
 
 /// The space of a data directory.
@@ -34,11 +35,11 @@ pub struct Space {
     pub free: u64,
     /// The size of the reserve.
     pub reserved: u64,
-    /// The size of a whole reserve. 0 if the file system cannot preallocate.
+    /// The target size of the reserve. 0 if the file system cannot preallocate.
     pub wanted: u64,
 }
 
-/// While this exists, the reserve does not take back the space that a store is about to use.
+/// A guard that keeps [`refill`] from taking back the space that a store is about to use.
 #[derive(Debug)]
 pub(super) struct Room {
     _locked: Option<File>,
@@ -46,7 +47,7 @@ pub(super) struct Room {
     pub(super) bytes: u64,
 }
 
-/// Creates the reserve of a data directory, or makes it whole again as far as there is space.
+/// Creates the reserve of a data directory, or grows it back to its target size as far as space allows.
 ///
 /// # Errors
 ///
@@ -58,7 +59,7 @@ pub fn refill(data_dir: &Path) -> io::Result<Space> {
     let before = file.metadata()?.len();
     let mut reserved = before;
     if before < wanted && file.try_lock().is_ok() {
-        // Read again, because a store may have cut the file meanwhile.
+        // Read again, because a store may have truncated the file meanwhile.
         let before = file.metadata()?.len();
         reserved = before;
         while reserved < wanted {
@@ -76,13 +77,13 @@ pub fn refill(data_dir: &Path) -> io::Result<Space> {
     Ok(Space { free: free_in(data_dir), reserved, wanted })
 }
 
-/// The free bytes for the store in `dir`. With `kept`, the reserve counts too, except for so many bytes.
+/// The free bytes for the store in `dir`. If `kept` is set, the reserve minus `kept` bytes counts too.
 pub(super) fn available(dir: &Path, kept: Option<u64>) -> u64 {
     let of_reserve = |kept| Some(open_beside(dir)?.metadata().ok()?.len().saturating_sub(kept));
     free_in(dir).saturating_add(kept.and_then(of_reserve).unwrap_or(0))
 }
 
-/// Makes room for `bytes` bytes of the store in `dir`, as far as the reserve beside that directory allows.
+/// Frees space for a write of `bytes` bytes to the store in `dir`, by shrinking the reserve if necessary.
 pub(super) fn make_room(dir: &Path, bytes: u64) -> Room {
     let locked = open_beside(dir).filter(|file| file.lock_shared().is_ok());
     let free = free_in(dir);
@@ -91,13 +92,13 @@ pub(super) fn make_room(dir: &Path, bytes: u64) -> Room {
         let released = len.min(bytes - free);
         file.set_len(len - released).ok().map(|()| released)
     };
-    // The free space is not read again: it does not show the blocks that only root may use.
+    // Add the released bytes instead of calling statvfs again, which omits the blocks reserved for root.
     let released = locked.as_ref().filter(|_| free < bytes).and_then(release).unwrap_or(0);
     Room { _locked: locked, bytes: free.saturating_add(released) }
 }
 
 /// Allocates the first `len` bytes of a file of the store in `dir`, without changing its size. Appends up to
-/// that size then succeed, whatever fills the disk. A failure only loses this guarantee.
+/// that size then succeed, even if the disk fills up. A failure is ignored, and only loses this guarantee.
 pub(super) fn preallocate(dir: &Path, path: &Path, len: u64) {
     let Ok(file) = File::options().write(true).open(path) else { return };
     let missing = len.saturating_sub(file.metadata().map_or(0, |file| file.blocks() * 512));
@@ -126,7 +127,7 @@ fn open_beside(dir: &Path) -> Option<File> {
     File::options().write(true).open(dir.parent()?.join(FILE)).ok()
 }
 
-/// Unlimited if it is not known: the directory does not exist yet, or the write itself will fail.
+/// The free bytes in `dir`. `u64::MAX` if unknown: the directory is not created yet, or the write will fail.
 fn free_in(dir: &Path) -> u64 {
     statvfs(dir).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
 }

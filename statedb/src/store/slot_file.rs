@@ -43,7 +43,7 @@ impl<const LEN: usize> SlotFile<LEN> {
         let mut slots = Self { path: path.to_owned(), file, kind, sequence: 0 };
         let len = slots.file.metadata().map_err(failed)?.len();
         if len == 0 {
-            // Takes all space now, so that writing a value never needs any.
+            // Allocate both slots now, so that a later write cannot fail on a full disk.
             slots.file.write_all_at(&[0; 2 * SLOT_LEN], 0).map_err(failed)?;
             slots.sync()?;
             let dir = path.parent().unwrap_or(Path::new("."));

@@ -1,12 +1,13 @@
 //! The newest changes of the log, in a file system in memory.
 //!
-//! A node may acknowledge entries before its disk has synced them. If its process is killed then, it must
-//! still have them. The files of the log cannot ensure this: a write to them may have to wait for a sync in
-//! progress. Files in memory (tmpfs) also survive the process, and writing to them takes microseconds.
+//! A node may acknowledge entries before its disk has synced them. The entries must survive if the process is
+//! killed before the sync. The log files cannot ensure this, because a write to them may have to wait for a
+//! sync in progress. Files in memory (tmpfs) also survive the process, and writing to them takes
+//! microseconds.
 //!
-//! Two files alternate. When the current one has 8 MiB, and all changes in the other one are synced, the
-//! other one is emptied and becomes the current one. So together they always have every change that may not
-//! be on disk.
+//! Two files alternate. The tail switches when the current file has 8 MiB and all changes in the other file
+//! are synced. It then empties the other file, and appends there. So the two files always contain every
+//! change that may be unsynced.
 //!
 //! After a restart, [`LeftTail::restore`] applies the changes that the log lacks. If the machine has crashed,
 //! the files are gone, and the node may have lost unsynced entries ([`election`](super::election)).
@@ -28,12 +29,12 @@ const FILE_LEN_MAX: u64 = 8 * 1024 * 1024;
 /// The names of the two files.
 const FILES: [&str; 2] = ["tail-0", "tail-1"];
 
-/// Which process has written a tail.
+/// Identifies the process that has written a tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Writer {
-    /// The boot of its machine.
+    /// The boot id of the writer's machine.
     pub boot: u128,
-    /// The random value of its start ([`Start::nonce`](super::election::Start::nonce)).
+    /// The random value of the writer's start ([`Start::nonce`](super::election::Start::nonce)).
     pub nonce: u32,
 }
 
@@ -83,7 +84,7 @@ impl Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Header {
     writer: Writer,
-    /// Orders the files of a writer.
+    /// The sequence number of the file among the files of its writer.
     number: u64,
 }
 
@@ -144,8 +145,8 @@ impl LeftTail {
         })
     }
 
-    /// Applies the changes that `log` lacks, and waits until they are on disk. Returns whether the log is now
-    /// as `writer` left it; false if there is no complete tail of this writer.
+    /// Applies the changes that `log` lacks, and waits until they are on disk. Returns true if the log is now
+    /// as `writer` left it, and false if the tail of `writer` is missing or incomplete.
     ///
     /// # Errors
     ///
@@ -195,7 +196,7 @@ impl LeftTail {
         Ok(newest.map(|_| changes))
     }
 
-    /// Begins the tail of a new process. What was left is removed.
+    /// Begins the tail of a new process, and discards the old tail.
     ///
     /// # Errors
     ///
@@ -213,12 +214,12 @@ impl LeftTail {
     }
 }
 
-/// The end of a log, as far as a tail determines it.
+/// The newest entries of a log, as reconstructed from a tail.
 #[derive(Debug, Default)]
 struct LogEnd {
-    /// The index from which on the entries are known. `None` if nothing was appended or truncated.
+    /// The first index that the tail covers. `None` if nothing was appended or truncated.
     first: Option<u64>,
-    /// The entries from there on.
+    /// The entries from `first` on.
     entries: Vec<Entry>,
     purged: Option<Position>,
 }
@@ -247,7 +248,7 @@ impl LogEnd {
         self.entries.truncate(self.entries.partition_point(|entry| entry.position.index < from));
     }
 
-    /// Applies the changes that a log lacks. Returns false if entries before them are missing.
+    /// Applies the changes that `log` lacks. Returns false if there is a gap between the log and the tail.
     fn restore(self, log: &LogStore) -> Result<bool, StoreError> {
         let next = |position: Option<Position>| position.map_or(0, |position| position.index + 1);
         if let Some(purged) = self.purged
@@ -261,7 +262,7 @@ impl LogEnd {
         if first > next(state.last) {
             return Ok(false);
         }
-        // Entries that the log has are left alone: they may be on disk, and acknowledged.
+        // Do not rewrite entries that the log already has: they may be synced and acknowledged.
         let entries: Vec<_> =
             self.entries.into_iter().filter(|entry| entry.position.index >= first).collect();
         let found = log.read(first..u64::MAX, usize::MAX)?;
@@ -311,8 +312,8 @@ struct TailFile {
 }
 
 impl Tail {
-    /// Writes changes. When this returns, they survive the process. Returns the number of the last one, for
-    /// [`Self::synced`].
+    /// Writes changes, which from then on survive a crash of the process. Returns the number of the last
+    /// change, for [`Self::synced`].
     ///
     /// # Errors
     ///
@@ -357,7 +358,7 @@ impl OpenTail {
         Ok(newest)
     }
 
-    /// Empties the current file, and begins it anew.
+    /// Empties the current file, and writes a new header.
     fn begin_file(&mut self) -> Result<(), StoreError> {
         self.number += 1;
         let header = Header { writer: self.writer, number: self.number }.encode();

@@ -4,7 +4,8 @@
 //! sidecar before it responds to a client. The cluster also rejects requests from an incarnation that is
 //! down.
 //!
-//! Only one server can be attached. It occupies the slot from its first call to the end of its incarnation:
+//! Only one server can be attached. It occupies the sidecar's only slot from its first call to the end of its
+//! incarnation:
 //!
 //! ```text
 //!  Attach ──► registering ──► attached ──► stream breaks ──► lease expires ───► declared down ──► free
@@ -13,7 +14,7 @@
 //! ```
 //!
 //! If the stream breaks, the server may still be serving until its lease expires, so it is not declared down
-//! earlier. Meanwhile it can reattach and continue.
+//! before then. Meanwhile the server can reattach and continue.
 //!
 //! The server gets its lease from this stream, or from the shared page beside the unix socket
 //! ([`Config::lease_page`](crate::config::Config::lease_page)). The liveness thread writes that page, so the
@@ -41,7 +42,7 @@ use crate::support::tasks;
 /// stream is treated as broken.
 const EVENTS_LEN: usize = 64;
 
-/// Capacity of the queue of new streams from one instance. Each stream replaces the previous one.
+/// Capacity of the queue of streams with which a server reattaches. Each stream replaces the previous one.
 const STREAMS_LEN: usize = 4;
 
 /// How long a running SMB server may take to reattach after a restart of this process.
@@ -89,7 +90,7 @@ struct AttachedInstance {
 /// An SMB server that is attached, or may still reattach.
 #[derive(Debug)]
 pub struct Attached {
-    /// Its incarnation.
+    /// The server's incarnation.
     pub owner: Owner,
     /// Proposes the server's requests.
     pub proposer: Arc<Proposer>,
@@ -130,8 +131,8 @@ enum StreamEnd {
 }
 
 impl AttachPoint {
-    /// The slot of `node`. If `accepts` is false, every server is refused. `stop` ends the streams but not
-    /// the incarnation, so the server can reattach after a restart of this process.
+    /// Creates the slot of `node`. If `accepts` is false, every server is refused. `stop` ends the streams
+    /// but not the incarnation, so the server can reattach after a restart of this process.
     #[must_use]
     pub fn new(
         raft: Arc<RaftNode>,
@@ -143,8 +144,8 @@ impl AttachPoint {
         Self { raft, lease, node, accepts, stop, place: Arc::default() }
     }
 
-    /// Attaches or reattaches a server. If its pid `process` is known, the server keeps its lease across a
-    /// restart of this process.
+    /// Attaches or reattaches a server. `process` is the server's pid. If the pid is known, the server keeps
+    /// its lease across a restart of the sidecar.
     ///
     /// # Errors
     ///
@@ -216,8 +217,8 @@ impl AttachPoint {
         &self.stop
     }
 
-    /// Ends the lease of an SMB server that was running before this process started, unless it reattaches
-    /// within `RETURN_TIMEOUT`.
+    /// Waits `RETURN_TIMEOUT` for an SMB server that has outlived the previous sidecar. If the server has not
+    /// reattached by then, ends its lease.
     pub async fn expect_back(&self, owner: Owner) {
         tokio::time::sleep(RETURN_TIMEOUT).await;
         if self.place().is_none() {
@@ -245,7 +246,7 @@ impl AttachPoint {
         *self.place() = None;
     }
 
-    /// Serves one instance. Returns its incarnation if the caller must declare it down.
+    /// Serves one instance. Returns the incarnation that the caller must declare down, if any.
     async fn serve_until_over(
         &self,
         server: Server,
@@ -284,8 +285,8 @@ impl AttachPoint {
         })
     }
 
-    /// Registers an instance, and cancels its requests left waiting by an earlier run of this process. The
-    /// server may replace the stream meanwhile. `None` if the stream was closed; `Some(None)` if the
+    /// Registers an instance, and cancels its waiting requests from before the sidecar's restart. The server
+    /// may replace the stream meanwhile. Returns `None` if the stream was closed, and `Some(None)` if the
     /// registration was refused.
     async fn register(
         &self,
@@ -306,8 +307,8 @@ impl AttachPoint {
             tokio::select! {
                 registered = &mut registering => return Some(registered),
                 Some(next) = streams.recv() => *events = next,
-                // Without a quorum, registration blocks indefinitely. If it commits later, the incarnation
-                // requests no lease and is declared down.
+                // Without a quorum, registration blocks indefinitely. If the registration commits after the
+                // server has left, the incarnation requests no lease and is declared down.
                 () = events.closed() => return None,
                 () = self.stop.cancelled() => {
                     let _ = events.try_send(Err(self.gone()));
@@ -317,7 +318,8 @@ impl AttachPoint {
         }
     }
 
-    /// Serves successive streams. Returns true when the incarnation ends, and false on shutdown.
+    /// Serves the server's stream, and each stream that replaces it. Returns true when the incarnation ends,
+    /// and false on shutdown.
     async fn serve_streams(
         &self,
         server: Server,
@@ -327,7 +329,7 @@ impl AttachPoint {
         streams: &mut mpsc::Receiver<Events>,
     ) -> bool {
         self.lease.begin(owner);
-        // Upper bound on the lease expiry that the server knows, including from an earlier run.
+        // The latest lease expiry that the server may have been told, even by the previous sidecar.
         let mut told = LeaseInstant::now() + self.raft.timeouts().now().self_fence_after();
         loop {
             let end = self.send_lease_events(server, owner, &events, ended, streams, &mut told).await;
@@ -342,7 +344,7 @@ impl AttachPoint {
                 }
                 StreamEnd::Broken => true,
                 StreamEnd::Fenced => {
-                    // If the server does not read this, it stops when its lease ends.
+                    // A server that misses this event still stops when its lease expires.
                     let _ = events.try_send(event(Event::Fenced(pb::Fenced {})));
                     false
                 }

@@ -70,14 +70,14 @@ where
             return answered.boxed();
         }
         let log = move |answer: &Response<Body>| {
-            // An error is in the headers, because there is no message.
+            // A failed call has no response message, so gRPC puts its status into the headers.
             let status = Status::from_header_map(answer.headers()).filter(|status| status.code() != Code::Ok);
             let changed = answer.extensions().get::<Changed>().map(|changed| changed.0.as_str());
             let result = status.as_ref().map_or(changed.unwrap_or("nothing was changed"), Status::message);
             audit::changing(&caller, &method, result);
         };
-        // A separate task: if the caller disconnects, the returned future is dropped, but the change may
-        // still commit and must be audited.
+        // Log from a separate task. If the caller disconnects, the returned future is dropped, but the change
+        // may still commit and must be audited.
         let logged = tasks::spawn("audit", answered.inspect(move |answered| _ = answered.as_ref().map(log)));
         let failed = |error: JoinError| Ok(Status::internal(error.to_string()).into_http());
         logged.map(move |answered| answered.unwrap_or_else(failed)).boxed()

@@ -2,8 +2,8 @@
 //!
 //! The other node is probably dead, but not yet declared down. Refusing the reclaim would make the client
 //! give up its handle. Granting it could cause split brain, if that node is only paused and its lease still
-//! runs. So the request waits for the verdict. If none comes within the maximum detection time, the other
-//! node is alive, and the request proceeds.
+//! runs. So the request waits until that node is declared down. If this does not happen within the maximum
+//! detection time, the other node is alive, and the request proceeds.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use tracing::debug;
 
 use crate::cluster::raft::RaftNode;
 
-/// Whether a request names a session or an open that is unknown here. The dead node may have been the leader,
-/// and this node may not have applied its last entries yet.
+/// Whether a request names a session or an open that is unknown here. This node may only be lagging: if the
+/// leader has just died, its last entries may not be applied here yet.
 pub(super) fn names_unknown(state: &State, request: &Request) -> bool {
     match request {
         Request::ReplaceSession { previous, .. } => state.opens_of_session(*previous).next().is_none(),
@@ -65,5 +65,5 @@ pub(super) async fn until_verdict(
     let began = Instant::now();
     let verdict = raft.until(|state| !takes_from_another_node(state, node, request));
     let came = timeout(verdict_within, verdict).await.is_ok();
-    debug!(request = request.verb(), held = ?began.elapsed(), came, "delayed a reclaim for the verdict on its previous node");
+    debug!(request = request.verb(), held = ?began.elapsed(), came, "delayed a reclaim to wait for the open's previous node to be declared down");
 }

@@ -12,7 +12,8 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    /// `nodes` have their verdicts. `non_durable` is the number of such opens of the drained node, if known.
+    /// Checks whether the node `drained` can be drained. `nodes` must come from a verdict. `non_durable` is
+    /// the number of that node's non-durable opens, if known.
     pub(super) fn of(nodes: &[pb::NodeStatus], drained: u64, non_durable: Option<u64>) -> Self {
         let mut warnings = Vec::new();
         let others: Vec<_> = nodes.iter().filter(|node| node.node_id != drained && node.votes).collect();

@@ -1,7 +1,7 @@
 //! The event service: streams events to the SMB server that must act on them, and to operators.
 //!
-//! If events that a caller needs were dropped, the caller is resynced from the current state. The state and
-//! the next event number are read atomically, so no event is missed.
+//! If a caller asks for events that were dropped, it is resynced from the current state. The state and the
+//! next event number are read atomically, so there is no gap between the state and the events after it.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ impl Rpc for EventService {
         let pb::WatchRequest { after_sequence, incarnation } = request.into_inner();
         if is_smb_server && incarnation.is_none() {
             return Err(Status::permission_denied(
-                "an SMB server gets the events that concern it: set the incarnation",
+                "an SMB server may watch only its own events: set the incarnation",
             ));
         }
         let server = incarnation.map(|incarnation| self.point.attached(incarnation)).transpose()?;
@@ -62,7 +62,7 @@ impl Rpc for EventService {
             EventSender { raft: Arc::clone(&self.raft), point: self.point.clone(), server, responses };
         match is_reader {
             true => tasks::spawn_reader(teller.run(after_sequence)),
-            // An SMB server would keep its lease without hearing of breaks.
+            // A panic here must end the sidecar, or the server would keep serving but miss its breaks.
             false => drop(tasks::spawn("event-stream", teller.run(after_sequence))),
         }
         Ok(Response::new(ReceiverStream::new(stream)))
@@ -73,7 +73,7 @@ impl Rpc for EventService {
 struct EventSender {
     raft: Arc<RaftNode>,
     point: AttachPoint,
-    /// `None` for an operator.
+    /// The SMB server that gets the events. `None` if the caller is an operator.
     server: Option<Arc<Attached>>,
     responses: mpsc::Sender<Result<pb::WatchResponse, Status>>,
 }
@@ -125,8 +125,8 @@ impl EventSender {
         }
     }
 
-    /// Sends an SMB server its current opens, breaks and files to delete. `events` then continues after that
-    /// state.
+    /// Sends an SMB server its current opens, breaks and files to delete. Then moves `events` to the first
+    /// event after that state.
     async fn resync(&self, events: &mut Subscription) -> Result<(), Gone> {
         let Some(server) = &self.server else { return Ok(()) };
         let owner = server.owner;

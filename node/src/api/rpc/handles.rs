@@ -2,11 +2,12 @@
 //! served by `ops.rs` and `listing.rs`.
 //!
 //! Every request takes the same steps: decode, acquire a permit, propose, encode. A request that waits for a
-//! break releases its permit, because the break acknowledgement may need it. The cluster limits the number of
-//! waiting requests.
+//! break releases its permit, because the break acknowledgement may need a permit, too. The cluster limits
+//! the number of waiting requests.
 //!
 //! This path handles tens of thousands of requests a second, so each `select!` is biased towards the usual
-//! branch. A request's future has several KiB, so it and its rare steps are boxed to avoid copies.
+//! branch. A request's future is several KiB in size. To avoid copies, the future and its rarely used steps
+//! are boxed.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -50,7 +51,7 @@ impl HandleService {
         HandleServiceServer::new(Self { raft, point }).max_decoding_message_size(MESSAGE_LEN_MAX)
     }
 
-    /// Encodes the response. It includes the open after a reclaim or a replay.
+    /// Encodes the response. The response to a reclaim or a replay includes the open.
     async fn answer(
         &self,
         attached: &Attached,
@@ -58,8 +59,8 @@ impl HandleService {
     ) -> Result<pb::FinalResponse, Status> {
         let mut existed_before = None;
         if let Outcome::Opened(opened) = &outcome {
-            // A Watch after this response must see the open, because the server closes opens that are missing
-            // from a resync. Usually the entry is already applied here.
+            // Wait until this node has applied the entry, which it usually has. Otherwise a later resync
+            // could omit the open, and the server would then close the open.
             tokio::select! {
                 biased;
                 () = self.raft.applied_through(log_id.index) => {}
@@ -123,7 +124,7 @@ impl HandleService {
         }
     }
 
-    /// Admits a request once it has a permit. `None` if it was invalid and has been refused.
+    /// Waits for a permit, and admits the request. Returns `None` after refusing an invalid request.
     ///
     /// # Errors
     ///
@@ -147,8 +148,8 @@ impl HandleService {
             }
         };
         let cancels = match &request {
-            // `sequence` holds a request id here. The cluster needs the real sequence, which is known once
-            // the target request waits.
+            // Here `sequence` is the id of the request to cancel. The cluster needs that request's sequence
+            // number, which is known once the request waits for a break.
             SmbRequest::Cancel { sequence: other } => Some(under_way.sequence_of(*other)),
             _ => None,
         };
@@ -174,7 +175,7 @@ impl HandleService {
             None => {
                 let pending = async |sequence| {
                     entry.waits(sequence);
-                    // Fails if the stream is closed, which also ends this task.
+                    // The send fails only if the stream is closed, and then this task ends anyway.
                     let _ = responses.send(Ok(response(request_id, Said::Pending(pb::Pending {})))).await;
                 };
                 self.decide(&attached, request, &mut room, pending).await
@@ -234,14 +235,14 @@ impl HandleService {
         self.answer(attached, decided).await.map_err(NoAnswer::Ever)
     }
 
-    /// Cancels another request, after it has started to wait or was decided.
+    /// Cancels another request. First waits until that request is blocked on a break, or is decided.
     async fn cancel(
         &self,
         attached: &Attached,
         sequence: oneshot::Receiver<u64>,
     ) -> Result<pb::FinalResponse, NoAnswer> {
         let Ok(sequence) = sequence.await else {
-            // The other request is already decided.
+            // The request to cancel is already decided.
             let now = self.raft.read(statedb::State::now);
             return Ok(final_response(&Outcome::Cancelled, None, now));
         };
@@ -258,7 +259,7 @@ struct Begun {
     request_id: u64,
     attached: Arc<Attached>,
     request: SmbRequest,
-    /// For a cancel: the sequence of the other request ([`UnderWay::sequence_of`]).
+    /// In a cancel request, yields the sequence of the request to cancel ([`UnderWay::sequence_of`]).
     cancels: Option<oneshot::Receiver<u64>>,
     entry: Entry,
     room: Option<Room>,
@@ -283,13 +284,13 @@ struct UnderWay(Arc<Mutex<HashMap<u64, Progress>>>);
 /// The state of an in-flight request.
 #[derive(Debug)]
 enum Progress {
-    /// No response yet. These cancel requests wait for its sequence.
+    /// The request has no response yet. Each sender belongs to a cancel request that needs its sequence.
     Asked(Vec<oneshot::Sender<u64>>),
-    /// Waiting for a break, with this sequence.
+    /// The request waits for a break. The value is its sequence.
     Waits(u64),
 }
 
-/// A request id in use. Dropping this frees it.
+/// A guard that marks a request id as used until it is dropped.
 struct Entry {
     request_id: u64,
     under_way: UnderWay,

@@ -62,9 +62,10 @@ const PONG_TIMEOUT: Duration = Duration::from_secs(10);
 /// HTTP/2 flow-control window of a stream, in bytes. The largest messages take a few round trips.
 const STREAM_WINDOW: u32 = 128 * 1024;
 
-/// HTTP/2 flow-control window of a connection. h2 closes a connection with too many small unread frames: each
-/// frame counts `256 - len` bytes against half of this window. A stream window full of the smallest messages
-/// (5 bytes) counts 51 times its size. With this value, flow control blocks the sender first.
+/// HTTP/2 flow-control window of a connection. h2 closes a connection that has too many small unread frames:
+/// it charges `256 - len` bytes for each frame, and allows half of this window in total. A stream window full
+/// of the smallest messages (5 bytes) is charged 51 times its size. This window is large enough that flow
+/// control blocks the sender before h2 closes the connection.
 const CONNECTION_WINDOW: u32 = 128 * STREAM_WINDOW;
 
 /// Capacity of the queue for each kind of connection. Further connections wait in their tasks.
@@ -92,14 +93,14 @@ pub fn server() -> Server<Stack<Authorize, Identity>> {
         .layer(Authorize)
 }
 
-/// The same for [outsiders](Caller::is_outsider). HTTP/2 itself has to refuse their further streams: a
-/// refusal by the service is a response, which stays in memory until the caller reads it.
+/// Like [`server`], but with a low stream limit for [outsiders](Caller::is_outsider). HTTP/2 must enforce the
+/// limit, because a refusal by the service would stay in memory until the caller reads it.
 #[must_use]
 pub fn server_for_outsiders() -> Server<Stack<Authorize, Identity>> {
     server().max_concurrent_streams(u32::from(CALLS_MAX))
 }
 
-/// Connection limit of a unix socket, which leaves file descriptors for peers. Further connections wait.
+/// Connection limit of a unix socket, so that file descriptors remain for peers. Further connections wait.
 const AT_SOCKET_MAX: usize = 256;
 
 /// The endless stream of connections to a unix socket, for a gRPC server. All callers get `role`.
@@ -134,7 +135,7 @@ pub fn incoming(
 pub struct Sorted {
     /// gRPC connections. [`calls`] prepares them for a gRPC server.
     pub calls: mpsc::Receiver<Arrival>,
-    /// Those of outsiders, for [`server_for_outsiders`].
+    /// The gRPC connections of outsiders, for [`server_for_outsiders`].
     pub outside_calls: mpsc::Receiver<Arrival>,
     /// Peer streams for log entries and proposals.
     pub peer_streams: mpsc::Receiver<Arrival>,
@@ -244,7 +245,7 @@ async fn sort(
         _ if caller.is_outsider() => queues.outside_calls,
         _ => queues.calls,
     };
-    // Fails if this node is shutting down.
+    // The send fails only if this node is shutting down.
     let _ = queue.send((stream.park()?, caller)).await;
     Ok(())
 }
@@ -261,7 +262,7 @@ async fn within_handshake<T>(step: impl Future<Output = io::Result<T>>) -> io::R
 
 /// The endless stream of connections from a listener.
 ///
-/// Backs off on errors. Out of file descriptors, tonic would spin and log nothing.
+/// Logs `accept` errors and backs off. Otherwise tonic would spin silently when file descriptors run out.
 fn accepted<L: Listener>(listener: L) -> impl Stream<Item = io::Result<L::Stream>> {
     stream::unfold(listener, |listener| async {
         loop {
@@ -282,7 +283,7 @@ pub trait Listener: Send + Sync {
     const OF_WHOM: &'static str;
     /// The accepted connection.
     type Stream;
-    /// Waits for the next connection. The inner error only concerns that connection.
+    /// Waits for the next connection. An inner error affects only that connection, not the listener.
     fn accept(&self) -> impl Future<Output = io::Result<io::Result<Self::Stream>>> + Send;
 }
 
@@ -388,7 +389,7 @@ impl<S> Connected for Connection<S> {
 /// The group that may use the operator socket, in addition to root.
 const OPERATORS: &str = "holdfast";
 
-/// The context of an error of a system call.
+/// The error message for a failed system call on `path`.
 fn cannot(operation: &str, path: &Path) -> String {
     format!("cannot {operation} {}", path.display())
 }

@@ -19,7 +19,8 @@ use tracing::debug;
 use crate::cluster::raft::RaftNode;
 use crate::support::{os, tasks};
 
-/// Opens per message. Most take 400 bytes. Reading a batch blocks the state machine for under a millisecond.
+/// Opens per message. A typical open takes 400 bytes. Reading one batch of opens blocks the state machine for
+/// less than a millisecond.
 const OPENS_PER_MESSAGE: usize = 256;
 
 /// Soft limit on the message size in bytes. gRPC clients accept 4 MiB, and an open with the maximum number of
@@ -54,7 +55,7 @@ struct Filter {
     node_id: Option<u64>,
     is_disconnected: Option<bool>,
     after: Option<DurableFileId>,
-    /// In lower case.
+    /// A substring that the path must contain, in lower case.
     path: Option<String>,
     durable_owner: Option<String>,
     client_address: Option<String>,

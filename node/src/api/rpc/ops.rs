@@ -23,7 +23,8 @@ use crate::cluster::raft::{HandOverError, QuorumError, REPORT_ON_OPENS_TIMEOUT, 
 use crate::cluster::settings::Values;
 use crate::config::Config;
 
-/// Maximum number of events and reclaim attempts in an explanation. Any client can cause them for any open.
+/// Maximum number of events and of reclaim attempts that `holdfast handles explain` gets. The limit is needed
+/// because any client can cause events and attempts for any open.
 const EXPLAINED_MAX: usize = 100;
 
 /// The service for operators.
@@ -59,7 +60,7 @@ impl OpsService {
         timeout(REPORT_ON_OPENS_TIMEOUT, self.parts.non_durable_opens()).await.ok().flatten()
     }
 
-    /// Notes that need no action.
+    /// The notes of `holdfast status`: information that requires no action.
     fn notes(&self, state: &State) -> Vec<String> {
         let Some(settings) = state.settings() else { return Vec::new() };
         let here = Values {
@@ -116,7 +117,7 @@ impl OpsService {
                 Err(Status::not_found(rejection.to_string()))
             }
             Outcome::Rejected(Rejection::NodeDrained(other)) => Err(Status::failed_precondition(format!(
-                "no other node can take the clients of this one: `holdfast nodes undrain {other}` first"
+                "no other node can take this node's clients: run `holdfast nodes undrain {other}` first"
             ))),
             other => Err(Status::internal(other.to_string())),
         }
@@ -180,7 +181,7 @@ impl Ops for OpsService {
             version: env!("HOLDFAST_VERSION").to_owned(),
             role: raft.role.to_owned(),
             term: raft.term,
-            // A leader without a quorum is not reported.
+            // Report the leader only if it has a quorum.
             leader: raft.leader.filter(|_| has_quorum).map(|node| node.0),
             last_log_index: raft.last_log_index,
             applied_index: state.applied().map(|log_id| log_id.index),
@@ -266,7 +267,7 @@ impl Ops for OpsService {
     ) -> Result<Response<pb::ForceQuorumResponse>, Status> {
         if !request.extensions().get().is_some_and(Caller::is_local) {
             return Err(Status::permission_denied(
-                "a node is forced only on its own machine, without --address",
+                "`quorum force` must run on the node itself, without --address",
             ));
         }
         if request.into_inner().dry_run {
@@ -292,7 +293,7 @@ impl Ops for OpsService {
         let pb::DrainNodeRequest { node_id, dry_run, force, opens_are_checked } = request.into_inner();
         let id = NodeId(node_id);
         if !self.raft.read(State::protects) {
-            return Err(Status::failed_precondition("the cluster only observes, and moves no client"));
+            return Err(Status::failed_precondition("cannot drain a node: the cluster only observes"));
         }
         // Finding the non-durable opens takes seconds on a busy node, so a forced drain skips it.
         let looks_for_opens = !force && !opens_are_checked;

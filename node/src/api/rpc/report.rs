@@ -22,13 +22,13 @@ use crate::support::health_warning::{Kind, finding};
 use crate::support::survey::Found;
 use crate::support::{os, tasks};
 
-/// An upgrade that takes longer causes a warning, because it was probably left unfinished.
+/// After this time, an unfinished upgrade causes a warning, because it was probably forgotten.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Maximum number of non-durable opens that a report lists by name.
 const NON_DURABLE_OPENS_MAX: usize = 100;
 
-/// Maximum number of findings of one cost in a report. Each of thousands of shares may have one.
+/// Maximum number of findings for each `Cost` in a report. Thousands of shares could each cause a finding.
 const FINDINGS_MAX: usize = 16;
 
 /// How often the free space of the data directory is measured.
@@ -41,8 +41,8 @@ const PUBLIC_ADDRESSES: Kind = Kind {
     is_complete: true,
 };
 
-/// Allows one search for non-durable opens at a time. A search outlives its caller, so without this limit
-/// hung storage would block one thread per request.
+/// Allows one search for non-durable opens at a time. A search continues after its caller has gone. Without
+/// this limit, hung storage would block one thread per request.
 static ONE_SEARCH_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
 impl Parts {
@@ -59,7 +59,8 @@ impl Parts {
         });
     }
 
-    /// This node's report. Waits for nothing. It has the facts if `known_facts` is another version of them.
+    /// Builds this node's report without blocking. The report includes the facts only if `known_facts`, the
+    /// version that the requester has, is given and out of date.
     pub(crate) fn report(&self, known_facts: Option<u64>) -> NodeReport {
         let (facts_version, facts) =
             self.smbd.survey.facts(|now| known_facts.is_some_and(|known| known != now));
@@ -89,7 +90,7 @@ impl Parts {
         }
     }
 
-    /// What all parts have found, with its cost. [`crate::verdict`] draws the conclusions.
+    /// The findings of all components, each with its cost. [`crate::verdict`] evaluates them.
     fn findings(&self) -> Vec<Finding> {
         let mut findings = self.raft.findings();
         let mut add =
@@ -110,7 +111,7 @@ impl Parts {
         findings
     }
 
-    /// What observe mode has found. `None` while the cluster protects.
+    /// The finding that summarizes observe mode. `None` if the cluster is not in observe mode.
     fn observation(&self) -> Option<String> {
         let settings = self.raft.read(|state| state.settings().copied())?;
         let mut nodes: Vec<_> = self.config.cluster.nodes.iter().map(|node| node.id).collect();

@@ -1,14 +1,13 @@
 //! The failure detector, with which the leader decides which nodes are down.
 //!
-//! This module only has the rules. The instants are arguments, so that tests need no clock. The rules
-//! guarantee: *when [`Detector::overdue`] returns an incarnation, every lease that it can have is over.*
-//! Therefore
+//! This module reads no clock: callers pass the time. The rules guarantee: *when [`Detector::overdue`]
+//! returns an incarnation, all its leases have expired.* Therefore
 //!
-//! - an incarnation that is being declared down gets no more leases ([`Detector::heard`]), and a lease counts
-//!   from a moment before the response;
+//! - an incarnation that is being declared down gets no more leases ([`Detector::heard`]), and each lease
+//!   starts before the leader's response;
 //! - a new leader assumes that its predecessor answered each node at the last possible moment
 //!   (`Timing::node_down_after_election`);
-//! - a node is judged as of an instant at which it had no [interim lease](super::interim).
+//! - a node is judged at an instant at which it had no [interim lease](super::interim).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -53,16 +52,16 @@ impl Detector {
         true
     }
 
-    /// Never shortens the deadline: a lease that was granted with longer timeouts stays valid when the
-    /// timeouts become shorter.
+    /// Moves a node's deadline to `overdue_at`, but never to an earlier time. A lease that was granted
+    /// earlier stays valid when the timeouts are shortened.
     fn give_time(&mut self, node: NodeId, overdue_at: LeaseInstant) {
         let known = self.overdue_at.entry(node).or_insert(overdue_at);
         *known = (*known).max(overdue_at);
     }
 
     /// Returns the incarnations that are up and have been silent for too long. From now on they get no
-    /// leases. A new incarnation gets `node_down_after` from now on. `as_of` returns the instant, at most
-    /// `now`, as of which a node is judged.
+    /// leases. The deadline of a new incarnation is `node_down_after` from now. A node's deadline is compared
+    /// with `as_of(node)`, which is at most `now`.
     pub(super) fn overdue(
         &mut self,
         up: impl IntoIterator<Item = Owner>,
@@ -73,8 +72,8 @@ impl Detector {
         let up: BTreeMap<NodeId, Incarnation> =
             up.into_iter().map(|owner| (owner.node, owner.incarnation)).collect();
         if let Some(before) = &self.up_at_last_check {
-            // A new incarnation has registered with this leader, which counts as a heartbeat of its node.
-            // The incarnations of the first check registered with an earlier leader.
+            // A new incarnation has registered with this leader, which counts as a heartbeat of its node. The
+            // first check is skipped, because its incarnations registered with an earlier leader.
             let registered = up.iter().filter(|&(node, incarnation)| before.get(node) != Some(incarnation));
             let registered: Vec<NodeId> = registered.map(|(&node, _)| node).collect();
             registered.into_iter().for_each(|node| self.give_time(node, now + node_down_after));

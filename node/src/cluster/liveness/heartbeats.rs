@@ -25,19 +25,19 @@ use crate::cluster::service_lease::LeaseInstant;
 use crate::cluster::settings::Timeouts;
 use crate::support::error_chain::chain;
 
-/// How many requests of other nodes may wait to be forwarded to one peer. Each node has one SMB service.
+/// How many lease requests may be queued for forwarding to one peer. Each node has only one SMB service.
 pub(super) const FORWARDS_MAX: usize = 16;
 
-/// After this many heartbeats without a response of the leader, the other nodes are asked to forward the
-/// request.
+/// If the leader has not responded to a lease request for this many heartbeat intervals, this node asks the
+/// other nodes to forward the request.
 pub(super) const FORWARD_AFTER_HEARTBEATS: u32 = 3;
 
 /// How many heartbeats of one peer stream may be unanswered. A response to an older one would come too late
 /// to extend a lease.
 const UNANSWERED_MAX: usize = 64;
 
-/// The pause after a failed attempt to open a peer stream. An attempt fails at once if no process listens
-/// there.
+/// The pause after a failed attempt to open a peer stream. Without it, this node would busy-loop while the
+/// peer's port is closed.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A heartbeat that was sent.
@@ -45,7 +45,7 @@ struct Sent {
     at: LeaseInstant,
     leads_in: Option<u64>,
     service: Option<Owner>,
-    /// The timeouts with which it asks for an endorsement. `None` if it does not ask.
+    /// If the heartbeat requests an interim lease: the timeouts that were in effect when it was sent.
     interim: Option<Timeouts>,
     /// For a lease request of another node: where to send the response.
     forwarded: Option<oneshot::Sender<LeaseResponse>>,
@@ -197,7 +197,8 @@ async fn respond_to_heartbeats(
             let refusal_reason = Some(refused.to_string());
             let generation = match refused {
                 RefusedSender::OtherGeneration { theirs, own } => {
-                    // In plain text the envelope could be forged. This node learns by its own connection.
+                    // Only a caller with a node's certificate is trusted. In plain text, this node learns the
+                    // generation through its own outgoing connection.
                     if caller.is_node() {
                         shared.end_generation(theirs, Entry::Follows);
                     }
@@ -240,7 +241,7 @@ impl Shared {
         Sent { at, leads_in: self.leads_in(), service, interim: asks.then_some(timeouts), forwarded: None }
     }
 
-    /// For the leader: how long ago the endorsements of this node have ended.
+    /// The report to the leader: for each node, how long ago this node's last endorsement of it expired.
     fn unendorsed(&self) -> Vec<pb::Unendorsed> {
         let now = LeaseInstant::now();
         let ended = self.interim().ended(now, &self.identity.timeouts.now()).into_iter();
@@ -261,10 +262,11 @@ impl Shared {
                 (table.leader(now) == Some(from), table.follow(from, term, now))
             };
             if follows && !had_leader {
-                // Asks the new leader at once about the SMB service beside this node.
+                // Wake the thread, so that it requests a service lease from the new leader at once.
                 self.wake.notify_one();
             }
-            // Without agreed settings, this node would not know after a restart how long it must not vote.
+            // This node confirms a leader only once it has the cluster's settings. After a restart it needs
+            // them to know how long it must not vote.
             follows && self.identity.timeouts.are_agreed()
         });
         self.update_peer_state(from, beat.state.unwrap_or_default());
@@ -285,7 +287,7 @@ impl Shared {
         (response, (of_leader == LeaseResponse::NotLeader && !beat.is_forwarded).then_some(service))
     }
 
-    /// Asks the leader whether an SMB service of another node may continue, and adds the response to
+    /// Forwards the lease request of another node's SMB service to the leader, and adds the result to
     /// `response`.
     fn forward_to_leader(
         &self,

@@ -2,20 +2,20 @@
 //!
 //! A new leader grants leases only after an election and a synced entry. Both need the main thread and the
 //! disk, and can take seconds on a machine that is busy with the clients of a dead node. An interim lease
-//! needs only the liveness threads. This module only has the rules; the instants are arguments.
+//! needs only the liveness threads. This module reads no clock: callers pass the time.
 //!
-//! A node whose leader is late asks all nodes, itself too, to *endorse* its lease for `node_down_after`. If a
-//! majority does, the lease lasts for `self_fence_after` from the request. Followers report to their leader
-//! since when they have endorsed no lease of each node.
+//! If the leader's response is late, a node asks all nodes, including itself, to *endorse* its lease for
+//! `node_down_after`. If a majority does, the lease lasts for `self_fence_after` from the request. Each
+//! follower tells the leader when its last endorsement for each node expired.
 //!
 //! # Why that is safe
 //!
-//! An interim lease only prolongs a lease that still runs. The leader declares a node down only if it knows
-//! of one instant at which both hold: all leases from leaders were over, and a majority of the nodes had no
-//! endorsement running. That majority intersects every other one, so the node had no lease at this instant.
-//! Later endorsements cannot restore the lease.
+//! An interim lease only prolongs a lease that is still valid. The leader declares a node down only if two
+//! conditions held at the same instant. First, all leases that leaders had granted to the node had expired.
+//! Second, a majority of the nodes had no valid endorsement for the node. Any two majorities intersect, so
+//! the node had no lease at this instant. Later endorsements cannot restore the lease.
 //!
-//! Majorities are those of all configured nodes, whichever of them vote.
+//! Here, a majority is counted among all configured nodes, including learners.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -24,28 +24,29 @@ use std::time::Duration;
 use crate::cluster::service_lease::LeaseInstant;
 use crate::cluster::settings::Timeouts;
 
-/// How long a lease can outlast the last one from a leader. Without a leader nothing commits, so requests of
-/// clients wait meanwhile. Samba's own clients give up after this time.
+/// How long interim leases can prolong the last lease from a leader. Nothing commits without a leader, so
+/// clients' requests wait meanwhile. Samba's own clients time out after this time.
 const INTERIM_MAX: Duration = Duration::from_secs(20);
 
 /// [`INTERIM_MAX`] on the clock of another node, which may run a tenth faster.
 const INTERIM_MAX_ELSEWHERE: Duration = Duration::from_secs(22);
 
-/// A node asks for endorsements when its lease from the leader is this many heartbeats old. The usual age is
-/// up to two.
+/// A node requests endorsements when its last lease from the leader is this many heartbeat intervals old.
+/// Normally the lease is at most two intervals old.
 const ASK_AFTER_HEARTBEATS: u32 = 4;
 
-/// The endorsements that a node has given, has got, and has heard of.
+/// The endorsements that this node has given and received, and those that its peers have reported.
 #[derive(Debug)]
 pub(super) struct Interim {
     id: u64,
-    /// An earlier process of this node may have given endorsements until then.
+    /// When this process started. An earlier process of this node may have given endorsements before then.
     started_at: LeaseInstant,
     /// The end of the newest lease that a leader has granted to this node.
     granted_until: Option<LeaseInstant>,
-    /// For every node, this one too: the end of this node's newest endorsement, if there was one.
+    /// For every node, including this one: when this node's newest endorsement for it expires, if there is
+    /// one.
     given: BTreeMap<u64, Option<LeaseInstant>>,
-    /// Until when each peer lets the SMB service of this node serve.
+    /// For each peer: until when its endorsement allows this node's SMB service to serve.
     got: BTreeMap<u64, LeaseInstant>,
     /// For each peer and each node: a period in which the peer had no endorsement running for the node.
     reports: BTreeMap<u64, BTreeMap<u64, RangeInclusive<LeaseInstant>>>,
@@ -66,8 +67,8 @@ impl Interim {
         self.granted_until = self.granted_until.max(Some(until));
     }
 
-    /// Whether this node asks for endorsements in a heartbeat that it sends now. If so, it has endorsed its
-    /// own lease.
+    /// Whether a heartbeat that is sent now requests endorsements. If so, this node also endorses its own
+    /// lease.
     pub(super) fn asks(&mut self, now: LeaseInstant, timeouts: &Timeouts) -> bool {
         let late_by = ASK_AFTER_HEARTBEATS * timeouts.heartbeat_interval();
         let asks = self.granted_until.is_some_and(|until| {
@@ -86,18 +87,19 @@ impl Interim {
         }
     }
 
-    /// Notes that a peer lets this node serve until then. Returns until when a majority does.
+    /// Records that peer `by` endorses this node's lease until `until`. Returns until when a majority
+    /// endorses it.
     pub(super) fn endorsed(&mut self, by: u64, until: LeaseInstant) -> Option<LeaseInstant> {
         let got = self.got.entry(by).or_insert(until);
         *got = until.max(*got);
         let mut ends: Vec<_> = self.got.values().copied().collect();
         ends.sort_unstable();
-        // This node has endorsed each of its requests.
+        // This node endorses all its own requests, so a majority needs one peer fewer.
         let end = ends.get(ends.len().checked_sub(self.majority() - 1)?)?;
         Some((self.granted_until? + INTERIM_MAX).min(*end))
     }
 
-    /// The nodes for which no endorsement of this node runs, and the end of the last one.
+    /// The nodes without a valid endorsement from this node, each with the expiry of its last endorsement.
     pub(super) fn ended(&self, now: LeaseInstant, timeouts: &Timeouts) -> BTreeMap<u64, LeaseInstant> {
         let forgotten = self.started_at + timeouts.node_down_after();
         let ends =
@@ -105,8 +107,8 @@ impl Interim {
         ends.filter(|(_, end)| *end <= now).collect()
     }
 
-    /// Notes how long ago the endorsements of a peer had ended, by its response to a heartbeat that was sent
-    /// at `asked_at`.
+    /// Records a peer's report of how long ago its endorsements expired. The report is the response to a
+    /// heartbeat that was sent at `asked_at`.
     pub(super) fn reported(
         &mut self,
         by: u64,
@@ -119,8 +121,8 @@ impl Interim {
         self.reports.insert(by, periods);
     }
 
-    /// An instant, as late as possible, at which a node had no interim lease if its leases from leaders were
-    /// over by then.
+    /// The latest instant at which `node` is known to have had no interim lease. The result holds only if the
+    /// node's leases from leaders had expired by then.
     pub(super) fn unendorsed_at(&self, node: u64, now: LeaseInstant, timeouts: &Timeouts) -> LeaseInstant {
         let own = self.ended(now, timeouts).get(&node).map(|ended| *ended..=now);
         let periods: Vec<_> =

@@ -1,9 +1,9 @@
-//! After a time without a quorum, a node listens to all peers before it acts.
+//! After a time without a quorum, a node first *listens*: it tries to reach every peer before it acts.
 //!
-//! Meanwhile an administrator may have forced one of them to serve alone. The returning nodes may be a
-//! majority, and may reach each other a moment before they reach that node. They must not serve beside it,
-//! nor run hooks against it. So until it has listened, a node does not campaign, propose, or ask for a
-//! service lease. It still votes and follows. This module only has the rule; the instants are arguments.
+//! During the outage, an administrator may have forced a peer to serve alone. The returning nodes may be a
+//! majority, and may reach each other a moment before they reach the forced node. If they served or ran hooks
+//! then, they would cause split brain. So until a node has listened, it does not campaign, propose, or
+//! request a service lease. It still votes and follows. This module reads no clock: callers pass the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::cluster::service_lease::LeaseInstant;
 /// machine would reconnect again and again without ever sending a heartbeat.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a node listens at most: for the attempt to connect that is in progress, and for a new one.
+/// How long a node listens at most: enough for the connection attempt in progress, and for one more.
 pub(super) const LISTEN_MAX: Duration = OPEN_TIMEOUT.saturating_mul(2);
 
 /// Whether this node has listened since its last outage.
@@ -24,7 +24,7 @@ pub(super) struct Listening {
     pub(super) is_done: bool,
     /// Since when a quorum is reachable.
     since: Option<LeaseInstant>,
-    /// When a quorum was last reachable, or the first update was made.
+    /// When a quorum was last reachable. Initially the time of the first update.
     reached_at: Option<LeaseInstant>,
     /// When the newest failed attempt to connect to each peer began.
     failed_attempts: BTreeMap<u64, LeaseInstant>,
@@ -36,8 +36,9 @@ impl Listening {
         self.failed_attempts.insert(peer, began_at);
     }
 
-    /// To be called with each heartbeat. `silent` are the unreachable peers. A time of `outage` without a
-    /// quorum has ended all leases. Only attempts after that time count: the network may have been down.
+    /// To be called with each heartbeat. `silent` are the unreachable peers. If no quorum was reachable for
+    /// `outage`, all leases have expired, and the node must listen again. A failed connection attempt counts
+    /// only if it began after the quorum returned, because the network may have been down before.
     pub(super) fn update(
         &mut self,
         reaches_quorum: bool,

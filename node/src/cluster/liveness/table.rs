@@ -1,5 +1,5 @@
-//! What a node knows about its peers, and what it has promised to a leader. This module only has the rules;
-//! the instants are arguments.
+//! What a node knows about its peers, and what it has promised to a leader. This module reads no clock:
+//! callers pass the time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,8 +27,8 @@ const ELECTION_LEASES: u32 = 2;
 /// one split vote the next election is still over before SMB services are fenced.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// How long a reason to step down must last before the leader steps down, in leader
-/// leases. A broken connection is restored within one lease.
+/// How long a reason to step down must persist before the leader acts on it, in leader leases. The delay lets
+/// a broken connection be restored, which takes at most one lease.
 const STEP_ASIDE_AFTER_LEASES: u32 = 3;
 
 /// How long a leader that has stepped down does not campaign, in leader leases. Meanwhile another
@@ -39,12 +39,13 @@ const ASIDE_FOR_LEASES: u32 = 15;
 /// expire first, and the election has to be over before SMB services are fenced.
 const SUCCESSOR_PREFERRED_LEASES: u32 = 2;
 
-/// For how long a leader that has stepped down because nothing committed is no replacement for the next one,
-/// unless it commits again. If no node can commit, the leader changes at most twice in this time.
+/// How long a node is marked as a failed leader after it has stepped down because nothing committed. The next
+/// leader does not step down in favour of a marked node. A commit clears the mark. So if no node can commit,
+/// the leader changes at most twice in this time.
 const FAILED_FOR: Duration = Duration::from_secs(30);
 
-/// How long the commits of only this node must be stalled before it gives up its service lease. A node that
-/// is merely behind catches up meanwhile, and clients have not given up yet.
+/// If only this node's commits are stalled, it gives up its service lease after this time. That is long
+/// enough for a lagging node to catch up, and shorter than the clients' timeouts.
 const LEFT_BEHIND_AFTER: Duration = Duration::from_secs(5);
 
 /// Why a leader steps down.
@@ -54,7 +55,7 @@ pub(super) enum StepAside {
     HandOver,
     /// Another node reaches more nodes.
     Surpassed,
-    /// The proposals of a quorum of the other nodes do not commit, and they could do without this one.
+    /// The commits of a quorum of peers are stalled, and these peers could commit without this leader.
     Stalled,
 }
 
@@ -79,15 +80,15 @@ pub(super) struct PeerState {
     pub(super) is_recovering: bool,
     /// Whether its sidecar is being stopped.
     pub(super) is_leaving: bool,
-    /// Whether it does not campaign.
+    /// Whether the peer currently may not campaign.
     pub(super) is_passive: bool,
-    /// Whether not all nodes are voters, by its log.
+    /// Whether some nodes are not voters, according to the peer's log.
     pub(super) has_fewer_voters: bool,
     /// Whether it follows a leader, or leads a quorum.
     pub(super) has_quorum: bool,
-    /// What is overdue there.
+    /// The peer's stalled operations.
     pub(super) stalls: Stalls,
-    /// Whether it has lately stepped down because nothing committed.
+    /// Whether the peer recently stepped down as the leader because nothing committed.
     pub(super) has_failed_as_leader: bool,
     /// Whether its SMB service has a lease.
     pub(super) has_service: bool,
@@ -98,16 +99,15 @@ pub(super) struct PeerState {
 pub(super) struct Peer {
     /// When its last heartbeat or response arrived.
     pub(super) heard_at: Option<LeaseInstant>,
-    /// The newest heartbeat of this node as a leader that the peer has accepted: its term, and when it was
-    /// sent.
+    /// The term and the send time of this leader's newest heartbeat that the peer has accepted.
     followed: Option<(u64, LeaseInstant)>,
     /// From its last heartbeat.
     pub(super) state: PeerState,
-    /// Why it refuses the heartbeats of this node. `None` if it does not.
+    /// Why the peer refuses this node's heartbeats. `None` if it accepts them.
     pub(super) refusal_reason: Option<String>,
 }
 
-/// The promise to vote for no node but `leader` until the leader lease that began at `since` is over.
+/// The promise to vote for no node but `leader` during the leader lease, which began at `since`.
 #[derive(Clone, Copy, Debug)]
 struct Promise {
     leader: u64,
@@ -128,8 +128,8 @@ pub(super) struct Table {
     /// When this node or a peer last had a quorum, or when this node began to look for one.
     pub(super) quorum_seen_at: Option<LeaseInstant>,
     promise: Option<Promise>,
-    /// The newest term in which this node has followed a leader or may have voted. It follows no leader of an
-    /// earlier term. `None` until it has loaded its vote.
+    /// The newest term in which this node has followed a leader or may have voted. The node follows no leader
+    /// of an earlier term. `None` until the node has loaded its vote.
     term_min: Option<u64>,
     /// Since when a quorum is ready to vote.
     electable_since: Option<LeaseInstant>,
@@ -139,18 +139,17 @@ pub(super) struct Table {
     newest_election_at: Option<LeaseInstant>,
     /// Whether this node has decided to campaign, but has not asked for votes yet.
     campaigns: bool,
-    /// What is overdue on this node.
+    /// The stalled operations of this node.
     pub(super) stalls: Stalls,
     /// Since when this leader has a reason to step down.
     unfit_since: Option<LeaseInstant>,
-    /// When this node has stepped down because nothing committed. `None` after [`FAILED_FOR`].
+    /// When this node stepped down because nothing committed. Reset to `None` after [`FAILED_FOR`].
     failed_at: Option<LeaseInstant>,
-    /// Since when the other nodes commit, and this one does not.
+    /// Since when this node's commits are stalled while the other nodes commit.
     left_behind_since: Option<LeaseInstant>,
-    /// Until when this node neither leads nor campaigns, so that a node with more connections is
-    /// elected.
+    /// After this node has stepped down: until when it neither leads nor campaigns.
     aside_until: Option<LeaseInstant>,
-    /// The successor that an operator has named, if any, and since when this leader is to step down.
+    /// A requested transfer of the leadership: the successor, if one is named, and the time of the request.
     hands_over: Option<(Option<u64>, LeaseInstant)>,
     /// The successor that the leader of this node has named, and until when it is preferred.
     preferred: Option<(u64, LeaseInstant)>,
@@ -182,13 +181,13 @@ impl Table {
         }
     }
 
-    /// Whether the other voters are no quorum, even if all of them run. Such a node must not stand aside.
+    /// Whether no quorum is possible without this node. If so, the node must not step down.
     fn is_needed(&self) -> bool {
         !self.voters.is_quorum(|node| node != self.id)
     }
 
-    /// Lets a node that has stepped down campaign again if the voters have changed so that nobody else can be
-    /// elected. Returns whether it has done so.
+    /// Lets this node campaign again after it has stepped down, if the voters have changed and no quorum is
+    /// possible without it. Returns true in that case.
     pub(super) fn return_if_needed(&mut self) -> bool {
         self.is_needed() && self.aside_until.take().is_some()
     }
@@ -233,7 +232,7 @@ impl Table {
         })
     }
 
-    /// Whether there are peers, all of them are reachable, and none of them recovers or is stalled.
+    /// Whether all peers are reachable, and none is recovering or stalled. False if there are no peers.
     pub(super) fn all_peers_participate(&self, now: LeaseInstant) -> bool {
         !self.peers.is_empty()
             && self.able_peers(now).filter(|(_, state)| !state.stalls.commit).count() == self.peers.len()
@@ -246,20 +245,20 @@ impl Table {
         states.filter(|(_, state)| !state.is_recovering && !state.stalls.sync)
     }
 
-    /// Notes what is overdue on this node.
+    /// Records the stalled operations of this node.
     pub(super) fn note_stalls(&mut self, stalls: Stalls, now: LeaseInstant) {
         let commits_again = !stalls.commit && self.aside_until.is_none_or(|until| now >= until);
         self.failed_at.take_if(|failed_at| commits_again || now.since(*failed_at) >= FAILED_FOR);
         self.stalls = stalls;
     }
 
-    /// Whether this node has lately stepped down because nothing committed.
+    /// Whether this node recently stepped down as the leader because nothing committed.
     pub(super) fn has_failed_as_leader(&self) -> bool {
         self.failed_at.is_some()
     }
 
-    /// Whether the clients of this node should fail over: for some time it has committed nothing, while a
-    /// quorum commits without it and has an SMB service.
+    /// Whether the clients of this node should fail over. True if this node's commits have been stalled for
+    /// some time, while a quorum of peers commits and one of these peers has an SMB service.
     pub(super) fn is_left_behind(&mut self, now: LeaseInstant) -> bool {
         let working = || self.able_peers(now).filter(|(_, state)| !state.stalls.commit);
         let is_behind = self.stalls.commit
@@ -276,10 +275,10 @@ impl Table {
         heard.map(|(id, _)| *id).collect()
     }
 
-    /// Follows a leader whose heartbeat has arrived. Returns false if this node must not follow it. After
-    /// true, this node votes for no other node until the leader lease is over.
+    /// Follows a leader whose heartbeat has arrived. Returns false if this node must not follow it.
+    /// Otherwise this node votes for no other node until the leader lease expires.
     pub(super) fn follow(&mut self, leader: u64, term: u64, now: LeaseInstant) -> bool {
-        // The only voter is elected without a call of `may_vote`.
+        // A sole voter elects itself without calling `may_vote`, so its campaign must be checked here.
         let elects_itself = self.campaigns && self.voters.is_quorum(|node| node == self.id);
         if elects_itself || self.term_min.is_none_or(|term_min| term < term_min) {
             return false;
@@ -302,10 +301,10 @@ impl Table {
         self.promise.map(|promise| promise.since)
     }
 
-    /// Whether this node may vote in a term, even for itself. After true is returned, this node follows no
-    /// leader of an earlier term.
+    /// Whether this node may vote in `term`, for itself or another node. Once this has returned true, the
+    /// node follows no leader of an earlier term.
     pub(super) fn may_vote(&mut self, term: u64, now: LeaseInstant) -> bool {
-        // A leader also follows itself.
+        // A leader is bound by its own leader lease, too.
         let followed_at = self.term_min.and_then(|leads_in| self.quorum_followed_at(leads_in, now));
         let leads_still = !self.peers.is_empty()
             && followed_at.is_some_and(|followed_at| now.since(followed_at) < self.timeouts.leader_lease());
@@ -314,7 +313,7 @@ impl Table {
         }
         if Some(term) > self.term_min {
             self.term_min = Some(term);
-            // Its own election was already counted in `should_campaign`.
+            // If this node is the candidate, `should_campaign` has already counted the election.
             if !std::mem::take(&mut self.campaigns) {
                 self.election_begins(now);
             }
@@ -360,7 +359,7 @@ impl Table {
         self.electable_since = None;
     }
 
-    /// When this node sent the newest heartbeat of this term that a quorum has accepted.
+    /// The send time of this leader's newest heartbeat in `term` that a quorum has accepted.
     pub(super) fn quorum_followed_at(&self, term: u64, now: LeaseInstant) -> Option<LeaseInstant> {
         self.voters.reached_by_quorum(|node| match self.peers.get(&node) {
             Some(peer) => peer.followed.filter(|(of_term, _)| *of_term == term).map(|(_, sent_at)| sent_at),
@@ -369,13 +368,12 @@ impl Table {
         })
     }
 
-    /// Whether this node should campaign now, with `last` as its newest entry. A quorum must be
-    /// ready to vote. The node with the newest entry campaigns first, because others might not be elected. An
-    /// entry of a later term is newer, even if the log is shorter. Among equals it is a node whose disk works
-    /// and that has not just failed as the leader, then the successor that the leader has named, then the
-    /// node that reaches the most nodes, then the one with the lowest id. If that node is not elected in
-    /// time, the next one campaigns. All nodes see the same elections, so two of them rarely campaign at the
-    /// same time.
+    /// Whether this node should campaign now, with `last` as its newest entry. A quorum must be ready to
+    /// vote. The node with the newest entry campaigns first, because others might not be elected. An entry of
+    /// a later term is newer, even if the log is shorter. Ties are broken in this order: a working disk and
+    /// no recent failure as the leader; being the named successor; the most reachable nodes; the lowest id.
+    /// If the first node is not elected in time, the next one campaigns. All nodes see the same elections, so
+    /// two of them rarely campaign at the same time.
     pub(super) fn should_campaign(&mut self, last: Option<Position>, now: LeaseInstant) -> bool {
         let preferred = self.preferred.filter(|(_, until)| now < *until).map(|(successor, _)| successor);
         let rank = |last, is_unfit: bool, hears: usize, id| {
@@ -383,8 +381,8 @@ impl Table {
         };
         let is_unfit = self.stalls.sync || self.has_failed_as_leader();
         let own_rank = rank(last, is_unfit, self.reachable_nodes(now).len(), self.id);
-        // A peer with a newer log and fewer voters would never vote for this node, nor be elected in its
-        // place.
+        // A peer does not count if it has a newer log with fewer voters. It would never vote for this node,
+        // and would not be elected instead of this node either.
         let is_ready = |peer: &Peer| {
             peer.state.votes
                 && self.hears(peer, now)
@@ -443,7 +441,7 @@ impl Table {
     pub(super) fn should_step_aside(&mut self, led_for: Duration, now: LeaseInstant) -> Option<StepAside> {
         let is_announced =
             |(_, since): (_, LeaseInstant)| now.since(since) >= self.timeouts.heartbeat_interval();
-        // Proposals that have waited for an earlier leader do not count against this one.
+        // A new leader gets time to commit: the stalls may date from an earlier leader.
         let is_stalled = led_for >= self.timeouts.stalled_after() && self.has_replacement(now);
         let unfit = is_stalled.then_some(StepAside::Stalled);
         let is_surpassed = self.is_surpassed(now) && !self.is_needed();
@@ -463,8 +461,8 @@ impl Table {
         Some(reason)
     }
 
-    /// Whether a quorum of the peers waits for commits, and nothing is known against their disks and against
-    /// the links between them. Otherwise another leader would do no better.
+    /// Whether another leader would do better. True if a quorum of peers has stalled commits, although their
+    /// disks and the links between them seem to work.
     fn has_replacement(&self, now: LeaseInstant) -> bool {
         let waiting =
             || self.able_peers(now).filter(|(_, state)| state.stalls.commit && !state.has_failed_as_leader);

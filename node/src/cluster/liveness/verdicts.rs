@@ -10,13 +10,13 @@ use super::{Consensus, Leading};
 use crate::cluster::service_lease::LeaseInstant;
 use crate::cluster::settings::Timeouts;
 
-/// The leader's response to an SMB service that asks whether it may continue.
+/// The leader's response to the lease request of an SMB service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaseResponse {
-    /// It may continue. A quorum followed the leader this long ago.
+    /// The service may continue. `quorum_age` is the time since a quorum last followed the leader.
     LeaseGranted {
         quorum_age: Duration,
-        /// The length of its lease, counted from that moment.
+        /// The length of the lease, counted from when the quorum last followed the leader.
         lease: Duration,
     },
     /// The incarnation is not up: it was declared down or superseded.
@@ -35,8 +35,8 @@ pub(super) struct Verdicts {
 }
 
 impl Verdicts {
-    /// Responds to `owner`, which asks whether it may continue. `quorum_age` is the time since a quorum last
-    /// confirmed this leader.
+    /// Responds to the lease request of `owner`. `quorum_age` is the time since a quorum last confirmed this
+    /// leader.
     pub(super) fn respond(
         &self,
         raft: &dyn Consensus,
@@ -48,15 +48,15 @@ impl Verdicts {
         let mut detector = self.detector();
         let detector = of_term(&mut detector, leading, timeouts);
         let may_go_on = detector.heard(owner, LeaseInstant::now(), timeouts.node_down_after());
-        // Read while the detector is locked. A verdict is only proposed after `overdue` has marked the
-        // incarnation.
+        // `is_up` is read under the detector's lock, so no verdict can race with this grant. A verdict is
+        // only proposed after `overdue` has marked the incarnation.
         match raft.is_up(owner) {
             true if may_go_on => {
                 LeaseResponse::LeaseGranted { quorum_age, lease: timeouts.self_fence_after() }
             }
             true => LeaseResponse::RetryLater,
-            // Sent even if this leader made the verdict itself: a service that has had no lease yet waits for
-            // this response.
+            // Also sent if this leader has declared the service down itself. A service that never had a lease
+            // has no expiry to wait for, and needs this response.
             false => LeaseResponse::Fenced,
         }
     }

@@ -43,7 +43,7 @@ impl Role {
 pub const METHODS: [(&str, &[Role]); 28] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
-        // A starting node asks its own address for the status.
+        // `Node` is allowed, because a starting node requests the status from its own address.
         ("/holdfast.ops.v1.Ops/Status", &[Node, Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Settings", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Failovers", &[Operator, Viewer]),
@@ -163,7 +163,7 @@ impl Caller {
         Self::new(Who::Anyone, Some(remote), true)
     }
 
-    /// A caller from `remote` to `local` that has proved to own this certificate.
+    /// A caller that has authenticated with this certificate, on a connection from `remote` to `local`.
     #[must_use]
     pub fn with_certificate(name: CertificateName, remote: SocketAddr, local: SocketAddr) -> Self {
         Self::new(Who::Certificate(name), Some(remote), is_from_here(remote, local))
@@ -198,7 +198,7 @@ impl Caller {
         matches!(&self.who, Who::Certificate(name) if name.role == Role::Node)
     }
 
-    /// Whether this caller has no certificate, and so has been admitted by this machine.
+    /// Whether this caller was admitted without a certificate, because it is on this machine.
     #[must_use]
     pub fn is_local(&self) -> bool {
         !matches!(self.who, Who::Certificate(_))
@@ -213,8 +213,8 @@ impl Caller {
         }
     }
 
-    /// Whether this caller has no reason for more than a few calls at a time: it is neither a node nor an SMB
-    /// server on this machine.
+    /// Whether this caller is an operator, a viewer, or an SMB server on another machine. These callers need
+    /// only a few calls at a time.
     #[must_use]
     pub fn is_outsider(&self) -> bool {
         match self.role() {
@@ -233,7 +233,7 @@ impl Caller {
         }
     }
 
-    /// Whether this caller may only watch.
+    /// Whether this caller has the read-only role `viewer`.
     #[must_use]
     pub fn is_viewer(&self) -> bool {
         self.role() == Some(Role::Viewer)

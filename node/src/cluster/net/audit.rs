@@ -1,7 +1,7 @@
 //! The audit log: refused callers, and calls that change something.
 //!
 //! Its lines have the target `audit`, and are written whatever `[node] log` says. Anyone who reaches the port
-//! can cause refusals, so their number is bounded.
+//! can cause refusals, so these lines are rate-limited.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -22,10 +22,10 @@ const OF_CALLER_MAX: u32 = 3;
 /// 360 lines are logged in each [`PERIOD`], 120 MB a day.
 const CALLERS_MAX: usize = 60;
 
-/// How much of a method's name is logged. The caller chooses it.
+/// How much of a method's name is logged. The caller could send a name of any length.
 const METHOD_LEN_MAX: usize = 100;
 
-/// The time after which refusals are counted anew.
+/// The window of the rate limit.
 const PERIOD: Duration = Duration::from_secs(60);
 
 /// The refusals of this process; global, like the log. Unauthenticated callers can have many addresses, and
@@ -45,7 +45,8 @@ struct Refusals {
 impl Refusals {
     const NONE: Self = Self { since: None, of_callers: BTreeMap::new(), missed: 0 };
 
-    /// Counts a refusal. Returns whether to log it, and how many of the previous period were not logged.
+    /// Counts a refusal. Returns whether to log it, and how many lines were suppressed in the previous
+    /// period.
     fn count(&mut self, who: String, now: Instant) -> (bool, u64) {
         let is_over = self.since.is_none_or(|since| now.duration_since(since) >= PERIOD);
         let missed = if is_over {
@@ -71,7 +72,7 @@ pub(crate) fn refused(who: &dyn Display, what: &str, why: &dyn Display) {
     log(&OF_CALLERS, who, what, why);
 }
 
-/// Notes that a connection was refused, whose caller may be unknown.
+/// Logs that a connection was refused. Its caller may be unauthenticated.
 pub(crate) fn refused_connection(address: IpAddr, why: &dyn Display) {
     log(&OF_UNAUTHENTICATED, &address, "a connection", why);
 }
@@ -93,7 +94,7 @@ fn log(refusals: &Mutex<Refusals>, who: &dyn Display, what: &str, why: &dyn Disp
 #[derive(Clone, Debug)]
 pub(crate) struct Changed(pub(crate) String);
 
-/// Notes a call that changes something, and its result.
+/// Logs a call that changes something, and its result.
 pub(crate) fn changing(who: &dyn Display, what: &str, result: &str) {
     info!(target: TARGET, %who, what, result, "changing call");
 }

@@ -3,8 +3,8 @@
 //! A connection is *unauthenticated* until its certificate is checked. There are at most
 //! `UNAUTHENTICATED_MAX` of these, and `UNAUTHENTICATED_OF_HOST_MAX` of them for one host. A new connection
 //! is always admitted: at the limit, the oldest unauthenticated one is closed. So a flood of connections from
-//! one host cannot keep a peer out, because a peer is authenticated after one round trip. A flood from many
-//! hosts can: then a peer has to retry.
+//! one host cannot keep a peer out, because a peer is authenticated after one round trip. During a flood from
+//! many hosts, a peer may have to retry.
 //!
 //! Each certificate then has a limit of its own, so one caller cannot use up the memory or the connections.
 
@@ -16,27 +16,28 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::access::{CertificateName, Role};
 
-/// The most unauthenticated connections. Each takes a file descriptor and some kilobytes.
+/// The limit on unauthenticated connections. Each takes a file descriptor and some kilobytes.
 const UNAUTHENTICATED_MAX: usize = 256;
 
-/// The most unauthenticated connections from one host. At the start, each of up to six peers behind one
-/// address opens seven connections.
+/// The limit on unauthenticated connections from one host. Up to six peers may share an IP address, and each
+/// opens seven connections when it starts.
 const UNAUTHENTICATED_OF_HOST_MAX: usize = 64;
 
 /// The limit on authenticated connections, not counting those of nodes. An SMB server needs a few, and an
 /// operator needs one for each command.
 const KNOWN_MAX: usize = 1024;
 
-/// The most connections with one certificate that is not a node's. Each command needs one.
+/// The limit on connections for each certificate, except a node's. Each command needs one connection.
 const OF_CERTIFICATE_MAX: usize = 16;
 
-/// The same for a node, which needs seven. Those of its previous starts stay until TCP notices their end.
+/// The limit on connections for each node's certificate. A node needs seven, but connections from before its
+/// restarts stay open until TCP times out.
 const OF_NODE_MAX: usize = 128;
 
 /// The length in bits of the prefix that all addresses of one IPv6 host share (RFC 4291, 2.5.1).
 const IPV6_HOST_PREFIX: u32 = 64;
 
-/// Maps all addresses of a host to the first one, which identifies the host.
+/// The key that identifies a host: its IPv4 address, or the prefix of its IPv6 address.
 fn host(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         // A dual-stack socket reports IPv4 addresses as ::ffff:10.1.2.3.
@@ -54,7 +55,7 @@ struct Taken {
     /// The authenticated connections that are not those of nodes.
     known: usize,
     of_certificates: BTreeMap<String, usize>,
-    /// By number, the oldest first.
+    /// The unauthenticated connections by their order of arrival, the oldest first.
     strangers: BTreeMap<u64, Unauthenticated>,
     came: u64,
 }
@@ -107,7 +108,7 @@ enum Kind {
         number: u64,
         leaves: CancellationToken,
     },
-    /// There is no certificate in plain text.
+    /// An admitted caller. `certificate` is `None` in plain text.
     Known {
         certificate: Option<String>,
         is_node: bool,
@@ -117,10 +118,10 @@ enum Kind {
 /// There are too many connections of known callers.
 #[derive(Debug, thiserror::Error)]
 pub enum TooMany {
-    /// Of all callers.
-    #[error("there are already {KNOWN_MAX} connections")]
+    /// The limit for all callers together is reached.
+    #[error("the port has reached its limit of {KNOWN_MAX} authenticated connections")]
     OfAll,
-    /// With this certificate.
+    /// The limit for this certificate is reached.
     #[error("{0} already has {1} connections; close some, or issue a certificate for each caller")]
     OfCertificate(String, usize),
 }
@@ -136,11 +137,11 @@ impl Permit {
         .cancelled_owned()
     }
 
-    /// Notes that the caller is known, and its certificate if it has one.
+    /// Turns this into the permit of an authenticated caller. `certificate` is `None` in plain text.
     ///
     /// # Errors
     ///
-    /// If there are too many connections. Other callers cannot keep a node out.
+    /// If a connection limit is reached. Nodes are exempt from the limit for all callers together.
     pub fn keep(self, certificate: Option<&CertificateName>) -> Result<Self, TooMany> {
         let is_node = certificate.is_some_and(|certificate| certificate.role == Role::Node);
         let certificate = certificate.map(ToString::to_string);
@@ -168,7 +169,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let mut taken = self.limits.lock();
         match &self.kind {
-            // The entry may be gone: the connection was displaced.
+            // The entry is already gone if the connection was closed to make room for another.
             Kind::Unauthenticated { number, .. } => drop(taken.strangers.remove(number)),
             Kind::Known { certificate, is_node } => {
                 taken.known -= usize::from(!is_node);

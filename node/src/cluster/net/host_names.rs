@@ -14,7 +14,7 @@ use futures::future::{BoxFuture, FutureExt, Shared, TryFutureExt};
 use tokio::net::lookup_host;
 use tokio::time::Instant;
 
-/// How long a connection waits for the present addresses of a name before it uses the last known ones.
+/// How long a connection waits for a DNS lookup before it uses the last known addresses.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How long a pending lookup stays valid. Without a limit, its result could be used months later.
@@ -25,7 +25,7 @@ static NAMES: HostNames = HostNames(Mutex::new(BTreeMap::new()));
 
 type Addresses = Vec<SocketAddr>;
 
-/// Several connections can wait for the same response.
+/// A DNS lookup in progress. Several connections can wait for its result.
 type Resolving = Shared<BoxFuture<'static, Result<Addresses, Arc<io::Error>>>>;
 
 #[derive(Debug)]

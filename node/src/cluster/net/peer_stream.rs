@@ -40,8 +40,8 @@ use tokio_util::codec::{Decoder, Encoder, Framed};
 
 use super::transport::{Stream, Transport};
 
-/// The longest message between nodes in bytes. The longest is a batch of entries: 1 MiB, one more entry of at
-/// most 1 MiB, and the framing. Messages of a snapshot have the same limit.
+/// The limit on the length of a message between nodes, in bytes. The longest message is a batch of entries:
+/// 1 MiB, one more entry of at most 1 MiB, and the framing. Messages of a snapshot have the same limit.
 pub(crate) const MESSAGE_LEN_MAX: usize = 8 * 1024 * 1024;
 
 /// The first bytes of a peer stream. The listener distinguishes peer streams from HTTP/2 by the first byte.
@@ -59,7 +59,8 @@ const PREFIX_LEN: usize = size_of::<u32>();
 /// How long the caller may take to send its hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The longest hello in bytes. Its sender is not identified yet, and must not make this node hold megabytes.
+/// The limit on the length of a hello, in bytes. An unidentified sender must not make this node buffer
+/// megabytes.
 const HELLO_LEN_MAX: usize = 1024;
 
 /// Padding that makes a message longer than a jumbo frame. The message is then sent in full-size packets,
@@ -86,8 +87,8 @@ pub(crate) enum PeerStreamError {
     /// The other end is of another generation of the cluster.
     #[error("refused: {0}")]
     OtherGeneration(String, pb::Generation),
-    /// The connection does not begin with the right bytes.
-    #[error("unexpected first bytes; is the other end a Holdfast of this version?")]
+    /// The connection does not begin with the expected preface.
+    #[error("unexpected first bytes; does the other end run this version of Holdfast?")]
     NoPeerStream,
     /// A message is too long.
     #[error("a message of {len} bytes is longer than {max}")]

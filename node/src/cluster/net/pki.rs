@@ -35,10 +35,10 @@ const REVOKED_DIR: &str = "revoked";
 
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long the CA and its revocation list are valid. Only other programs, not nodes, may check this.
+/// How long the CA and its revocation list are valid. Nodes do not check this, but other programs may.
 const CA_VALID_FOR: Duration = Duration::from_secs(20 * 365 * 24 * 60 * 60);
 
-/// How far the clock of another machine may be behind this one when it gets a new certificate.
+/// New certificates are backdated by this much, in case the clock of another machine is behind.
 const CLOCKS_DIFFER_BY: Duration = DAY;
 
 /// The certificate authority of a cluster.
@@ -134,12 +134,12 @@ impl Authority {
         Ok(dir)
     }
 
-    /// Revokes all certificates with these names. If that fails halfway, another call completes it.
+    /// Revokes all certificates with these names. After a partial failure, a retry completes the work.
     ///
     /// # Errors
     ///
-    /// If a name has never had a certificate; then none is revoked. If the authority cannot be read or
-    /// written.
+    /// If one of the names never had a certificate; nothing is revoked then. Also if the authority cannot be
+    /// read or written.
     pub fn revoke(&self, names: &[CertificateName]) -> anyhow::Result<()> {
         // A name may be given twice.
         let mut certificates = BTreeSet::new();
@@ -265,7 +265,7 @@ fn read(path: &Path) -> anyhow::Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Replaces a file, so that a reader sees the old or the new content.
+/// Replaces a file atomically.
 fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let new = path.with_extension("new");
     let written = || {

@@ -16,7 +16,7 @@
 //! # What must stay true
 //!
 //! - Both ends of a connection have a valid certificate that is not revoked.
-//! - A node is reached only if its certificate has the expected id.
+//! - A connection to a node succeeds only if the node's certificate has the expected id.
 //! - Revoking a certificate closes its connections. Expiry does not: a forgotten renewal must not close all
 //!   connections of a cluster at the same moment.
 
@@ -51,7 +51,7 @@ use crate::support::tasks;
 
 /// The file with the certificates of the CA.
 pub const CA_FILE: &str = "ca.pem";
-/// The file with the own certificate.
+/// The file with this process's own certificate.
 pub const CERTIFICATE_FILE: &str = "cert.pem";
 /// The file with the private key.
 pub const KEY_FILE: &str = "key.pem";
@@ -61,16 +61,17 @@ pub const REVOKED_FILE: &str = "revoked.pem";
 /// The domain of the names in certificates.
 const DOMAIN: &str = "holdfast";
 
-/// The additional name in every node's certificate. Operators verify it, because they may ask any node.
+/// A second DNS name in every node's certificate. An operator's client verifies this name, because it may
+/// connect to any node.
 pub(crate) const ANY_NODE: &str = "node.holdfast";
 
 /// Only TLS 1.3 is enabled, so weaknesses of older versions do not matter.
 const VERSIONS: &[&SupportedProtocolVersion] = &[&TLS13];
 
-/// HTTP/2, in the list of protocols (RFC 7301). Other implementations of gRPC insist on it.
+/// The ALPN id of HTTP/2 (RFC 7301). Other implementations of gRPC require it.
 const HTTP2: &[u8] = b"h2";
 
-/// The most intermediate certificates in a chain. `holdfast pki` uses none.
+/// The limit on intermediate certificates in a chain. `holdfast pki` uses none.
 const INTERMEDIATES_MAX: usize = 2;
 
 /// How often the files are checked for a change.
@@ -121,7 +122,7 @@ pub struct Tls {
     /// The stamp of the files, taken before they were read.
     stamp: Stamp,
     current: watch::Sender<Arc<Credentials>>,
-    /// Why the newest files are not used. `None` if they are.
+    /// Why the newest files could not be loaded. `None` if they are in use.
     problem: Mutex<Option<String>>,
 }
 
@@ -180,13 +181,13 @@ impl Tls {
         })
     }
 
-    /// The name in the own certificate.
+    /// The name in this process's certificate.
     #[must_use]
     pub fn name(&self) -> CertificateName {
         self.current().name.clone()
     }
 
-    /// How long the own certificate is still valid. Zero if it has expired.
+    /// How long this process's certificate is still valid. Zero if it has expired.
     #[must_use]
     pub fn valid_for(&self) -> Duration {
         self.current().ends.duration_since(SystemTime::now()).unwrap_or_default()
@@ -211,7 +212,7 @@ impl Tls {
         problem.into_iter().chain(ending).collect()
     }
 
-    /// Starts a thread that reads the files again whenever they have changed, until this is dropped. New
+    /// Starts a thread that reads the files again whenever they have changed, until `self` is dropped. New
     /// connections use the new files. If these are unusable, the earlier ones stay in use.
     ///
     /// A dedicated thread is used, because the disk with the files may hang.
@@ -223,7 +224,8 @@ impl Tls {
                 std::thread::sleep(POLL_INTERVAL);
                 let Some(tls) = tls.upgrade() else { return };
                 let stamp = stamp(&tls.dir);
-                // The files are replaced one after the other. Only a complete set fits together.
+                // The files are replaced one by one, so they are loaded only when two polls see the same
+                // stamp.
                 let is_settled = std::mem::replace(&mut seen, stamp.clone()) == stamp;
                 if is_settled && stamp != loaded {
                     loaded = stamp;
@@ -301,8 +303,7 @@ fn secured<S>(
 }
 
 impl Presented {
-    /// Resolves when newer files do not accept this certificate any more: it is revoked, or its CA was
-    /// removed.
+    /// Resolves when reloaded files reject this certificate, because it is revoked or its CA was removed.
     pub(crate) async fn revoked(mut self) {
         while self.current.changed().await.is_ok() {
             let verifier = Arc::clone(&self.current.borrow_and_update().verifier);
@@ -359,7 +360,7 @@ pub(crate) fn end_of(
     }
 }
 
-/// The cryptography of all connections. See `docs/internals/decisions.md` for the choice.
+/// The crypto provider for all connections. See `docs/internals/decisions.md` for the choice.
 #[expect(deprecated, reason = "ring has no key exchange that resists quantum computers")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
@@ -397,8 +398,8 @@ pub(crate) fn verifier(
     Ok(Arc::new(ShortChains(verifier)))
 }
 
-/// Refuses a certificate chain that is too long, before the verifier sees it. With some hundred
-/// intermediates, which anyone can send, the verifier's search for a path to the CA takes minutes.
+/// Refuses a certificate chain that is too long, before the verifier sees it. Otherwise anyone could send
+/// hundreds of intermediates, and keep the verifier busy for minutes.
 #[derive(Debug)]
 struct ShortChains<V: ?Sized>(Arc<V>);
 
@@ -407,7 +408,7 @@ fn check_length(intermediates: &[CertificateDer<'_>]) -> Result<(), rustls::Erro
         return Ok(());
     }
     let (others, max) = (intermediates.len(), INTERMEDIATES_MAX);
-    Err(rustls::Error::General(format!("a certificate comes with {others} others, and {max} are allowed")))
+    Err(rustls::Error::General(format!("a certificate chain has {others} intermediates; limit: {max}")))
 }
 
 impl ClientCertVerifier for ShortChains<dyn ClientCertVerifier> {

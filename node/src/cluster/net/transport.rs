@@ -132,7 +132,7 @@ impl Stream {
         (Self { io: Either::Right(Box::new(stream)), revoked: Box::new(revoked), permit: None }, peer)
     }
 
-    /// Keeps a permit until this connection is closed.
+    /// Attaches the permit of the connection limits, which is released when this connection is closed.
     #[must_use]
     pub(crate) fn at(self, permit: Permit) -> Self {
         Self { permit: Some(permit), ..self }
@@ -177,7 +177,7 @@ impl Stream {
         Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
     }
 
-    /// Takes this connection from the current runtime.
+    /// Deregisters this connection from the current tokio runtime.
     pub(crate) fn park(mut self) -> io::Result<Parked> {
         let socket = self.socket().0.take().ok_or(io::ErrorKind::NotConnected)?.into_std()?;
         Ok(Parked { stream: self, socket })
@@ -196,7 +196,7 @@ impl Parked {
     ///
     /// # Errors
     ///
-    /// If the runtime cannot wait for it.
+    /// If the socket cannot be registered with the runtime.
     pub fn resume(self) -> io::Result<Stream> {
         let Self { mut stream, socket } = self;
         stream.socket().0 = Some(TcpStream::from_std(socket)?);
@@ -207,7 +207,7 @@ impl Parked {
 /// An accepted connection, and its caller.
 pub type Arrival = (Parked, Caller);
 
-/// A TCP stream that can change to another runtime. It is only empty while it is parked.
+/// A TCP stream that can move to another runtime. `None` while it is parked, and after a revocation.
 #[derive(Debug)]
 struct Socket(Option<TcpStream>);
 

@@ -1,4 +1,4 @@
-//! When this node may acknowledge entries of the log: when they are on disk, or earlier.
+//! Decides when this node may acknowledge log entries: after they are synced, or earlier.
 //!
 //! A durable open has to survive the loss of one node, not of all nodes at once. So while all nodes
 //! participate, a request of an SMB server is acknowledged as soon as it is in this machine's memory
@@ -10,8 +10,8 @@
 //!   acknowledged.
 //! - if not all nodes are voters, because one machine may then be the whole quorum.
 //! - if there are persistent opens, which have to survive the loss of all nodes.
-//! - if it is neither a request of an SMB server nor a canary. These are rare, and some must never be lost:
-//!   the number of an incarnation, for example, must not be used again.
+//! - if it is neither a request of an SMB server nor a canary. Such entries are rare, and some must never be
+//!   lost: an incarnation number, for example, must not be reused.
 //!
 //! After an entry that revokes caching, responses wait for the disks ([`super::revocations`]).
 //!
@@ -39,11 +39,11 @@ const UNSYNCED_FOR_MAX: Duration = Duration::from_secs(1);
 
 /// Whether an entry is acknowledged only when it is synced, whatever the state of the cluster is.
 pub(super) fn always_waits_for_disk(payload: &Payload) -> bool {
-    // Entries are acknowledged in order, so a canary that waited would delay the requests after it.
+    // Canaries are exempt too: entries are acknowledged in order, so a waiting canary would delay requests.
     !matches!(payload, Payload::Normal(proposed) if matches!(proposed.command, Command::FromSmbServer { .. } | Command::Canary))
 }
 
-/// Whether a command makes a persistent open, or may do so.
+/// Whether a command may create a persistent open.
 pub(super) fn makes_persistent(command: &Command) -> bool {
     let Command::FromSmbServer { request, .. } = command else { return false };
     match request {
@@ -53,13 +53,13 @@ pub(super) fn makes_persistent(command: &Command) -> bool {
     }
 }
 
-/// The appended entries, up to the newest one that may be acknowledged.
+/// Tracks which of the appended entries may be acknowledged.
 #[derive(Debug)]
 pub(super) struct Acknowledgements {
     /// Every entry before this index may be acknowledged.
     next: watch::Sender<u64>,
     waiting: Mutex<Waiting>,
-    /// Whether the memory of this machine has the newest entries.
+    /// Whether the newest entries are also written to the tail in `memory_dir`.
     has_tail: AtomicBool,
     /// The appends that are not synced.
     pub(super) syncs: Pending,
@@ -69,9 +69,9 @@ pub(super) struct Acknowledgements {
 struct Waiting {
     /// Whether entries may be acknowledged before they are synced.
     is_early: bool,
-    /// Appends whose acknowledgement waits, in order.
+    /// The appends that are not acknowledged yet, in order.
     appends: VecDeque<Append>,
-    /// How many appends there were.
+    /// The total number of appends so far.
     appended: u64,
     /// The appends that are not synced, in order.
     unsynced: VecDeque<Unsynced>,
@@ -90,14 +90,14 @@ struct Unsynced {
 /// Entries that were appended together.
 struct Append {
     number: u64,
-    /// The index after the last one.
+    /// The index after the last entry of the append.
     next: u64,
-    /// Whether the log has them, so that they can be read.
+    /// Whether the entries are written to the log, so that they can be read.
     is_written: bool,
-    /// Whether they may be acknowledged before they are synced.
+    /// Whether the entries may be acknowledged before they are synced.
     may_be_early: bool,
     is_synced: bool,
-    /// Tells openraft that they may be acknowledged.
+    /// Tells openraft that the entries may be acknowledged.
     callback: IOFlushed<TypeConfig>,
 }
 
@@ -124,13 +124,13 @@ impl Acknowledgements {
         self.has_tail.load(Ordering::Relaxed)
     }
 
-    /// Notes that the memory of this machine does not have the newest entries any more.
+    /// Notes that the tail in `memory_dir` no longer receives the newest entries.
     pub(super) fn lose_tail(&self) {
         self.has_tail.store(false, Ordering::Relaxed);
     }
 
-    /// Waits until the entry at `index` may be acknowledged. Never returns if the disk fails, which ends this
-    /// node.
+    /// Waits until the entry at `index` may be acknowledged. If the disk fails, this never returns, and the
+    /// sidecar exits.
     pub(super) async fn reach(&self, index: u64) {
         if *self.next.borrow() <= index {
             // The sender lives as long as `self`.
@@ -138,9 +138,9 @@ impl Acknowledgements {
         }
     }
 
-    /// Notes entries before `next` that are about to be appended, and their length in bytes. `callback` is
-    /// called when they may be acknowledged. Returns the number of the append, and whether its
-    /// acknowledgement waits for the disk.
+    /// Registers an upcoming append of `len` bytes that ends before index `next`. `callback` is called when
+    /// its entries may be acknowledged. Returns the number of the append, and whether its acknowledgement
+    /// waits for the disk.
     pub(super) fn append(
         &self,
         next: u64,
@@ -160,7 +160,7 @@ impl Acknowledgements {
         (number, !(may_be_early && waiting.is_early))
     }
 
-    /// Notes that the log has all appends, and acknowledges what may be acknowledged by now.
+    /// Notes that all appends are written to the log, and acknowledges those that need not wait for a sync.
     pub(super) fn written(&self) {
         let mut waiting = self.waiting();
         waiting.appends.iter_mut().for_each(|append| append.is_written = true);
@@ -186,7 +186,7 @@ impl Acknowledgements {
         waiting.appends.drain(..).for_each(|append| append.callback.io_completed(Err(error())));
     }
 
-    /// Notes that the log now ends before `next`. Everything that was appended before is synced.
+    /// Notes that the log was truncated to end before `next`. All earlier appends are synced.
     pub(super) fn truncated(&self, next: u64) {
         self.next.send_if_modified(|known| std::mem::replace(known, next.min(*known)) > next);
     }
@@ -196,14 +196,15 @@ impl Acknowledgements {
         self.advance(next);
     }
 
-    /// Whether entries may be acknowledged before they are synced.
+    /// Sets whether entries may be acknowledged before they are synced.
     pub(super) fn set_early(&self, is_early: bool) {
         let mut waiting = self.waiting();
         waiting.is_early = is_early;
         self.release(&mut waiting);
     }
 
-    /// Calls the callbacks under the lock, so that they come in order. They only send a message.
+    /// Acknowledges the appends that are ready. Their callbacks run under the lock, which keeps them in
+    /// order. That is cheap, because a callback only sends a message.
     fn release(&self, waiting: &mut Waiting) {
         let Waiting { is_early, appends, .. } = waiting;
         while let Some(append) = appends.pop_front_if(|append| {

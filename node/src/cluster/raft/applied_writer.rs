@@ -1,12 +1,12 @@
 //! Keeps the stored copy of the applied state up to date, on a separate thread.
 //!
-//! Applying does not wait for the copy, which may lag behind. Changed records are only read and encoded when
-//! they are written. So a record that changes often is written once in [`WRITE_INTERVAL`], and a record that
-//! is added and removed meanwhile is never written. During a large failover a node is *busy*, and writes only
-//! before its log is purged. This leaves the processor to the clients that reclaim their opens. If a write
-//! fails, the next change returns the error, and Raft stops the node.
+//! Entries are applied without waiting for the copy, which may lag behind. Changed records are only read and
+//! encoded when they are written. So a record that changes often is written once per [`WRITE_INTERVAL`], and
+//! a record that is added and removed meanwhile is never written. During a large failover a node is *busy*,
+//! and writes only before its log is purged. This leaves the processor to the clients that reclaim their
+//! opens. If a write fails, the next change returns the error, and Raft stops the node.
 //!
-//! A full disk is no failure: the copy waits for space. Only a purge of the log may use the reserve.
+//! On a full disk, a write waits for space. Only the sync before a log purge or a shutdown uses the reserve.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -21,13 +21,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::support::error_chain::chain;
 use crate::support::os;
 
-/// How long changes are collected before they are written together. This leaves the disk and the processor to
-/// the log, for which clients wait. A restart has to replay this much more of the log, unless the node was
-/// busy.
+/// How long changes are collected before they are written together. Batching leaves disk and CPU time to the
+/// log, for which clients wait. The cost is that a restart replays up to this much more of the log, or more
+/// if the node was busy.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A node is busy if more opens than this are orphaned or reclaimed within [`WRITE_INTERVAL`]; writing so
-/// many takes about 10 ms. Other changes do not count, or they would pile up in memory under sustained load.
+/// many takes about 10 ms. Other changes do not count: under sustained load the node would stay busy, and
+/// unwritten changes would pile up in memory.
 const BUSY_ABOVE: usize = 1000;
 
 /// Sends work to the thread. The thread ends when the last clone is dropped.
@@ -37,14 +38,14 @@ pub(super) struct AppliedWriter {
     status: Arc<Status>,
 }
 
-/// The progress of the copy, and the first failure of a store.
+/// The progress of the stored copy, and the first failure of a store.
 #[derive(Debug, Default)]
 pub(super) struct Status {
-    /// The first failure of the copy or of the log. Nothing is written after it.
+    /// The first failure to write the stored copy or the log. Nothing is written after a failure.
     failure: OnceLock<StoreError>,
     /// The effects of all entries before this index are in the copy and synced.
     synced_next: AtomicU64,
-    /// Whether the thread already knows that there is something to write.
+    /// Whether the writer thread was already notified of unwritten changes.
     is_told: AtomicBool,
     /// How many opens were orphaned or reclaimed in the current period of [`WRITE_INTERVAL`].
     moved_opens: AtomicUsize,
@@ -82,8 +83,8 @@ impl Status {
         self.has_persistent.load(Ordering::Relaxed)
     }
 
-    /// Notes a failure of the log, after which the copy is not written either. Returns the error in the form
-    /// that Raft expects.
+    /// Records a failure of the log, which also stops all writes of the stored copy. Returns the error in the
+    /// form that Raft expects.
     pub(super) fn log_failed(&self, error: StoreError) -> io::Error {
         let _ = self.failure.set(error.clone());
         io::Error::other(error)
@@ -93,7 +94,7 @@ impl Status {
 /// The stored metadata of the state.
 #[derive(Debug)]
 pub(super) struct Meta {
-    /// The newest entry whose effects the state has. `None` before the first.
+    /// The index of the newest applied entry. `None` if no entry is applied yet.
     pub(super) applied_index: Option<u64>,
     /// The encoded metadata.
     pub(super) encoded: Vec<u8>,
@@ -121,7 +122,7 @@ impl AppliedWriter {
         applied_index: Option<u64>,
         unwritten: impl Fn() -> Option<Batch> + Send + 'static,
     ) -> io::Result<Self> {
-        // Its length is bounded: one job to write, and one for each caller that waits.
+        // The queue cannot grow without limit: it has one `Write` job, and one job per waiting caller.
         let (jobs, queue) = mpsc::unbounded_channel();
         let status = Arc::new(Status::default());
         status.synced_next.store(next(applied_index), Ordering::Release);
@@ -209,7 +210,8 @@ impl<F: Fn() -> Option<Batch>> Thread<F> {
             tracing::error!(error = %chain(&error), "failed to persist the applied state");
             // The queued jobs are dropped. Their callers read this error.
             let _ = self.status.failure.set(error);
-            // Never returns: the supervisor would report a bug before the node reports this error.
+            // Hang instead of returning: the supervisor would report the thread's end as a bug, before the
+            // node can report this error.
             drop(self);
             std::future::pending::<()>().await;
         }
@@ -256,7 +258,7 @@ impl<F: Fn() -> Option<Batch>> Thread<F> {
                         self.answer(synced.map(drop), done)?;
                     }
                 }
-                // Without space, the next start replays more of the log.
+                // If the disk is full, this last write is skipped, and the next start replays more entries.
                 None => return self.write_and_sync().map(drop),
             }
         }
@@ -285,7 +287,7 @@ impl<F: Fn() -> Option<Batch>> Thread<F> {
         Ok(true)
     }
 
-    /// False if the disk has no space.
+    /// Writes all changes and syncs them. Returns false if the disk has no space.
     fn write_and_sync(&mut self) -> Result<bool, StoreError> {
         let has_room = self.write(true)? && self.store.has_room_for(&[], true);
         if has_room { self.store.sync().map(|()| true) } else { Ok(false) }

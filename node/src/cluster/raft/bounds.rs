@@ -1,9 +1,9 @@
 //! Upper bounds for the numbers that peers send.
 //!
-//! Terms, log indexes and cluster time only grow, and each node stores the greatest that it has received. One
-//! absurd number would last for ever: after a vote in term `u64::MAX` there is no next term, so no leader can
-//! be elected again. So a number is accepted only if the cluster can have reached it from what this node
-//! knows.
+//! Terms, log indexes and cluster time only grow, and each node stores the greatest values that it has
+//! received. So one absurd value would be permanent: after a vote in term `u64::MAX` there is no next term,
+//! so no leader can be elected again. A number is therefore accepted only if it is plausibly close to the
+//! value that this node knows.
 //!
 //! The bounds are generous, because a node may have been switched off for years. A new node, which has
 //! nothing to compare with, accepts every number up to half of the range.
@@ -14,7 +14,7 @@ use statedb::{Millis, State, Timestamp};
 use super::types::Vote;
 
 /// How far a term may be ahead of the newest known term: more than a year of elections, at one every 10 ms.
-/// The bound keeps a faulty peer from overflowing the term. That would take 2³² stored votes in a row.
+/// The bound keeps a faulty peer from overflowing the term. An overflow would take 2³² stored votes in a row.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
 /// How far the log may be ahead of the newest applied entry: 34 years at 1,000 entries a second, four months
@@ -25,8 +25,8 @@ const ENTRIES_AHEAD_MAX: u64 = 1 << 40;
 /// than real time.
 const TIME_AHEAD_MAX: Millis = Millis(100 * 365 * 24 * 60 * 60 * 1000);
 
-/// The greatest accepted number if there is nothing to compare it with, and the greatest counter in a
-/// snapshot. It leaves half of the range.
+/// The upper bound for a number that has no known value to compare with, and for the counters in a snapshot.
+/// Half of the range remains as headroom against overflow.
 const UNCOMPARED_MAX: u64 = u64::MAX / 2;
 
 /// The values known to this node, against which the numbers from a peer are checked.
@@ -51,7 +51,7 @@ impl Known {
         check(message, field, "term", term, self.term, TERMS_AHEAD_MAX)
     }
 
-    /// Checks the index of an entry that does not follow one in this node's log.
+    /// Checks the index of an entry that is not contiguous with this node's log, as in a snapshot.
     pub(super) fn check_index(
         &self,
         message: &'static str,

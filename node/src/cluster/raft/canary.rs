@@ -1,14 +1,15 @@
-//! Canaries and probes: a node shows all the time that it could take over, by doing what it would have to do.
+//! Canaries and probes: continuous checks that this node could commit and replicate after a failover.
 //!
 //! Heartbeats are small, and need neither Raft nor a disk. They still arrive if a link drops large packets,
 //! a disk hangs, or a task is stuck. So every second each node
 //!
-//! - proposes a *canary*, an entry that changes nothing, and waits until it has applied that entry. On the
-//!   network the canary is padded, and in the log it has a few bytes. Its sync is pending like any other;
+//! - proposes a *canary*, an entry that changes nothing, and waits until it has applied that entry. The
+//!   canary is padded on the network, but takes only a few bytes in the log. Its sync is timed like any
+//!   other;
 //! - sends a padded *probe* to each peer, because a link between two followers carries no entries until one
 //!   of them leads.
 //!
-//! Whatever has not returned after `stalled_after` is one of the node's [`Stalls`].
+//! A canary, sync or probe that is still pending after `stalled_after` is reported in the node's [`Stalls`].
 
 use std::convert::Infallible;
 use std::sync::{Arc, PoisonError};
@@ -28,7 +29,7 @@ use crate::cluster::net::peer_stream::{self, PeerStreamError};
 use crate::support::error_chain::chain;
 use crate::support::pending::{Operation, Pending};
 
-/// The pause between two canaries or probes. Cluster time relies on it (`clock.rs`).
+/// The pause between two canaries or probes. Cluster time advances only while entries commit (`clock.rs`).
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after a failed attempt.
@@ -45,7 +46,7 @@ impl RaftNode {
         loop {
             let canary = self.canaries.commit.begin();
             let log_id = loop {
-                // A leader without a quorum would only fill its log.
+                // Without a quorum, canaries cannot commit, and would only fill the leader's log.
                 if self.liveness.has_quorum()
                     && let Ok((log_id, _)) = self.propose(Command::Canary).await
                 {
@@ -61,7 +62,7 @@ impl RaftNode {
     }
 
     async fn probe(&self, peer: u64, pending: &Pending) {
-        // Outlasts a connection that fails.
+        // Declared outside the loop, so that a reconnect does not reset the probe's age.
         let mut unanswered = None;
         loop {
             unanswered.get_or_insert_with(|| pending.begin());
@@ -89,7 +90,7 @@ impl RaftNode {
         }
     }
 
-    /// What is overdue on this node. Reads only atomics and the timeouts, for the liveness thread.
+    /// The checks that are overdue. The liveness thread calls this, so it reads only atomics and timeouts.
     pub(super) fn stalls(&self) -> Stalls {
         let stalled_after = self.timeouts().now().stalled_after();
         let probes = self.canaries.probes.iter().filter(|(_, probe)| probe.age() >= stalled_after);
@@ -106,7 +107,7 @@ impl RaftNode {
         self.canaries.applied_at.lock().unwrap_or_else(PoisonError::into_inner).map(|at| at.elapsed())
     }
 
-    /// Why this node cannot be relied on to commit now, in one sentence. `None` if it can.
+    /// Why this node cannot commit reliably now, in one sentence. `None` if it is not stalled.
     #[must_use]
     pub fn stalled_because(&self) -> Option<String> {
         let stalls = self.stalls();
@@ -116,7 +117,7 @@ impl RaftNode {
             let dir = self.storage.data_dir.display();
             Some(format!("a sync of its log has not returned for {seconds} s: check the disk of {dir}"))
         } else if !self.liveness.has_quorum() || self.recovery().is_some() {
-            // These are reported by themselves, and explain a missing canary.
+            // A lost quorum and a recovery are reported separately, and explain the missing canary.
             None
         } else if stalls.commit {
             Some(format!(
@@ -128,7 +129,7 @@ impl RaftNode {
         }
     }
 
-    /// The running peers to which this node could not replicate entries, one sentence each.
+    /// One warning for each running peer that this node's probes do not reach.
     #[must_use]
     pub fn broken_links(&self) -> Vec<String> {
         let stalled = self.stalls().probes;

@@ -1,10 +1,11 @@
 //! Cluster time at the leader.
 //!
-//! A leader takes the newest applied time, and adds the time that has passed on its monotonic clock since it
-//! applied that entry itself, perhaps still as a follower. So cluster time never runs faster than real time,
-//! even after many changes of the leader.
+//! A leader starts from the cluster time of the newest applied entry. It adds the time on its monotonic clock
+//! since it applied that entry, perhaps still as a follower. So cluster time never runs faster than real
+//! time, even after many leader changes.
 //!
-//! Time in which no client could reclaim its open is not counted, which only lengthens deadlines:
+//! The clock pauses while no client could reclaim its open, which only postpones deadlines. The two cases
+//! are:
 //!
 //! - While nothing commits, whatever the reason, time stands still after [`STEP_MAX`].
 //! - While no SMB service can take clients, time stands still, for at most [`WITHOUT_SERVICE_MAX`].
@@ -19,7 +20,7 @@ use statedb::{Millis, Timestamp};
 
 use crate::cluster::liveness::Leading;
 
-/// How far a timestamp may be ahead of the newest applied one. Canaries commit more often.
+/// How far a timestamp may be ahead of the newest applied timestamp. Canaries commit at a shorter interval.
 const STEP_MAX: Duration = Duration::from_millis(1500);
 
 /// After this time without an SMB service, a leader lets time run again, so that no open lives for ever. No
@@ -30,7 +31,7 @@ const WITHOUT_SERVICE_MAX: Duration = Duration::from_secs(60 * 60);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AppliedTime {
     pub(super) time: Timestamp,
-    /// When this node reached it.
+    /// When this node applied the entry that advanced cluster time to `time`.
     pub(super) since: Instant,
     /// See [`statedb::State::has_service`].
     pub(super) has_service: bool,
@@ -46,7 +47,7 @@ pub(super) struct LeaderClock {
 struct Term {
     term: u64,
     since: Instant,
-    /// The newest reading. There is none until all entries of earlier terms are applied.
+    /// The newest reading of the clock. `None` until all entries of earlier terms are applied.
     reading: Option<Reading>,
 }
 
@@ -59,7 +60,7 @@ struct Reading {
 }
 
 impl LeaderClock {
-    /// Notes that this node leads in `term`. Returns when it first did so.
+    /// Notes that this node leads in `term`. Returns the instant at which that was first noted.
     pub(super) fn leads_in(&mut self, term: u64, now: Instant) -> Instant {
         self.term(term, now).since
     }

@@ -166,8 +166,8 @@ pub(super) fn append_request_to_pb(request: AppendEntriesRequest<TypeConfig>) ->
     }
 }
 
-/// Decodes a request of a leader. `known` has what this node knew when the peer stream was opened, and is
-/// updated with each accepted request.
+/// Decodes a request of a leader. Its numbers are checked against `known`, which starts with this node's
+/// values when the peer stream opens, and is updated with each accepted request.
 pub(super) fn append_request_from_pb(
     request: pb::AppendRequest,
     from: u64,
@@ -206,7 +206,7 @@ fn check_append_request(request: &AppendEntriesRequest<TypeConfig>) -> Result<()
     }
     let next_after = |field, log_id: &LogId| {
         let next = log_id.index.checked_add(1);
-        next.ok_or_else(|| WireError::invalid(MESSAGE, field, "no index can follow this one"))
+        next.ok_or_else(|| WireError::invalid(MESSAGE, field, "the next index would overflow"))
     };
     let (mut term, mut next) = match &request.prev_log_id {
         Some(prev) => (prev.leader_id.term, next_after("prev_log_id", prev)?),
@@ -260,8 +260,8 @@ impl Asked {
     }
 }
 
-/// Decodes the response to a request. Refuses the acknowledgement of entries that were not sent, because Raft
-/// would commit them.
+/// Decodes the response to a request. Refuses a response that acknowledges entries that were never sent,
+/// because Raft would commit those entries.
 pub(super) fn append_result_from_pb(
     response: pb::AppendResponse,
     asked: &Asked,

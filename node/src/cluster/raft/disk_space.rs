@@ -1,8 +1,8 @@
-//! Keeps the [reserve](statedb::store::reserve) of the data directory whole, and notices when the disk has
-//! too little space for new opens.
+//! Refills the [reserve](statedb::store::reserve) of the data directory, and detects when the disk has too
+//! little space for new opens.
 //!
-//! Without new opens the state does not grow, and the node purges its log early. So disconnects, reclaims,
-//! closes and expiry go on, and new opens are accepted again when there is space.
+//! While space is short, new opens are refused, so the state does not grow. The node also purges its log
+//! early. Disconnects, reclaims, closes and expiry still work. New opens are accepted once there is space.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,7 @@ use tracing::{info, warn};
 use super::RaftNode;
 use crate::support::{os, tasks};
 
-/// How often the space is checked. Opens that are granted meanwhile fit into the reserve.
+/// How often the free space is checked. The opens that are granted between two checks fit into the reserve.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl RaftNode {
@@ -44,8 +44,8 @@ impl RaftNode {
         self.storage.status.lacks_space.load(Ordering::Relaxed)
     }
 
-    /// Whether new opens may be proposed here: this node has space, and so has a quorum. A single other node
-    /// with a full disk does not take durability from all clients.
+    /// Whether new opens may be proposed here: both this node and a quorum have disk space. So one peer with
+    /// a full disk does not block new durable opens in the whole cluster.
     pub(crate) fn has_space_for_opens(&self) -> bool {
         let peers = self.liveness.peers();
         let has_space =
@@ -61,9 +61,9 @@ impl RaftNode {
     }
 }
 
-/// Whether a node whose state has `held` bytes can accept new opens. Besides a whole reserve it needs as much
-/// again, and space to store all opens anew: the death of a node changes them all, and a snapshot replaces
-/// them.
+/// Whether a node whose state has `held` bytes can accept new opens. The reserve must be complete, and the
+/// free space must cover a second reserve plus a rewrite of all opens. The death of a node changes all opens,
+/// and a snapshot replaces them.
 fn is_enough(space: Space, held: u64) -> bool {
     space.reserved >= space.wanted && space.free >= space.wanted + 2 * held
 }

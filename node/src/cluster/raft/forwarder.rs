@@ -18,8 +18,8 @@ use crate::support::tasks;
 /// How many proposals may wait to be sent. Further callers get backpressure.
 const QUEUE_LEN: usize = 256;
 
-/// At this many proposals in flight, the abandoned ones are removed. The value is twice the default limit on
-/// the outstanding requests of an SMB service.
+/// When this many proposals are in flight, those whose callers have given up are removed. The value is twice
+/// the default limit on the outstanding requests of an SMB service.
 const IN_FLIGHT_LEN: usize = 8192;
 
 /// Why a forwarded proposal has no response.
@@ -29,7 +29,7 @@ pub(super) enum ForwardError {
     /// this node is rebuilt.
     #[error("the peer cannot be reached")]
     NotSent,
-    /// It may have been sent, and its outcome is unknown.
+    /// The proposal may have been sent, so its outcome is unknown.
     #[error("the connection was lost before the response came")]
     Lost,
 }
@@ -41,7 +41,7 @@ pub(super) struct Forwarder {
     queue: mpsc::Sender<Proposal>,
 }
 
-/// Receives the response.
+/// The channel that returns the peer's response to the caller.
 type Responder = oneshot::Sender<Result<pb::ProposeResponse, ForwardError>>;
 
 #[derive(Debug)]
@@ -51,7 +51,7 @@ struct Proposal {
 }
 
 impl Forwarder {
-    /// Starts the task that owns the peer stream. It ends when the last clone is dropped.
+    /// Starts the task that owns the peer stream. The task ends when the last `Forwarder` is dropped.
     pub(super) fn start(
         transport: Transport,
         address: String,
@@ -63,7 +63,7 @@ impl Forwarder {
         Self { queue }
     }
 
-    /// Lets the peer propose a command, and returns its response.
+    /// Forwards a command to the peer, and returns the peer's response.
     pub(super) async fn propose(
         &self,
         command: stored::Command,
@@ -103,8 +103,8 @@ async fn forward(
     }
 }
 
-/// Sends proposals and receives responses at the same time. Otherwise both ends could wait for the other one
-/// to read. Returns `Ok` when all forwarders are dropped.
+/// Sends proposals and receives responses concurrently, because both ends could otherwise deadlock on full
+/// socket buffers. Returns `Ok` when all forwarders are dropped.
 async fn carry(
     peer_stream: PeerStream<pb::ProposeResponse>,
     first: Proposal,
@@ -137,7 +137,7 @@ async fn carry(
         }
         Err(PeerStreamError::Closed)
     };
-    // The proposals still in progress then fail with [`ForwardError::Lost`].
+    // When either half ends, the proposals in flight fail with [`ForwardError::Lost`].
     tokio::select! {
         sent = send => sent,
         received = receive => received,

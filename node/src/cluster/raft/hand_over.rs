@@ -1,4 +1,4 @@
-//! Hands over the leadership to another node, for an operator.
+//! Transfers the leadership to another node at an operator's request.
 //!
 //! The leader names its successor in its heartbeats, and steps down one heartbeat later. When the leader
 //! lease is over, the successor campaigns before all others ([`crate::cluster::liveness`]).
@@ -18,8 +18,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// timeouts, and the operator's command waits for 5 s.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How many of the newest entries a successor may lack. It must catch up within the heartbeat before this
-/// leader steps down, or the others will not vote for it. Some hundred entries are sent in that time.
+/// How many entries a successor may lag behind. It has one heartbeat interval to catch up before this leader
+/// steps down, or it gets no votes. A few hundred entries can be sent in that time.
 const ENTRIES_LACKED_MAX: u64 = 200;
 
 /// Why the leadership is not handed over.
@@ -28,14 +28,14 @@ pub enum HandOverError {
     /// There is no leader to ask.
     #[error("no leader is known")]
     NoLeader,
-    /// The receiver does not lead.
+    /// The node that received the request is not the leader.
     #[error("node {0} does not lead")]
     NotLeader(u64),
     /// The named node is the leader.
     #[error("node {0} leads already")]
     LeadsAlready(NodeId),
     /// The named node cannot be elected now.
-    #[error("node {0} does not answer, or is no voter of this cluster")]
+    #[error("node {0} is unreachable, or is not a voter of this cluster")]
     CannotLead(NodeId),
     /// The other nodes cannot elect a leader.
     #[error("the other nodes have no majority without this leader: start the nodes that do not answer first")]
@@ -49,8 +49,8 @@ pub enum HandOverError {
 }
 
 impl RaftNode {
-    /// The node that should lead after this leader: neither drained nor stalled, and with nearly the whole
-    /// log.
+    /// The best successor of this leader: a peer that is neither drained nor stalled, and has nearly the
+    /// whole log.
     pub(crate) fn successor(&self) -> Option<NodeId> {
         let newest = self.read(State::applied)?.index;
         let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);
@@ -59,7 +59,7 @@ impl RaftNode {
         best_successor(heard.into_iter().map(|node| (node, self.acknowledged_by(node.0))), newest)
     }
 
-    /// Lets this leader step down for `to`, or for another node.
+    /// Makes this leader step down in favour of `to`, or of any other node if `to` is `None`.
     pub(super) fn hand_over(&self, to: Option<NodeId>) -> Result<(), HandOverError> {
         if self.leading().is_none() {
             return Err(HandOverError::NotLeader(self.identity.id));
@@ -74,7 +74,7 @@ impl RaftNode {
             _ => {}
         }
         let to = to.or_else(|| self.successor());
-        // This node does not vote until the next leader is elected.
+        // The peers need a quorum of their own, because this node abstains from the next election.
         if !self.liveness.others_form_quorum() {
             return Err(HandOverError::NoMajority);
         }
@@ -103,8 +103,8 @@ impl RaftNode {
     }
 }
 
-/// The node that lacks the fewest entries up to `newest`. `nodes` has the newest entry that each node has
-/// acknowledged. `None` if every node lacks too many.
+/// The node whose log lags least behind `newest`. `nodes` gives the newest entry that each node has
+/// acknowledged. `None` if every node lags by more than [`ENTRIES_LACKED_MAX`].
 fn best_successor(nodes: impl Iterator<Item = (NodeId, Option<u64>)>, newest: u64) -> Option<NodeId> {
     let lacks = |acknowledged: Option<u64>| Some(newest.saturating_sub(acknowledged?));
     let lacking = nodes.filter_map(|(node, acknowledged)| Some((lacks(acknowledged)?, node)));

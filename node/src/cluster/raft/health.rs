@@ -1,4 +1,4 @@
-//! Whether a node works: its failure, the digests and versions of its peers, and its metrics.
+//! The health of a node: detects fatal failures, compares digests and versions with peers, exports metrics.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::support::os;
 /// How often the stores and the digests are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Raft has failed on this node, which must end.
+/// Raft has failed on this node, and the sidecar must exit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct RaftFailed(String);
 
 impl RaftNode {
     /// Waits until Raft has failed, and returns why: usually a store is damaged or full, or the state differs
-    /// from that of a quorum. The node must then end. After [`Self::shutdown`] this never returns.
+    /// from that of a quorum. The sidecar must then exit. After [`Self::shutdown`] this never returns.
     pub async fn failed(&self) -> RaftFailed {
         tokio::select! {
             failure = self.raft_failed() => failure,
@@ -45,7 +45,7 @@ impl RaftNode {
     async fn found_faulty(&self) -> RaftFailed {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            // Raft notices a failure only when it writes, which it does not while this node recovers.
+            // Raft notices a failed store only when it writes, and it writes nothing during recovery.
             if let Some(failure) = self.storage.status.failure() {
                 return RaftFailed(chain(failure).to_string());
             }
@@ -56,7 +56,7 @@ impl RaftNode {
         }
     }
 
-    /// What keeps this node from helping to commit, or the cluster from surviving a failure.
+    /// The problems that keep this node out of the quorum, or that keep the cluster from surviving a failure.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let of_vote = self.recovery().map(|recovery| recovery.to_string()).or_else(|| self.stalled_because());
         let of_protection = self.contradicting_states().into_iter().chain(self.reduced_quorum());
@@ -65,7 +65,7 @@ impl RaftNode {
         of_vote.map(|text| finding(Cost::Vote, text)).into_iter().chain(of_protection).collect()
     }
 
-    /// The longest recent sync of the log. One that has not returned counts with its age.
+    /// The duration of the longest recent sync of the log. A sync in progress counts with its age so far.
     pub(crate) fn sync_time(&self) -> Duration {
         self.storage.sync_times.longest().max(self.storage.acknowledgements.syncs.age())
     }
@@ -75,7 +75,7 @@ impl RaftNode {
         self.applied.digests().due_in()
     }
 
-    /// Compares the newest digest of this node's state with those of the peers. `None` if there is none yet.
+    /// Compares this node's newest state digest with the peers' digests. `None` before the first digest.
     fn compare_states(&self) -> Option<(StateDigest, Comparison)> {
         let digest = self.applied.digests().digest()?;
         let peers = self.liveness.peers().into_iter();
@@ -109,14 +109,14 @@ impl RaftNode {
         peers.chain([own]).collect()
     }
 
-    /// The nodes for which an upgrade of the cluster waits: they have an older release than another node, or
-    /// are not reachable. Empty if no upgrade is in progress.
+    /// The nodes that block an upgrade of the cluster, because they are unreachable or run an older release
+    /// than another node. Empty if no upgrade is in progress.
     #[must_use]
     pub fn nodes_to_upgrade(&self) -> Vec<NodeId> {
         let versions = self.newest_versions();
         let newest = versions.values().copied().flatten().max();
         let version = self.identity.timeouts.version();
-        // A new cluster has no version until every node was reachable.
+        // A new cluster gets its version only after every node has been reachable.
         if version == ClusterVersion::default() || newest <= Some(version) {
             return Vec::new();
         }

@@ -57,7 +57,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often openraft sends its own heartbeats, in units of `heartbeat_interval`.
 const HEARTBEAT_MULTIPLE: u32 = 5;
 
-/// How many entries one message has at most. It is also bounded in bytes.
+/// The maximum number of entries in one message. A message also has a limit in bytes.
 const REPLICATE_ENTRIES_MAX: u64 = 512;
 
 /// The parameters of a node.
@@ -78,13 +78,13 @@ pub struct RaftNodeConfig {
     pub log_limits: LogLimits,
     /// The timeouts until the cluster has settings. A new cluster starts with these timeouts and `limits`.
     pub timing: TimingConfig,
-    /// The lease of the SMB service beside this node. It is extended from now on.
+    /// The lease of this node's SMB service. The node begins to renew it during startup.
     pub lease: Arc<ServiceLease>,
     /// The fingerprint of the cluster's configuration, the same on all nodes.
     pub fingerprint: u64,
     /// The limits of the state until the cluster has settings.
     pub limits: Limits,
-    /// Whether a new cluster only observes.
+    /// Whether a new cluster starts in observe mode.
     pub observes: bool,
     /// The newest cluster version that this node supports.
     pub newest_version: ClusterVersion,
@@ -151,7 +151,7 @@ impl RaftNodeConfig {
         self.nodes.iter().map(|(id, address)| (id.0, address.clone())).collect()
     }
 
-    /// Reads the generation of the data directory, and takes over the settings with which it begins.
+    /// Reads the generation from the data directory, and adopts the initial settings stored with it.
     async fn open_generation(&mut self) -> Result<StoredGeneration, StartError> {
         let data_dir = self.data_dir.clone();
         let stored = os::run_blocking(move || StoredGeneration::open(&data_dir)).await;
@@ -162,8 +162,8 @@ impl RaftNodeConfig {
         Ok(stored)
     }
 
-    /// Completes the entry into a new generation, whose stores are empty. A forced node writes the first
-    /// entry of the log: all nodes are members, and it is the only voter.
+    /// Completes a pending switch to a new generation, whose stores are empty. A forced node writes the first
+    /// log entry: a membership of all nodes, in which the forced node is the only voter.
     async fn enter(
         &self,
         stored: StoredGeneration,
@@ -203,8 +203,8 @@ impl RaftNode {
     pub async fn start(mut config: RaftNodeConfig) -> Result<Arc<Self>, StartError> {
         let stored = config.open_generation().await?;
         let (identity, addresses) = (config.identity(stored.generation), config.addresses());
-        // Started before the state is loaded, which may take as long as a lease. So an SMB service that is
-        // still running after a restart of this process keeps its lease.
+        // The liveness thread starts first, because loading the state may take as long as a service lease. So
+        // an SMB service that has survived a restart of the sidecar keeps its lease.
         let liveness =
             Liveness::start(identity.clone(), &config.transport, &addresses, Arc::clone(&config.lease));
         let liveness = Arc::new(liveness.map_err(StartError::Liveness)?);
@@ -264,7 +264,7 @@ impl RaftNode {
         self.identity.generation == Generation::default()
     }
 
-    /// The lasting tasks do not return when Raft fails, so that [`Self::failed`] can report the cause.
+    /// Starts the node's tasks. They keep running if Raft fails, so that [`Self::failed`] reports the cause.
     fn start_tasks(self: &Arc<Self>, config: &RaftNodeConfig, writer: AppliedWriter) {
         let node = || Arc::clone(self);
         self.liveness.participate(Arc::<Self>::downgrade(self));
@@ -281,7 +281,7 @@ impl RaftNode {
         self.spawn_lasting("stalled-elections", node().end_stalled_elections());
         self.spawn_lasting("purge-log", node().keep_log_short(config.log_limits, writer));
         self.spawn_lasting("voters", node().adjust_voters());
-        // A later generation is begun by the forced node.
+        // Only the first generation is formed here. A forced node begins each later generation.
         let is_first = self.is_of_first_generation();
         if is_first && config.nodes.keys().next() == Some(&config.id) && self.is_new() {
             let form = node().form_cluster(config.addresses());
@@ -308,7 +308,7 @@ impl RaftNode {
             self.voting.write(ElectionStore::stop).await
         };
         if let Err(error) = stopped.await {
-            warn!(%error, "the last votes and entries may not be on disk");
+            warn!(%error, "failed to sync the last votes and entries at shutdown");
         }
     }
 }
@@ -377,7 +377,7 @@ impl Consensus for RaftNode {
     }
 }
 
-/// Starts openraft, unless the configuration has other nodes than the log. Quorums are counted by the log.
+/// Starts openraft. Fails if the configured nodes differ from the log's membership, which defines quorums.
 async fn start_openraft(
     identity: &Identity,
     peers: Peers,
@@ -431,11 +431,11 @@ fn watch_metrics(raft: &Raft, liveness: Arc<Liveness>) -> Watched {
                 failure.send_replace(fatal);
             }
             if metrics.changed().await.is_err() {
-                // openraft has no supervisor of its own: after a panic its metrics stay as they were.
+                // openraft is not supervised: after a panic, its last metrics still say "running".
                 if metrics.borrow_watched().running_state.is_ok() {
                     failure.send_replace(Some("Raft has panicked; this is a bug in Holdfast".to_owned()));
                 }
-                // The task and its senders last as long as the node.
+                // Keep the senders alive until the node is dropped.
                 return failure.closed().await;
             }
         }
@@ -458,7 +458,7 @@ pub(super) fn open(
     std::fs::create_dir_all(&data_dir).map_err(failed("create the data directory"))?;
     make_private(&data_dir);
     state_digest::check(&data_dir)?;
-    // The log first: if another process uses the directory, its error is the clearest.
+    // Open the log first: if another process uses the directory, the log gives the clearest error.
     let log = LogStore::open(&data_dir.join("log"))?;
     let boot = os::boot_id().map_err(failed("read the machine's boot id for"))?;
     let left = unless_full(memory_dir.as_deref().map(LeftTail::open))?;
@@ -482,8 +482,8 @@ pub(super) fn open(
     Ok((log, state_machine, voting, tail))
 }
 
-/// Takes all permissions from other users, also in a directory that existed: the log has the names of users
-/// and files, and the keys with which handles are reclaimed.
+/// Removes all permissions of group and others, even from an existing directory. The log contains user names,
+/// file names, and the keys with which handles are reclaimed.
 fn make_private(dir: &Path) {
     const OF_OTHERS: u32 = 0o077;
 
@@ -497,7 +497,7 @@ fn make_private(dir: &Path) {
     }
 }
 
-/// A node with a full `memory_dir` works like one that has none.
+/// Turns ENOSPC into `None`: a node whose `memory_dir` is full runs as if it had no `memory_dir`.
 fn unless_full<T>(opened: Option<Result<T, StoreError>>) -> Result<Option<T>, StoreError> {
     match opened.transpose() {
         Err(StoreError::Io { path, source, .. }) if source.kind() == io::ErrorKind::StorageFull => {
@@ -514,17 +514,17 @@ fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
         // The liveness thread sends the heartbeats for the leases. openraft's heartbeats only make a follower
         // notice missing entries.
         heartbeat_interval: Millis::from(HEARTBEAT_MULTIPLE * timeouts.heartbeat_interval()).0,
-        // How long a peer may take to respond to a request for its vote. openraft also uses this for its own
-        // leader lease, which `server` switches off: the liveness thread decides when a node may vote.
+        // The timeout of a vote request. openraft also uses this value for its own leader lease. `server`
+        // bypasses that lease, because the liveness thread decides when a node may vote.
         election_timeout_min: Millis::from(VOTE_TIMEOUT).0,
         election_timeout_max: Millis::from(VOTE_TIMEOUT).0 + 1,
         max_payload_entries: REPLICATE_ENTRIES_MAX,
         // `purge` decides when the state is stored and the log is purged.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // Followers write an entry while the leader syncs it, not after that.
+        // The leader replicates an entry in parallel with its own sync.
         broadcast_submitted_on_append: Some(true),
-        // After a restart, a peer gets entries again within a few heartbeats.
+        // A short backoff, so that a restarted peer gets entries again within a few heartbeats.
         backoff: "10ms 20ms 40ms ...100ms".to_owned(),
         // The liveness thread decides which node campaigns, and when.
         enable_elect: false,

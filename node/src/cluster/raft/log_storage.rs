@@ -2,13 +2,13 @@
 //!
 //! When a method returns, the data is written but may not be synced. [`Acknowledgements`] decides when
 //! entries are acknowledged. A vote is sent when it is written, and is synced shortly after
-//! ([`statedb::store::election`] explains why that is safe). But openraft assumes that a saved vote has also
-//! synced everything before it. So before an acknowledgement leaves this node, it waits for
+//! ([`statedb::store::election`] explains why that is safe). But openraft assumes that saving a vote also
+//! syncs all earlier entries. So each acknowledgement to a leader must first wait for
 //! [`Acknowledgements::reach`].
 //!
-//! Calls of the store take its lock for microseconds, and read old entries from the page cache. So they are
-//! made directly on the calling task. New entries are read several times soon after they were written: for
-//! each follower, and to be applied. [`Recent`] keeps them in decoded form.
+//! The store is called directly on the async task: a call holds the store's lock for microseconds, and reads
+//! old entries from the page cache. New entries are read several times soon after they were written: for each
+//! follower, and to be applied. [`Recent`] keeps them in decoded form.
 
 use std::fmt::Debug;
 use std::io;
@@ -35,8 +35,8 @@ use crate::support::error_chain::chain;
 use crate::support::os::{self, LogStore};
 use crate::support::tasks;
 
-/// How many bytes of payload one read for replication returns. With one more entry of the largest size, and
-/// the framing, a message stays below `MESSAGE_LEN_MAX`.
+/// The limit on the payload bytes of one read for replication. A message stays below `MESSAGE_LEN_MAX` even
+/// with one more entry of the largest size, plus the framing.
 const REPLICATE_LEN_MAX: usize = 1024 * 1024;
 
 /// The position of the newest entry, for threads that must not wait for the log.
@@ -70,8 +70,8 @@ pub(super) struct LogStorage {
 }
 
 impl LogStorage {
-    /// Uses a log that was just opened. A killed process may not have synced all of it, so this waits for the
-    /// disk. If that fails, the node must not start: it could acknowledge nothing, and nobody would notice.
+    /// Wraps a log that was just opened, and syncs it, because a killed process may have left unsynced data.
+    /// If the sync fails, the node must not start: it would silently never acknowledge an entry.
     pub(super) async fn new(
         store: Arc<LogStore>,
         applied: AppliedWriter,
@@ -104,7 +104,7 @@ impl LogStorage {
         Arc::clone(&self.acknowledgements)
     }
 
-    /// Blocks the thread that syncs until the sender is dropped.
+    /// Blocks the log's sync thread until the sender of `released` is dropped.
     #[cfg(test)]
     pub(super) fn hold_syncs(&self, released: std::sync::mpsc::Receiver<()>) {
         self.store.sync(Box::new(move |_| _ = released.recv())).expect("the store works");
@@ -190,7 +190,7 @@ impl LogStorage {
             && !entries.iter().any(|entry| acknowledge::always_waits_for_disk(&entry.payload))
     }
 
-    /// Notes the failure, which ends this node, so that it can be reported.
+    /// Records a fatal failure of a store, so that it can be reported as the reason for the exit.
     fn failed(&self, error: StoreError) -> io::Error {
         self.applied.status().log_failed(error)
     }
@@ -201,12 +201,12 @@ fn next_index(last: Option<Position>) -> u64 {
     last.map_or(0, |last| last.index + 1)
 }
 
-/// The position of an entry, as the stores have it.
+/// Converts openraft's log id to the stores' position.
 pub(super) fn position(log_id: &LogId) -> Position {
     Position { term: log_id.leader_id.term, index: log_id.index }
 }
 
-/// The position of an entry, as openraft has it.
+/// Converts the stores' position to openraft's log id.
 pub(super) fn log_id(position: Position) -> LogId {
     LogId { leader_id: CommittedLeaderId::from(position.term), index: position.index }
 }
@@ -253,7 +253,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             let _ = result.map_err(|error| stores.log_failed(error));
         });
         self.store.save_vote(vote, on_synced).map_err(|error| self.failed(error))?;
-        // Prepares later votes. If this fails, the next vote that needs it fails, too.
+        // Reserve terms for later votes in the background. If that fails, the vote that needs them fails.
         let election = Arc::clone(&self.election);
         tasks::spawn("reserve-terms", os::run_blocking(move || election.reserve_terms()));
         Ok(())
@@ -285,7 +285,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             payload: encode_payload(&entry.payload),
         });
         let stored: Vec<_> = stored.collect();
-        // With fewer voters, the memory of one machine may be the whole quorum.
+        // Stop early acknowledgement: a new membership may make one machine the whole quorum.
         if entries.iter().any(|entry| matches!(entry.payload, Payload::Membership(_))) {
             self.acknowledgements.set_early(false);
         }
@@ -298,11 +298,11 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             (self.tail.clone(), Arc::clone(&self.sync_times), Instant::now());
         let on_synced: OnSynced = Box::new(move |result| {
             match result {
-                // The request also waits for the preceding sync to end, so the whole wait is measured.
+                // A waiting request also waits for the preceding sync, so measure from the append.
                 Ok(_) if waits_for_disk => sync_times.add(appended_at.elapsed()),
                 Ok(took) => sync_times.add(took),
                 Err(error) => {
-                    // Noted even if no append waits, because all were acknowledged early.
+                    // Record the failure here: appends that were acknowledged early cannot report it.
                     let _ = stores.log_failed(error.clone());
                     return acknowledgements.failed(|| std::io::Error::other(error.clone()));
                 }
@@ -350,9 +350,9 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         self.recent().purge(upto.index);
         self.acknowledgements.purged(upto.index + 1);
         self.keep([Change::Purge(position(&upto))]);
-        // Need not be synced. If it is lost in a crash, the log only has more entries than it needs.
+        // Do not wait for the sync. If a crash undoes the purge, the log only has extra entries.
         self.store.purge(position(&upto), Box::new(drop)).map_err(|error| self.failed(error))?;
-        // All entries may be purged, after a snapshot was installed.
+        // After a snapshot is installed, the purge may remove all entries and so move the last position.
         self.last.set(self.store.state().map_err(|error| self.failed(error))?.last);
         Ok(())
     }

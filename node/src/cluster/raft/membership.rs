@@ -1,5 +1,6 @@
 //! Changes the voters: when a node is stopped, when nodes return, and when an administrator forces a node to
-//! serve alone. [`Voters::next`] decides, and [`generation`](crate::cluster::generation) explains the force.
+//! serve alone. [`Voters::next`] decides, and [`generation`](crate::cluster::generation) explains forced
+//! quorums.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -29,35 +30,36 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long learners must participate before they vote again.
 const STEADY_AFTER: Duration = Duration::from_secs(2);
 
-/// How many applied entries a learner may lack and still count as caught up. Commits will wait for it.
+/// How many applied entries a learner may lag behind and still count as caught up. The limit is small,
+/// because commits wait for the node once it votes.
 const ENTRIES_LACKED_MAX: u64 = 200;
 
-/// Why a node is not forced to serve alone, or why the others do not vote again.
+/// Why `holdfast quorum force` or `holdfast quorum restore` has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum QuorumError {
     /// There is no need to force the node.
     #[error("a quorum is reachable, so no node may serve alone: see `holdfast status`")]
     HasQuorum,
-    /// The quorum may only be electing a leader.
-    #[error("a quorum was reachable, or this sidecar was started, a moment ago: retry")]
+    /// The quorum was lost only a moment ago, so an election may still be in progress.
+    #[error("the quorum was lost or this sidecar was started only a moment ago: retry")]
     TooEarly,
-    /// This node is not the forced one.
+    /// This node was not forced to serve alone.
     #[error("this node does not serve alone by force: run the command on the node that was forced")]
     NotForced,
     /// With all nodes as voters, there would be no quorum.
     #[error("too few nodes are back: start node {0}, or wait until it has caught up")]
     TooFew(String),
     /// The change was not committed in time.
-    #[error("the change of the voters is not committed yet: retry")]
+    #[error("the membership change is not committed yet: retry")]
     NotCommitted,
 }
 
-/// Ids for a message.
+/// Formats node ids as a comma-separated list.
 pub(super) fn list(nodes: impl IntoIterator<Item = u64>) -> String {
     nodes.into_iter().map(|node| node.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// Reading.
+/// Queries of the membership.
 impl RaftNode {
     /// The newest membership in the log, which is in effect even before it is committed.
     fn membership(&self) -> Arc<StoredMembership> {
@@ -77,8 +79,8 @@ impl RaftNode {
         }
     }
 
-    /// The voters, by the newest membership in the log. They may lag by one step of a change, which is safe:
-    /// the quorums of two consecutive steps intersect.
+    /// The voters of the newest membership in the log. The result may lag by one step of a membership change.
+    /// That is safe, because the quorums of two consecutive steps intersect.
     pub(super) fn voters(&self) -> Voters {
         self.voters_of(&self.membership())
     }
@@ -94,18 +96,18 @@ impl RaftNode {
         !self.voters().ids().contains(&self.identity.id)
     }
 
-    /// Whether this node may campaign. A voter may do so until its removal is committed: it may be the only
-    /// node with that entry, and then votes for no other.
+    /// Whether this node may campaign. A removed voter may campaign until its removal is committed. It may be
+    /// the only node that has the removal entry, and would then refuse every other candidate's older log.
     pub(super) fn may_campaign(&self) -> bool {
         !self.is_learner() || self.committed_membership().voter_ids().any(|node| node == self.identity.id)
     }
 
-    /// Whether a node serves alone by force: the log has begun with one voter, and no change has followed.
+    /// Whether a node was forced to serve alone: the log's first membership has one voter, and still applies.
     pub(crate) fn is_forced(&self) -> bool {
         self.membership().log_id().is_some_and(|log_id| log_id.index == 0) && !self.all_nodes_vote()
     }
 
-    /// One sentence for operators if not all nodes vote. Only voters report it, unless they are missing.
+    /// A warning for operators if not all nodes vote. A learner reports it only while there is no quorum.
     #[must_use]
     pub fn reduced_quorum(&self) -> Option<String> {
         if self.all_nodes_vote() {
@@ -127,11 +129,11 @@ impl RaftNode {
         }
     }
 
-    /// What this node knows of all nodes. None of them is steady.
+    /// The presence of each node, as this node sees it. `is_steady` is always false; the caller sets it.
     fn presences(&self) -> BTreeMap<u64, Presence> {
         let (voters, leads) = (self.voters().ids(), self.leading().is_some());
         let applied = self.read(State::applied).map_or(0, |applied| applied.index);
-        // Only the leader knows how far a learner is.
+        // Only the leader knows how far a learner lags behind.
         let lags = |node| {
             let lacked = self.acknowledged_by(node).map(|acknowledged| applied.saturating_sub(acknowledged));
             leads && !voters.contains(&node) && lacked.is_none_or(|lacked| lacked > ENTRIES_LACKED_MAX)
@@ -156,15 +158,15 @@ impl RaftNode {
     }
 }
 
-/// Changes with a quorum.
+/// Membership changes that need a quorum.
 impl RaftNode {
-    /// Announces the end of this sidecar. If that would cost the others their quorum, waits until they can
-    /// continue without it, for at most a few seconds. To be called before [`Self::shutdown`].
+    /// Announces that this sidecar is stopping. If the other nodes would lose their quorum, waits until they
+    /// can continue without this node, for 3 s at most. Call this before [`Self::shutdown`].
     pub async fn leave(&self) {
         self.liveness.leave();
         let left = async {
             loop {
-                // Also before the first check, so that nodes which are stopped together learn of each other.
+                // Sleep before the first check too, so that nodes that stop together learn of each other.
                 sleep(self.timeouts().now().heartbeat_interval()).await;
                 let (voters, nodes) = (self.voters(), self.presences());
                 let is_changing = self.membership().log_id() != self.committed_membership().log_id()
@@ -178,11 +180,11 @@ impl RaftNode {
             }
         };
         if timeout(LEAVE_TIMEOUT, left).await.is_err() {
-            warn!("the voters were not changed in time; the remaining nodes may lose their quorum");
+            warn!("membership change timed out at shutdown; the remaining nodes may lose their quorum");
         }
     }
 
-    /// While this node leads, commits what [`Voters::next`] asks for. Never returns.
+    /// While this node leads, commits the membership changes that [`Voters::next`] returns. Never returns.
     pub(super) async fn adjust_voters(self: Arc<Self>) {
         let mut staying_since = BTreeMap::new();
         loop {
@@ -208,12 +210,13 @@ impl RaftNode {
         }
     }
 
-    /// Commits one step of a change, if `from` is still the newest membership. `None` if that has failed.
+    /// Commits one step of a membership change, if `from` is still the newest membership. `None` on failure.
     async fn change_voters(&self, from: &StoredMembership, to: Voters) -> Option<()> {
         let leading = self.leading().filter(|leading| leading.caught_up && !self.liveness.is_aside())?;
-        // A service lease counts from a confirmation by a quorum, and a new leader relies on a member of that
-        // quorum having delayed its vote. So the new voters must have confirmed this leader, later than the
-        // old voters alone, before they may elect by themselves.
+        // Wait until a quorum of the current membership confirms this leader anew. A service lease counts
+        // from such a confirmation, and a new leader relies on a member of that quorum having delayed its
+        // vote. So the newest confirmation must include the new voters before they may elect a leader without
+        // the old voters.
         let asked_at = LeaseInstant::now();
         self.liveness.look();
         while self.liveness.quorum_followed_at(leading.term) < Some(asked_at) {
@@ -233,11 +236,11 @@ impl RaftNode {
         Some(())
     }
 
-    /// Ends the force on this node: all nodes vote and serve again.
+    /// Ends the forced quorum of this node, so that all nodes vote and serve again.
     ///
     /// # Errors
     ///
-    /// If this node was not forced, or if the nodes that are back are no majority.
+    /// If this node was not forced, or if too few nodes have returned to form a majority.
     pub async fn restore_quorum(&self) -> Result<(), QuorumError> {
         if !self.is_forced() || self.is_learner() {
             return Err(QuorumError::NotForced);
@@ -267,13 +270,13 @@ impl RaftNode {
     }
 }
 
-/// Changes without a quorum.
+/// Membership changes that need no quorum.
 impl RaftNode {
     /// Checks that this node may be forced to serve alone.
     ///
     /// # Errors
     ///
-    /// If this node or one that it reaches has a quorum, or had one so recently that a lease may still run.
+    /// If this node or a reachable peer has a quorum, or lost it so recently that a lease may still be valid.
     pub fn check_force(&self) -> Result<(), QuorumError> {
         match self.liveness.is_quorum_lost() {
             _ if self.liveness.sees_quorum() => Err(QuorumError::HasQuorum),
@@ -282,7 +285,7 @@ impl RaftNode {
         }
     }
 
-    /// Forces this node to serve alone: [`Self::next_generation`] returns.
+    /// Forces this node to serve alone. A pending call of [`Self::next_generation`] then returns.
     ///
     /// # Errors
     ///
@@ -294,8 +297,8 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Waits until this node is forced, or meets a later generation, and records that. Its SMB service is
-    /// fenced by then. The sidecar must start again, which discards the state.
+    /// Waits until this node is forced or meets a peer of a later generation, and stores the new generation.
+    /// The SMB service is fenced by then. The sidecar must then restart, which discards the state.
     ///
     /// # Errors
     ///
@@ -308,7 +311,7 @@ impl RaftNode {
         );
         let settings = self.read(|state| state.settings().map(Values::of_cluster));
         let (timing, limits) = settings.map(|values| (values.timing, values.limits)).unzip();
-        // While the cluster is arming, the missing nodes may come back with an `smbd` that needs no lease.
+        // An arming cluster restarts in observe mode: a missing node's `smbd` may still run without a lease.
         let observes = self.read(|state| state.settings().map(|settings| settings.mode != Mode::Protect));
         let stored = StoredGeneration { pending: Some(entry), generation, timing, limits, observes };
         let data_dir = self.storage.data_dir.clone();

@@ -48,8 +48,8 @@ use crate::support::error_chain::chain;
 use crate::support::os;
 use crate::support::tasks;
 
-/// A message of a snapshot is complete when it has this many bytes. One more record stays below
-/// [`MESSAGE_LEN_MAX`]: an open with its image and the largest number of locks takes less than 1 MiB.
+/// A snapshot message is sent once it has this many bytes. The last record cannot push it beyond
+/// [`MESSAGE_LEN_MAX`]: an open with its image and the maximum number of locks takes less than 1 MiB.
 const SNAPSHOT_CHUNK_LEN: usize = 1024 * 1024;
 
 /// How many messages of a snapshot are prepared in advance.
@@ -93,8 +93,8 @@ struct Connections {
     acknowledged: Acknowledged,
 }
 
-/// Makes envelopes. They name the sender and the receiver, and what the sender knows about the starts of
-/// both.
+/// Builds the envelopes of requests. An envelope names the sender and the receiver, with the start numbers
+/// that the sender knows for both.
 #[derive(Clone, Debug)]
 struct Envelopes {
     identity: Identity,
@@ -125,9 +125,9 @@ impl Acknowledged {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (0, None);
     }
 
-    /// Notes a response to the leader of `term`. Fails if a follower lacks an entry that it has acknowledged
-    /// to the same leader: the follower has lost data. openraft only has a debug assertion for this, and a
-    /// release build would still count the follower.
+    /// Records a follower's response to the leader of `term`. Fails if the follower has lost an entry that it
+    /// acknowledged in the same term. openraft has only a debug assertion for this case, so a release build
+    /// would still count the follower towards the quorum.
     fn check(
         &self,
         peer: u64,
@@ -159,7 +159,7 @@ impl Acknowledged {
 }
 
 impl Peers {
-    /// Does not connect yet. Must be called on a runtime, which runs the forwarders.
+    /// Sets up the peers without connecting. Must be called on a Tokio runtime, which runs the forwarders.
     pub(super) fn new(
         identity: &Identity,
         transport: &Transport,
@@ -211,7 +211,7 @@ impl Peers {
         self.shared.connections.get(&peer).map(|connections| &connections.forwarder)
     }
 
-    /// Opens a peer stream for probes. It has no other messages, because a lost probe delays all later ones.
+    /// Opens a separate peer stream for probes, because a lost probe delays all later messages on its stream.
     pub(super) async fn open_probes(&self, peer: u64) -> Result<PeerStream<pb::Probe>, PeerStreamError> {
         let Shared { transport, envelopes, connections, silence_max, .. } = &*self.shared;
         let address = &connections.get(&peer).ok_or(PeerStreamError::Closed)?.address;
@@ -292,10 +292,10 @@ pub(super) struct PeerConnection {
     peers: Peers,
     peer_stream: ReplicationStream,
     acknowledged: Acknowledged,
-    /// How long a peer may take to open a peer stream. openraft's own limit is shorter, and on a busy machine
-    /// it would reconnect again and again.
+    /// How long a peer may take to open a peer stream. openraft's own timeout is shorter, and would cause
+    /// endless reconnects on a busy machine.
     silence_max: Duration,
-    /// Whether the last attempt has reached the peer, so that only changes are logged.
+    /// Whether the last attempt reached the peer. Used to log only changes of reachability.
     is_reached: bool,
 }
 
@@ -336,7 +336,7 @@ impl PeerConnection {
     }
 }
 
-/// Notes the result of an attempt to reach a peer, and logs a change.
+/// Records whether an attempt has reached a peer, and logs if the peer's reachability has changed.
 fn note<T>(node_id: u64, is_reached: &mut bool, attempt: &Result<T, PeerStreamError>) {
     match attempt {
         Ok(_) if !*is_reached => info!(node_id, "connected to a peer again"),
@@ -425,9 +425,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     {
         Box::pin(async move {
             let hello = hello(self.peer()?.envelope, pb::PeerStream::Entries);
-            // If a peer could not be reached, openraft delays the first request of the next stream. So the
-            // connection is only opened when that request has come. The stream may also be empty, and must
-            // not be polled after its end.
+            // After a failure, openraft backs off by delaying the first request of the next stream. So
+            // connect only when that request arrives. The stream may also be empty, and must not be polled
+            // after its end.
             let mut input = input.fuse();
             let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
             let (target, term) = (self.target, first.vote.leader_id.term);
@@ -458,9 +458,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut peer = self.peer()?;
-        // Also checked for the candidate's own vote, which does not pass through `server`.
+        // Check the leader lease here too: a candidate's vote for itself does not pass through `server`.
         if !self.peers.shared.liveness.may_vote(rpc.vote.leader_id.term) {
-            let why = "this node must not campaign while a leader lease runs";
+            let why = "this node must not campaign before the leader lease expires";
             return Err(RPCError::Unreachable(Unreachable::from_string(why)));
         }
         let request = Self::vote_request(&peer, &rpc);
@@ -531,7 +531,7 @@ pub(super) fn send_snapshot(
         {
             rest = more;
             if chunks.send(pb::SnapshotChunk { chunk: Some(chunk) }).await.is_err() {
-                // Dropping the records takes long, too.
+                // Drop the records on a blocking thread, because freeing them is slow too.
                 drop(os::spawn_blocking(move || drop(rest)));
                 return;
             }

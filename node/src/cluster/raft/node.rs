@@ -71,8 +71,8 @@ pub struct RaftNode {
 /// What openraft reports.
 pub(super) struct Watched {
     pub(super) metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
-    /// The leader from the metrics. Separate, because the metrics change with every entry, and thousands of
-    /// proposals may wait for a new leader.
+    /// The leader from the metrics. It has its own channel, because the metrics change with every entry, and
+    /// thousands of proposals may be waiting for a new leader.
     pub(super) leader: watch::Receiver<Option<NodeId>>,
     /// How often this node has learnt of a new leader.
     pub(super) leader_changes: Counter,
@@ -80,7 +80,7 @@ pub(super) struct Watched {
     pub(super) failure: watch::Receiver<Option<String>>,
 }
 
-/// Handles of the log and the stored state, which openraft owns.
+/// References to the log and the stored state. openraft owns both stores.
 pub(super) struct Storage {
     pub(super) data_dir: PathBuf,
     /// The limits of a state that has no settings yet.
@@ -92,17 +92,17 @@ pub(super) struct Storage {
     pub(super) acknowledgements: Arc<Acknowledgements>,
 }
 
-/// What the proposals of this node share.
+/// The state that all proposals of this node share.
 pub(super) struct Proposals {
     pub(super) clock: Mutex<LeaderClock>,
     /// The index of this node's newest barrier. Locked while a barrier is proposed, so that concurrent
     /// requests share one barrier.
     pub(super) newest_barrier: tokio::sync::Mutex<u64>,
-    /// How long requests of the SMB service beside this node take until they are decided.
+    /// The commit latency of the requests of this node's SMB service.
     pub(super) commits: Histogram,
 }
 
-/// The checks by which this node learns that it makes progress.
+/// The health checks in progress, which show whether this node makes progress.
 pub(super) struct Canaries {
     /// The canary that this node has not applied yet.
     pub(super) commit: Pending,
@@ -132,7 +132,7 @@ impl RaftNode {
         self.applied.read(read)
     }
 
-    /// The newest applied entry, and its changes. A read after a change sees the effects.
+    /// Watches the newest applied entry. After a notification, [`Self::read`] sees that entry's effects.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<Option<LogId>> {
         self.applied.watch()
@@ -192,9 +192,9 @@ impl RaftNode {
         NodeId(self.identity.id)
     }
 
-    /// The time of day at cluster time 0, in ms since 1970 (UTC). 0 if unknown. Converts the times of the
-    /// replicated state for operators. Before an outage of the whole cluster, cluster time had another
-    /// origin.
+    /// The time of day at cluster time 0, in ms since 1970 (UTC), or 0 if unknown. Used to show cluster times
+    /// to operators. The origin shifts with each outage of the whole cluster, so the conversion is inexact
+    /// for times before an outage.
     #[must_use]
     pub fn unix_origin_ms(&self) -> u64 {
         self.applied.unix_origin_ms()
@@ -230,20 +230,21 @@ impl RaftNode {
         self.watched.metrics.borrow_watched().current_leader.map(NodeId)
     }
 
-    /// The leadership of this node, if it leads. Another leader may have been elected without this node's
-    /// knowledge, but only after [`Self::last_quorum_acked`].
+    /// The leadership of this node, if it leads. The result may be stale: another leader may have been
+    /// elected at any time after [`Self::last_quorum_acked`].
     #[must_use]
     pub fn leading(&self) -> Option<Leading> {
         let (term, caught_up) = {
             let metrics = self.watched.metrics.borrow_watched();
             let is_leader =
                 metrics.state == ServerState::Leader && metrics.current_leader == Some(self.identity.id);
-            // This node may have a stale data directory, and may have been elected by peers unaware of that.
+            // A node with a stale data directory must not lead, even if unaware peers have elected it.
             if !is_leader || !self.voting.state_is_intact() {
                 return None;
             }
             let term = metrics.current_term;
-            // The first entry of a leader comes after all entries that were committed before.
+            // A leader has caught up once it applies an entry of its own term, which follows all older
+            // commits.
             (term, metrics.last_applied.is_some_and(|applied| applied.leader_id.term == term))
         };
         let since = self.clock().leads_in(term, Instant::now());
@@ -263,8 +264,8 @@ impl RaftNode {
         &self.liveness
     }
 
-    /// Cluster time now. On the leader it advances while clients can be served, elsewhere with each applied
-    /// entry.
+    /// The current cluster time. On the leader, it advances while clients can be served. On other nodes, it
+    /// advances with each applied entry.
     #[must_use]
     pub fn cluster_now(&self) -> Timestamp {
         match self.leading() {
@@ -313,16 +314,16 @@ impl RaftNode {
         voting::is_new(self.watched.metrics.borrow_watched().last_log_index)
     }
 
-    /// The index of the newest committed entry that a peer has acknowledged to this node when it led.
+    /// The index of the newest committed entry that a peer has acknowledged while this node was the leader.
     pub(super) fn acknowledged_by(&self, peer: u64) -> Option<u64> {
-        // Another leader may since have replaced entries that were not committed.
+        // Cap at the applied index: another leader may since have replaced uncommitted entries.
         let applied = self.read(State::applied)?.index;
         self.peers.acknowledged_by(peer).map(|acknowledged| acknowledged.min(applied))
     }
 
-    /// Waits until all entries are on disk. A failure ends this node.
+    /// Waits until all entries are on disk. After a failure, the sidecar exits.
     pub(super) async fn sync_log(&self) -> Result<(), StoreError> {
-        // A log that is closed is synced, unless it has failed before.
+        // A closed log is already synced, unless it had failed.
         let Some(log) = self.storage.log.upgrade() else {
             return self.storage.status.failure().map_or(Ok(()), |failure| Err(failure.clone()));
         };
@@ -346,8 +347,8 @@ impl RaftNode {
         let (start, known_start) = (Start::from(envelope.start), Start::from(envelope.known_start));
         let (own_start, known) = (self.voting.store().start(), self.voting.store().start_of(from));
         let is_outdated = own_start.is_superseded_by(known_start);
-        // In plain text an envelope could be forged, so the peer is asked at its own address before anything
-        // is stored.
+        // Without TLS an envelope could be forged. So its start numbers are not stored, and the peer is
+        // queried at its configured address instead.
         if is_outdated || (start != Start::default() && start != known) {
             self.voting.unknown_starts.send_if_modified(|unknown| unknown.insert(from));
         }

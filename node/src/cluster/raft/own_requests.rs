@@ -1,8 +1,8 @@
 //! Requests of this node's SMB service that are forwarded to the leader.
 //!
-//! Like every replica, this node computes their outcomes when it applies their entries. Unless it lags, it
-//! does so before the leader's response arrives: the leader announces a commit at once, but delays the
-//! response for a moment.
+//! Like every replica, this node computes the outcome of such a request when it applies the entry. That
+//! usually happens before the leader's response arrives: the leader announces a commit at once, but delays
+//! the response for a moment.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 /// An incarnation, and the sequence number of its request.
 type Key = (Owner, u64);
 
-/// Receives the position of the entry, and its outcome.
+/// The channel that returns the entry's position and outcome to the waiting request.
 pub(super) type Responder = oneshot::Sender<(LogId, Outcome)>;
 
 /// The requests that wait for their entries.
@@ -30,12 +30,12 @@ impl OwnRequests {
         let _expected = Expected { requests: self, key };
         match responded.await {
             Ok(decided) => decided,
-            // The same request was made again.
+            // A retry of the same request has replaced this waiter.
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// Ends the wait for the entry of a command. Returns the sender for its response, if a request waits.
+    /// Removes the waiter for a command's entry, if there is one, and returns its response channel.
     pub(super) fn take(&self, command: &Command) -> Option<Responder> {
         self.lock().remove(&key(command)?)
     }
@@ -57,7 +57,7 @@ fn key(command: &Command) -> Option<Key> {
     }
 }
 
-/// Ends the wait when it is dropped.
+/// A guard that removes the waiter when it is dropped.
 struct Expected<'a> {
     requests: &'a OwnRequests,
     key: Key,

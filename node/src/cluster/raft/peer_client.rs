@@ -56,7 +56,7 @@ impl PeerClient<'_> {
     }
 
     /// Asks all peers that are reachable about themselves. A peer that does not respond in time is left out.
-    /// `facts_version` is the version of a peer's facts that this node has.
+    /// `facts_version` returns which version of a peer's facts this node already has.
     pub async fn reports(self, facts_version: impl Fn(NodeId) -> u64) -> BTreeMap<NodeId, NodeReport> {
         let asked = self.reachable().map(|node| {
             let request =
@@ -66,7 +66,7 @@ impl PeerClient<'_> {
         futures::future::join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Asks a peer for its opens that are not durable. `None` if it cannot tell, or does not respond in time.
+    /// Asks a peer for its non-durable opens. `None` if the peer cannot list them, or on a timeout.
     pub async fn non_durable_opens(self, peer: NodeId) -> Option<NonDurableOpens> {
         let request = pb::ReportRequest { with_non_durable_opens: true, ..Default::default() };
         self.report(peer, request, REPORT_ON_OPENS_TIMEOUT).await?.non_durable_opens

@@ -1,4 +1,4 @@
-//! Proposals: commands that the leader, here or on another node, puts into the log.
+//! Proposes commands. The leader, which may be this node or a peer, appends them to the log.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,8 +15,8 @@ use super::{COMMAND_LEN_MAX, RaftNode, convert};
 use crate::cluster::liveness::Leading;
 use crate::support::os::unix_ms;
 
-/// After this time without a response, the outcome of a proposal is unknown. Twice as long as it takes to
-/// replace a leader and commit an entry, with the slowest reasonable timeouts.
+/// After this time without a response, the outcome of a proposal is unknown. The value is twice the time for
+/// a leader change and one commit, with the slowest reasonable timeouts.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between two attempts at a proposal. A reachable leader responds within a millisecond, and an
@@ -33,7 +33,7 @@ pub enum ProposeError {
         leader: Option<NodeId>,
     },
     /// No leader was found in time. The command was not and will not be proposed.
-    #[error("no leader is known: a quorum of nodes does not answer")]
+    #[error("no leader is known: no quorum of nodes is reachable")]
     NoLeader,
     /// The command may have been committed, or may still be committed later. Retry it with the same
     /// sequence.
@@ -81,7 +81,7 @@ impl RaftNode {
             if let Some(result) = definite(self.propose_to(leader, command()).await) {
                 return result;
             }
-            // If the leader stays the same, it was not ready yet, not connected, or did not respond.
+            // Also retry without a leader change: the leader may have been unready, unreachable or slow.
             let _ = tokio::time::timeout(RETRY_INTERVAL, newest_leader.changed()).await;
         }
     }
@@ -99,7 +99,7 @@ impl RaftNode {
             Some(leader) if leader.0 == self.identity.id => self.propose_local(command).await,
             Some(leader) => tokio::select! {
                 biased;
-                // Usually earlier than the response of the leader.
+                // This node usually applies the entry before the leader's response arrives.
                 decided = self.applied.own_requests().decided(&command) => Ok(decided),
                 answer = self.propose_remote(leader, &command) => answer,
                 // A leader that hangs may never respond.
@@ -109,8 +109,7 @@ impl RaftNode {
         }
     }
 
-    /// Whether a command must wait, so that this node does not serve beside one that was forced to serve
-    /// alone.
+    /// Whether a command must wait, to prevent split brain with a node that was forced to serve alone.
     fn holds_back(&self, command: &Command) -> bool {
         !self.liveness.has_listened()
             || (matches!(command, Command::RegisterNode { .. }) && self.is_forced() && self.is_learner())
@@ -135,12 +134,12 @@ impl RaftNode {
         self.propose_leading(|_| true, command).await
     }
 
-    /// Proposes a command only if this node leads in `term`. For decisions that are based on what the leader
-    /// of this term has observed.
+    /// Proposes a command only if this node leads in `term`. Use this for a decision that is based on what
+    /// this node has observed as the leader of that term.
     ///
     /// # Errors
     ///
-    /// [`ProposeError::NotLeader`] if this node does not lead in this term, or no longer; never
+    /// [`ProposeError::NotLeader`] if this node is not, or is no longer, the leader of `term`; never
     /// [`ProposeError::NoLeader`].
     pub async fn propose_in_term(
         &self,
@@ -169,7 +168,7 @@ impl RaftNode {
             return Err(ProposeError::Refused { reason });
         }
         let (responder, answer) = ProgressResponder::complete_only();
-        // Bound to the term whose clock has stamped it; see [`super::clock`].
+        // The timestamp is valid only in this term, so the write is bound to the term ([`super::clock`]).
         let write = self.raft.write(Arc::new(proposed)).responder(responder).with_leader(leading.term);
         write.await.map_err(|_| ProposeError::ShuttingDown)?;
         match tokio::time::timeout(PROPOSE_TIMEOUT, answer).await {
@@ -216,11 +215,11 @@ impl RaftNode {
         }
     }
 
-    /// Waits until this node has applied every entry that was committed when this was called. These include
-    /// all entries that it has acknowledged before a restart.
+    /// Waits until this node has applied every entry that was committed before this call. That includes all
+    /// entries that this node acknowledged before a restart.
     ///
-    /// This is a read barrier: it commits an entry that follows all of them. The commit index of a leader
-    /// would not be enough: the message may have been sent before the restart.
+    /// This is a read barrier: it commits a new entry, and waits until that entry is applied. Asking for the
+    /// leader's commit index would not be enough: the message may have been sent before the restart.
     pub async fn caught_up(&self) {
         match self.propose_until_answered(Command::Barrier).await {
             Some((log_id, _)) => self.applied_through(log_id.index).await,

@@ -1,15 +1,15 @@
-//! Decides when the log is purged. openraft's own rule only counts entries, and is switched off.
+//! Decides when the log is purged. openraft's own policy ignores the size in bytes, and is disabled.
 //!
 //! Entries are purged only after the stored state has their effects. A short log makes a restart fast. But a
 //! purge waits, up to a limit in bytes, in two cases:
 //!
-//! - The node is busy, because clients reclaim the opens of a dead node. To store the state would take
-//!   processor time from them.
-//! - A living peer needs the entries: it is behind, or gets a snapshot. Without them it would need another
-//!   snapshot, and under load it might never catch up.
+//! - The node is busy, because clients reclaim the opens of a dead node. Storing the state would take CPU
+//!   time from the reclaims.
+//! - A reachable peer needs the entries, because it lags or is receiving a snapshot. After a purge it would
+//!   need another snapshot, and under load it might never catch up.
 //!
 //! openraft does not purge entries that it is sending to a follower. So a follower that falls behind by more
-//! than the limit loses its stream, and gets a snapshot.
+//! than the limit has its replication stream closed, and gets a snapshot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub struct LogLimits {
     /// Above this size in bytes, even a busy node purges, unless a peer needs the entries. A quarter of this
     /// size is kept.
     pub len: u64,
-    /// From this size in bytes on, the log is also purged if a peer still needs its entries.
+    /// Above this size in bytes, the log is purged even if a peer still needs its entries.
     pub len_for_peers: u64,
 }
 
@@ -49,14 +49,14 @@ impl LogLimits {
     pub const DEFAULT: Self =
         Self { kept_entries: 10_000, len: 64 * 1024 * 1024, len_for_peers: 256 * 1024 * 1024 };
 
-    /// The limits while the disk lacks space: a file of the log is freed as soon as the next one has begun.
+    /// The limits while the disk lacks space: a log file is freed as soon as the next file is started.
     fn on_full_disk(self) -> Self {
         const FILE_LEN: u64 = 16 * 1024 * 1024;
         Self { len: self.len.min(FILE_LEN), len_for_peers: self.len_for_peers.min(FILE_LEN), ..self }
     }
 
-    /// How many entries of a log stay if it is purged now. `None` if it is not purged. A peer needs the
-    /// newest `needed` entries.
+    /// How many entries to keep in a purge, or `None` if no purge is due. `needed` is the number of newest
+    /// entries that a peer still needs.
     fn entries_to_keep(&self, log: Size, is_busy: bool, needed: u64) -> Option<u64> {
         // An estimate that assumes entries of equal length.
         let entries_in = |len: u64| log.entries.saturating_mul(len) / log.len.max(1);
@@ -68,7 +68,7 @@ impl LogLimits {
         if needed <= entries_in(self.len_for_peers) {
             kept = kept.max(needed);
         }
-        // Each purge costs a sync of the stored state.
+        // Each purge syncs the stored state, so wait until it would remove more entries than it keeps.
         let purged_min = if log.len > self.len_for_peers { 0 } else { kept };
         (log.entries > kept + purged_min).then_some(kept)
     }
@@ -82,7 +82,7 @@ struct Size {
     len: u64,
 }
 
-/// Why the log is no longer purged. Each of these also stops Raft.
+/// Why the purge task has ended. Each of these errors also stops Raft.
 #[derive(Debug, thiserror::Error)]
 enum Ended {
     #[error("the log is closed")]
@@ -125,7 +125,7 @@ impl RaftNode {
             return Ok(());
         }
 
-        // Syncs the stored state first. Otherwise the purge itself would sync it, and block Raft.
+        // Sync the stored state first. Otherwise the purge would have to sync it, and would block Raft.
         writer.ensure_synced(upto).await?;
         // A timeout is not an error: the next round retries.
         let wait = || self.raft.wait(Some(COMPLETION_TIMEOUT));
@@ -147,8 +147,8 @@ impl RaftNode {
         Ok(())
     }
 
-    /// The index after which a living peer needs all entries of this leader. `None` if there is no such peer.
-    /// A peer that needs purged entries is ignored, except while it gets a snapshot.
+    /// The lowest index up to which a reachable follower has replicated. `None` if there is no such follower.
+    /// A follower that needs purged entries is ignored, except while it is receiving a snapshot.
     fn needed_after(&self, purged: u64) -> Option<u64> {
         if self.peers.retention().is_sending_snapshot() {
             return Some(purged);
@@ -156,7 +156,7 @@ impl RaftNode {
         self.matching().map(|(_, index)| index).filter(|index| *index >= purged).min()
     }
 
-    /// The living peers of this leader, and the newest entry that each is known to have.
+    /// The reachable followers of this leader, each with its match index.
     fn matching(&self) -> impl Iterator<Item = (u64, u64)> {
         let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable);
         heard.filter_map(|peer| {

@@ -8,8 +8,8 @@ use std::ops::Range;
 use super::convert::encode_payload;
 use super::types::Entry;
 
-/// How many entries are kept. Followers and the state machine are usually less far behind. Older entries are
-/// read from the log.
+/// How many entries are cached. Followers and the state machine usually lag by fewer entries. Older entries
+/// are read from the log.
 const ENTRIES_MAX: usize = 1024;
 
 /// How many bytes the payloads may take together. An entry usually has about 1 KiB.
@@ -56,8 +56,8 @@ impl Recent {
         }
     }
 
-    /// The entries of `range`, or `None` if the first of them is not here. Returns fewer if the payloads
-    /// would exceed `len_max` together, but always the first entry.
+    /// The entries of `range`, or `None` if its first entry is not cached. Stops before the payloads exceed
+    /// `len_max` in total, but always returns the first entry.
     pub(super) fn read(&self, range: Range<u64>, len_max: usize) -> Option<Vec<Entry>> {
         let skipped = usize::try_from(range.start.checked_sub(self.begin()?)?).ok()?;
         if skipped >= self.entries.len() {
@@ -79,7 +79,7 @@ impl Recent {
         self.entries.front().map(|(entry, _)| entry.log_id.index)
     }
 
-    /// The index after the last one.
+    /// The index after the last cached entry.
     fn end(&self) -> Option<u64> {
         self.entries.back().map(|(entry, _)| entry.log_id.index + 1)
     }

@@ -1,6 +1,6 @@
-//! How a node that may have lost votes or entries participates again. See `docs/internals/consensus.md`.
+//! Recovery of a node that may have lost votes or entries. See `docs/internals/consensus.md`.
 //!
-//! [`rule`] decides. This module sends the requests, responds to those of peers, and carries out the
+//! [`rule`] makes the decisions. This module exchanges the recovery requests with peers, and carries out the
 //! decisions. Meanwhile Raft runs, but the node is non-voting: it accepts no vote request, entry or snapshot.
 
 mod early_acknowledgement;
@@ -39,8 +39,8 @@ use crate::cluster::net::access::Caller;
 /// How long a leader may take to commit a barrier: the timeout of a proposal, plus the time on the network.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// The same timeout at the start after a crash of the machine. It is shorter, because the node cannot serve
-/// until then. Without a leader, the peers usually respond at once, or are down.
+/// Replaces [`CONFIRM_TIMEOUT`] at startup after a machine crash. It is shorter, because the node cannot
+/// serve while it waits. If there is no leader, the peers usually respond at once, or are down.
 const CONFIRM_AT_START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause between two rounds of requests.
@@ -59,14 +59,14 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The responses of one round, by peer. `None` for a peer that is unreachable.
 type Round = BTreeMap<u64, Option<pb::ConfirmResponse>>;
 
-/// What a node may do when it has opened its election store.
+/// The initial voting state of a node, derived from its election store.
 pub(super) fn voting_at_start(store: ElectionStore, peers: BTreeSet<u64>) -> Voting {
     let is_intact = rule::has_all_entries(store.forgotten());
     Voting::new(store, is_intact, peers)
 }
 
-/// Asks all peers to commit a barrier. Returns only the response with a barrier if there is one, and
-/// otherwise all responses. `term` is the term of this node's vote.
+/// Asks all peers to commit a barrier. If a peer commits one, returns only that peer's response. Otherwise
+/// returns all responses. `term` is the term of this node's vote.
 async fn request_barrier(peers: &Peers, term: u64) -> Round {
     let request = |mut peer: network::Peer| async move {
         let request = pb::ConfirmRequest { envelope: Some(peer.envelope), term };
@@ -89,7 +89,7 @@ fn has_barrier(response: &Option<pb::ConfirmResponse>) -> bool {
     response.is_some_and(|response| response.committed.is_some())
 }
 
-/// What a node waits for after this round.
+/// The recovery status after an undecided round: which peers are unreachable, and which are recovering.
 fn waiting(round: &Round) -> RecoveryStatus {
     let peers = |is_wanted: fn(&Option<pb::ConfirmResponse>) -> bool| {
         round.iter().filter(|(_, response)| is_wanted(response)).map(|(peer, _)| NodeId(*peer)).collect()
@@ -98,8 +98,8 @@ fn waiting(round: &Round) -> RecoveryStatus {
     RecoveryStatus::Waiting { silent: peers(Option::is_none), recovering }
 }
 
-/// Makes sure, before Raft starts, that votes lost in a crash of the machine cannot count. Skipping the
-/// reserved terms is always safe, but would depose a leader, so it is done only if there is none.
+/// Before Raft starts, ensures that a vote lost in a machine crash cannot count. Skipping the reserved terms
+/// is always safe, but would depose a leader. So the terms are skipped only if there is no leader.
 pub(super) async fn settle_votes(id: u64, voting: &Voting, peers: &Peers) -> Result<(), StoreError> {
     if voting.store().forgotten() != LostState::Votes {
         return Ok(());
@@ -127,7 +127,7 @@ impl RaftNode {
         self.voting.status.borrow().clone()
     }
 
-    /// Whether this node may vote for a candidate, or itself, whose newest entry is `last`.
+    /// Whether this node may vote for a candidate (possibly itself) whose newest entry is `last`.
     pub(super) fn may_elect(&self, last: Option<Position>) -> bool {
         rule::may_elect(&self.own_state(), last)
     }
@@ -154,7 +154,7 @@ impl RaftNode {
                     () = self.voting.until_state_is_intact(true) => {}
                 }
             }
-            // The wait follows recovery, because only then does a rebuilt node know the lease length.
+            // Wait for the leader lease after recovery: only then does a rebuilt node know its length.
             self.voting.wait_for_lease(self.timeouts().now().leader_lease()).await;
             self.voting.status.send_replace(None);
             self.liveness.look();
@@ -162,7 +162,7 @@ impl RaftNode {
         }
     }
 
-    /// Retries rounds until this node may participate.
+    /// Repeats recovery rounds until this node may participate.
     async fn recover(&self) {
         let (mut recovery, began) = (Recovery::default(), Instant::now());
         while let Err(status) = self.recovery_round(&mut recovery, began).await {
@@ -224,9 +224,9 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Receives the state of the leader, and its vote.
+    /// Fetches a snapshot from the leader, together with the leader's vote.
     async fn copy_state(&self, leader: u64) -> Result<(Vote, SnapshotOf<TypeConfig, SnapshotState>), Status> {
-        let mut peer = self.peers.bulk(leader).ok_or_else(|| Status::not_found("it is not a peer"))?;
+        let mut peer = self.peers.bulk(leader).ok_or_else(|| Status::not_found("unknown leader"))?;
         let request = pb::CopyStateRequest { envelope: Some(peer.envelope) };
         let mut chunks =
             network::within(COPY_START_TIMEOUT, peer.client.copy_state(request)).await?.into_inner();
@@ -241,13 +241,13 @@ impl RaftNode {
             let written = self.voting.write(move |store| store.evict(peer)).await;
             written.map_err(|error| error.to_string())?;
         }
-        // This node votes for itself in the new term, which rules out votes in earlier terms. Peers see this
-        // vote: a peer named in it would adopt it as its own, and could lead with an older one.
+        // Vote in the new term, which rules out further votes in earlier terms. The vote must name this node:
+        // a peer that it named would adopt it as its own, and could then lead with an older vote.
         let beyond = self.voting.store().vote_beyond_forgotten(self.identity.id);
         let request = vote_request(Vote::new(beyond.term, beyond.voted_for), oldest_log.map(log_id));
         let response = self.raft.vote(request).await.map_err(|error| error.to_string())?;
         if !response.vote_granted {
-            return Err(format!("its vote is {}, although no later term was reserved", response.vote));
+            return Err(format!("this node's vote {} is beyond the reserved terms", response.vote));
         }
         self.voting.elect_from(oldest_log).await.map_err(|error| error.to_string())?;
         let newest = oldest_log.map_or(0, |newest| newest.index);
@@ -255,14 +255,15 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Commits a barrier for a recovering peer whose vote is in `term`, or else reports the newest entry.
+    /// Commits a barrier for a recovering peer whose vote is in `term`. If this node cannot commit, it
+    /// reports its newest entry instead.
     pub(super) async fn respond_to_confirm(
         &self,
         peer: u64,
         term: u64,
     ) -> Result<pb::ConfirmResponse, Status> {
         let is_recovering = !self.voting.state_is_intact();
-        // The peer can follow only the leader of a later term.
+        // The peer has voted in a later term and cannot follow this leader, so force an election.
         if term > self.term() && self.leading().is_some() && self.accepts_term(term) {
             info!(term, peer, "a recovering node has voted in a later term; stepping down for an election");
             let request = vote_request(Vote::new(term, peer), self.last_position().map(log_id));
@@ -271,7 +272,7 @@ impl RaftNode {
         let committed = if is_recovering { None } else { self.propose_local(Command::Barrier).await.ok() };
         let last = self.last_position();
         if committed.is_none() {
-            // The peer may wait for a candidate with this entry, so the entry must not be lost.
+            // Sync before reporting `last`: the peer may wait for a candidate that has this entry.
             self.sync_log().await.map_err(|error| Status::internal(error.to_string()))?;
         }
         Ok(pb::ConfirmResponse {
@@ -284,7 +285,7 @@ impl RaftNode {
         })
     }
 
-    /// Lets this node vote for any log if no up-to-date candidate is elected in time. Never returns.
+    /// If no up-to-date candidate is elected in time, lets this node vote for older logs too. Never returns.
     pub(super) async fn end_stalled_elections(self: Arc<Self>) {
         let mut since = Instant::now();
         loop {

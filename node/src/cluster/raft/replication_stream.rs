@@ -1,10 +1,10 @@
 //! Sends entries from the leader to a follower over a peer stream.
 //!
 //! openraft passes a stream of requests and reads a stream of responses, then the next pair of streams, and
-//! so on. One peer stream carries them all, and the follower sees no border between them. openraft may also
-//! drop a stream early, for example if a heartbeat takes too long. The peer stream then stays open, and the
-//! missing responses are skipped. On a busy machine, a new connection for each stream might never be ready in
-//! time.
+//! so on. One peer stream carries all these streams, and the follower sees no boundary between them. openraft
+//! may also drop a stream early, for example if a heartbeat takes too long. The peer stream then stays open,
+//! and the missing responses are skipped. Reconnecting for each stream could time out forever on a busy
+//! machine.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -29,9 +29,9 @@ pub(super) enum ReplicationStream {
     /// There is no peer stream.
     #[default]
     Closed,
-    /// It is being opened, even if the caller no longer waits.
+    /// A task is connecting. It continues even if the caller no longer waits.
     Opening(JoinHandle<Result<OpenPeerStream, PeerStreamError>>),
-    /// It is open.
+    /// The peer stream is connected.
     Open(OpenPeerStream),
 }
 
@@ -86,7 +86,7 @@ impl ReplicationStream {
         Ok(stream::poll_fn(move |cx| {
             let Self::Open(open) = self else { return Poll::Ready(None) };
             let response = ready!(open.poll_response(&mut input, &mut stale, cx));
-            // The follower closes the peer stream after any response but an acknowledgement.
+            // The follower closes the peer stream after any response that is not an acknowledgement.
             if response.as_ref().is_some_and(|response| !matches!(response, Ok(Ok(_)))) {
                 *self = Self::Closed;
             }
@@ -106,8 +106,8 @@ impl OpenPeerStream {
         Ok(Self { frames, unanswered: VecDeque::new() })
     }
 
-    /// Sends the available requests, and polls for the next response after `stale` skipped ones. Sets `input`
-    /// to `None` when it has ended. Returns `None` when everything is answered after that.
+    /// Sends the available requests, skips `stale` responses, and polls for the next response. Sets `input`
+    /// to `None` when it ends. Returns `None` once `input` has ended and every request has its response.
     fn poll_response<S>(
         &mut self,
         input: &mut Option<S>,

@@ -2,21 +2,21 @@
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// Which entries the peers need. Shared by the connections to them and the purge.
+/// Tracks which entries the peers need. The peer connections and the purge task share it.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
-    /// How many peers get a snapshot now.
+    /// How many peers are receiving a snapshot.
     snapshots: AtomicUsize,
     /// The entries up to this index are purged even if a follower needs them.
     given_up: AtomicU64,
 }
 
-/// Delays purges until it is dropped.
+/// A guard that delays purges while a snapshot is being sent.
 #[derive(Debug)]
 pub(super) struct SendsSnapshot<'a>(&'a Retention);
 
 impl Retention {
-    /// To be called when a snapshot is about to be sent.
+    /// Notes that a snapshot is about to be sent. Purges are delayed until the guard is dropped.
     pub(super) fn sends_snapshot(&self) -> SendsSnapshot<'_> {
         self.snapshots.fetch_add(1, Ordering::Relaxed);
         SendsSnapshot(self)
@@ -27,12 +27,12 @@ impl Retention {
         self.snapshots.load(Ordering::Relaxed) > 0
     }
 
-    /// Notes that the entries up to `index` have to be purged, whichever follower needs them.
+    /// Notes that the entries up to `index` must be purged, even if a follower still needs them.
     pub(super) fn give_up(&self, index: u64) {
         self.given_up.fetch_max(index, Ordering::Relaxed);
     }
 
-    /// Whether a follower that has the entries up to `index` keeps the log from being purged at its limit.
+    /// Whether a follower whose log ends at `index` still needs entries that must be purged.
     pub(super) fn is_too_far_behind(&self, index: u64) -> bool {
         index < self.given_up.load(Ordering::Relaxed)
     }

@@ -1,12 +1,14 @@
 //! Keeps a power failure from undoing an entry that has revoked caching.
 //!
-//! Such an entry is acknowledged before it is synced, like any other request ([`super::acknowledge`]): only
-//! its outcome shows what it does. After it, another client may change the file. If most machines then lose
-//! power, and the entry with it, the first client reclaims its oplock or lease and trusts a stale cache.
+//! An entry that revokes caching is acknowledged before it is synced, like any other request
+//! ([`super::acknowledge`]), because the revocation is known only once the entry is applied. Another client
+//! may then change the file. If a power failure of most machines loses the entry, the first client reclaims
+//! its oplock or lease, and trusts a stale cache.
 //!
-//! So from that entry on, no request is answered until a quorum has synced it. The commit of a barrier proves
-//! this, as does any later entry that always waits for the disks. The requests of other clients and nodes
-//! wait, too, because they find nothing to revoke any more, and may change the same file.
+//! So from that entry on, no request is answered until a quorum has synced the entry. The commit of a barrier
+//! proves the sync, as does the commit of any later entry that always waits for the disks. The requests of
+//! other clients and nodes wait, too, because they find nothing to revoke any more, and may change the same
+//! file.
 
 use std::time::Duration;
 
@@ -14,13 +16,13 @@ use statedb::{Command, LogId};
 
 use super::RaftNode;
 
-/// How long a request that the leader has answered waits until this node applies its entry, which shows
-/// whether a barrier is needed. A node that is further behind commits one anyway.
+/// How long to wait, after the leader's response, until this node has applied the request's entry. Applying
+/// shows whether a barrier is needed. On a timeout, the node commits a barrier anyway.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(20);
 
 impl RaftNode {
-    /// Waits until a quorum has synced every entry up to `decided` that has revoked caching. Usually there
-    /// is none. Returns false if this node is shutting down.
+    /// Waits until a quorum has synced all cache revocations up to the entry `decided`. Usually none is
+    /// unsynced. Returns false if this node is shutting down.
     pub async fn revocations_synced(&self, decided: LogId) -> bool {
         let unsynced = || self.applied.unsynced_revocation(decided.index);
         let sync = async || {
@@ -30,7 +32,7 @@ impl RaftNode {
                 None => true,
             }
         };
-        // Boxed, because it is rare, and would make the future of every request larger.
+        // The slow path is boxed, because it is rare and would enlarge the future of every request.
         unsynced().is_none() || Box::pin(sync()).await
     }
 

@@ -1,4 +1,4 @@
-//! The gRPC service for peers: decode, delegate, encode. It refuses other callers.
+//! The gRPC service for peers. It decodes and delegates their requests, and refuses all other callers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub trait PeerRequestHandler: Send + Sync + 'static {
     /// See `SettledResponse`.
     fn is_settled(&self, open: DurableFileId, applied: u64) -> impl Future<Output = bool> + Send;
 
-    /// What this node says about itself.
+    /// This node's status report.
     fn report(&self, request: pb::ReportRequest) -> impl Future<Output = NodeReport> + Send;
 
     /// Remembers which clients are connected to the SMB service of another node.
@@ -243,7 +243,7 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     ) -> Result<Response<Self::CopyStateStream>, Status> {
         let (caller, request) = of(request)?;
         let from = self.check(&caller, request.envelope)?;
-        let unavailable = || Status::unavailable("this node does not lead, or has nothing to copy yet");
+        let unavailable = || Status::unavailable("this node is not the leader, or has no snapshot yet");
         let leading = self.node.leading().ok_or_else(unavailable)?;
         let peer = self.node.peers.bulk(from).ok_or_else(unavailable)?;
         let snapshot = self.node.raft.get_snapshot().await.map_err(stopped)?.ok_or_else(unavailable)?;

@@ -8,13 +8,13 @@ use tracing::debug;
 
 use super::RaftNode;
 
-/// The pause between two checks while a change is pending: it waits for time to pass, or for peers.
+/// The poll interval while a change of the settings waits for a delay to pass, or for peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl RaftNode {
-    /// While this node leads, proposes the `first` settings of a new cluster, completes a change of timeouts
-    /// when the earlier ones no longer apply, and raises the cluster version when every node supports a newer
-    /// one. Never returns.
+    /// While this node leads, proposes three kinds of changes: the `first` settings of a new cluster, the
+    /// second step of a timeout change once the old timeouts no longer apply, and a higher cluster version
+    /// once every node supports it. Never returns.
     pub(super) async fn propose_settings(self: Arc<Self>, first: SettingsChange) {
         // The term in which this node leads, the log index of the newest settings, and when either of them
         // last changed.

@@ -20,8 +20,8 @@ use super::{RaftNode, convert};
 use crate::cluster::net::access::Caller;
 use crate::support::{os, tasks};
 
-/// How many records a snapshot may have. More than the largest limits allow for opens, breaks, waiting
-/// requests, shares and deletions together.
+/// The maximum number of records in a snapshot. It exceeds the sum of the largest limits on opens, breaks,
+/// waiting requests, shares and deletions.
 const SNAPSHOT_RECORDS_MAX: usize = 16 * 1024 * 1024;
 
 /// How long the next message of a snapshot may take.
@@ -38,7 +38,7 @@ impl RaftNode {
     ) -> Result<(Vote, SnapshotOf<TypeConfig, SnapshotState>), Status> {
         use pb::snapshot_chunk::Chunk;
         const MESSAGE: &str = "SnapshotChunk";
-        // Limited in time, because the peer may hang.
+        // Each message has a timeout, because the peer may hang.
         let mut next = async || {
             let chunk = network::within(CHUNK_TIMEOUT, chunks.message()).await?;
             Ok::<_, Status>(chunk.and_then(|chunk| chunk.chunk))
@@ -78,7 +78,7 @@ impl RaftNode {
         Ok((vote, snapshot))
     }
 
-    /// Builds the state from received records and checks it. `known` has what this node knew before.
+    /// Builds the state from the received records, and checks its numbers against `known`.
     async fn snapshot(
         &self,
         last_log_id: Option<stored::LogId>,

@@ -1,8 +1,8 @@
 //! Raft's state machine: [`State`] in memory, and a stored copy that may lag behind.
 //!
-//! An entry is applied in memory, then published, then answered. The stored copy is written later. A reader
-//! of the state sees all entries up to one index and none after it. So the state already has the effects of
-//! each entry and event that is published.
+//! An entry is applied in memory, then published to listeners, and then its proposer gets the response. The
+//! stored copy is written later. A reader of the state sees all entries up to one index and none after it. So
+//! a listener that receives an entry or event finds its effects in the state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -40,7 +40,7 @@ use crate::cluster::identity::Identity;
 use crate::cluster::state_digest::Digests;
 use crate::support::{os, tasks};
 
-/// How many entries are applied at most while the lock is held. Readers wait meanwhile.
+/// The maximum number of entries that are applied without releasing the lock. Readers wait meanwhile.
 const APPLY_BATCH_MAX: usize = 256;
 
 /// After this time the lock is released between two entries. An entry that handles the opens of a dead node
@@ -50,14 +50,14 @@ const APPLY_FOR_MAX: Duration = Duration::from_millis(2);
 /// How many batches of [`StateChange`] a listener may be behind before it has to read the whole state.
 const STATE_CHANGES_MAX: usize = 1024;
 
-/// The pause between two checks whether another thread still reads the state.
+/// The poll interval while another thread holds the read lock of the state.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How many opens are looked up while the lock is held. This takes less than a millisecond.
 const LOOK_UP_MAX: usize = 4096;
 
-/// If the time of day gains this many milliseconds on cluster time between two entries, cluster time has
-/// stood still. Less may be the difference between the clocks of two leaders.
+/// Cluster time counts as paused if, between two entries, the time of day advances by this many milliseconds
+/// more than cluster time. A smaller difference may be clock skew between two leaders.
 const STANDSTILL_MIN_MS: u64 = 500;
 
 /// The tables of the stored copy. The numbers are part of the disk format.
@@ -75,13 +75,13 @@ const ADDRESSES: Table = Table::new(9);
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "nearly all are the large one, and an `Arc` contains each")]
 pub enum StateChange {
-    /// Some entries, in order.
+    /// A batch of entries was applied.
     Applied {
-        /// The newest of them.
+        /// The newest entry of the batch.
         upto: Option<statedb::LogId>,
         /// The commands and their outcomes.
         entries: Vec<AppliedEntry>,
-        /// All changes by these entries together.
+        /// The combined changes of these entries.
         changes: Changes,
     },
     /// The whole state was replaced by a snapshot.
@@ -96,11 +96,11 @@ pub struct AppliedEntry {
     proposed: Arc<Proposed>,
     /// The outcome of the command.
     pub outcome: Outcome,
-    /// The SMB service that loses its clients by this command: it was declared down, or its node was drained.
+    /// The SMB service that this command declares down or drains, and that therefore loses its clients.
     pub lost_clients: Option<Owner>,
     /// The state transitions of opens that the command caused.
     pub transitions: Vec<Transition>,
-    /// The time of day at the leader when it has proposed the command, in ms since 1970 (UTC).
+    /// The leader's time of day when it proposed the command, in ms since 1970 (UTC).
     pub unix_ms: u64,
     /// The times of day of the previous command and of this one, if cluster time stood still between them.
     pub standstill: Option<Range<u64>>,
@@ -114,9 +114,9 @@ impl AppliedEntry {
     }
 }
 
-/// Sees every applied entry before its proposer and all listeners do. It must not block.
+/// Sees every applied entry before the proposer and the listeners do. An observer must not block.
 pub trait Observer: std::fmt::Debug + Send + Sync {
-    /// Some entries were applied, in order. `are_new` is false for those that were applied before a restart.
+    /// Called with each batch of applied entries. `are_new` is false for a replay after a restart.
     fn applied(&self, entries: &[AppliedEntry], are_new: bool);
 
     /// The whole state was replaced by a snapshot.
@@ -134,13 +134,14 @@ pub(super) struct AppliedState {
     /// lock of `machine`, and taken under its read lock.
     unwritten: Mutex<Option<Changes>>,
     applied: watch::Sender<Option<statedb::LogId>>,
-    /// The incarnations that are up. Separate, because the liveness thread must not wait for `machine`.
+    /// The incarnations that are up. Kept outside `machine`, so that the liveness thread never waits for the
+    /// lock of the state.
     up: Mutex<BTreeMap<NodeId, Incarnation>>,
     published: broadcast::Sender<Arc<StateChange>>,
     events: Arc<EventRing>,
     observers: Vec<Arc<dyn Observer>>,
-    /// The newest entry that was in the log when this process started. The entries up to here were counted
-    /// before the restart.
+    /// The newest entry that was in the log when this process started. Entries up to this index are replays,
+    /// and are not counted again.
     replays_through: Option<u64>,
     identity: Identity,
     digests: Arc<Digests>,
@@ -152,13 +153,13 @@ pub(super) struct AppliedState {
 struct Machine {
     state: State,
     membership: StoredMembership,
-    /// When this node reached the cluster time that is in `state`.
+    /// When this node applied the entry that set the current cluster time of `state`.
     time_since: Instant,
-    /// The time of day at cluster time 0, in ms since 1970, by the newest entry. 0 if unknown. It changes
-    /// when cluster time stands still, or a clock is set.
+    /// The time of day at cluster time 0, in ms since 1970, computed from the newest entry. 0 if unknown. It
+    /// changes when cluster time stands still, or when a wall clock is set.
     unix_origin_ms: u64,
-    /// The index of the newest entry that has revoked caching, unless a quorum is known to have synced it
-    /// ([`super::revocations`]).
+    /// The index of the newest entry that has revoked caching. `None` once a quorum is known to have synced
+    /// that entry ([`super::revocations`]).
     unsynced_revocation: Option<u64>,
 }
 
@@ -203,7 +204,7 @@ pub enum LoadError {
 
 impl AppliedState {
     pub(super) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
-        // A panic while applying also stops Raft. Until then, the state as it was can still be read.
+        // Ignore poisoning: a panic while applying also stops Raft, and until then the state stays readable.
         read(&self.machine.read().unwrap_or_else(PoisonError::into_inner).state)
     }
 
@@ -227,8 +228,8 @@ impl AppliedState {
         }
     }
 
-    /// Waits until no other thread reads the state. Waiting for the lock itself would block all tasks of this
-    /// thread.
+    /// Polls until no other thread reads the state. A blocking wait for the lock would stall all tasks of
+    /// this thread.
     async fn is_free(&self) {
         while matches!(self.machine.try_write(), Err(TryLockError::WouldBlock)) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -240,8 +241,8 @@ impl AppliedState {
     /// Commands wait while the state is read. There can be hundreds of thousands of changed opens, so they
     /// are only looked up under the lock, and encoded from a copy.
     fn take_unwritten(&self) -> Option<Batch> {
-        // After a panic while applying, the state may have only a part of the effects of an entry. If it was
-        // stored, that entry would not be applied again after a restart.
+        // Do not ignore poisoning: after a panic, the state may contain a half-applied entry. If that state
+        // were stored, the entry would not be replayed after a restart.
         let read = || self.machine.read().expect("a panic while applying also ends this thread");
         let mut slots = BTreeMap::new();
         let changed = {
@@ -256,7 +257,7 @@ impl AppliedState {
         let (meta, others, opens) = {
             let machine = read();
             let changes = std::mem::take(self.unwritten().as_mut()?);
-            // Opens that have changed since then are looked up again.
+            // Opens that have changed since the first pass are looked up again.
             slots.extend(changes.opens.iter().map(|id| (*id, machine.state.slot_of(*id))));
             (machine.meta(), machine.records(&changes), machine.state.copy_opens())
         };
@@ -315,7 +316,7 @@ impl AppliedState {
     }
 }
 
-/// What some applied entries have done. It is published after the lock of the state is released.
+/// The effects of a batch of applied entries. They are published after the state's lock is released.
 #[derive(Default)]
 struct Effects {
     entries: Vec<AppliedEntry>,
@@ -332,7 +333,7 @@ pub(super) struct StateMachine {
 
 impl StateMachine {
     /// Loads the stored copy. Raft then replays the log. `limits` apply until the state has settings. The
-    /// timeouts of the settings are published through those of `identity`.
+    /// timeouts in the settings are published through `identity.timeouts`.
     pub(super) fn load(
         store: AppliedStore,
         limits: Limits,
@@ -393,9 +394,9 @@ impl StateMachine {
         }
     }
 
-    /// Fails if an entry raises the cluster version to one that this release does not support: later entries
-    /// may have a meaning that it does not know. To be called before any of these entries is applied, because
-    /// the changes of a batch that is applied in part would be missing in the stored copy.
+    /// Fails if an entry raises the cluster version beyond what this release supports, because this release
+    /// could misinterpret later entries. Call this before applying any entry of the batch: the stored copy
+    /// would miss the changes of a partly applied batch.
     fn check_version(&self, batch: &VecDeque<EntryResponder<TypeConfig>>) -> io::Result<()> {
         for (entry, _) in batch {
             if let Payload::Normal(proposed) = &entry.payload
@@ -482,7 +483,7 @@ impl StateMachine {
         proposed: Arc<Proposed>,
         effects: &mut Effects,
     ) -> Outcome {
-        // Also for entries that are replayed after a restart.
+        // Checked here as well as on append, to cover entries that are replayed after a restart.
         if acknowledge::makes_persistent(&proposed.command) {
             self.writer.status().note_persistent();
         }
@@ -533,11 +534,11 @@ fn lost_clients(event: &Event) -> Option<Owner> {
 }
 
 /// The content of a snapshot. A snapshot from a peer is decoded and checked when it is received, because
-/// openraft stops a node whose state machine cannot install it.
+/// openraft stops the node if the installation fails.
 #[derive(Clone, Debug)]
 pub(super) enum SnapshotState {
-    /// No copy, but the applied state itself. openraft takes such a snapshot only to know how far it may
-    /// purge the log.
+    /// A marker without data, which stands for the applied state. openraft takes this kind of snapshot only
+    /// to learn how far it may purge the log.
     Applied,
     /// A copy for a peer.
     Copy(Box<Snapshot>),
@@ -803,7 +804,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             (machine.up(), std::mem::replace(&mut *shared, machine))
         };
         self.shared.set_up(up);
-        // Dropping the old state takes long, too, if there are many opens.
+        // Drop the old state on a blocking thread, because freeing many opens is slow.
         drop(os::spawn_blocking(move || drop(before)));
         *self.shared.unwritten() = Some(Changes::default());
         self.shared.events.restart(next_event);
@@ -821,8 +822,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotState;
 
-    /// Only tells openraft how far it may purge the log. The log itself makes sure that the stored copy has
-    /// the effects of the entries that it purges.
+    /// Builds a snapshot without data, which only tells openraft how far it may purge the log. The log
+    /// storage syncs the stored copy before it purges entries.
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotState>> {
         let meta = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner).snapshot_meta();
         Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotState::Applied })

@@ -25,18 +25,18 @@ use crate::cluster::net::transport::{Arrival, Stream as Connection};
 use crate::support::error_chain::chain;
 use crate::support::tasks;
 
-/// How many proposals of one peer stream are in progress at most. Further ones are not read, which is
-/// backpressure for the peer.
+/// The maximum number of proposals in flight on one peer stream. At the limit the stream is not read, which
+/// applies backpressure to the peer.
 const IN_FLIGHT_MAX: usize = 4096;
 
-/// How long a response that the peer does not wait for may be held back, so that it shares a write with later
-/// ones. Three nodes need seven writes for a commit instead of ten.
+/// How long a non-urgent response may be delayed, so that it shares a socket write with later responses. With
+/// the delay, a commit on three nodes takes seven writes instead of ten.
 const HELD_BACK_MAX: Duration = Duration::from_millis(20);
 
 /// A response for a peer.
 struct Response<M> {
     message: M,
-    /// Whether it has to be sent at once.
+    /// Whether the peer waits for the response, which must then be sent at once.
     is_awaited: bool,
 }
 
@@ -128,23 +128,23 @@ async fn take_entries(
         if let Some(upto) = upto {
             node.storage.acknowledgements.reach(upto.index).await;
         }
-        // Checked again: this node may just have learnt that its disk is an old copy.
+        // Check again: this node may just have learnt that its data directory is stale.
         if !node.voting.state_is_intact() {
             return None;
         }
-        // The request that follows new entries only announces their commit, so its repeated response may be
-        // delayed. Later requests are heartbeats, which have a timeout and are answered at once.
+        // The first request after new entries only announces their commit. Its response repeats the previous
+        // one, and may be delayed. Later requests are heartbeats with a timeout, and are answered at once.
         let is_awaited = upto.is_none() || upto != before;
         before = upto.filter(|_| is_awaited);
         Some((Ok(Response { message: convert::append_result_to_pb(&result), is_awaited }), (results, before)))
     });
     send(responses, &mut outgoing).await?;
-    // openraft keeps the other half of the connection until the next request comes. The leader sends none
-    // while it waits for a response, so it has to see the end of this half.
+    // Close the write half explicitly, so that the leader sees EOF. openraft keeps the read half open until
+    // the next request arrives, and the leader sends no request while it waits for a response.
     outgoing.close().await
 }
 
-/// The requests of a peer stream. Ends at the first invalid one, because its sender must be faulty.
+/// Decodes the requests of a peer stream. Stops at the first invalid request, whose sender must be faulty.
 fn requests(
     from: u64,
     mut known: Known,
@@ -166,7 +166,7 @@ fn requests(
     requests.take_while(|request| std::future::ready(request.is_some())).filter_map(std::future::ready)
 }
 
-/// Proposes the commands of a peer, many at the same time.
+/// Proposes the commands that a peer forwards, concurrently.
 async fn propose(
     node: &RaftNode,
     peer_stream: PeerStream<pb::ProposeRequest>,
@@ -184,7 +184,7 @@ async fn respond(node: &RaftNode, request: pb::ProposeRequest) -> Response<pb::P
         Ok(command) => node.propose_local(command).await,
         Err(error) => Err(ProposeError::Refused { reason: error.to_string() }),
     };
-    // The peer needs the outcome from here only if it is behind.
+    // The peer computes the outcome when it applies the entry, and needs this response only if it lags.
     let is_awaited = !(is_decided_by_peer && proposed.is_ok());
     let result = match proposed {
         Ok((log_id, outcome)) => {
@@ -201,7 +201,7 @@ async fn respond(node: &RaftNode, request: pb::ProposeRequest) -> Response<pb::P
     Response { message: pb::ProposeResponse { id: request.id, result: Some(result) }, is_awaited }
 }
 
-/// Sends responses until their stream ends. Those that are ready at the same time are sent together.
+/// Sends responses until their stream ends. Responses that are ready at the same time share one write.
 async fn send<M>(
     responses: impl Stream<Item = Result<Response<M>, PeerStreamError>>,
     mut outgoing: impl Sink<M, Error = PeerStreamError> + Unpin,

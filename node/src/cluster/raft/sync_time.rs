@@ -7,7 +7,7 @@ use prometheus_client::metrics::histogram::Histogram;
 
 use crate::support::metrics::latencies;
 
-/// A slow sync is remembered for at least half of this time, and at most for all of it.
+/// The window for the longest recent sync. A sync is remembered for between half and all of this time.
 const REMEMBERED_FOR: Duration = Duration::from_secs(20);
 
 /// How long syncs of the log take.

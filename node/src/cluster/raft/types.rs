@@ -27,7 +27,7 @@ pub(super) type Entry = openraft::Entry<CommittedLeaderId, Payload>;
 pub(super) type Membership = openraft::Membership<u64, BasicNode>;
 pub(super) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, BasicNode>;
 
-/// A vote request to which openraft does not apply its own leader lease. The liveness thread has the lease.
+/// Builds a vote request that bypasses openraft's own leader lease. The liveness thread enforces the lease.
 pub(super) fn vote_request(vote: Vote, last_log_id: Option<LogId>) -> VoteRequest<TypeConfig> {
     VoteRequest { leadership_transfer: true, ..VoteRequest::new(vote, last_log_id) }
 }
@@ -38,11 +38,11 @@ pub(super) fn vote_request(vote: Vote, last_log_id: Option<LogId>) -> VoteReques
 pub(crate) struct Proposed {
     /// Cluster time at the leader.
     pub(crate) at: Timestamp,
-    /// The time of day at the leader, in ms since 1970. 0 if unknown. For operators: no decision depends on
-    /// it.
+    /// The time of day at the leader, in ms since 1970. 0 if unknown. It is only shown to operators, and no
+    /// decision depends on it.
     pub(crate) unix_ms: u64,
     /// The command.
     pub(crate) command: Command,
-    /// All of these, encoded as in the log and on the wire. Encoded once, by the leader.
+    /// The fields above, encoded as in the log and on the wire. The leader encodes them once.
     pub(crate) encoded: Arc<[u8]>,
 }

@@ -1,10 +1,10 @@
 //! Whether this node may vote, acknowledge entries, and campaign.
 //!
-//! Raft assumes that a node never loses its promises. Two kinds of them may be lost:
+//! Raft assumes that a node never forgets its promises. Here a node can forget two kinds of promises:
 //!
 //! - **The leader lease.** After a heartbeat of its leader, a follower votes for no other node until the
-//!   leader lease is over. Fencing relies on this. A restarted node does not know whether such a lease runs,
-//!   so it waits one `leader_lease` before it votes.
+//!   leader lease is over. Fencing relies on this. A restarted node does not know whether it has granted such
+//!   a lease, so it waits one `leader_lease` before it votes.
 //! - **Votes and entries**, if the data directory is empty or an old copy. Such a node does not participate
 //!   until it is rebuilt from the others ([`recovery`](super::recovery)).
 
@@ -25,11 +25,10 @@ use crate::support::os;
 /// The response to a leader while this node may have lost votes or entries.
 pub(super) const IS_RECOVERING: &str = "this node may have lost data, and is being rebuilt";
 
-/// Why a node that may have lost votes or entries is still non-voting: it neither votes nor acknowledges
-/// entries.
+/// Why a node is still non-voting after it may have lost votes or entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecoveryStatus {
-    /// There is no leader with a quorum that does not need this node.
+    /// The node waits for a leader that has a quorum without this node.
     Waiting {
         /// The nodes that are unreachable.
         silent: Vec<NodeId>,
@@ -92,16 +91,15 @@ pub(super) struct Voting {
     store: Arc<ElectionStore>,
     /// Whether this node still has all its votes and acknowledged entries.
     is_intact: watch::Sender<bool>,
-    /// Whether every leader lease that it may have promised before its restart is over.
+    /// Whether every leader lease from before this node's restart has expired.
     lease_is_over: AtomicBool,
     /// Why this node is non-voting. `None` if it participates.
     pub(super) status: watch::Sender<Option<RecoveryStatus>>,
-    /// The peers whose latest start this node does not know yet, or that do not know the latest start of this
-    /// node.
+    /// The peers with which this node still has to exchange start numbers, after a start of either node.
     pub(super) unknown_starts: watch::Sender<BTreeSet<u64>>,
 }
 
-/// Whether the log belongs to a node that never participated: it has no entry except the first membership.
+/// Whether a node has never participated in a cluster: its log has at most the first membership entry.
 pub(super) fn is_new(last_log_index: Option<u64>) -> bool {
     last_log_index.is_none_or(|index| index == 0)
 }
@@ -146,8 +144,8 @@ impl Voting {
         Ok(())
     }
 
-    /// Lets this node participate after it has learnt what the others have. It votes for no candidate with an
-    /// older log than `newest_log`.
+    /// Lets this node participate after its peers have reported their newest entries. From now on it refuses
+    /// candidates whose log is older than `newest_log`.
     pub(super) async fn elect_from(&self, newest_log: Option<Position>) -> Result<(), StoreError> {
         self.write(move |store| store.elect_from(newest_log)).await?;
         // A peer may have revealed meanwhile that the data directory is stale.
@@ -155,8 +153,8 @@ impl Voting {
         Ok(())
     }
 
-    /// Excludes this node until it is rebuilt, because its data directory is stale. `known`
-    /// is the newest start of this node that the peer knows.
+    /// Makes this node non-voting until it is rebuilt, because its data directory is stale. `known` is the
+    /// newest start of this node that a peer knows.
     pub(super) async fn forget(&self, known: Start) -> Result<(), StoreError> {
         self.is_intact.send_replace(false);
         self.write(move |store| store.forget(known)).await

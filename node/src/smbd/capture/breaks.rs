@@ -1,15 +1,15 @@
-//! Breaks that `smbd` does not wait for.
+//! Replicates the lease breaks that `smbd` does not wait for.
 //!
 //! Before `smbd` changes a file, it sends a message to each process whose client caches reads of the file,
-//! and goes on at once. The receiver breaks the lease. If it dies before its client has the break, the client
-//! would reclaim a stale cache. So the break is committed before the message is sent, with the lease state
-//! that the receiver will store later.
+//! and does not wait. The receiver breaks the lease. If the receiver dies before it has notified its client,
+//! the client would reclaim a stale cache. So the break is committed before the message is sent, with the
+//! lease state that the receiver will store later.
 //!
 //! An open with a break in progress is closed when its connection is lost (MS-SMB2 3.3.7.1). If the
 //! connection is lost during the break, the open is not placed again
 //! ([`LeaseRecord::may_be_outdated`](samba::records::LeaseRecord::may_be_outdated)).
 //!
-//! A disconnected open has no process that could get the message. It is closed (MS-SMB2 3.3.4.7).
+//! A disconnected open has no process that could get the message. Such an open is closed (MS-SMB2 3.3.4.7).
 
 use samba::records::{OplockBreak, ServerId, SharedRecord};
 use samba::{ImageChange, ImageError, OpenImage};
@@ -48,9 +48,9 @@ impl LocalOpens {
             }
             match self.report(local, |image| break_lease(image, request)).await {
                 Ok(local) => self.index().insert(local),
-                // Closed meanwhile, or on another node.
+                // The open was closed meanwhile, or has moved to another node.
                 Err(Refused::Rejected(outcome)) => {
-                    debug!(durable_file_id = %id, %outcome, "an open ended before its break");
+                    debug!(durable_file_id = %id, %outcome, "skipping a lease break: the open is closed or on another node");
                 }
                 Err(Refused::Unprotected(_)) => {}
                 Err(refused) => return Err(refused),
@@ -59,7 +59,7 @@ impl LocalOpens {
         self.report_break_of_others(record, request).await
     }
 
-    /// Reports the break for opens under the lease that other nodes have, and for orphans.
+    /// Reports the break for the other opens under the same lease: opens on other nodes, and orphans.
     async fn report_break_of_others(
         &self,
         record: SharedRecord,

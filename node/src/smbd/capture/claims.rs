@@ -25,7 +25,7 @@ use crate::support::error_chain::chain;
 /// A claim that Samba has not decided yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
-    /// The time that the client had left.
+    /// How much of the open's timeout was left at the claim.
     left: Millis,
     /// For how long the open was disconnected.
     away: Millis,
@@ -36,7 +36,7 @@ impl Capture {
         self.claims.lock().expect("no holder of this lock can panic")
     }
 
-    /// Takes a disconnected open for a process of this node.
+    /// Claims a disconnected open in the cluster for a process of this node.
     pub(super) async fn claim(&self, local: &LocalOpen) -> Result<(), Refused> {
         let (opens, id) = (&self.opens, local.description.durable_file_id);
         let reclaim = Reclaim { durable_file_id: id, create_guid: local.description.create_guid };
@@ -85,8 +85,8 @@ impl Capture {
         Ok(())
     }
 
-    /// Closes an open whose reclaim `smbd` has refused, and removes its records, unless its client may retry.
-    /// `smbd` has stored it as disconnected.
+    /// Handles a reclaim that `smbd` has refused: closes the open and removes its records, unless the client
+    /// may retry. `smbd` has already stored the open as disconnected again.
     pub(crate) async fn reclaim_is_refused(
         &self,
         open: DurableFileId,
@@ -104,7 +104,7 @@ impl Capture {
             return Ok(());
         };
         let in_order = opens.lock_file(file).await;
-        // Another process may have claimed it meanwhile.
+        // Another process may have claimed the open meanwhile.
         if opens.index().get(open).is_none_or(|local| local.process.is_some()) {
             return Ok(());
         }

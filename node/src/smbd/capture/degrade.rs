@@ -1,4 +1,4 @@
-//! The one path for steps that cannot be replicated: their opens lose their protection, and `smbd` goes on.
+//! Handles all steps that cannot be replicated: their opens lose their protection, and `smbd` proceeds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,12 +20,12 @@ use crate::support::error_chain::chain;
 /// How often the records of opens that have lost their protection are looked up.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many records are looked up at a time. The reconciler waits for that.
+/// How many records are looked up in one batch. The reconciler is blocked during a batch.
 const LOOKED_UP_MAX: usize = 256;
 
 impl LocalOpens {
-    /// Lets a step of `process` proceed that has failed with `refused`, after the cluster has closed the
-    /// opens in `scope`. Returns the error if the step has to be refused or retried.
+    /// Handles a step of `process` that has failed with `refused`: closes the opens in `scope` in the
+    /// cluster, then lets the step proceed. Returns the error if the step must be refused or retried.
     pub(crate) async fn degrade(
         &self,
         scope: Scope,
@@ -53,13 +53,13 @@ impl LocalOpens {
         Ok(Reply::Proceed)
     }
 
-    /// Finds the durable opens that were made while the cluster observed, or that lost their protection under
-    /// an earlier sidecar.
+    /// Finds the unprotected durable opens: those created in observe mode, and those that lost their
+    /// protection under an earlier sidecar.
     async fn find_unprotected(&self, main_process: u32) {
         if !self.replica.read(State::protects) {
             self.replica.until(State::protects).await;
             self.note_unknown_opens(main_process).await;
-            // Until then a process may not have seen the new mode.
+            // Give every process time to see the new mode before the second search.
             sleep(2 * POLL_INTERVAL).await;
         }
         self.note_unknown_opens(main_process).await;
@@ -88,8 +88,8 @@ impl LocalOpens {
         self.degraded.found(found);
     }
 
-    /// Notices the end of opens that have lost their protection, until the incarnation is over. `smbd` does
-    /// not report it, because the cluster does not know these opens.
+    /// Polls the opens that have lost their protection, and forgets those that are closed. `smbd` does not
+    /// report these closes, because the cluster does not know the opens. Runs until the incarnation ends.
     pub(crate) async fn forget_unprotected(self: Arc<Self>, main_process: u32) {
         let (ended, mut next) = (self.proposer.ended().clone(), DurableFileId(0));
         ended.run_until_cancelled(self.find_unprotected(main_process)).await;
@@ -110,7 +110,7 @@ impl LocalOpens {
     }
 }
 
-/// Whether no process serves an open any more. False if that is not known.
+/// Whether an open no longer has a live process. False if its record cannot be read.
 fn has_ended(databases: &mut LocalDatabases, open: DurableFileId) -> bool {
     databases.open_global(open).is_ok_and(|record| {
         record.and_then(|record| process_of(record.holder())).is_none_or(is_ending_or_killed)

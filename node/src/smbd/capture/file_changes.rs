@@ -7,8 +7,8 @@ use super::super::local_opens::LocalOpens;
 use super::super::refused::Refused;
 
 impl LocalOpens {
-    /// Reports changes that a process is about to make. False if the cluster does not record them: the
-    /// process then syncs them before it acknowledges them.
+    /// Reports changes that a process is about to make. Returns false if the cluster does not record the
+    /// announcement. The process then syncs each change before it acknowledges the change.
     pub(crate) async fn file_changing(&self, report: FileChanging) -> Result<bool, Refused> {
         // The shared page has false positives.
         if !self.key_filter.has_file(report.file) {

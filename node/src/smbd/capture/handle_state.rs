@@ -24,8 +24,8 @@ impl LocalOpens {
         if state.has_marked_file { self.report_mark(id).await } else { Ok(()) }
     }
 
-    /// Whether the file of an open is deleted after its last CLOSE. If so, the file is also deleted if the
-    /// process of this open dies from now on.
+    /// Whether the file of an open will be deleted after its last CLOSE. If so, this call ensures that the
+    /// cluster knows it, so that the file is deleted even if the open's process dies.
     pub(super) async fn deletes_its_file(&self, id: DurableFileId) -> Result<bool, Refused> {
         let Some(file) = self.index().get(id).map(|local| local.description.file) else { return Ok(false) };
         let _in_order = self.lock_file(file).await;

@@ -12,9 +12,9 @@ use super::super::refused::Refused;
 use crate::support::error_chain::chain;
 
 impl LocalOpens {
-    /// Reports the locks of a file that smbd is about to release and to take. With `is_first_request`, the
-    /// process may be retrying a request that an earlier run of this sidecar has decided. Then locks that
-    /// the cluster already knows are left out.
+    /// Reports the byte-range locks that smbd is about to release and to take. If `is_first_request` is set,
+    /// the process may be retrying a request that an earlier run of this sidecar has committed. Then the
+    /// locks that the cluster already knows are left out.
     pub(crate) async fn locks_changed(
         &self,
         file: FileKey,
@@ -38,8 +38,8 @@ impl LocalOpens {
         Ok(())
     }
 
-    /// Reports the locks of a file that smbd is about to store in a record that the nodes of a CTDB cluster
-    /// share.
+    /// Reports the byte-range locks of a file under CTDB, where smbd sends the whole record that it is about
+    /// to store.
     pub(super) async fn locks_stored(&self, file: FileKey, value: Option<&[u8]>) -> Result<(), Refused> {
         let _in_order = self.lock_file(file).await;
         let opens: Vec<_> = self.index().sharing(SharedRecord::Locks(file)).cloned().collect();

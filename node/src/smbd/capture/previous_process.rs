@@ -9,11 +9,11 @@
 //!
 //! # What must stay true
 //!
-//! - There is no wait for a process that still has a client: it keeps the open, and `smbd` refuses the claim,
-//!   as it should.
+//! - A client never waits for a process that still has its own client. That process keeps the open, and
+//!   `smbd` correctly refuses the claim.
 //! - No wait is longer than [`PREVIOUS_PROCESS_TIMEOUT`]. After that `smbd` responds according to its
 //!   records.
-//! - The waiting process holds no lock that the old one needs: the shim does not ask while it holds one.
+//! - The waiting process holds no lock that the old process needs: the shim never asks while holding a lock.
 
 use std::time::Duration;
 
@@ -27,13 +27,12 @@ use super::super::processes::{has_lost_client, is_ending_or_killed};
 use super::Capture;
 
 /// How long a process may take to disconnect the opens of a client that has left. Each open takes one or two
-/// commits, which wait for an election if the leader dies. Half of the time that a client waits for a
-/// response.
+/// commits, which wait for an election if the leader dies. The value is half of a client's request timeout.
 const PREVIOUS_PROCESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Capture {
-    /// Waits until the process that served an open has disconnected it. Returns at once if that is
-    /// `requester`, or if the process still has a client.
+    /// Waits until the process that served an open has disconnected it. Returns at once if that process is
+    /// `requester`, or still has a client.
     pub(crate) async fn wait_for_previous_process(
         &self,
         id: DurableFileId,
@@ -44,7 +43,7 @@ impl Capture {
         let released = async {
             let mut leaving = None;
             while let Some(process) = self.served_by(id).filter(|process| *process != requester) {
-                // A process never gets another client.
+                // A process that has lost its client never gets another, so one check is enough.
                 if leaving != Some(process) && !has_lost_client(process).await {
                     return;
                 }
@@ -80,8 +79,8 @@ impl Capture {
         last_disconnected.iter().any(|(process, last)| *last == id && is_ending_or_killed(*process))
     }
 
-    /// The log index up to which the reconciler must have worked before an open's record is final: the
-    /// applied index if the open is closed, otherwise [`Self::dead_process_index`].
+    /// The log index that the reconciler must reach before an open's record is final: the applied index if
+    /// the open is closed, otherwise [`Self::dead_process_index`].
     fn record_changed_at(&self, id: DurableFileId) -> u64 {
         let applied = self.opens.replica.read(|state| match state.open(id) {
             Some(_) => None,

@@ -14,7 +14,7 @@ use super::super::local_opens::{LocalOpens, opens_sharing};
 use super::super::refused::Refused;
 
 impl LocalOpens {
-    /// Whether this step of the scavenger would end an open whose client has it, or may still reclaim it.
+    /// Whether this step of the scavenger would end an open that is connected or can still be reclaimed.
     pub(crate) fn ends_open_too_early(&self, request: &ShimRequest) -> Result<bool, Refused> {
         let has_time_left = |state: &State, open: &Open| open.deadline().is_none_or(|end| end > state.now());
         let record = match request {

@@ -19,7 +19,7 @@ use crate::support::error_chain::chain;
 /// The effects of a change on the opens of this node.
 #[derive(Debug, Default)]
 struct Effects {
-    /// Opens that have changed, with the image that the cluster knows of each.
+    /// Opens that have changed, each with the digest of its committed image.
     changed: Vec<(ImageDigest, OpenDescription)>,
     /// Opens whose process has changed or is gone. The change is reported with the opens' own records, which
     /// smbd stores next. This saves one commit in each reclaim and each disconnect.
@@ -31,7 +31,7 @@ struct Effects {
 }
 
 impl Effects {
-    /// Notes an error of one open, so that the other opens of its file keep their protection.
+    /// Records an error as the failure of this open only, so that the file's other opens stay protected.
     fn unless_failed<T>(&mut self, open: &OpenDescription, result: Result<T, ImageError>) -> Option<T> {
         let failure =
             |error: &ImageError| (open.durable_file_id, CloseReason::NotReplicated, chain(error).to_string());
@@ -106,7 +106,7 @@ impl LocalOpens {
         Ok(())
     }
 
-    /// Determines the effects of new share modes that `process` stores.
+    /// Determines how the opens of a file are affected when `process` stores new share modes.
     fn effects_of_share_modes(
         &self,
         file: FileKey,
@@ -114,10 +114,10 @@ impl LocalOpens {
         process: u32,
     ) -> Result<Effects, Refused> {
         let record = SharedRecord::ShareModes(file);
-        // If the nodes share the record, any of them may have removed an entry: see `remote_opens`.
+        // Under CTDB, any node may have removed an entry from the record. `remote_opens` handles that case.
         let is_only_ours = self.smbd.topology.is_only_writer();
         let mut effects = Effects::default();
-        // The record may be anything if it concerns no protected open.
+        // Decoded lazily: an undecodable record is no error if it concerns no protected open.
         let locking = LazyCell::new(|| LockingRecord::decode(self.smbd.layout, value.unwrap_or_default()));
         let affected = if self.index().sharing(record).next().is_some() {
             let share_modes = locking.as_ref().ok().and_then(LockingRecord::share_modes);
@@ -141,10 +141,11 @@ impl LocalOpens {
             let Some(change) = effects.unless_failed(&local.description, updated) else { continue };
             match change {
                 ImageChange::Same => {}
-                // smbd starts a CLOSE by dropping the caching; the CLOSE is reported when the open's own
-                // record is deleted. An oplock (not a lease) may also be lost to another client, whose smbd
-                // stores its own entry before it responds; the break is reported with that store. Under CTDB
-                // this is unreliable, because that smbd's node may not know the open yet.
+                // The open has only lost its caching, which is reported later. smbd starts a CLOSE this way,
+                // and the CLOSE is reported when the open's own record is deleted. Another client may also
+                // have broken an oplock (not a lease). That client's smbd stores its own entry before it
+                // responds, and that store reports the break. Under CTDB the report is unreliable, because
+                // that smbd's node may not know the open yet.
                 ImageChange::Changed
                     if (is_only_ours || before.lease_record_key().is_some())
                         && local.process == Some(process)
@@ -172,8 +173,7 @@ impl LocalOpens {
             }
         }
         for orphan in orphans {
-            // Placing the orphan has changed its entry, so it differs from the image. Only a missing entry
-            // counts.
+            // The entry of a placed orphan always differs from its image, so only a missing entry matters.
             let mut image = OpenImage::of(&orphan.description, self.smbd.layout)?;
             if image.update_share_modes(share_modes)? == ImageChange::Gone {
                 effects.purged.push(orphan.description.durable_file_id);
@@ -182,7 +182,7 @@ impl LocalOpens {
         Ok(effects)
     }
 
-    /// Determines the effects of a new value of a lease.
+    /// Determines how the opens under a lease are affected when the lease's record changes.
     fn effects_of_lease(
         &self,
         lease: LeaseId,
@@ -203,8 +203,8 @@ impl LocalOpens {
     }
 }
 
-/// Whether `process` purges an open when it removes the open's share-mode entry. Otherwise it is closing an
-/// open of its own.
+/// Whether `process` is purging the open whose share-mode entry it removes, as opposed to closing one of its
+/// own opens.
 fn is_purged_by(process: u32, local: &LocalOpen, image: &OpenImage) -> bool {
     match local.process {
         // After a restart, this sidecar knows the process only from the image, which may be older than the

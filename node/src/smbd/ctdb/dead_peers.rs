@@ -7,7 +7,8 @@
 //! respond either, this module closes the connections to it.
 //!
 //! What must stay true: a ctdbd that responds keeps its connections, whatever has happened to the `smbd` on
-//! its node. A ctdbd that is disconnected by mistake notices that itself ([`super::stale_records`]).
+//! its node. If a ctdbd is disconnected by mistake, its own node detects the stale records
+//! ([`super::stale_records`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -36,10 +37,10 @@ const PEER_TIMEOUT: Duration = Duration::from_millis(250);
 /// How many requests to a ctdbd must time out before it counts as dead.
 const ATTEMPTS: usize = 2;
 
-/// When to give up. By then CTDB has noticed the death itself.
+/// How long to keep closing the connections. After this time CTDB has detected the dead node itself.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many opens of a dead node are examined for its number in CTDB, which is in their records.
+/// How many opens of a dead node are examined to find its CTDB node number, which their records contain.
 const OPENS_EXAMINED_MAX: usize = 64;
 
 /// Handles nodes that are declared down, until `stop` is cancelled.
@@ -65,7 +66,8 @@ pub(super) async fn watch(replica: Replica, socket: PathBuf, stop: CancellationT
                     continue;
                 }
                 let images: Vec<_> = replica.read(|state| {
-                    // If a node had many opens, the verdict lists none.
+                    // The verdict on a node with many opens lists none of them, so they are read from the
+                    // state.
                     let left = state.opens_to_orphan(OPENS_EXAMINED_MAX);
                     let opens = lost.into_iter().flatten().chain(&left).take(OPENS_EXAMINED_MAX);
                     let opens = opens.filter_map(|id| state.open(*id));
@@ -91,8 +93,8 @@ fn nodes_of(images: &[Arc<[u8]>]) -> BTreeSet<Pnn> {
     images.map(|image| Pnn(image.open_global().server_id.vnn)).collect()
 }
 
-/// Closes the connections to those suspects that do not respond, until each has responded or is removed by
-/// CTDB.
+/// Closes the connections to the suspects that do not respond. Repeats until each suspect has responded or
+/// CTDB has disconnected it.
 fn disconnect_unresponsive(socket: &Path, mut suspects: BTreeSet<Pnn>) {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     let mut told = BTreeSet::new();
@@ -119,7 +121,7 @@ fn disconnect_unresponsive(socket: &Path, mut suspects: BTreeSet<Pnn>) {
         thread::sleep(POLL_INTERVAL);
     }
     if !suspects.is_empty() {
-        warn!(nodes = ?suspects, "CTDB still waits for nodes that are down and do not respond; is this sidecar allowed to close connections (CAP_NET_ADMIN)?");
+        warn!(nodes = ?suspects, "timed out disconnecting dead nodes from CTDB; is this sidecar allowed to close connections (CAP_NET_ADMIN)?");
     }
 }
 

@@ -5,16 +5,17 @@
 //! missing, until they are placed again. After one refusal a client gives up its handle for good.
 //!
 //! So a lookup waits until the responsible node confirms that the records of the open are final
-//! ([`OpenLookup::is_settled`]). For a connected open that is the node that has it, and its response proves
-//! that it is alive. For an orphan it is the node that places the orphans (`keeper_of_orphans`).
+//! ([`OpenLookup::is_settled`]). For a connected open, the owner's node is responsible, and its response
+//! proves that it is alive. For an orphan, the node that places the orphans is responsible
+//! (`keeper_of_orphans`).
 //!
 //! A file that the dead node should have deleted is treated alike: a client that connects to a share waits
 //! until the file is gone ([`OpenLookup::wait_for_deletions`]).
 //!
 //! # What must stay true
 //!
-//! - A response is valid from the moment of the request. If the node dies afterwards while it has the record,
-//!   CTDB makes `smbd` wait until it has recovered, and the shim asks again.
+//! - A confirmation describes the state at the time of the request. If the node dies afterwards while it has
+//!   the record, CTDB blocks `smbd` until the recovery is done, and the shim then asks again.
 //! - Every wait ends. If there is no confirmation in time, the client is disconnected and retries.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,8 +39,8 @@ use super::super::topology::keeper_of_orphans;
 use crate::cluster::raft::StateChange;
 use crate::cluster::replica::Replica;
 
-/// How long a client waits for a file that must be deleted now: as long as CTDB may need to recover. Another
-/// client may have the file open without a durable handle for hours.
+/// How long a client waits for a due deletion: as long as a CTDB recovery may take. The wait needs a limit,
+/// because another client may keep the file open for hours with a non-durable handle.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// After this many heartbeat intervals without a heartbeat of the leader, this node may not know the newest
@@ -53,8 +54,8 @@ pub(crate) struct OpenLookup {
     key_filter: Arc<KeyFilter>,
     reconciled: Reconciled,
     smbd: Mutex<Option<Smbd>>,
-    /// Files that must be deleted but are still open after a client has waited. Later clients do not wait for
-    /// them.
+    /// Files whose deletion is due, but that were still open when a client's wait timed out. Later clients do
+    /// not wait for these files.
     in_use: Mutex<BTreeSet<FileKey>>,
 }
 
@@ -67,7 +68,7 @@ struct Smbd {
 }
 
 impl OpenLookup {
-    /// Starts without an `smbd`.
+    /// Creates the lookup. It knows no `smbd` until [`Self::begin`] is called.
     pub(crate) fn new(replica: Replica, key_filter: Arc<KeyFilter>, reconciled: Reconciled) -> Self {
         let (smbd, in_use) = (Mutex::default(), Mutex::default());
         Self { replica, key_filter, reconciled, smbd, in_use }
@@ -78,8 +79,8 @@ impl OpenLookup {
         *self.smbd() = Some(Smbd { main_process, opens });
     }
 
-    /// Tells the shim whether this node may not know the newest opens, and makes this node forget its opens
-    /// that have moved to other nodes. Ends when `stop` is cancelled.
+    /// Tells the shim whenever this node may lag behind the log, and forgets the local opens that have moved
+    /// to other nodes. Runs until `stop` is cancelled.
     pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut interval = tokio::time::interval(self.replica.timeouts().now().heartbeat_interval() / 2);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -118,8 +119,8 @@ impl OpenLookup {
         }
     }
 
-    /// Waits until the files are deleted that a dead node should have deleted: a returning client must not
-    /// find them. After a timeout the client is admitted anyway.
+    /// Waits until the pending deletions of dead nodes are done, because a returning client must not find
+    /// these files. After a timeout the client is admitted anyway.
     pub(crate) async fn wait_for_deletions(&self) {
         let waits_for_verdict = self.replica.timeouts().now().verdict_within().min(HELD_MAX);
         if timeout(waits_for_verdict, self.wait_for_living_deleters()).await.is_err() {
@@ -131,8 +132,8 @@ impl OpenLookup {
         if due.is_empty() {
             return;
         }
-        // This runs for each waiting client with every applied entry, so it stops at the first file that is
-        // left.
+        // This check runs for each waiting client after every applied entry, so it stops at the first
+        // remaining file.
         let deleted = self.replica.until(|state| {
             let in_use = self.in_use();
             !due.iter().any(|file| is_due(state, *file) && !in_use.contains(file))
@@ -144,8 +145,8 @@ impl OpenLookup {
         }
     }
 
-    /// Resolves when every other node that has an open which deletes its file has proved that it lives. The
-    /// node of a crashed process deletes the file at once.
+    /// Waits until every other node with a delete-on-close open has responded, which proves that it is alive.
+    /// If only a process has crashed, its own node deletes the file at once.
     async fn wait_for_living_deleters(&self) {
         if self.may_have_missed() {
             self.replica.caught_up().await;
@@ -242,8 +243,8 @@ impl OpenLookup {
                 }
                 Some((None, _)) => (keeper == Some(self.replica.id()), true),
             };
-            // A client that has moved to the other node would be refused there: its old process still has the
-            // open. The other node retries.
+            // Do not confirm while the client's old process here still has the open: the other node would
+            // refuse the reclaim. The other node retries its request.
             let within = self.replica.timeouts().now().heartbeat_interval() / 2;
             if is_ours && timeout(within, smbd.opens.is_client_leaving(open)).await == Ok(true) {
                 return None;

@@ -1,16 +1,15 @@
-//! Notices when the cluster has recovered its databases, and when it is about to do so without
-//! this node.
+//! Detects that CTDB has recovered its databases, or is about to recover them without this node.
 //!
-//! A recovery takes the newest remaining copy of each record. If the newest copy of all was lost with a node,
-//! the record can be older than the end of an open that it contains ([`samba::placing::LiveHolders`]). Stale
-//! share-mode entries are removed when the file is opened or an orphan is placed. Stale byte-range locks
-//! would stay, and a new file with the same inode would get no batch oplocks. So they are removed after each
-//! recovery ([`CrashedProcesses::report_stale_locks`]).
+//! A recovery takes the newest remaining copy of each record. If the latest copy was lost with a node, the
+//! recovered record may still list an open that is closed ([`samba::placing::LiveHolders`]). Stale share-mode
+//! entries are removed when the file is opened or an orphan is placed. Stale byte-range locks would stay, and
+//! a new file with the same inode would get no batch oplocks. So they are removed after each recovery
+//! ([`CrashedProcesses::report_stale_locks`]).
 //!
 //! When a ctdbd hangs, the other nodes recover without it. Its `smbd`s do not notice: they go on reading and
 //! changing the records that were last on this node, while other nodes open the same files. So these `smbd`s
 //! must end before the recovery, although this sidecar and its lease are healthy. When the ctdbd continues,
-//! its records are kept out, as after every end of the lease ([`super::stale_records`]).
+//! its stale records are discarded, as after every expiry of the service lease ([`super::stale_records`]).
 //!
 //! A ctdbd that is stopped or banned responds, but its databases are frozen, and so are the `smbd`s that use
 //! them. They must end, too, so that their clients can reclaim their handles on another node.
@@ -28,8 +27,8 @@ use super::super::orphans::crashed_processes::CrashedProcesses;
 use super::{POLL_INTERVAL, RESPONSE_TIMEOUT, call};
 use crate::support::error_chain::chain;
 
-/// The local `smbd`s are ended after this fraction (1/n) of the keepalive timeout, at which the other nodes
-/// recover without a hanging ctdbd. The remaining time lets the processes exit.
+/// The local `smbd`s are terminated after 1/n of CTDB's keepalive timeout. At the full timeout the other
+/// nodes recover without the hung ctdbd. The difference gives the processes time to exit.
 const TIMEOUT_DIVISOR: u32 = 2;
 
 /// Why the databases of this node are no longer valid.
@@ -101,8 +100,7 @@ pub(super) async fn watch(
 #[derive(Clone, Copy, Debug, Default)]
 struct Silence {
     lasts: Duration,
-    /// The longest silence allowed. `None` until ctdbd has responded for the first time, and after the
-    /// silence was too long.
+    /// The longest silence allowed. `None` before ctdbd's first response, and after the timeout has fired.
     timeout: Option<Duration>,
 }
 
@@ -110,7 +108,7 @@ impl Silence {
     /// Adds a request that got no response for `waited`. Returns whether the silence has just become too
     /// long.
     fn is_too_long_after(&mut self, waited: Duration) -> bool {
-        // A longer wait means that this sidecar was stopped, which says nothing about ctdbd.
+        // The wait is capped: a longer one means that this sidecar was suspended, not that ctdbd hangs.
         self.lasts += waited.min(RESPONSE_TIMEOUT) + POLL_INTERVAL;
         self.timeout.take_if(|timeout| self.lasts >= *timeout).is_some()
     }
@@ -122,13 +120,13 @@ struct Ctdbd {
     is_active: bool,
     /// The number of the last recovery; `None` during a recovery and before the first one.
     recovery: Option<u32>,
-    /// How long it may hang before the other nodes recover without it.
+    /// How long ctdbd may hang before the other nodes recover without it.
     keepalive_timeout: Duration,
 }
 
 async fn read_status(socket: &Path) -> Result<Ctdbd, CtdbError> {
     let read_status = |ctdbd: &mut Connection| {
-        // The number is read first: a recovery has its number before it is finished.
+        // The generation is read before the recovery mode, because a recovery sets it before finishing.
         let recovery = ctdbd.generation(ctdbd.pnn())?;
         let is_under_way = ctdbd.is_recovering()?;
         let keepalive_timeout = ctdbd.keepalive_timeout()?;

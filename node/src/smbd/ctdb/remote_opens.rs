@@ -9,12 +9,12 @@
 //! - The node that has the open is closing it. Then there is nothing to do.
 //! - `smbd` has purged it for another client. It purges only disconnected opens, and does not delete their
 //!   own records.
-//! - CTDB has lost the entry with a node that died. Then a conflicting open may have been granted meanwhile,
-//!   or one for which this open's lease would have been broken.
+//! - CTDB has lost the entry with a node that died. Then `smbd` may since have granted an open that conflicts
+//!   with the missing open, or that should have broken its lease.
 //!
-//! The new value shows which opens were granted. If one contradicts the missing open, the missing open is
-//! closed in the cluster before the store goes on. Otherwise its client would reclaim a stale cache. If none
-//! does, the open stays, and an orphan is placed again.
+//! The new value shows which opens were granted. If one of them contradicts the missing open, the cluster
+//! closes the missing open before the store proceeds, so that its client cannot reclaim a stale cache.
+//! Without a contradiction the open stays, and an orphan is placed again.
 //!
 //! Before that decision, this node applies everything that is committed, because the entry of an open that
 //! has moved does not match its older image. Entries of closed opens, which a recovery may bring back with an
@@ -111,7 +111,7 @@ fn effects(
             SharedRecord::ShareModes(_) => local.update_share_modes(&mut image, locking.share_modes())?,
             SharedRecord::Lease(lease) => {
                 match image.update_lease(&lease_record_key(lease.client_guid, lease.key), value)? {
-                    // smbd deletes a lease with its last open, and that open's own record reports the close.
+                    // smbd deletes a lease with its last open. The close is reported with that open's record.
                     ImageChange::Gone => ImageChange::Same,
                     change => change,
                 }
@@ -151,8 +151,9 @@ async fn close_if_contradicted(
         let locks = BrlockEntry::decode_all(local.smbd.layout, value)?;
         let ended = ended(local, locks.iter().map(|lock| lock.server_id)).await;
         let locks = live_holders(local, &ended).locks_of(&locks);
-        // The share modes are not read: another process may have locked them, and may wait for this record.
-        // So a lock under the open's own lease counts, too. smbd would panic if the lock were refused.
+        // The share modes are not read: another process may hold their lock while it waits for this record.
+        // So even a lock under the open's own lease counts as a contradiction. Refusing the new lock is not
+        // an option, because smbd would panic.
         has_contradicting_lock(&locks, &LockingRecord::default(), image, |_| true)
     } else {
         is_contradicted(local, image, value, connection).await?
@@ -161,7 +162,7 @@ async fn close_if_contradicted(
         info!(durable_file_id = %id, "closing an open that is missing from Samba's records: another client has opened the file since");
         local.purge(id).await?;
     } else {
-        debug!(durable_file_id = %id, ?record, "an open is missing from a record, but nothing there contradicts it");
+        debug!(durable_file_id = %id, ?record, "keeping an open that is missing from a record: no other entry contradicts it");
     }
     Ok(())
 }

@@ -1,13 +1,13 @@
 //! Keeps a node that has hung or was partitioned from bringing stale records back into the cluster.
 //!
-//! While the lease is valid, a quorum has recently heard from this node. When it has run out, the other
+//! While the service lease is valid, a quorum has recently heard from this node. After it expires, the other
 //! ctdbds may have recovered without the ctdbd of this node. That ctdbd does not notice, and its old copies
 //! can win when the nodes meet again ([`samba::ctdb::Membership`]).
 //!
-//! So after the end of the lease, this module polls the ctdbd until it is known to belong to the same
-//! recovery as the others. If it does not, it is banned for a moment, which makes CTDB discard its records.
-//! No client is affected: the `smbd` of an expired lease has ended. A ctdbd that hangs alone also ends the
-//! lease ([`super::recoveries`]).
+//! So after the lease expires, this module polls the ctdbd until it knows whether the ctdbd took part in the
+//! latest recovery. If not, the ctdbd is banned briefly, which makes CTDB discard its records. No client is
+//! affected, because `smbd` was fenced when the lease expired. The lease also ends if only the ctdbd hangs
+//! ([`super::recoveries`]).
 //!
 //! Not covered: a ctdbd that is partitioned from the others while the sidecar on its node is not. The cluster
 //! lock of ctdb.conf(5) covers that.
@@ -54,7 +54,7 @@ pub(super) async fn watch(
             _ if !replica.read(statedb::State::protects) => SLOW_POLL_INTERVAL,
             _ => {
                 let membership = ban_if_stale(&socket).await;
-                // On an error nothing is known: ctdbd may hang, or not run.
+                // After an error the membership is unknown: ctdbd may hang, or may not be running.
                 is_doubtful = !matches!(membership, Ok(Membership::Member | Membership::Outside));
                 bans = if matches!(membership, Ok(Membership::Stale)) { bans.saturating_add(1) } else { 0 };
                 match bans {

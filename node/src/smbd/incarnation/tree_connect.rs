@@ -1,5 +1,5 @@
-//! The two steps of a tree connect: before `smbd` uses the storage of the share, and before the client gets
-//! its response. Both come after Samba's access checks, and under no lock of a record.
+//! The two steps of a tree connect. The first comes before `smbd` uses the share's storage, the second before
+//! the client gets its response. Both follow Samba's access checks, and neither runs under a record lock.
 
 use frame::{Reply, TdbError};
 use statedb::ShareName;
@@ -14,7 +14,7 @@ use super::Incarnation;
 use crate::cluster::proposer::RequestError;
 
 impl Incarnation {
-    /// Holds a tree connect until the storage of its share is here.
+    /// Holds a tree connect until the storage of its share is available on this node.
     pub(super) async fn tree_connect(
         &self,
         process: u32,
@@ -26,15 +26,15 @@ impl Incarnation {
             Reply::Skip
         } else if admitted.is_smb1 {
             // The requests of SMB1 bypass the functions that the shim intercepts.
-            warn!(%share, pid = process, "refusing a client that speaks SMB1, which may see outdated files here; name the share in unprotected_shares to let it in");
+            warn!(%share, pid = process, "refusing an SMB1 client, which could see outdated files; to admit it, add the share to unprotected_shares");
             Reply::Refuse { tdb_error: TdbError::Io }
         } else {
             shares.note_use(share);
             let _held = self.gate.hold(process);
             reply_to(&self.bring_storage(connect, share).await?)
         };
-        // After a restart, this sidecar knows the tree connect from its record. `smbd` will not report its
-        // end.
+        // A restarted sidecar may already know this tree connect from its record. It is removed here, because
+        // `smbd` reports the end only of tree connects that got `Proceed`.
         if reply != Reply::Proceed && self.gate.share_of(&connect).is_some() {
             self.gate.leave(&connect).await?;
         }
@@ -77,15 +77,15 @@ impl Incarnation {
     }
 }
 
-/// The reply to `smbd` about a tree connect. The shim chooses between a status and a reset, by what the
-/// client has to lose.
+/// The reply to `smbd` about a tree connect. On a refusal, the shim either returns an NTSTATUS or resets the
+/// connection, depending on what the client would lose.
 fn reply_to(decision: &GateDecision) -> Reply {
     match decision {
         GateDecision::Enter => Reply::Proceed,
         GateDecision::NotMounted => Reply::Retry,
         GateDecision::ServedBy(_) => Reply::Unavailable { is_served_elsewhere: true },
         GateDecision::Drained => {
-            info!("refusing a tree connect: this node is drained; `holdfast nodes undrain` ends that");
+            info!("refusing a tree connect: this node is drained; `holdfast nodes undrain` ends the drain");
             Reply::Unavailable { is_served_elsewhere: false }
         }
         GateDecision::Undecided => Reply::Unavailable { is_served_elsewhere: false },

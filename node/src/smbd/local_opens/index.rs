@@ -1,7 +1,7 @@
 //! The opens of this node's SMB service, as its records describe them now.
 //!
-//! The replicated state has a change only after its commit; until then this copy is newer. It is built from
-//! the records of `smbd` and from the log, and is not needed after a crash.
+//! This copy is ahead of the replicated state, which sees a change only after the commit. The copy is built
+//! from the records of `smbd` and from the log, and is not needed after a crash.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -16,12 +16,12 @@ use statedb::{DurableFileId, FileKey, ImageDigest, LeaseId, LocksChange, OpenDes
 pub(crate) struct LocalOpen {
     /// Its newest description, which may not be committed yet.
     pub description: OpenDescription,
-    /// The image that the cluster has, as far as this node knows. Under CTDB, another node may have changed
-    /// it since.
+    /// The digest of the committed image, as far as this node knows. Under CTDB, another node may have
+    /// changed the image since.
     pub committed: ImageDigest,
     /// The process that serves it; `None` while it is disconnected.
     pub process: Option<u32>,
-    /// Whether this process has closed it, and the commit of that is in progress.
+    /// Whether `process` has closed the open, and the close is not committed yet.
     pub is_closing: bool,
 }
 
@@ -73,7 +73,7 @@ impl OpenIndex {
         self.sharing(record).filter(move |local| !local.has_been_closed_by(process))
     }
 
-    /// The opens of a file for which new share modes, stored by `process`, may change something.
+    /// The opens of a file that may change when `process` stores these share modes.
     pub(crate) fn affected(
         &mut self,
         file: FileKey,

@@ -18,12 +18,12 @@ use tokio::sync::{Notify, watch};
 #[derive(Debug, Default)]
 pub(crate) struct CrashedProcesses {
     opens: Mutex<BTreeSet<DurableFileId>>,
-    /// How many processes there are whose opens are being disconnected.
+    /// The number of crashed processes whose opens are being disconnected.
     disconnecting: watch::Sender<usize>,
     locks: Notify,
 }
 
-/// Counts a process until it is dropped.
+/// A guard that counts one process as being disconnected.
 #[derive(Debug)]
 pub(crate) struct Disconnecting<'a>(&'a CrashedProcesses);
 
@@ -45,7 +45,8 @@ impl CrashedProcesses {
         Disconnecting(self)
     }
 
-    /// Resolves when the opens of all crashed processes are disconnected. `None` if they are.
+    /// A future that resolves when the opens of all crashed processes are disconnected. `None` if they
+    /// already are.
     pub(crate) fn disconnecting(&self) -> Option<impl Future<Output = ()> + use<>> {
         let mut processes = self.disconnecting.subscribe();
         let are_any = *processes.borrow() > 0;
@@ -67,13 +68,13 @@ impl CrashedProcesses {
         self.list().clear();
     }
 
-    /// Reports that there may be byte-range locks without an owner: a process has crashed, which may have had
-    /// more than durable opens, or a recovery of CTDB has brought old locks back.
+    /// Reports that there may be byte-range locks without an owner. Either a process has crashed, possibly
+    /// with locks of non-durable opens, or a CTDB recovery has brought old locks back.
     pub(crate) fn report_stale_locks(&self) {
         self.locks.notify_one();
     }
 
-    /// Resolves after `report_stale_locks` was called, once for all calls since the last time.
+    /// Resolves after `report_stale_locks` was called. Several calls are coalesced into one wake-up.
     pub(crate) async fn stale_locks_reported(&self) {
         self.locks.notified().await;
     }

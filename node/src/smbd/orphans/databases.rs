@@ -1,4 +1,4 @@
-//! Work on this node's Samba databases, and the placing of orphans in them.
+//! Opens this node's Samba databases, and places orphans in them.
 
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -14,9 +14,9 @@ use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
 use crate::support::os;
 
-/// An orphan that cannot be placed for this long is closed, so that a client can enter its share here.
-/// Transient failures end sooner: a record that `smbd` has locked, or a database that it is creating. A
-/// client waits longer than this ([`HELD_MAX`](super::super::HELD_MAX)).
+/// An orphan that cannot be placed for this long is closed, so that a client can enter its share here. The
+/// timeout outlasts transient failures, such as a locked record or a database that `smbd` is still creating.
+/// It is shorter than a client's wait ([`HELD_MAX`](super::super::HELD_MAX)).
 pub(super) const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for a record that `smbd` has locked. `smbd` holds such a lock while it waits for the
@@ -49,18 +49,18 @@ pub(in crate::smbd) async fn with_databases<R: Send + 'static>(
     result.inspect_err(|error| debug!(error = %chain(error), "cannot open the databases of smbd yet")).ok()
 }
 
-/// What became of an orphan.
+/// The result of placing an orphan.
 #[derive(Debug)]
 pub(super) enum Placed {
     Here,
-    /// It was closed after the plan was made.
+    /// The orphan was closed after the plan was made.
     Ended,
     Failed {
         why: String,
         /// How long to retry before the orphan is closed.
         closed_after: Duration,
     },
-    /// The databases failed for an earlier orphan, whose result has the reason.
+    /// Skipped after a database error for an earlier orphan. That orphan's result has the error.
     NotTried,
 }
 

@@ -1,15 +1,16 @@
 //! Has `smbd` delete the files that a dead `smbd` should have deleted.
 //!
-//! If an open deletes its file, Samba does not keep it for a disconnected client: it closes the open and
-//! deletes the file, unless the file has other opens. An `smbd` that dies does neither. The cluster closes
-//! the open and remembers the file ([`statedb::DeletePending`]). When the deletion is due at this node, the
-//! main process of `smbd` forks a *deleter*, which asks here for one file after the other.
+//! Samba does not keep a delete-on-close open for a disconnected client: Samba closes the open and deletes
+//! the file, unless the file has other opens. An `smbd` that dies does neither. The cluster closes the open
+//! and remembers the file ([`statedb::DeletePending`]). When the deletion is due at this node, the main
+//! process of `smbd` forks a *deleter*, which asks here for one file after the other.
 //!
 //! # What must stay true
 //!
-//! - The sidecar never touches the file. The deleter checks that it is the same file, in a state that the
-//!   client knew of.
-//! - No client saves the file and loses it afterwards: its CREATE fails, or cancels the deletion.
+//! - The sidecar never touches the file. The deleter checks that the file is still the same, and has not
+//!   changed since the client last knew its state.
+//! - A pending deletion never removes data that a client saves later: the client's CREATE either fails or
+//!   cancels the deletion.
 //! - A deletion that hangs blocks neither other files nor clients.
 
 use std::collections::BTreeMap;
@@ -72,7 +73,7 @@ struct Work {
 struct Job {
     share: ShareName,
     step: Step,
-    /// Whether a client has entered the share, so that its storage is mounted if it ever will be.
+    /// Whether a client has entered the share. After that, unmounted storage makes the deletion fail.
     is_last_attempt: bool,
 }
 
@@ -168,8 +169,8 @@ impl Deletions {
         }
     }
 
-    /// Waits until the files of a share are deleted, except for those that hang or are in use. The storage of
-    /// the share is mounted by now.
+    /// Waits until the pending deletions in a share are done, except for those that hang or whose file is in
+    /// use. Must be called after the share's storage is mounted.
     pub(crate) async fn finish_in(&self, share: &ShareName) {
         self.follow_state();
         let is_busy = || {
@@ -218,9 +219,9 @@ impl Deletions {
                     continue;
                 }
             };
-            // A new file with the same inode would inherit the records of the dead process, and smbd grants
-            // no oplock while there is a lock, even a stale one. An entry counts as stale if its open is
-            // unknown.
+            // Remove the dead process's records first. A new file with the same inode would inherit them, and
+            // even a stale lock keeps smbd from granting oplocks. This node catches up before that, because
+            // the entry of an unknown open counts as stale.
             opens.replica.caught_up().await;
             let cleaned = with_databases(&opens.smbd, &opens.replica, &opens.key_filter, move |databases| {
                 databases.remove_stale_entries(file)
@@ -284,7 +285,8 @@ impl Deletions {
     ) -> Result<bool, RequestError> {
         let name_of = |path: &[u8]| path.rsplit(|byte| *byte == b'/').next().map(<[u8]>::to_vec);
         let is_refused = self.opens.replica.read(|state| {
-            // The deletion applies to one name of the file. Directories are ignored: the share may differ.
+            // The deletion applies to one name of the file. Only the last path component is compared, because
+            // the client may come through another share.
             let pending = state
                 .delete_pending(file)
                 .filter(|pending| name_of(pending.path.as_bytes()) == name_of(path));
@@ -305,7 +307,7 @@ impl Deletions {
     }
 }
 
-/// What a deleter has to know of a file, or the result if it has nothing to do.
+/// Describes a deletion for the deleter. The error is the final result if no deleter is needed.
 fn describe(file: FileKey, pending: &DeletePending) -> Result<Deletion, Deleted> {
     if pending.file_state.is_some_and(|known| known.is_stale) {
         return Err(Deleted::Changed);

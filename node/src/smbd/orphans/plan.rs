@@ -6,7 +6,7 @@
 //! # What must stay true
 //!
 //! - No plan touches the records of an open with a living process.
-//! - Records count as a placed orphan only while they are current. After a claim they are placed anew.
+//! - An orphan counts as placed only while its records are current. After a claim it is placed again.
 
 #[cfg(test)]
 mod tests;
@@ -19,31 +19,31 @@ use statedb::{DurableFileId, FileKey, Open, OpenDescription, Owner, ShareName, S
 use super::super::topology::{Placer, Topology};
 use super::crashed_processes::CrashedProcesses;
 
-/// How many opens have their records stored or removed in one batch. State changes wait for a batch, some
-/// hundred milliseconds at most. A file with more orphans is still placed in one batch.
+/// How many opens have their records stored or removed in one batch. A batch delays the handling of state
+/// changes, by a few hundred milliseconds at most. A file with more orphans is still placed in one batch.
 const BATCH_MAX: usize = 500;
 
 /// A batch also ends when its orphans have this many bytes.
 const BATCH_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
-/// What this node's databases should hold of an open.
+/// The records that this node's databases should have for an open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
     /// An orphan.
     Orphan {
-        /// Whether no other node can place it: a local process has crashed, or this node is the keeper of
-        /// orphans. Then the orphan replaces what is left in the records.
+        /// Whether only this node can place the orphan: a local process has crashed, or this node is the
+        /// keeper of orphans. Then the orphan overwrites the old records.
         only_here: bool,
     },
     /// An open of `smbd`, connected or kept for its client.
     Smbd(HeldKind),
-    /// Nothing: another node has the open, or places it.
+    /// No records: another node has the open, or places it.
     Elsewhere,
-    /// Nothing: the open is closed.
+    /// No records: the open is closed.
     Gone,
 }
 
-/// What this node's databases hold of an open.
+/// The records that this node's databases currently have for an open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Held {
     file: FileKey,
@@ -61,7 +61,7 @@ enum HeldKind {
     Disconnected,
 }
 
-/// What the records of an open need.
+/// The work that the records of an open need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Work {
     /// The open is an orphan of this share, and is not placed.
@@ -90,7 +90,7 @@ pub(super) struct Records {
 }
 
 impl Records {
-    /// Empty databases.
+    /// Starts with empty databases.
     pub(super) fn new(
         incarnation: Option<Owner>,
         topology: Topology,
@@ -104,7 +104,8 @@ impl Records {
         self.held.keys().copied()
     }
 
-    /// Compares an open with its records, and notes what `smbd` has done to them.
+    /// Compares an open with its records, and returns the work that they need. Also notes the changes that
+    /// `smbd` itself has made to the records.
     pub(super) fn compare(&mut self, state: &State, id: DurableFileId) -> Option<Work> {
         self.incarnation?;
         let (open, held) = (state.open(id), self.held.get(&id).map(|held| held.kind));
@@ -139,8 +140,8 @@ impl Records {
                 (Target::Orphan { only_here }, Some(open), held) => {
                     plan.remove.extend(held.filter(|_| !only_here).map(|held| (*id, held.file)));
                     plan.place.push(open.description.clone());
-                    // Until a client wants to enter the share here, the orphan is not closed: another node
-                    // may still place it, and this node may not have mounted the storage yet.
+                    // A failure closes the orphan only if no other node can place it, or a client waits for
+                    // the share here. Until then, this node may simply not have mounted the storage yet.
                     if only_here || awaited.contains(&open.description.share) {
                         plan.close_on_failure.insert(*id);
                     }
@@ -197,11 +198,12 @@ impl Records {
         }
     }
 
-    /// Notes a transition of an open. By the next comparison, it may be an orphan again with newer records.
+    /// Notes a transition of an open, which may outdate its placed records. The next comparison alone cannot
+    /// tell, because the open may be an orphan again by then.
     pub(super) fn note_transition(&mut self, id: DurableFileId, transition: TransitionKind) {
         let is_outdated = match transition {
             TransitionKind::Claimed | TransitionKind::Reclaimed { .. } => true,
-            // smbd has kept the records, or its process has died.
+            // After a refused reclaim the records remain: smbd has kept them, or its process has died.
             TransitionKind::Closed { reason: Some(reason), .. } => reason.is_refusal(),
             _ => false,
         };
@@ -230,8 +232,8 @@ impl Records {
     }
 }
 
-/// Whether a placed orphan has certainly not changed, because this node serves its share. Its client may be
-/// about to reclaim it.
+/// Whether the records of a placed orphan are certainly current, which is so if this node serves its share.
+/// Such records are left alone, because the client may be about to reclaim the open.
 fn is_unchanged_orphan(state: &State, id: DurableFileId, here: Option<Owner>) -> bool {
     let orphan = state.open(id).filter(|open| open.holder().is_none());
     let serving = orphan.and_then(|open| state.serving_node(&open.description.share));
@@ -323,7 +325,7 @@ impl Queue {
         }
     }
 
-    /// False if the orphan is not queued.
+    /// Removes an orphan from the queue. Returns false if it was not queued.
     fn take_orphan(&mut self, share: &ShareName, id: DurableFileId) -> bool {
         let Some(of_share) = self.to_place.get_mut(share) else { return false };
         let was_queued = of_share.remove(&id);

@@ -1,4 +1,4 @@
-//! How far this node's databases agree with the replicated state, and what clients wait for.
+//! Tracks the reconciler's progress, and the shares and orphans that clients are waiting for.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -13,7 +13,7 @@ pub(super) struct Progress {
     pub(super) index: Option<u64>,
     /// Orphans that are not placed yet, and their shares.
     missing: BTreeMap<DurableFileId, ShareName>,
-    /// Their number in each share.
+    /// The number of missing orphans in each share.
     missing_in_share: BTreeMap<ShareName, usize>,
 }
 
@@ -25,7 +25,7 @@ impl Progress {
         }
     }
 
-    /// Notes that an open needs nothing more. Returns its share if it was missing.
+    /// Notes that an open no longer has to be placed. Returns its share if it was a missing orphan.
     pub(super) fn settle(&mut self, open: DurableFileId) -> Option<ShareName> {
         let share = self.missing.remove(&open)?;
         if let Some(count) = self.missing_in_share.get_mut(&share) {
@@ -50,7 +50,7 @@ impl Progress {
 #[derive(Debug, Default)]
 pub(super) struct Awaited {
     counts: Mutex<WaitCounts>,
-    /// Notified when another task waits.
+    /// Notified when a new task starts to wait.
     more: Notify,
 }
 
@@ -76,7 +76,7 @@ impl Awaited {
         *all_shares > 0 || !shares.is_empty() || !orphans.is_empty()
     }
 
-    /// Resolves when another client waits.
+    /// Resolves when a new client starts to wait.
     pub(super) async fn more(&self) {
         self.more.notified().await;
     }
@@ -164,7 +164,7 @@ impl Reconciled {
 
     async fn reached(&self, is_reached: impl Fn(&Progress) -> bool) {
         if self.progress.clone().wait_for(|progress| is_reached(progress)).await.is_err() {
-            // The end of the reconciler ends this process. Until then, callers run into their timeout.
+            // The reconciler has ended, so the sidecar is about to exit. Until then, callers time out.
             std::future::pending().await
         }
     }

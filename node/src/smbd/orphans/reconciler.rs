@@ -6,8 +6,9 @@
 //!
 //! # Bounded steps
 //!
-//! The death of a node can leave hundreds of thousands of orphans, and their records take tens of seconds. So
-//! opens are compared and placed in batches, and the reconciler reads the state changes between two batches.
+//! The death of a node can leave hundreds of thousands of orphans, and writing their records takes tens of
+//! seconds. So opens are compared and placed in batches, and the reconciler reads the state changes between
+//! two batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,10 +36,10 @@ use crate::cluster::raft::StateChange;
 use crate::support::error_chain::chain;
 use crate::support::os;
 
-/// How many opens are compared in one step. Commands wait for a step, less than a millisecond.
+/// How many opens are compared in one step. A step blocks the applying of log entries for less than 1 ms.
 const COMPARED_MAX: usize = 1000;
 
-/// The opens of a larger share are listed outside the lock on the state, so that commands do not wait.
+/// If a share has more opens than this, they are listed without the state lock, so that commands do not wait.
 const SHARE_LISTED_MAX: usize = 10_000;
 
 /// Pause before a failed store is retried: the file system may still be mounting, or `smbd` may be creating
@@ -72,8 +73,8 @@ pub(crate) struct Reconciler {
     progress: watch::Sender<Progress>,
     awaited: Arc<Awaited>,
     found: watch::Sender<Option<FoundOpens>>,
-    /// The log index up to which changes are in [`ToCompare`]. The state may be ahead, with changes whose
-    /// messages have not arrived.
+    /// The log index up to which changes have been added to [`ToCompare`]. The replicated state may be ahead,
+    /// if notifications are still in flight.
     notified_index: Option<u64>,
     /// [`Topology::record_holders`](super::super::topology::Topology::record_holders) at the last comparison.
     record_holders: BTreeSet<Owner>,
@@ -154,7 +155,7 @@ impl PerIncarnation {
         self.stale_locks != StaleLocks::None && self.records.incarnation.is_some()
     }
 
-    /// The pause before failed work is retried. `None` if there is none.
+    /// The pause before failed work is retried. `None` if nothing has to be retried.
     fn retry_after(&self, awaited: &Awaited) -> Option<Duration> {
         let is_old = |id| self.failing_since.get(id).is_some_and(|since| since.elapsed() >= PLACE_TIMEOUT);
         (!self.to_retry.is_empty() || self.has_stale_locks()).then(|| {
@@ -179,7 +180,7 @@ struct Unfinished {
     to_close: Vec<Request>,
 }
 
-/// Following the state.
+/// The methods that follow the replicated state.
 impl Reconciler {
     /// A reconciler for the databases of the `smbd` on this node. It is subscribed to all later changes.
     pub(crate) fn new(
@@ -251,7 +252,7 @@ impl Reconciler {
                 },
                 changed = incarnation.changed() => if changed.is_err() { return },
                 () = self.crashed_processes.stale_locks_reported() => self.current.stale_locks = StaleLocks::Possible,
-                // A client waits now, so the pause may be shorter.
+                // A new client is waiting, so the next retry is brought forward.
                 () = self.awaited.more(), if retry_at.is_some() => {
                     retry_at = retry_at.min(Some(Instant::now() + RETRY_INTERVAL));
                 }
@@ -269,11 +270,11 @@ impl Reconciler {
         self.list_opens().await;
         self.compare_some();
         if !self.current.to_compare.is_empty() {
-            // Tasks that wait for a share learn first whether any orphans are missing there.
+            // Yield between steps. Waiting tasks learn which orphans are missing before any batch is placed.
             tokio::task::yield_now().await;
             return false;
         }
-        // Waits for all orphans of a crashed process, because the orphans of a file are placed together.
+        // Wait until all opens of a crashed process are disconnected: a file's orphans are placed together.
         if self.current.queue.has_orphans()
             && let Some(disconnected) = self.crashed_processes.disconnecting()
             && timeout(RECORD_LOCK_TIMEOUT, disconnected).await.is_ok()
@@ -287,14 +288,14 @@ impl Reconciler {
             tokio::task::yield_now().await;
             return false;
         }
-        // No client waits for this, so it is done last.
+        // Stale locks are removed last, because no client waits for their removal.
         if self.current.has_stale_locks() {
             self.current.stale_locks = self.remove_stale_locks().await;
         }
         true
     }
 
-    /// Notes the changes that have arrived. An error means that no more will come.
+    /// Drains the queued state changes. An error means that the channel is closed.
     fn note_all_changes(&mut self) -> Result<(), TryRecvError> {
         loop {
             match self.state_changes.try_recv() {
@@ -356,7 +357,8 @@ impl Reconciler {
         };
         to_compare.listed.extend(os::run_blocking(list).await);
         if all {
-            // Closed opens are not in the state.
+            // Closed opens are not in the state, so add the ids that the key filter and the records still
+            // have.
             to_compare.listed.extend(self.key_filter.opens());
             to_compare.listed.extend(self.current.records.ids());
         }
@@ -380,7 +382,7 @@ impl Reconciler {
         });
     }
 
-    /// Has all opens compared again if records may be lost with a node. A node that joins loses none.
+    /// Schedules a comparison of all opens if a node has left, because CTDB may have lost records with it.
     fn note_lost_nodes(&mut self, state: &State) {
         let before = std::mem::replace(&mut self.record_holders, self.smbd.topology.record_holders(state));
         if !before.is_subset(&self.record_holders) {
@@ -416,11 +418,11 @@ impl Reconciler {
     }
 }
 
-/// Reading and changing the databases.
+/// The methods that read and change the databases.
 impl Reconciler {
-    /// Reads the databases of a new incarnation. They contain opens only if this sidecar was restarted. Then
-    /// clients may have left, processes may have died and deadlines may have passed meanwhile. False if this
-    /// must be retried.
+    /// Reads the databases of a new incarnation. They contain opens only if this sidecar was restarted. While
+    /// it was down, clients may have left, processes may have died and deadlines may have passed. Returns
+    /// false if the read must be retried.
     async fn read_databases(&mut self) -> bool {
         let Some(incarnation) = self.current.records.incarnation else { return true };
         let own = self.context.replica.opens_of(incarnation).await.into_iter();
@@ -504,7 +506,7 @@ impl Reconciler {
         for (id, result) in removed {
             self.note_removal(id, result, &mut unfinished);
         }
-        // The client may have reclaimed its open meanwhile through another node.
+        // Catch up before handling a failure: the client may have reclaimed its open through another node.
         if placed.iter().any(|(_, _, placed)| matches!(placed, Placed::Failed { .. })) {
             self.catch_up().await;
         }
@@ -527,7 +529,7 @@ impl Reconciler {
                 self.current.failing_since.remove(&id);
                 self.current.records.note_removed(id);
             }
-            // A retry would not help.
+            // The error is permanent, so the removal is not retried.
             Err(error @ (PlaceError::Record(_) | PlaceError::Edit(EditError::Conflict { .. }))) => {
                 error!(durable_file_id = %id, error = %chain(&error), "cannot remove the records of an orphan");
             }
@@ -585,7 +587,7 @@ impl Reconciler {
         match self.with_databases(LocalDatabases::remove_stale_locks).await {
             None => before,
             Some(Ok(())) => StaleLocks::None,
-            // A retry would not help.
+            // The error is permanent, so the removal is not retried.
             Some(Err(error @ PlaceError::Record(_))) => {
                 warn!(error = %chain(&error), "cannot remove byte-range locks of dead processes; clients may get no oplocks on these files");
                 StaleLocks::None
@@ -626,7 +628,7 @@ impl Reconciler {
         timeout(RECORD_LOCK_TIMEOUT, self.context.replica.caught_up()).await.is_ok()
     }
 
-    /// Catches up with the log if the topology drops the entries of unknown opens. False after a timeout.
+    /// Under CTDB, catches up with the log, because entries of unknown opens are dropped. False on a timeout.
     async fn knows_all_opens(&self) -> bool {
         !self.smbd.topology.drops_unknown_entries() || self.catch_up().await
     }

@@ -1,11 +1,11 @@
 //! The identity of each share's storage: the device and the inode of its root, which are part of Samba's file
 //! ids. A handle is reclaimed only if its file has the same id on the next node.
 //!
-//! If a module of Samba makes the ids, only `smbd` knows the device, and reports it when a client enters the
-//! share. Otherwise the root is examined here, so that a difference is known before the first client comes.
+//! If a VFS module generates the file ids, only `smbd` knows the device, and reports it when a client enters
+//! the share. Otherwise this probe examines the root, so that a mismatch is found before any client connects.
 //!
-//! Storage that moves is mounted on one node at a time. So the node remembers what it saw last, also over a
-//! restart. A node that never had the storage reports nothing.
+//! Storage that moves is mounted on one node at a time. So each node persists the last values that it saw. A
+//! node that never had the storage reports nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -35,7 +35,7 @@ const INODE: Kind = Kind {
     ..DEVICE
 };
 
-/// The file in the data directory with what was seen last.
+/// The file in the data directory that stores the last device and inode of each share.
 const FILE: &str = "shares.json";
 
 /// What is known of the root of a share.
@@ -50,7 +50,7 @@ struct Seen {
 /// What is at the path of a share now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Root {
-    /// Nothing that this process can see.
+    /// The path does not exist, or this process cannot see it.
     Missing,
     /// An empty directory on which nothing is mounted.
     Unmounted,
@@ -60,12 +60,12 @@ enum Root {
     },
 }
 
-/// The probe.
+/// The probe of the shares' storage.
 pub(super) struct Storage {
     file: PathBuf,
     shares: Arc<Shares>,
     context: Context,
-    /// By the names of the shares. `None` until the file is read.
+    /// The last values of each share, by its name. `None` until the file is read.
     seen: Option<BTreeMap<String, Seen>>,
 }
 
@@ -106,7 +106,7 @@ impl Storage {
         Found { findings: Vec::new(), facts }
     }
 
-    /// Not synced: a file that is lost or damaged only means that nothing was seen yet.
+    /// Saves the values without an fsync. A lost or damaged file is treated as if nothing had been seen yet.
     fn store(&self, seen: &BTreeMap<String, Seen>) {
         let text = serde_json::to_vec(seen).expect("numbers and names can be encoded");
         if let Err(error) = fs::write(&self.file, text) {
@@ -116,7 +116,7 @@ impl Storage {
 }
 
 impl Seen {
-    /// Adds what is at the path now, and the device with which a client has `entered` the share meanwhile.
+    /// Updates the values from the share's `root`, and from `entered`, the device of a recent tree connect.
     fn after(self, root: Root, entered: Option<u64>, maps_file_ids: bool) -> Self {
         match root {
             Root::Unmounted => self,
@@ -132,7 +132,7 @@ impl Root {
     fn at(path: &Path, known: &Seen) -> Self {
         let Ok(found) = fs::metadata(path) else { return Self::Missing };
         let (device, inode) = (found.dev(), found.ino());
-        // An open directory would keep the storage from being unmounted, so a known one is not opened.
+        // A known root is not listed, because an open directory would block an unmount of the storage.
         let is_known = known.inode == Some(inode) && known.device == Some(device);
         let is_mount_point = || fs::metadata(path.join("..")).is_ok_and(|parent| parent.dev() != device);
         let has_entries = || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());

@@ -40,11 +40,11 @@ use crate::cluster::proposer::{Proposer, RequestError};
 use crate::cluster::replica::Replica;
 use crate::smbd::hooks::{HookEvent, Hooks};
 
-/// How long a client waits if another node has taken the share during its wait. A short-lived client of that
-/// node, such as a monitoring probe, has left by then.
+/// How long a client waits if another node has taken the share during the wait. That is long enough for a
+/// short-lived client of that node, such as a monitoring probe, to leave.
 const PASSING_CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a drained node holds each tree connect at least.
+/// The minimum time for which a drained node holds a tree connect.
 const DRAINED_PAUSE: Duration = Duration::from_millis(200);
 
 /// How often a waiting tree connect checks whether it still has to wait for the serving node.
@@ -53,7 +53,7 @@ const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long clients wait for a dead node's storage to be mounted, counted from the first client's attempt.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many orphans at most are compared with the device of their share. Commands wait meanwhile.
+/// The most orphans whose recorded device is compared with their share's. The check blocks the state machine.
 const ORPHANS_CHECKED_MAX: usize = 1000;
 
 /// Pause before the hooks that take over the storage of a share are retried.
@@ -101,15 +101,15 @@ struct ShareGate {
     /// The directories of the share that this node is known to serve. Later tree connects to them need no
     /// commit.
     served_at: BTreeSet<Directory>,
-    /// Whether hooks have brought the storage of the share here since this node serves it.
+    /// Whether the `takeover` hooks have succeeded since this node began to serve the share.
     has_storage: bool,
     /// Since when clients wait for the storage to be mounted.
     not_mounted_since: Option<Instant>,
-    /// When the hooks may run again after a failure, however many clients ask.
+    /// The earliest time at which failed hooks are retried, no matter how many clients are waiting.
     retry_at: Option<Instant>,
 }
 
-/// Counts a process as held until this is dropped.
+/// A guard that counts a process as waiting at the gate.
 pub(crate) struct HeldProcess<'a>(&'a Gate, u32);
 
 impl Drop for HeldProcess<'_> {
@@ -121,7 +121,7 @@ impl Drop for HeldProcess<'_> {
 /// A client that waits for its share.
 struct Held {
     since: Instant,
-    /// The node that serves the share, and since when the client waits for that one.
+    /// The node that serves the share, and the time since which the client has waited for that node.
     owner: Option<(Owner, Instant)>,
     /// Whether the share has moved to another node while the client was waiting. The client was not connected
     /// to the new node, so it does not wait for a verdict on that node.
@@ -144,7 +144,7 @@ impl Held {
 }
 
 impl Gate {
-    /// A gate with the tree connects that have passed it already.
+    /// Creates a gate. `tree_connects` are those that an earlier run of this sidecar has admitted.
     pub(crate) fn new(
         opens: Arc<LocalOpens>,
         reconciled: Reconciled,
@@ -182,8 +182,8 @@ impl Gate {
         self.empties_for.store(drain, Ordering::Relaxed);
     }
 
-    /// Whether this node lets no client in because it is drained. It serves all clients until the hooks for
-    /// the drain have run: no other node could serve them before.
+    /// Whether this node refuses new clients because it is drained. It admits clients until the `draining`
+    /// hooks have run, because no other node could serve them earlier.
     pub(crate) fn keeps_clients_out(&self) -> bool {
         let drain = self.replica.read(|state| drain_of(state, self.replica.id()));
         drain == Some(self.empties_for.load(Ordering::Relaxed))
@@ -225,7 +225,7 @@ impl Gate {
             // A failed hook is retried: the storage may still be leaving another machine.
             let retry_at = share_gate.retry_at.filter(|retry_at| *retry_at > Instant::now());
             if retry_at.unwrap_or_else(Instant::now) >= held.since + HELD_MAX {
-                warn!(%share, "refusing a tree connect: the hooks have not brought the storage in time");
+                warn!(%share, "refusing a tree connect: the takeover hooks did not make the storage available in time");
                 return Ok(GateDecision::Undecided);
             }
             if let Some(retry_at) = retry_at {
@@ -243,7 +243,7 @@ impl Gate {
                     }
                     share_gate.retry_at = Some(Instant::now() + TAKE_OVER_RETRY_INTERVAL);
                     drop(share_gate);
-                    // A node whose hooks work may serve the share meanwhile.
+                    // Release the share, so that a node whose hooks work can serve it meanwhile.
                     self.replica.applied_through(log_id.index).await;
                     self.release([share.clone()].into()).await?;
                 }
@@ -268,13 +268,13 @@ impl Gate {
         }
     }
 
-    /// Counts a process as one with a client while its tree connect waits for the storage.
+    /// Counts a process as having a client while its tree connect waits for the storage.
     pub(crate) fn hold(&self, process: u32) -> HeldProcess<'_> {
         self.held().insert(process);
         HeldProcess(self, process)
     }
 
-    /// Holds a recorded tree connect until the cluster has decided.
+    /// Holds an admitted tree connect until the cluster has decided whether this node serves the share.
     ///
     /// A share without durable handles needs no serving node, unless another share may lead to its files.
     pub(crate) async fn enter(&self, share: &ShareName, root: &Root) -> Result<GateDecision, RequestError> {
@@ -295,8 +295,9 @@ impl Gate {
         self.enter_served(share, root, &directories, are_current.then_some(top)).await
     }
 
-    /// `directories` are all the directories in which the files at `root` can be found. Later tree connects
-    /// to `top` pass at once. It is `None` if there may be more directories.
+    /// Makes this node the serving node of the share, and waits for its orphans. `directories` are all paths
+    /// to the files at `root`. Later tree connects to `top` skip this step. `top` is `None` if `directories`
+    /// may be incomplete.
     async fn enter_served(
         &self,
         share: &ShareName,
@@ -327,7 +328,7 @@ impl Gate {
                     {
                         return Ok(GateDecision::NotMounted);
                     }
-                    // The lock is kept: releasing the share must wait, and so must the next client.
+                    // The lock stays held: a release of the share and the next client must also wait.
                     if !self.orphans_are_placed(&together, log_id.index, held.since).await {
                         return Ok(GateDecision::Undecided);
                     }
@@ -369,8 +370,8 @@ impl Gate {
     /// Waits until `owner` has released the share `used`, which it had at this log index. Returns a refusal
     /// if the client must go elsewhere, or after a timeout.
     ///
-    /// A living node releases a share after its last tree connect. After a death, it takes some time until
-    /// all opens of the node are orphans, if there are many.
+    /// A live node releases a share after its last tree connect. A dead node releases it once all its opens
+    /// have become orphans, which takes some time if there are many.
     async fn wait_for_release(
         &self,
         share: &ShareName,
@@ -395,7 +396,7 @@ impl Gate {
         }
     }
 
-    /// Ends when a client must not wait for `owner` any longer.
+    /// Resolves with a refusal when the client has waited long enough for `owner`.
     async fn wait_for_refusal(&self, owner: Owner, held: &Held) -> GateDecision {
         let mut waits_since = held.owner.map_or(held.since, |(_, since)| since);
         let mut fewest_opens = None;
@@ -408,13 +409,14 @@ impl Gate {
             if held.since.elapsed() >= HELD_MAX {
                 return if is_up { GateDecision::ServedBy(owner) } else { GateDecision::Undecided };
             }
-            // A drained node releases the share soon, even if the drain ends meanwhile, so keep waiting. So
-            // may a node that is losing its clients, because its address has moved here.
+            // Keep waiting if the serving node is likely to release the share soon: because it is drained
+            // (even if the drain ends meanwhile), or because it is losing clients after its address has moved
+            // here.
             if is_drained || loses_clients {
                 waits_since = Instant::now();
             }
-            // Waits until a silent node would have been declared down. A client that arrives within that time
-            // has more likely lost its node than used a wrong address.
+            // Wait as long as it takes to declare a silent node down. A client that arrives here has more
+            // likely lost its node than used a wrong address.
             let verdict_within = self.replica.timeouts().now().verdict_within();
             let timeout = if held.has_moved { PASSING_CLIENT_TIMEOUT } else { verdict_within };
             if is_up && !is_drained && waits_since.elapsed() >= timeout {
@@ -424,7 +426,7 @@ impl Gate {
         }
     }
 
-    /// Whether a share has orphans or files to delete, and all of them recorded another root device.
+    /// Whether a share has orphans or pending deletions, and all of them recorded a different root device.
     fn was_on_other_device(&self, share: &ShareName, root: &Root) -> bool {
         let Some(device) = root.device else { return false };
         self.replica.read(|state| {
@@ -440,7 +442,7 @@ impl Gate {
         })
     }
 
-    /// Whether the orphans of these shares are placed in time.
+    /// Waits until the orphans of these shares are placed. Returns false after a timeout.
     async fn orphans_are_placed(
         &self,
         shares: &BTreeSet<ShareName>,
@@ -491,8 +493,8 @@ impl Gate {
         self.release(left).await
     }
 
-    /// Releases the shares that this node serves without any tree connect. The last one may have ended while
-    /// no sidecar was running.
+    /// Releases the shares that this node serves but that have no tree connect. A share's last tree connect
+    /// may have ended while no sidecar was running.
     pub(crate) async fn release_unused(&self) -> Result<(), RequestError> {
         let owner = self.proposer.owner();
         let served = self.replica.read(|state| {
@@ -535,7 +537,7 @@ impl Gate {
         clients
     }
 
-    /// Releases those of these shares that this node serves and that have no tree connects.
+    /// Releases each of `shares` that this node serves and that has no tree connects.
     async fn release(&self, shares: BTreeSet<ShareName>) -> Result<(), RequestError> {
         if !self.smbd.topology.has_serving_nodes() {
             return Ok(());
@@ -559,7 +561,7 @@ impl Gate {
                 let (_, outcome) = self.proposer.propose(Request::ReleaseShare(share.clone())).await?;
                 // The next tree connect requests the share again.
                 *share_gate = ShareGate { retry_at: share_gate.retry_at, ..ShareGate::default() };
-                // Refused while the share has opens. Then this node goes on serving it.
+                // The cluster refuses the release while the share has opens. This node then keeps the share.
                 if outcome == Outcome::ShareReleased {
                     info!(%share, "released a share after its last tree connect");
                 }

@@ -1,4 +1,4 @@
-//! The mounts of this node: by which paths clients reach the same files.
+//! The mount table of this node, used to find all paths by which clients can reach the same files.
 //!
 //! Reads only the kernel's list, because accessing a hung file system would block all clients. The devices in
 //! the list only identify mounts of the same file system; files may report other devices (btrfs).
@@ -27,14 +27,14 @@ const MOUNTINFO: &str = "/proc/self/mountinfo";
 /// How often the list is checked for changes while no client needs it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a client waits for a list that has just changed, for example by its own `root preexec`. Reading
-/// ten thousand mounts takes tens of milliseconds.
+/// How long a client waits for the mount table to be reread after a change. The client's own `root preexec`
+/// may cause such a change. Reading ten thousand mounts takes tens of milliseconds.
 const READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A copy of the kernel's list that follows its changes.
 #[derive(Debug)]
 pub(crate) struct MountTable {
-    /// Reports each change once, to poll(2).
+    /// The open `mountinfo` file, on which poll(2) reports each change of the mounts once.
     watched: File,
     /// How many changes were noticed.
     changes: AtomicU64,
@@ -118,11 +118,12 @@ impl Mounts {
         Self(mounts.split(|byte| *byte == b'\n').filter_map(mount).collect())
     }
 
-    /// All directories in which files of this directory can be found: itself, and every other place where its
-    /// file system, or one mounted inside it, is mounted. None of them contains an earlier one.
+    /// All directories through which the files of `directory` can be reached: `directory` itself, and every
+    /// other mount of its file system or of a file system mounted inside it. Directories inside a result are
+    /// skipped.
     ///
-    /// Each part of a file system is followed once, so the time does not grow faster than the number of
-    /// mounts times the number of different parts.
+    /// Each subtree of a file system is visited once, so the time is at most proportional to the number of
+    /// mounts times the number of subtrees.
     fn ways_to(&self, directory: &Directory) -> BTreeSet<Directory> {
         let mut at_point: BTreeMap<&str, Vec<&Mount>> = BTreeMap::new();
         let mut of_device: BTreeMap<u64, Vec<&Mount>> = BTreeMap::new();

@@ -19,7 +19,8 @@ pub struct DfsConfig {
     pub servers: Vec<DfsServer>,
     /// The links.
     pub links: Vec<DfsLink>,
-    /// Whether a link fails over to another node when its first target is down. Otherwise it has one target.
+    /// Whether a link fails over to another node when its first target is down. If false, it has only one
+    /// target.
     #[serde(default = "yes")]
     pub failover: bool,
     /// Whether a link fails back to a preferred node when no client uses the share.
@@ -209,7 +210,7 @@ impl DfsConfig {
             }
             require(
                 self.servers.iter().any(|server| those.is_empty() || those.contains(&server.node)),
-                format!("links: {name:?} leads nowhere: no server is left for it"),
+                format!("links: {name:?} has no target: none of its nodes is among the servers"),
             );
         }
         problems

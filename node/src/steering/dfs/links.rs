@@ -52,7 +52,7 @@ pub(crate) fn write(path: &Path, targets: &str) -> Result<(), LinkError> {
     }
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let new = path.with_file_name(format!(".{name}.holdfast"));
-    // Left over from a crash.
+    // Remove a temporary link that a crash has left behind.
     if read(&new)?.is_some() {
         fs::remove_file(&new).map_err(failed)?;
     }

@@ -5,7 +5,7 @@
 //! and the same on all nodes, because a changed link sends clients to another node.
 //!
 //! Nodes that are down come last, but stay listed. Clients cache a referral for ten minutes, and within that
-//! time the dead node may return and the other one fail.
+//! time the dead node may return, and its replacement may fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,15 +28,15 @@ pub(crate) struct Services {
 pub(crate) enum Rank {
     /// Its node serves the share.
     Serving,
-    /// It is the link's current first target, and the link keeps its first target.
+    /// The target is first in the link now, and stays first because failover or failback is off.
     Kept,
-    /// First among all targets, by its configuration.
+    /// The server is configured with priority `first`.
     First,
-    /// By the cost of reaching its site.
+    /// The server is ranked by the cost of reaching its site.
     Cost(u64),
     /// Its site is not reachable by site links.
     NotLinked,
-    /// Last among all targets, by its configuration.
+    /// The server is configured with priority `last`.
     Last,
 }
 

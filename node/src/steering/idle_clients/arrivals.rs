@@ -11,7 +11,7 @@ use super::connection::Connection;
 /// until ARP caches are updated, and the peer's last list may arrive after the address.
 const TOLD_FOR: Duration = Duration::from_secs(10);
 
-/// The addresses of peers' SMB servers on which a local SMB server now listens.
+/// The server addresses in the peers' lists at which a local SMB server now listens.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals(BTreeMap<SocketAddr, Arrival>);
 
@@ -30,7 +30,8 @@ impl Arrivals {
         listed: impl Iterator<Item = &'a Connection> + Clone,
     ) -> (BTreeSet<Connection>, u64) {
         let servers: BTreeSet<_> = listed.clone().map(|connection| connection.server).collect();
-        // A client that reconnects before the SMB server listens would be refused, and may give up.
+        // Clients are tickled only once the SMB server listens. Earlier, they would be refused and might give
+        // up.
         let is_served = |server: &SocketAddr| {
             network.addresses.contains(&server.ip()) && network.sockets.has_listener(*server)
         };
@@ -42,7 +43,7 @@ impl Arrivals {
         if self.0.values().all(|arrival| now - arrival.since >= TOLD_FOR) {
             return Default::default();
         }
-        // Another sidecar on this machine may have listed live connections.
+        // Skip connections that exist in the local kernel: another sidecar on this machine may list them.
         let known: BTreeSet<_> = network.sockets.iter().map(Connection::from).collect();
         let (mut lost, mut new) = (BTreeSet::new(), 0);
         for connection in listed.filter(|connection| !known.contains(connection)) {

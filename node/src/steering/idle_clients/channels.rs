@@ -18,7 +18,8 @@ use socket2::SockRef;
 use super::connection::{self, Connection};
 use crate::support::tcp_table::socket_descriptors;
 
-/// After each search of all descriptors of `smbd`, the next one waits for this many times as long.
+/// A search reads all descriptors of `smbd`. The pause before the next search is this multiple of its
+/// duration.
 const PAUSE_FACTOR: u32 = 20;
 
 /// One of several connections of a client.
@@ -37,7 +38,7 @@ impl Channel {
         ConnectedClients { server: connection::bytes(&server), clients: connection::bytes(&client), channel }
     }
 
-    /// `None` if the group is no channel.
+    /// Decodes a channel. `None` if `group` is a plain list of connections, or is invalid.
     pub(super) fn decode(group: &ConnectedClients) -> Option<Self> {
         let ClientChannel { process, next_sequence } = group.channel?;
         let (server, client) = (connection::address(&group.server)?, connection::address(&group.clients)?);
@@ -45,7 +46,7 @@ impl Channel {
     }
 }
 
-/// Of the channels of one node, the remaining ones of the clients that have lost a connection.
+/// The other channels of each client that has a connection in `lost`. All `channels` are of one node.
 pub(super) fn remaining(channels: &[Channel], lost: &BTreeSet<Connection>) -> Vec<Channel> {
     let (lost, others): (Vec<&Channel>, _) = channels.iter().partition(|it| lost.contains(&it.connection));
     let processes: BTreeSet<_> = lost.iter().map(|channel| channel.process).collect();
@@ -55,8 +56,8 @@ pub(super) fn remaining(channels: &[Channel], lost: &BTreeSet<Connection>) -> Ve
 /// The channels of this node's clients that use several addresses.
 #[derive(Debug, Default)]
 pub(super) struct OwnChannels {
-    /// The connections at the last two searches, by the inodes of their sockets. Each is searched twice,
-    /// because Samba passes a new channel to the client's process only after its NEGOTIATE.
+    /// The socket inodes that the last two searches covered. Each connection is searched for twice, because
+    /// Samba passes a new channel to the client's process only after the channel's NEGOTIATE.
     searched: [BTreeSet<u64>; 2],
     search_at: Option<Instant>,
     /// The process and the descriptor of each channel.
@@ -64,8 +65,8 @@ pub(super) struct OwnChannels {
 }
 
 impl OwnChannels {
-    /// The channels among the connections of the `smbd` with this main process, which are given by inode.
-    /// Blocks.
+    /// Returns the channels among `connections`, which are keyed by socket inode. `main_process` is the main
+    /// process of their `smbd`. This call blocks.
     ///
     /// # Errors
     ///
@@ -128,8 +129,8 @@ fn search(
     Ok(found)
 }
 
-/// Reads the sequence number, which the shim has made visible. `None` if the descriptor is not that of this
-/// connection any more.
+/// Reads the next TCP sequence number of a connection, which the shim has made readable. `None` if the
+/// descriptor no longer belongs to this connection.
 fn next_sequence(process: u32, descriptor: RawFd, connection: Connection) -> io::Result<Option<u32>> {
     let Some(process) = i32::try_from(process).ok().and_then(Pid::from_raw) else { return Ok(None) };
     let copy = pidfd_getfd(pidfd_open(process, PidfdFlags::empty())?, descriptor, PidfdGetfdFlags::empty())?;

@@ -8,8 +8,8 @@ use proto::pb::raft::v1::ConnectedClients;
 
 use crate::support::tcp_table::TcpSocket;
 
-/// Maximum number of connections in a list. Each `smbd` process takes two of the sidecar's 65,536 file
-/// descriptors (`LimitNOFILE` in its unit).
+/// The limit on connections in a list. A node cannot have more clients, because each `smbd` process takes two
+/// of the sidecar's 65,536 file descriptors (`LimitNOFILE` in its unit).
 pub(super) const LISTED_MAX: usize = 32 * 1024;
 
 /// The TCP connection of a client to an SMB server.

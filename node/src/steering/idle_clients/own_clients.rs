@@ -23,7 +23,7 @@ pub(super) struct OwnClients {
 }
 
 impl OwnClients {
-    /// The list for peers. The pointer is unchanged while the list is.
+    /// The list for peers. The `Arc` is only replaced when the list changes, so callers can compare pointers.
     pub(super) fn list(&self) -> &Arc<Vec<ConnectedClients>> {
         &self.list
     }

@@ -5,7 +5,7 @@
 //! connection, and responds with a RST. So only the machine that now has the address can reset the
 //! connection, and a live connection is unharmed. CTDB does the same.
 //!
-//! The other [channels](super::channels) of its client get a RST.
+//! The client's other [channels](super::channels) get a RST.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,8 +18,9 @@ use tracing::debug;
 use super::channels::Channel;
 use super::connection::Connection;
 
-/// Packets per socket. A packet occupies the send buffer until ARP resolves its destination, so clients that
-/// are switched off could block packets to others. The smallest usual buffer holds about 270.
+/// How many packets are sent before the socket is replaced. A packet stays in the send buffer until ARP
+/// resolves its destination, so clients that are switched off could fill the buffer. The smallest usual
+/// buffer holds about 270 packets.
 const PACKETS_OF_SOCKET: usize = 128;
 
 /// The usual IP TTL (hop limit).
@@ -79,12 +80,13 @@ impl Sockets {
         let socket = socket.ok_or(io::ErrorKind::Unsupported)?;
         let packet = match reset_at {
             Some(sequence) => packet.tcp(server.port(), client.port(), sequence, 0).rst(),
-            // The client ignores a sequence number inside its receive window, so each retry draws a new one.
+            // The number is random for each retry, because the client ignores one that is inside its receive
+            // window.
             None => packet.tcp(server.port(), client.port(), rand::random(), 0).ack(0),
         };
         let mut bytes = Vec::with_capacity(packet.size(0));
         packet.write(&mut bytes, &[]).map_err(io::Error::other)?;
-        // The port is in the packet. A raw socket would read it here as a protocol number.
+        // The destination port must be 0 here: a raw socket would read it as a protocol number.
         socket.send_to(&bytes, &SockAddr::from(SocketAddr::new(client.ip(), 0)))?;
         Ok(())
     }

@@ -24,9 +24,10 @@ pub struct PublicAddressConfig {
 /// Addresses that stay together at one node, because clients reach the same shares through them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AddressGroup {
-    /// At least one.
+    /// The addresses of the group. Never empty.
     pub(crate) addresses: BTreeSet<IpAddr>,
-    /// The group's shares. If `has_others`, the shares that it excludes: those of the other groups.
+    /// The group's shares. If `has_others` is true, the set is inverted: the group has all shares except
+    /// these.
     shares: BTreeSet<ShareName>,
     has_others: bool,
     pub(crate) preferred_node: Option<NodeId>,
@@ -119,7 +120,7 @@ pub(crate) fn problems(addresses: &[PublicAddressConfig], members: &[Peer], has_
         require(
             preferred.len() <= 1,
             format!(
-                "{} lead to the same shares, so they stay at one node, but prefer the nodes {}",
+                "{} have a share in common and must stay on one node, but have different preferred nodes: {}",
                 listed(&group.addresses),
                 listed(&preferred)
             ),

@@ -17,7 +17,7 @@ use crate::steering::idle_clients::ip_of;
 /// Timeout for `ip`, which normally takes milliseconds.
 const IP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Allows one `ip` at a time, so that a hung disk blocks one thread, not one more each second.
+/// Allows one `ip` process at a time. Otherwise a hung disk would block one more thread each second.
 static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
 /// A network interface of this machine.
@@ -29,7 +29,7 @@ pub(super) struct Interface {
 }
 
 impl Interface {
-    /// The interface that has another address in the same subnet.
+    /// Finds the interface that has a different address in the subnet of `address`.
     pub(super) fn in_network_of(address: IpAddr) -> io::Result<Self> {
         let all: Vec<_> = getifaddrs()?.collect();
         let leads_there = |entry: &&InterfaceAddress| {
@@ -80,8 +80,8 @@ impl Interface {
             // Spawning a process can block if the disk hangs.
             let run = move || {
                 let _permit = permit;
-                // A separate runtime, because the node's runtime is blocked while it joins this thread at
-                // shutdown.
+                // `ip` gets its own runtime. At shutdown, the node's runtime is blocked while it joins this
+                // thread.
                 let runtime = Builder::new_current_thread().enable_all().build()?;
                 runtime.block_on(async { timeout(IP_TIMEOUT, ip.output()).await })?
             };

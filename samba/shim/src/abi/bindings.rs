@@ -1,13 +1,13 @@
-//! Which of the functions that this library interposes Samba really calls.
+//! Checks that Samba's calls really reach the functions that this library interposes.
 //!
-//! The linker or another preloaded library may have bound a call to another function. Waiting for a call
-//! would not do: some come only with a reclaim, and a standby has no clients. So this module reads what the
-//! loader has written into the relocations of the calling library.
+//! The linker or another preloaded library may have bound a call to another function. The check cannot wait
+//! for actual calls: some happen only in a reclaim, and a standby node has no clients. So this module reads
+//! what the loader has written into the relocations of the calling library.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::{mem, ptr, slice};
 
-/// The hooks, by the library of Samba that has to call them. A function that it defines names the library.
+/// The hooks, grouped by the Samba library that calls them. Each library is identified by one of its symbols.
 const HOOKS: [(&CStr, &[&CStr]); 2] = [
     (
         c"smb_vfs_call_connect",
@@ -40,7 +40,7 @@ const RTLD_DL_LINKMAP: c_int = 2;
 const DT_STRTAB: usize = 5;
 const DT_SYMTAB: usize = 6;
 
-/// Those for the address and the length of each table of relocations: DT_RELA, and DT_JMPREL.
+/// The tags for the address and the length of each relocation table: DT_RELA, and DT_JMPREL.
 const RELOCATIONS: [(usize, usize); 2] = [(7, 8), (23, 2)];
 
 /// The first members of `struct link_map`: one loaded library.
@@ -48,7 +48,7 @@ const RELOCATIONS: [(usize, usize); 2] = [(7, 8), (23, 2)];
 struct LinkMap {
     base: usize,
     name: *const c_char,
-    /// Tags and their values, up to a tag 0.
+    /// The dynamic section: pairs of tag and value, terminated by tag 0.
     dynamic: *const [usize; 2],
 }
 
@@ -86,7 +86,8 @@ fn library_of(address: *const c_void) -> Option<&'static LinkMap> {
 }
 
 impl LinkMap {
-    /// Whether it refers to a function by this name, and all these references lead to this library.
+    /// Whether this loaded library references the function `name`, and all its references resolve to the
+    /// shim.
     fn calls_this_library(&self, name: &CStr) -> bool {
         let is_in = |library: Option<&Self>, address| {
             library.zip(library_of(address)).is_some_and(|(one, other)| ptr::eq(one, other))
@@ -98,7 +99,7 @@ impl LinkMap {
         !targets.is_empty() && targets.into_iter().all(|address| is_in(this, target(address)))
     }
 
-    /// What the loader has written for each reference to a name.
+    /// The address that the loader has written into each relocation for `name`.
     fn targets_of(&self, name: &CStr) -> Option<Vec<*const c_void>> {
         let (names, symbols) = (self.table::<c_char>(DT_STRTAB)?, self.table::<libc::Elf64_Sym>(DT_SYMTAB)?);
         // SAFETY: the loader has mapped these tables, and has used them in the same way.

@@ -8,7 +8,7 @@ use super::smbd::{FileId, Stat, StatEnd};
 use super::version::Version;
 use super::{Opaque, real};
 
-/// NDR_ERR_VALIDATE: a value that cannot be right.
+/// NDR_ERR_VALIDATE: a decoded value is invalid.
 pub(crate) const NDR_INVALID: c_int = 10;
 
 /// The first members, which are the same in all versions.
@@ -31,7 +31,7 @@ struct CookieStat {
     end: StatEnd,
 }
 
-/// A cookie in a stack frame of Samba. It exists until the reclaim that has decoded it ends.
+/// A cookie in a stack frame of Samba. The cookie is valid until the end of the reclaim that decoded it.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
 pub(crate) struct Cookie(NonNull<CookieStart>);
@@ -47,7 +47,7 @@ impl DurableFlag {
         Self(backend_cookie.wrapping_sub(4).cast())
     }
 
-    /// Makes the open non-durable. False, and no change, unless it is durable and not persistent.
+    /// Makes the open non-durable. Returns false, and changes nothing, if it is persistent or not durable.
     ///
     /// # Safety
     ///
@@ -79,7 +79,7 @@ impl Cookie {
         unsafe { CStr::from_ptr((*self.0.as_ptr()).share_path) }
     }
 
-    /// The path of the file below that root.
+    /// The path of the file, relative to the share's root.
     pub(crate) fn path<'a>(self) -> &'a CStr {
         // SAFETY: as above.
         unsafe { CStr::from_ptr((*self.0.as_ptr()).path) }
@@ -93,7 +93,7 @@ impl Cookie {
         unsafe { (*self.0.as_ptr()).path = path.as_ptr() };
     }
 
-    /// The kernel's number of the inode, which a module may have changed in [`Self::file`].
+    /// The kernel's inode number. A VFS module may have put a different number into [`Self::file`].
     pub(crate) fn inode(self) -> u64 {
         // SAFETY: the cookie exists.
         unsafe { (*self.stat()).numbers[1] }
@@ -122,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    /// By the structures that Samba generates from `open_files.idl`.
+    /// The expected values come from the structures that Samba generates from `open_files.idl`.
     #[test]
     fn structures_are_those_of_samba() {
         assert_eq!((offset_of!(CookieStart, file), offset_of!(CookieStart, path)), (16, 48));

@@ -1,4 +1,4 @@
-//! Maps each open `TDB_CONTEXT` to its database, and keeps the error of calls that were refused here.
+//! Maps each open `TDB_CONTEXT` to its database, and keeps the error of a call that the shim has refused.
 //!
 //! The table has a fixed size: libtdb does not open the same file twice in one process, so there is at most
 //! one context for each database. A forked process inherits the table together with the contexts.
@@ -14,7 +14,7 @@ struct Slot {
     context: AtomicPtr<Context>,
     /// Whether the file belongs to CTDB.
     is_clustered: AtomicBool,
-    /// The error of the last call if it was refused here and not passed to libtdb; else 0.
+    /// The error of the last call, if the shim refused that call instead of passing it to libtdb; else 0.
     refused: AtomicU8,
 }
 
@@ -26,7 +26,7 @@ static SLOTS: [Slot; Database::ALL.len()] = [const {
     }
 }; Database::ALL.len()];
 
-/// The database of this context, if it is one of the five.
+/// The database of this context, if it is one of the five databases that the shim watches.
 pub(crate) fn database_of(context: *mut Context) -> Option<Database> {
     if context.is_null() {
         return None;
@@ -62,13 +62,12 @@ pub(crate) fn forget(context: *mut Context) {
     }
 }
 
-/// Sets the result of [`refused`]: an error after a call that was refused here, `None` after a call to
-/// libtdb.
+/// Sets the result of [`refused`]: the error if the shim refused the call, `None` if libtdb got it.
 pub(crate) fn set_refused(database: Database, error: Option<TdbError>) {
     slot(database).refused.store(error.map_or(0, |error| error as u8), Ordering::Relaxed);
 }
 
-/// The error of the last call on this database, if it was refused here.
+/// The error of the last call on this database, if the shim refused that call.
 pub(crate) fn refused(database: Database) -> Option<TdbError> {
     TdbError::from_wire(slot(database).refused.load(Ordering::Relaxed))
 }

@@ -14,7 +14,7 @@ pub(crate) struct Context {
     opaque: [u8; 0],
 }
 
-/// `TDB_DATA`: a key or value, passed by value. It depends on the function which side owns the bytes.
+/// `TDB_DATA`: a key or value, passed by value. Who owns the bytes depends on the function.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub(crate) struct Data {
@@ -66,7 +66,7 @@ real! {
     fn map_nt_error_from_tdb(error: c_int) -> Status, else INTERNAL_ERROR;
 }
 
-/// Fetches a stored record, without the interposed functions.
+/// Fetches a stored record, bypassing the interposed functions.
 ///
 /// # Safety
 ///

@@ -1,7 +1,7 @@
 //! The structures of `smbd` that a VFS module gets, and the functions of `smbd` that this library calls.
 //!
-//! The pointer types have safe methods. A value comes from Samba, and is used only while Samba's object
-//! exists. `docs/internals/samba-versions.md` names the source of each structure and function.
+//! The pointer types have safe methods. Each pointer comes from Samba, and is used only while the object
+//! behind it exists. `docs/internals/samba-versions.md` names the source of each structure and function.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fs;
@@ -90,10 +90,10 @@ pub(crate) struct FileTimes {
     pub(crate) create_time: libc::timespec,
 }
 
-/// `SAMBA_UTIME_OMIT` in `tv_nsec`: this time is not set.
+/// `SAMBA_UTIME_OMIT` in `tv_nsec`: leave this timestamp unchanged.
 pub(crate) const TIME_OMITTED: i64 = (1 << 30) - 2;
 
-/// The first members of `struct smb_filename`. Then follow `twrp` and `fsp`.
+/// The first members of `struct smb_filename`. `twrp` and `fsp` come after them.
 #[repr(C)]
 struct NameStart {
     base_name: *const c_char,
@@ -115,17 +115,17 @@ impl Name {
     }
 
     pub(crate) fn path<'a>(self) -> &'a CStr {
-        // SAFETY: every name has one.
+        // SAFETY: every `smb_filename` has a `base_name`.
         unsafe { CStr::from_ptr((*self.0.as_ptr()).base_name) }
     }
 
-    /// The name of its named stream, such as `:name:$DATA`.
+    /// The stream part of the name, such as `:name:$DATA`.
     pub(crate) fn stream<'a>(self) -> Option<&'a CStr> {
         // SAFETY: it is null or a C string.
         unsafe { (*self.0.as_ptr()).stream_name.as_ref().map(|name| CStr::from_ptr(name)) }
     }
 
-    /// The metadata that Samba has read last. `nlink` is zero if there are none.
+    /// The metadata from Samba's most recent stat. `nlink` is zero if there is no valid stat.
     pub(crate) fn stat(self) -> Stat {
         let mut stat = Stat::zeroed();
         // SAFETY: both have at least this length.
@@ -135,7 +135,7 @@ impl Name {
 
     /// The handle that Samba has opened for the metadata of the file (a *pathref*).
     pub(crate) fn handle(self) -> Option<Fsp> {
-        // SAFETY: it follows the metadata and `twrp`.
+        // SAFETY: the member `fsp` follows the metadata and `twrp`.
         unsafe { self.stat_at().add(Stat::len() + size_of::<u64>()).cast::<Option<Fsp>>().read() }
     }
 
@@ -192,11 +192,11 @@ struct TconGlobalStart {
 pub(crate) struct Conn(NonNull<ConnStart>);
 
 impl Conn {
-    /// The connection of the request that Samba handles: the first member of `current_user`.
+    /// The connection of the current request: the first member of `current_user`.
     ///
     /// # Safety
     ///
-    /// Samba handles a request for a share.
+    /// Samba is currently handling a request for a share.
     pub(crate) unsafe fn of_request() -> Option<Self> {
         static CURRENT_USER: Symbol = Symbol::new(&["current_user\0"]);
         // SAFETY: the address is null or that of the structure.
@@ -225,26 +225,26 @@ impl Conn {
     }
 
     fn share_number(self) -> c_int {
-        // SAFETY: Samba sets it before it loads the modules.
+        // SAFETY: Samba sets this member before it loads the modules.
         unsafe { self.get(|conn| conn.share_number).read() }
     }
 
     /// Whether Samba has made the share from `[homes]`.
     pub(crate) fn is_home(self) -> bool {
-        // SAFETY: it takes any number.
+        // SAFETY: the function accepts any share number.
         unsafe { lp_autoloaded(self.share_number()) }
     }
 
     /// Whether the options of the share allow durable handles, as Samba's default module decides it.
     pub(crate) fn grants_durable_handles(self) -> bool {
         let share = self.share_number();
-        // SAFETY: they take any number.
+        // SAFETY: these functions accept any share number.
         unsafe { lp_durable_handles(share) && !lp_kernel_share_modes(share) && !lp_kernel_oplocks(share) }
     }
 
     /// Whether clients can follow links out of the share.
     pub(crate) fn follows_wide_links(self) -> bool {
-        // SAFETY: it takes any number.
+        // SAFETY: the function accepts any share number.
         unsafe { lp_widelinks(self.share_number()) }
     }
 
@@ -254,7 +254,7 @@ impl Conn {
 
     /// The root of the share.
     pub(crate) fn directory<'a>(self) -> &'a CStr {
-        // SAFETY: Samba sets it before it loads the modules.
+        // SAFETY: Samba sets this member before it loads the modules.
         unsafe { CStr::from_ptr(self.get(|conn| conn.connectpath)) }
     }
 
@@ -272,25 +272,25 @@ impl Conn {
         }
     }
 
-    /// The `struct auth_session_info` of its `force user`, if it has one.
+    /// The `struct auth_session_info` of the share's `force user`, if that option is set.
     pub(crate) fn forced_session(self) -> Option<Opaque> {
         self.get(|conn| conn.force_user.then_some(conn.session_info))
     }
 
-    /// Whether `vfs objects` names a module for the share.
+    /// Whether the share's `vfs objects` includes `module`.
     pub(crate) fn has_module(self, module: &CStr) -> bool {
         // SAFETY: the connection exists.
         unsafe { modules_of(self.share_number()) }.any(|name| name == module)
     }
 
-    /// The id that the modules of the share give a file.
+    /// The file id that the share's VFS modules derive from `stat`.
     pub(crate) fn file_id(self, stat: &Stat) -> FileId {
-        // SAFETY: both exist.
+        // SAFETY: the connection and `stat` exist.
         unsafe { vfs_file_id_from_sbuf(self, stat) }
     }
 
-    /// Finds a path below the root of the share in the way of Samba, and opens it for its metadata until
-    /// `frame` ends. The root must be the working directory.
+    /// Resolves a path relative to the share's root, as Samba does, and opens a pathref handle that lives as
+    /// long as `frame`. The share's root must be the working directory.
     pub(crate) fn find(self, frame: &Frame, path: &CStr) -> Result<(Name, Fsp), Status> {
         let (root, mut name) = (self.get(|conn| conn.cwd_fsp), None);
         // SAFETY: the path is a C string, and there is room for the result.
@@ -347,7 +347,7 @@ struct FspStart {
 /// Bits of `fsp_flags`, numbered as in the versions of Samba that delay write time updates.
 #[derive(Clone, Copy)]
 pub(crate) enum Flag {
-    /// The descriptor reaches only the metadata.
+    /// The descriptor gives access only to the metadata.
     Pathref = 0,
     /// The client has set the write time.
     WriteTimeForced = 6,
@@ -393,7 +393,7 @@ impl Fsp {
         self.get(|fsp| fsp.file_id)
     }
 
-    /// Its `struct smbXsrv_open`. Null if no client has it.
+    /// The handle's `struct smbXsrv_open`. Null for a handle that Samba has opened internally.
     pub(crate) fn open(self) -> Opaque {
         self.get(|fsp| fsp.open)
     }
@@ -414,12 +414,12 @@ impl Fsp {
         unsafe { tevent::keep(self.0.as_ptr().cast(), value) };
     }
 
-    /// Duplicates the descriptor. `None` if the kernel does not know the file, or for a named stream that is
-    /// not stored as a separate file.
+    /// Duplicates the descriptor. `None` if the share bypasses the kernel (as with `vfs_ceph`), or for a
+    /// named stream that is not stored as a separate file.
     pub(crate) fn duplicate(self) -> Option<fs::File> {
         // SAFETY: the handle exists.
         let fd = Some(unsafe { fsp_get_pathref_fd(self) }).filter(|fd| *fd >= 0)?;
-        // SAFETY: it is only copied, which fails if it is not open.
+        // SAFETY: the descriptor is only duplicated, which fails if it is not open.
         let file = fs::File::from(unsafe { BorrowedFd::borrow_raw(fd) }.try_clone_to_owned().ok()?);
         let is_known = match self.name().stream() {
             Some(_) => file.metadata().ok()?.is_file(),
@@ -445,22 +445,22 @@ impl Fsp {
         unsafe { (*self.0.as_ptr()).flags[byte] |= bit };
     }
 
-    /// Its path below the root of the share.
+    /// The file's path, relative to the share's root.
     pub(crate) fn name(self) -> Name {
         // SAFETY: the member is there in this version, and an open file has a name.
         unsafe { self.0.byte_add(Version::current().fsp_name_at).cast::<Name>().read() }
     }
 
-    /// The file to which it belongs, if it is a named stream.
+    /// The handle of the base file, if this is a handle of a named stream.
     pub(crate) fn base(self) -> Option<Self> {
         let at = Version::current().fsp_name_at + Self::BASE_AFTER_NAME;
         // SAFETY: the member is there in this version.
         unsafe { self.0.byte_add(at).cast::<Option<Self>>().read() }
     }
 
-    /// The kernel's metadata of the file. `None` if the kernel does not know it, as with `vfs_ceph`.
+    /// The kernel's metadata of the file. `None` if the share bypasses the kernel, as with `vfs_ceph`.
     pub(crate) fn kernel_stat(self) -> Option<libc::stat> {
-        // SAFETY: all-zero bytes are a valid `stat`. Any other descriptor is an error or has another inode.
+        // SAFETY: all-zero bytes are a valid `stat`. A wrong descriptor yields an error or another inode.
         unsafe {
             let mut stat: libc::stat = std::mem::zeroed();
             let is_found = libc::fstat(fsp_get_pathref_fd(self), &mut stat) == 0;

@@ -1,21 +1,21 @@
 //! Writes a line to syslog if the library cannot work, or if a sync has failed. It has no other output.
 //!
-//! The C library's `syslog` waits while the reader hangs, and takes a lock that a fork may leave locked. So
-//! the line is sent as one datagram that never waits, and is lost if the reader has no room.
+//! The C library's `syslog` waits while the reader hangs, and takes a lock that may stay locked after a fork.
+//! So the line is sent as one non-blocking datagram, and is dropped if the reader's queue is full.
 
 use std::ffi::CStr;
 use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The problems. Each process reports each of them once.
+/// A problem that is logged to syslog, at most once per process.
 #[derive(Clone, Copy)]
 pub(crate) enum Problem {
-    /// A function is missing.
+    /// A function of Samba or libtdb was not found.
     NoFunction,
     /// The run directory is unusable.
     RunDir,
-    /// There are no random bytes for the instance.
+    /// The random instance id could not be generated.
     NoRandom,
     /// The fence cannot be armed, so this process may not serve protected shares.
     NoFence,
@@ -32,9 +32,9 @@ static LOGGED: AtomicU32 = AtomicU32::new(0);
 impl Problem {
     fn message(self) -> &'static CStr {
         match self {
-            Self::NoFunction => c"holdfast: libtdb or Samba lacks a function that is needed; its call fails",
+            Self::NoFunction => c"holdfast: a required function is missing in libtdb or Samba; calls fail",
             Self::RunDir => {
-                c"holdfast: HOLDFAST_RUN_DIR is not an absolute path that fits a socket address; \
+                c"holdfast: HOLDFAST_RUN_DIR is not an absolute path, or is too long for a socket address; \
                   tree connects are refused, because nothing could be protected"
             }
             Self::NoRandom => {
@@ -47,7 +47,7 @@ impl Problem {
             }
             Self::NoReply => {
                 c"holdfast: a request to the sidecar timed out and a store was refused; \
-                  is `holdfast run` up, and its run directory the one in HOLDFAST_RUN_DIR?"
+                  check that `holdfast run` is running, and that HOLDFAST_RUN_DIR is its run directory"
             }
             Self::NoModule => {
                 c"holdfast: cannot register the VFS module in this version of Samba; \

@@ -1,7 +1,7 @@
 //! libtevent and libtalloc, whose ABI is stable: Samba's asynchronous requests, timers and memory.
 //!
-//! Freeing memory of talloc frees everything that was allocated below it. Samba cancels a request in this
-//! way, so a callback may never be called.
+//! Freeing a talloc allocation also frees all its children. Samba cancels a request in this way, so the
+//! request's callback may never run.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr::{self, NonNull};
@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use super::status::Status;
 use super::{Opaque, real};
 
-/// The name and the source location of what this library allocates, in Samba's reports.
+/// Shown in Samba's reports as the name and source location of this library's allocations.
 const NAME: *const c_char = c"holdfast".as_ptr();
 
 /// A `struct tevent_context`: an event loop.
@@ -56,10 +56,10 @@ real! {
 ///
 /// # Safety
 ///
-/// `parent` is memory of talloc.
+/// `parent` is a talloc allocation.
 pub(super) unsafe fn keep<T>(parent: Opaque, value: T) -> Option<NonNull<T>> {
     extern "C" fn destructor<T>(memory: Opaque) -> c_int {
-        // SAFETY: it was written below, and talloc calls this once.
+        // SAFETY: `keep` has written the value, and talloc calls this destructor once.
         unsafe { memory.cast::<T>().drop_in_place() };
         0
     }
@@ -79,7 +79,7 @@ impl Events {
         unsafe { global_event_context() }
     }
 
-    /// A loop that runs only what is started on it. It is never freed.
+    /// Creates a private event loop, which runs none of `smbd`'s own events. It is never freed.
     pub(crate) fn separate() -> Option<Self> {
         // SAFETY: null is a valid parent.
         unsafe { samba_tevent_context_init(ptr::null_mut()) }
@@ -95,7 +95,7 @@ impl Events {
     pub(crate) fn after(self, delay: Duration, action: fn()) -> bool {
         extern "C" fn handler(_: Opaque, _: Opaque, _: libc::timeval, action: Opaque) {
             let _frame = Frame::new();
-            // SAFETY: it was made of such a function below.
+            // SAFETY: the pointer was cast from a `fn()` below.
             unsafe { std::mem::transmute::<Opaque, fn()>(action)() };
         }
         let at = (SystemTime::now() + delay).duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -107,8 +107,8 @@ impl Events {
 }
 
 impl Request {
-    /// A request in progress with a state of its own, below `parent`, which may be null. `None` if there is
-    /// not enough memory.
+    /// Creates a request with this state, as a talloc child of `parent`, which may be null. `None` if there
+    /// is not enough memory.
     pub(crate) fn new<State: Copy>(parent: Opaque, state: State) -> Option<Self> {
         let mut memory = ptr::null_mut();
         // SAFETY: talloc returns memory of this length, with the alignment of malloc.
@@ -159,13 +159,13 @@ impl Request {
         Some(())
     }
 
-    /// Ends the request and calls its callback, which usually frees it.
+    /// Completes the request and calls its callback, which usually frees the request.
     pub(crate) fn done(self) {
         // SAFETY: the request exists.
         unsafe { _tevent_req_done(self, NAME) }
     }
 
-    /// Ends the request with an error.
+    /// Completes the request with an error.
     pub(crate) fn fail(self, status: Status) {
         // SAFETY: the request exists.
         unsafe { _tevent_req_nterror(self, status, NAME) };
@@ -173,7 +173,7 @@ impl Request {
 
     /// # Safety
     ///
-    /// Neither the request nor anything below it is used afterwards.
+    /// Neither the request nor any of its talloc children is used afterwards.
     pub(crate) unsafe fn free(self) {
         // SAFETY: promised by the caller.
         unsafe { _talloc_free(self.as_parent(), NAME) };
@@ -181,7 +181,7 @@ impl Request {
 }
 
 impl Frame {
-    /// Samba's functions also keep their temporary data in the newest frame.
+    /// Pushes a frame. Samba's functions also allocate their temporary data in the newest frame.
     pub(crate) fn new() -> Self {
         // SAFETY: takes a C string.
         Self(unsafe { _talloc_stackframe(NAME) })

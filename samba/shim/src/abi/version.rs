@@ -1,4 +1,4 @@
-//! All that differs between the versions of Samba, as far as this library is concerned.
+//! The differences between Samba versions that matter to this library.
 
 use std::ffi::{CStr, c_char, c_int};
 use std::mem;
@@ -17,7 +17,7 @@ pub(crate) struct Version {
     pub(crate) fsp_name_at: usize,
     /// Whether `fsp_flags` has the two bits for the delayed update of the write time.
     pub(crate) delays_write_time: bool,
-    /// Whether Samba leaves the file of a CREATE open if the store of its record fails.
+    /// Whether Samba fails to close the file when a CREATE cannot store the open's record.
     pub(crate) leaves_refused_file_open: bool,
     /// Whether a connection without a client is made by `create_conn_struct_chdir`.
     pub(crate) wraps_connections: bool,
@@ -68,7 +68,7 @@ impl Version {
     }
 }
 
-/// The version of the running Samba as it prints it. Empty if this program is not part of Samba.
+/// The version string of the running Samba. Empty if this program is not part of Samba.
 pub(crate) fn name() -> &'static CStr {
     // SAFETY: takes a C string.
     let function = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"samba_version_string".as_ptr()) };

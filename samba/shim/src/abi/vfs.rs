@@ -1,8 +1,8 @@
 //! Samba's VFS: the table of a module's operations, and the calls of the next module.
 //!
 //! The slots of the operations in `struct vfs_fn_pointers` differ between versions. So they are not compiled
-//! in: [`Table::set`] asks Samba's own dispatcher for each. Samba calls a module through this table, so no
-//! linker flag can bind these calls.
+//! in: [`Table::set`] finds each slot by probing Samba's own dispatcher. Samba calls a module through this
+//! table, so no linker flag can bypass the module.
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -14,11 +14,11 @@ use super::tevent::{Events, Frame, Request};
 use super::version::Version;
 use super::{Opaque, real};
 
-/// An argument that is only passed on: a pointer, or a number of at most that width. A function may be given
-/// more arguments than it has, so one signature serves versions that differ in their last ones.
+/// An argument that is only passed on: a pointer, or a number of at most that width. The C ABI ignores
+/// surplus arguments, so one signature serves Samba versions that differ in their trailing arguments.
 pub(crate) type Word = usize;
 
-/// More than `struct vfs_fn_pointers` has members in any version.
+/// An upper bound on the number of members of `struct vfs_fn_pointers` in any version.
 const SLOTS: usize = 256;
 
 /// `struct vfs_handle_struct`.
@@ -39,7 +39,7 @@ struct HandleStruct {
 pub(crate) struct Handle(NonNull<HandleStruct>);
 
 impl Conn {
-    /// The first of its VFS modules.
+    /// The topmost VFS module of this connection.
     pub(crate) fn top(self) -> Handle {
         Handle(self.vfs_handles().cast())
     }
@@ -61,7 +61,7 @@ impl Handle {
     pub(crate) fn set_data<T>(self, data: T) {
         extern "C" fn free<T>(data: &mut Opaque) {
             if let Some(data) = NonNull::new(std::mem::take(data)) {
-                // SAFETY: it was made of a box below.
+                // SAFETY: the pointer comes from `Box::into_raw` below.
                 drop(unsafe { Box::from_raw(data.cast::<T>().as_ptr()) });
             }
         }
@@ -103,11 +103,12 @@ pub(crate) struct Table([*const c_void; SLOTS]);
 thread_local! {
     /// During the search for a slot: whether the dispatcher has called one of the candidate slots.
     static IS_HIT: Cell<bool> = const { Cell::new(false) };
-    /// The parent of the requests that are returned to the dispatcher meanwhile.
+    /// During the search for a slot: the talloc parent of the requests that the stubs return.
     static PARENT: Cell<Opaque> = const { Cell::new(ptr::null_mut()) };
 }
 
-/// The stub in every slot during the search. It returns a request, as asynchronous operations must.
+/// The stub that fills the table during the search for a slot. It returns a request, as asynchronous
+/// operations must.
 extern "C" fn probe<const HITS: bool>() -> Option<Request> {
     IS_HIT.set(HITS);
     Request::new(PARENT.get(), 0_u8)
@@ -116,8 +117,8 @@ extern "C" fn probe<const HITS: bool>() -> Option<Request> {
 impl Table {
     pub(crate) const EMPTY: Self = Self([ptr::null(); SLOTS]);
 
-    /// Sets the function of an operation, and those of the operations that follow it, as `_recv` follows
-    /// `_send`. `None` if this Samba has no such operation.
+    /// Stores `functions` in consecutive slots, beginning with that of `operation` (`_recv` follows `_send`).
+    /// `None` if this Samba has no such operation.
     pub(crate) fn set(&mut self, operation: &str, functions: &[*const c_void]) -> Option<()> {
         let place = place_of(operation)?;
         self.0.get_mut(place..place + functions.len())?.copy_from_slice(functions);
@@ -135,7 +136,7 @@ impl Table {
 
 /// The slot of an operation in the table, by a binary search with Samba's `smb_vfs_call_OPERATION`.
 fn place_of(operation: &str) -> Option<usize> {
-    /// Has as many arguments after the handle as the operation with the most arguments.
+    /// A signature with enough arguments for any VFS operation.
     type Dispatcher = unsafe extern "C" fn(
         *mut HandleStruct,
         Opaque,
@@ -165,8 +166,8 @@ fn place_of(operation: &str) -> Option<usize> {
     let is_below = |end: usize| {
         let function = |place| if place < end { probe::<true> as _ } else { probe::<false> as _ };
         let table = Table(std::array::from_fn(function));
-        // SAFETY: all-zero bytes are a valid handle. A dispatcher only passes its arguments on, except that
-        // one of an asynchronous operation allocates below the first.
+        // SAFETY: all-zero bytes are a valid handle. A dispatcher only passes its arguments on. For an
+        // asynchronous operation, it also uses the first argument as a talloc parent.
         unsafe {
             let mut handle = HandleStruct { table: &table, ..std::mem::zeroed() };
             let dispatch = std::mem::transmute::<NonNull<c_void>, Dispatcher>(dispatcher);

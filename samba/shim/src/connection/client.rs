@@ -1,4 +1,4 @@
-//! The client of this process, and the end of its connection.
+//! Finds the socket of this process's SMB client, and resets that connection when needed.
 //!
 //! No record that the shim sees has the address of a client. But `smbd` forks a process for each connection,
 //! and the process begins with the client's socket.
@@ -8,18 +8,19 @@ use std::mem;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// Descriptors from this number on are not searched. `smbd` opens some dozens of files before it accepts a
-/// client.
+/// Only descriptors below this number are searched for sockets. `smbd` opens some dozens of files before it
+/// accepts a client.
 const DESCRIPTORS_MAX: c_int = 500;
 
 /// The local port of the client's connection, in network order. 0 if this process has no client.
 static PORT: AtomicU16 = AtomicU16::new(0);
 
-/// Prepares the socket of the client, and returns its address: 4 or 16 bytes, or none if this process has no
-/// client.
+/// Prepares the socket of the client, and returns the client's address: 4 or 16 bytes, or none if this
+/// process has no client.
 ///
 /// Call this directly after the fork, while the process still has its parent's listening sockets. The
-/// client's socket is recognised by having the local port of a listener, unlike a connection to LDAP.
+/// client's socket has the same local port as a listener. An outgoing connection, such as one to LDAP, does
+/// not.
 pub(crate) fn begin() -> Vec<u8> {
     let accepting: Vec<_> = (0..DESCRIPTORS_MAX).filter(|fd| accepts(*fd)).filter_map(port_of).collect();
     let is_accepted = |fd: &c_int| port_of(*fd).is_some_and(|port| accepting.contains(&port));
@@ -37,27 +38,27 @@ pub(crate) fn begin() -> Vec<u8> {
     }
 }
 
-/// Lets the sidecar read the sequence number of the connection (TCP_QUEUE_SEQ), with which another node can
-/// reset it after the death of this one. The kernel shows it once the send queue is selected, which needs the
-/// repair mode. That mode would swallow data, so it is used only now, before anything is sent. Needs root.
+/// Lets the sidecar read the connection's sequence number (TCP_QUEUE_SEQ). Another node needs that number to
+/// reset the connection if this node dies. The kernel exposes it once the send queue is selected in TCP
+/// repair mode. Repair mode would discard data, so it is used only here, before anything is sent. Needs root.
 fn show_sequence(fd: c_int) {
     const TCP_SEND_QUEUE: c_int = 2;
     const TCP_REPAIR_ON: c_int = 1;
-    /// Ends the mode without a window probe.
+    /// Leaves repair mode without a window probe.
     const TCP_REPAIR_OFF_NO_WP: c_int = -1;
 
     if set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR, TCP_REPAIR_ON) {
         set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR_QUEUE, TCP_SEND_QUEUE);
         let _ = set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR, TCP_REPAIR_OFF_NO_WP)
             || set_option(fd, libc::SOL_TCP, libc::TCP_REPAIR, 0);
-        // The mode has cleared this option. Without it, a closing socket keeps the next `smbd` from
-        // listening.
+        // Repair mode has cleared SO_REUSEADDR. Without this option, a closing socket would prevent the next
+        // `smbd` from binding the port.
         set_option(fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, 1);
     }
 }
 
-/// Resets the connection of a client that has no open files. Samba notices that, and ends the process as
-/// after any lost connection. Does not allocate memory.
+/// Resets the connection of a client that has no open files. The process then exits, as after any lost
+/// connection. Does not allocate memory.
 pub(crate) fn reset() {
     let port = PORT.swap(0, Ordering::Relaxed);
     if port == 0 {
@@ -88,7 +89,7 @@ fn port_of(fd: c_int) -> Option<u16> {
     Some(end_of(fd, libc::getsockname)?.port)
 }
 
-/// Closes the listening sockets of the parent, in a process that does not do so itself.
+/// Closes the listening sockets inherited from the parent, in a child where Samba does not close them.
 pub(crate) fn close_listeners() {
     for fd in (0..DESCRIPTORS_MAX).filter(|fd| accepts(*fd) && end_of(*fd, libc::getsockname).is_some()) {
         // SAFETY: this process never accepts a client.
@@ -113,7 +114,7 @@ fn end_of(
     // SAFETY: all-zero bytes are a valid address without a family.
     let mut end: libc::sockaddr_storage = unsafe { mem::zeroed() };
     let mut len = mem::size_of::<libc::sockaddr_storage>() as libc::socklen_t;
-    // SAFETY: `end` is writable for `len` bytes; any other descriptor is an error.
+    // SAFETY: `end` is writable for `len` bytes; a descriptor that is not a socket yields an error.
     if unsafe { name(fd, (&raw mut end).cast(), &mut len) } != 0 {
         return None;
     }
@@ -137,7 +138,7 @@ fn end_of(
 fn accepts(fd: c_int) -> bool {
     let mut accepts: c_int = 0;
     let mut len = mem::size_of::<c_int>() as libc::socklen_t;
-    // SAFETY: `accepts` is writable for `len` bytes; any other descriptor is an error.
+    // SAFETY: `accepts` is writable for `len` bytes; a descriptor that is not a socket yields an error.
     let result = unsafe {
         libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_ACCEPTCONN, (&raw mut accepts).cast(), &mut len)
     };

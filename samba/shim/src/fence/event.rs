@@ -1,4 +1,4 @@
-//! An event that one thread of this process waits for and another one reports, without a lock (futex(2)).
+//! A lock-free event (futex(2)): one thread of this process signals it, and another thread waits for it.
 //!
 //! It remains usable in a child that is forked at any moment.
 
@@ -21,7 +21,7 @@ impl Event {
         self.times.load(Ordering::Acquire)
     }
 
-    /// Reports the event.
+    /// Signals the event, and wakes all waiting threads.
     pub(crate) fn signal(&self) {
         self.times.fetch_add(1, Ordering::Release);
         // SAFETY: the address is valid for as long as this call lasts. Wakes every waiting thread.
@@ -54,6 +54,6 @@ impl Event {
 }
 
 pub(super) fn timespec(ns: u64) -> libc::timespec {
-    // Both fit: the seconds of a u64 of nanoseconds are far below 2^63.
+    // Neither cast overflows: both values are far below 2^63.
     libc::timespec { tv_sec: (ns / NS_PER_SEC).cast_signed(), tv_nsec: (ns % NS_PER_SEC).cast_signed() }
 }

@@ -1,4 +1,4 @@
-//! A value that one thread of this process can use at a time.
+//! A fork-safe lock around a value.
 //!
 //! This is not a mutex of the C library or of Rust. A fork copies only the calling thread, so a mutex that
 //! another thread held at that moment would never be released in the child. The child can take over this lock
@@ -32,8 +32,8 @@ impl<T> Exclusive<T> {
         Some(result)
     }
 
-    /// Runs `action` on the value when no other thread uses it. `action` must not use the value through this
-    /// type.
+    /// Runs `action` on the value when no other thread uses it. The lock is not reentrant: `action` must not
+    /// take it again.
     pub(crate) fn with<R>(&self, action: impl FnOnce(&mut T) -> R) -> R {
         let mut action = Some(action);
         loop {
@@ -41,12 +41,12 @@ impl<T> Exclusive<T> {
             if let Some(Some(result)) = tried {
                 return result;
             }
-            // Not `sched_yield`: a real-time thread would keep the processor from the holder.
+            // Sleep instead of calling `sched_yield`: a real-time thread would starve the lock's holder.
             std::thread::sleep(Duration::from_micros(50));
         }
     }
 
-    /// Takes the value over, even if another thread was using it.
+    /// Breaks the lock and returns the value, even if a thread of the parent held the lock at the fork.
     ///
     /// # Safety
     ///

@@ -1,12 +1,13 @@
 //! The instance: the main process of `smbd`, and all processes that it forks.
 //!
-//! Only the daemon `smbd` becomes an instance, once it has locked its PID file. In every other program that
-//! has this library and its environment, all calls pass through: in `smbstatus`, in a second `smbd` that is
-//! about to exit, in an `smbd` of inetd. The sidecar would mistake an instance for a restart of `smbd`, and
-//! end the first one.
+//! Only the daemon `smbd` becomes an instance, once it has locked its PID file. In any other program that
+//! loads this library, all calls pass through: in `smbstatus`, in a second `smbd` that is about to exit, or
+//! in an `smbd` started by inetd. If such a program became an instance, the sidecar would assume that `smbd`
+//! had restarted, and would kill the running instance.
 //!
 //! The random id is generated once and inherited by fork, so all processes of the instance use the same one.
-//! The run directory is removed from the environment then, because a script does not belong to it.
+//! The run directory is then removed from the environment, so that scripts started by `smbd` do not inherit
+//! it.
 //!
 //! With an unusable run directory, there is no instance. The database calls are still interposed, so that
 //! tree connects are refused: an `smbd` that should be protected does not serve without protection.
@@ -26,21 +27,21 @@ use crate::abi::{smbd, version};
 pub(crate) struct Process {
     /// Random bytes that identify the instance, and authenticate its processes to the sidecar.
     pub(crate) instance: [u8; 16],
-    /// The process that generated them.
+    /// The main process, which generated `instance`.
     pub(crate) main_pid: u32,
-    /// When it generated them, on the clock of the lease.
+    /// When `instance` was generated, on the clock of the service lease.
     pub(crate) started_at_ns: u64,
     /// The path of the shared page.
     pub(crate) page_path: CString,
     /// The address of the sidecar's socket.
     pub(crate) socket: libc::sockaddr_un,
-    /// The user of the main process. The sidecar knows it, and gives it access to its directory.
+    /// The user of the main process. This user has access to the sidecar's private directory.
     user: libc::uid_t,
     /// The version of the running Samba, which may differ from the installed one. Empty if it is unknown.
     pub(crate) samba_version: &'static CStr,
     /// The absolute path of its `smb.conf`. Empty if it is unknown.
     pub(crate) smb_conf: Vec<u8>,
-    /// The functions of this library that Samba does not call.
+    /// The interposed functions that Samba's calls bypass.
     pub(crate) unbound_hooks: Vec<u8>,
     /// The path of [`frame::OBSERVE_LINK`], and the target that it must have.
     observe_link: (CString, PathBuf),
@@ -51,7 +52,7 @@ static PROCESS: OnceLock<Process> = OnceLock::new();
 /// Whether this process is the daemon `smbd`, or was forked by it.
 static IS_SMBD: AtomicBool = AtomicBool::new(false);
 
-/// Notes that this process is `smbd`. Samba's function exits if another `smbd` has the PID file.
+/// Detects the daemon `smbd`. Samba's real function exits if another `smbd` has locked the PID file.
 ///
 /// # Safety
 ///
@@ -70,7 +71,7 @@ pub(crate) fn current() -> Option<&'static Process> {
     PROCESS.get()
 }
 
-/// Whether Samba does not call this function of the library.
+/// Whether Samba's calls bypass this interposed function.
 pub(crate) fn lacks_hook(name: &CStr) -> bool {
     let name = name.to_bytes();
     current().is_some_and(|process| process.unbound_hooks.windows(name.len()).any(|part| part == name))
@@ -85,9 +86,9 @@ pub(crate) fn pid() -> u32 {
 /// first call has an effect. That call comes when `smbd` opens its first database, after it has daemonised
 /// and before it forks for clients. Returns whether `smbd` should be protected.
 ///
-/// `begin` initialises a process of the instance: the first one now, the others directly after the fork, when
-/// the descriptors are still the parent's and there is no timer. It must call [`super::begin`], which
-/// restores the priority of the thread.
+/// `begin` initialises each process of the instance. It runs now for the main process, and directly after the
+/// fork for each child, which then still has the parent's descriptors and no timer. `begin` must call
+/// [`super::begin`], which restores the priority of the thread.
 pub(crate) fn join(begin: extern "C" fn()) -> bool {
     static IS_MEANT_TO_BE_PROTECTED: OnceLock<bool> = OnceLock::new();
     IS_SMBD.load(Ordering::Relaxed)
@@ -109,7 +110,7 @@ pub(crate) fn join(begin: extern "C" fn()) -> bool {
         })
 }
 
-/// Returns the run directory from the environment, and removes it there.
+/// Reads the run directory from the environment, and unsets the variable.
 fn take_run_dir() -> Option<CString> {
     let name = CString::new(frame::RUN_DIR_ENV).ok()?;
     // SAFETY: both get a C string. The value is copied before it is removed. `smbd` has only one thread when
@@ -158,7 +159,7 @@ impl Process {
         })
     }
 
-    /// Whether the sidecar with this run directory has left word that it observes. Does not allocate memory.
+    /// Whether the observe link exists and points to this run directory. Does not allocate memory.
     pub(super) fn has_observe_link(&self) -> bool {
         let ((link, run_dir), mut target) = (&self.observe_link, [0_u8; 256]);
         // SAFETY: takes a C string, and a buffer that is writable for its length.
@@ -197,7 +198,7 @@ fn socket_address(path: &CStr) -> Option<libc::sockaddr_un> {
 
 fn random_bytes() -> Option<[u8; 16]> {
     let mut bytes = [0; 16];
-    // SAFETY: the buffer is writable for its length. So few bytes are returned completely or not at all.
+    // SAFETY: the buffer is writable for its length. A read this small is never partial.
     let got = unsafe { libc::getrandom(bytes.as_mut_ptr().cast(), bytes.len(), 0) };
     (got == 16).then_some(bytes)
 }

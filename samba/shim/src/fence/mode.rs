@@ -1,8 +1,8 @@
 //! Whether this process is *passive*: it works as if this library were not loaded.
 //!
-//! That is so while the cluster observes, and in an `smbd` that is not this node's. A passive process never
-//! waits for the sidecar, and gets `Proceed` for every request (`connection::ask`). None of its shares is
-//! protected (`module::tree_connect`).
+//! A process is passive in observe mode, and if its `smbd` does not belong to this node. A passive process
+//! never waits for the sidecar, and gets `Proceed` for every request (`connection::ask`). None of its shares
+//! is protected (`module::tree_connect`).
 //!
 //! | mode | passive | fenced |
 //! |---|---|---|
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use frame::{Mode, PageReader};
 
-/// Whether the sidecar has said that this `smbd` is not its own.
+/// Whether the sidecar has replied that this `smbd` does not belong to its node.
 static IS_STRANGER: AtomicBool = AtomicBool::new(false);
 
 /// Whether [`frame::OBSERVE_LINK`] existed at the last check.
@@ -29,11 +29,11 @@ pub(super) fn current(page: Option<&PageReader>) -> Mode {
     }
 }
 
-/// Checks the link, unless the page has the mode. Does not allocate memory.
+/// Updates the fallback mode from the page, or else from the observe link. Does not allocate memory.
 pub(super) fn refresh(page: Option<&PageReader>) {
     if let Some(process) = super::instance::current() {
         let is_linked = match page.and_then(PageReader::mode) {
-            // Kept for the moment in which a new page has no mode yet.
+            // Remember the mode, in case this page is replaced by a new page that has no mode yet.
             Some(mode) => mode == Mode::Observe,
             None => process.has_observe_link(),
         };

@@ -3,12 +3,12 @@
 //! After the death of a node, a thousand processes of `smbd` may need the processor at once. An ordinary
 //! thread then waits for longer than a lease lasts, and the timer would kill a healthy process:
 //!
-//! - The fence thread of a new process cannot raise its own priority before it has run. It inherits the
-//!   priority instead.
-//! - A thread that forks holds the locks of its address space. If it lost the processor meanwhile, the fence
-//!   thread of the parent would wait at its next page fault.
+//! - The fence thread of a new process cannot raise its own priority before it has run. So it inherits the
+//!   priority from the forking thread.
+//! - A thread that forks holds the locks of its address space. If it were preempted during the fork, the
+//!   fence thread of the parent would wait at its next page fault.
 //!
-//! Without the permission for real-time scheduling, nothing changes.
+//! If real-time scheduling is not permitted, this module has no effect.
 
 use std::cell::Cell;
 
@@ -18,7 +18,7 @@ thread_local! {
     static IS_RAISED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Gives the calling thread the lowest real-time priority, unless an administrator has chosen its policy.
+/// Gives the calling thread the lowest real-time priority, unless it has a non-default scheduling policy.
 pub(super) extern "C" fn raise() {
     // SAFETY: takes no memory.
     let is_ordinary = unsafe { libc::sched_getscheduler(0) } == libc::SCHED_OTHER;

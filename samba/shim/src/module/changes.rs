@@ -1,7 +1,7 @@
 //! The operations that change a file. Each is passed on to the next module between
 //! [`durability::before_change`] and [`durability::after_change`].
 //!
-//! The modules below may re-enter the top of the stack, for example to store a named stream or the DOS
+//! The lower VFS modules may re-enter the top of the stack, for example to store a named stream or the DOS
 //! attributes in an extended attribute. Then one change is counted twice, which is harmless.
 
 use std::ffi::c_int;
@@ -39,7 +39,7 @@ operations! {
     Data: recvfile = smb_vfs_call_recvfile(socket; offset, len) -> isize, else -1;
     Data: ftruncate = smb_vfs_call_ftruncate(; len) -> c_int, else -1;
     Data: fallocate = smb_vfs_call_fallocate(; mode, offset, len) -> c_int, else -1;
-    // A copy that does not end within this call is made by `pwrite_send`. The token is passed by address.
+    // If a server-side copy outlasts this call, `pwrite_send` writes its data. `token` is a pointer.
     Data: offload_write_send = smb_vfs_call_offload_write_send(
         parent, events, fsctl, token, token_offset; offset, len
     ) -> Option<Request>, else None;
@@ -65,7 +65,7 @@ pub(super) fn add_to(table: &mut Table) -> Option<()> {
 }
 
 /// The file that a change through `fsp` affects, and the kind of change. A named stream counts as metadata of
-/// its base file. `None` if no client is connected to the share.
+/// its base file. `None` unless `fsp` belongs to a client's tree connect.
 fn subject(fsp: Fsp, change: Change) -> Option<(FileId, Change)> {
     if !tree_connect::serves_files(fsp.conn()) {
         return None;
@@ -89,7 +89,7 @@ fn change_file<R>(file: FileId, change: Change, operation: impl FnOnce() -> R) -
     result
 }
 
-/// Runs an operation that changes a directory entry of the file `name`, whose metadata Samba has read.
+/// Runs an operation that changes a directory entry of the file `name`. `name` must have a valid stat.
 fn change_entry(directory: Fsp, name: Name, operation: impl FnOnce() -> c_int) -> c_int {
     let (conn, stat) = (directory.conn(), name.stat());
     if !tree_connect::serves_files(conn) || stat.nlink == 0 {
@@ -104,7 +104,8 @@ fn change_entry(directory: Fsp, name: Name, operation: impl FnOnce() -> c_int) -
 }
 
 unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_int {
-    // A client's own write time is already marked sticky here. Samba sets it again at a disconnect.
+    // The sticky flag distinguishes a client's write time from Samba's own update. The exception is a
+    // disconnect, where Samba itself sets the sticky time again.
     let is_of_samba = (!fsp.has(Flag::WriteTimeForced) || files::is_disconnecting(fsp))
         && [times.atime, times.create_time].iter().all(|time| time.tv_nsec == TIME_OMITTED);
     let change = if is_of_samba { Change::WriteTime } else { Change::Metadata };
@@ -195,7 +196,7 @@ unsafe extern "C" fn fsync_send(handle: Handle, parent: Opaque, events: Events, 
 
 /// The result of [`pwrite_send`] or [`fsync_send`], in the type of that operation.
 unsafe extern "C" fn receive<R: TryFrom<isize> + From<i8>>(request: Request, aio: &mut AioState) -> R {
-    // SAFETY: the request has ended, and has such a state.
+    // SAFETY: the request has completed, and its state is an `Outcome`.
     let outcome = unsafe { request.state::<Outcome>().read() };
     *aio = outcome.aio;
     outcome.result.try_into().unwrap_or(R::from(-1))

@@ -1,11 +1,11 @@
 //! The create contexts of a CREATE by which a client reclaims an open.
 //!
 //! Linux clients add SMB2_CREATE_QUERY_ON_DISK_ID to every CREATE. Samba refuses a reclaim with any context
-//! besides the lease, so it would refuse every reclaim of these clients. The context only asks for the inode
-//! number, which the client knows already. So it is removed from a reclaim.
+//! besides the lease, so it would refuse every reclaim of these clients. This context only asks for the inode
+//! number, which the client knows already. So the shim removes the context from a reclaim.
 //!
-//! Samba decodes all create contexts with one function of another of its libraries, which has had the same
-//! signature since 4.0.
+//! Samba decodes all create contexts with `smb2_create_blob_parse`, which is in a separate library and can
+//! therefore be interposed. Its signature has not changed since 4.0.
 
 use std::ffi::{CStr, c_char, c_void};
 use std::slice;
@@ -20,8 +20,9 @@ const QUERY_ON_DISK_ID: &CStr = c"QFid";
 /// SMB2_CREATE_DURABLE_HANDLE_RECONNECT and its second version (MS-SMB2 2.2.13.2.4 and 2.2.13.2.12).
 const RECONNECTS: [&CStr; 2] = [c"DHnC", c"DH2C"];
 
-/// SMB2_CREATE_DURABLE_HANDLE_REQUEST and its second version (MS-SMB2 2.2.13.2.3 and 2.2.13.2.11). Without
-/// the VFS module they are removed, because nothing could take the durability from the open later.
+/// SMB2_CREATE_DURABLE_HANDLE_REQUEST and its second version (MS-SMB2 2.2.13.2.3 and 2.2.13.2.11). If the VFS
+/// module is not loaded, the shim removes these contexts, because it could not make the open non-durable
+/// later.
 const DURABLE_REQUESTS: [&CStr; 2] = [c"DHnQ", c"DH2Q"];
 
 /// A decoded create context: Samba's `struct smb2_create_blob`.
@@ -53,7 +54,7 @@ unsafe extern "C" fn smb2_create_blob_parse(
     // SAFETY: passed through.
     let status = unsafe { smbd::smb2_create_blob_parse(mem_ctx, buffer, blobs.cast()) };
     if status == 0 && instance::current().is_some() {
-        // SAFETY: Samba has just decoded them, for a CREATE.
+        // SAFETY: Samba has just decoded the contexts of a CREATE into `blobs`.
         unsafe {
             remove_query(&mut *blobs);
             let has_module = !instance::lacks_hook(c"lp_vfs_objects");
@@ -68,7 +69,7 @@ unsafe extern "C" fn smb2_create_blob_parse(
 
 /// # Safety
 ///
-/// `contexts` are decoded ones.
+/// Samba has decoded `contexts`.
 unsafe fn remove_query(contexts: &mut CreateContexts) {
     // SAFETY: promised by the caller.
     unsafe {
@@ -80,7 +81,7 @@ unsafe fn remove_query(contexts: &mut CreateContexts) {
 
 /// # Safety
 ///
-/// `contexts` are decoded ones.
+/// Samba has decoded `contexts`.
 unsafe fn remove(contexts: &mut CreateContexts, tag: &CStr) {
     // SAFETY: promised by the caller. The pointer is not null if there is a context.
     unsafe {
@@ -93,7 +94,7 @@ unsafe fn remove(contexts: &mut CreateContexts, tag: &CStr) {
 
 /// # Safety
 ///
-/// `contexts` are decoded ones.
+/// Samba has decoded `contexts`.
 unsafe fn position(contexts: &CreateContexts, tag: &CStr) -> Option<usize> {
     // SAFETY: promised by the caller. All tags are C strings.
     (0..contexts.count as usize).find(|at| unsafe { CStr::from_ptr((*contexts.first.add(*at)).tag) } == tag)

@@ -1,4 +1,4 @@
-//! A CREATE, the moment at which its open becomes durable, and the end of that open.
+//! Follows an open from its CREATE to its close, and protects the open when it becomes durable.
 //!
 //! ```text
 //!   create_file       Samba opens the file, and stores the open as not durable
@@ -6,8 +6,8 @@
 //!   tdb_store         Samba stores the open as durable, and the cluster commits it with [`NewOpen`]
 //! ```
 //!
-//! If the cluster cannot protect the open, the module takes its durability back during that store. Samba
-//! builds its response afterwards, so the client gets an open without a durable context.
+//! If the cluster cannot protect the open, the module makes the open non-durable again during `tdb_store`.
+//! Samba builds its response afterwards, so the client gets an open without a durable context.
 
 use std::cell::Cell;
 use std::ffi::c_int;
@@ -33,7 +33,7 @@ const KEEP_DATA: [u32; 2] = [1, 3];
 /// FILE_WRITE_DATA and FILE_APPEND_DATA (MS-SMB2 2.2.13.1.1).
 const MAY_WRITE: u32 = 0x2 | 0x4;
 
-/// The facts about a new durable open that the cluster needs and that no record contains.
+/// What the cluster needs to know about a new durable open, beyond Samba's records.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct NewOpen {
     /// The TreeId of its tree connect. Zero if this module has not seen the open.
@@ -44,13 +44,13 @@ pub(crate) struct NewOpen {
 }
 
 thread_local! {
-    /// The open whose record this process has stored last.
+    /// The id of the open whose record this process stored most recently.
     static STORED: Cell<u32> = const { Cell::new(0) };
     /// The handle whose CREATE has just created its file.
     static CREATOR: Cell<Option<Fsp>> = const { Cell::new(None) };
-    /// The open that has become durable last, and its handle until its CREATE ends.
+    /// The open that most recently became durable. Its handle is set only until its CREATE ends.
     static NEW_OPEN: Cell<Option<(NewOpen, Option<Fsp>)>> = const { Cell::new(None) };
-    /// The id of the open that has become durable last, and its flag for that.
+    /// The id and the `durable` flag of the open that most recently became durable.
     static DURABLE: Cell<Option<(u32, DurableFlag)>> = const { Cell::new(None) };
     /// The handle of a CREATE whose open the cluster has refused.
     static REFUSED: Cell<Option<Fsp>> = const { Cell::new(None) };
@@ -61,30 +61,31 @@ pub(crate) fn open_is_stored(open: u32) {
     STORED.set(open);
 }
 
-/// The open that a CREATE is making or reclaiming.
+/// The id of the open that the current CREATE makes or reclaims.
 pub(super) fn open_in_progress() -> u32 {
     STORED.get()
 }
 
-/// Notes the tree connect of a CREATE. A reclaim stores its open before it reaches any operation of the VFS.
+/// Notes the tree connect of a CREATE. The VFS operations would be too late for this, because a reclaim
+/// stores its open before it calls any of them.
 pub(super) fn begin_create(conn: Option<Conn>) {
     let tree_id = conn.filter(|conn| tree_connect::serves_files(*conn)).map_or(0, Conn::tree_id);
     NEW_OPEN.set(Some((NewOpen { tree_id, ..NewOpen::default() }, None)));
 }
 
-/// The open that has become durable last. Samba stores it before it handles the next CREATE.
+/// The open that most recently became durable. Samba stores it before it handles the next CREATE.
 pub(crate) fn new_open() -> NewOpen {
     NEW_OPEN.get().map(|(open, _)| open).unwrap_or_default()
 }
 
-/// Notes that the store of an open is refused.
+/// Notes that an open's record could not be stored, so that [`end_create`] closes a leaked file.
 pub(crate) fn open_is_refused() {
     if Version::current().leaves_refused_file_open {
         REFUSED.set(NEW_OPEN.get().and_then(|(_, fsp)| fsp));
     }
 }
 
-/// Makes an open non-durable. False if it is not the open that the CREATE in progress has just made durable.
+/// Makes an open non-durable. Returns false unless the current CREATE has just made this open durable.
 pub(crate) fn withhold_durability(open: u32) -> bool {
     let Some(((new_open, Some(fsp)), (id, flag))) = NEW_OPEN.get().zip(DURABLE.get()) else { return false };
     // SAFETY: the CREATE has not ended, so its open exists.
@@ -101,17 +102,16 @@ pub(crate) fn is_in_progress() -> bool {
     NEW_OPEN.get().is_some_and(|(_, fsp)| fsp.is_some())
 }
 
-/// Ends a CREATE whose open has become durable.
+/// Cleans up after a CREATE whose open has become durable.
 ///
 /// If the store of the open has failed, Samba before 4.18 sends its client the error, but does not close the
-/// file. Every other client would wait for the break of its oplock. The file cannot be closed earlier,
-/// because the record is locked during the store.
+/// file. Every other client would then wait for an oplock break on the leaked handle. The file cannot be
+/// closed earlier, because the record is locked during the store.
 pub(super) fn end_create() {
     NEW_OPEN.set(NEW_OPEN.get().map(|(open, _)| (open, None)));
     let mut refused = REFUSED.take();
     if refused.is_some() {
-        // SAFETY: the file is still open. Samba itself passes no request when it closes files of its own
-        // accord.
+        // SAFETY: the file is still open. Samba also passes a null request for its internal closes.
         unsafe { smbd::close_file_free(ptr::null_mut(), &mut refused, Close::Error) };
     }
 }
@@ -167,9 +167,9 @@ pub(super) unsafe extern "C" fn create_file(
             contexts_out,
         )
     };
-    // SAFETY: Samba sets it if the call succeeds.
+    // SAFETY: Samba sets `result` if the call succeeds.
     let opened = (status == SUCCESS && of_client.is_some()).then(|| unsafe { result.read() }).flatten();
-    // SAFETY: the same. A caller need not ask for the action.
+    // SAFETY: Samba sets `action` if the call succeeds, unless the pointer is null.
     let creator = opened.filter(|_| unsafe { action.as_ref() } == Some(&CREATED));
     if let Some(fsp) = opened.filter(|fsp| fsp.access() & MAY_WRITE != 0 || !KEEP_DATA.contains(&disposition))
         && creator.is_none()
@@ -186,7 +186,7 @@ pub(super) unsafe extern "C" fn create_file(
     status
 }
 
-/// Without a cookie, Samba grants the open without durability.
+/// Protects an open that becomes durable. If this call fails, Samba grants the open without durability.
 pub(super) unsafe extern "C" fn durable_cookie(
     handle: Handle,
     fsp: Fsp,
@@ -210,7 +210,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
     SUCCESS
 }
 
-/// Samba closes the file within this call, and then stores the open as disconnected.
+/// Handles a lost client. Samba closes the file within this call, and then stores the open as disconnected.
 pub(super) unsafe extern "C" fn durable_disconnect(
     handle: Handle,
     fsp: Fsp,

@@ -3,7 +3,7 @@
 //! When the sidecar asks for it, the main process of `smbd` forks a *deleter*. This process has no client.
 //! For each file it connects to the share as the user of the open, opens the file with FILE_DELETE_ON_CLOSE
 //! and closes it. So the rights of the user, the share modes, the recycle bin and the audit log apply. If a
-//! file hangs, only its deleter does, and the sidecar asks for another one.
+//! deletion hangs, it blocks only its own deleter, and the sidecar requests another deleter.
 //!
 //! Until the deleter gets to a file, no record marks it for deletion. So when a client opens such a file, the
 //! shim asks the sidecar.
@@ -25,7 +25,7 @@ use crate::abi::{Opaque, vfs};
 use crate::fence::instance;
 use crate::{connection, fence};
 
-/// How often the main process checks whether a deleter is wanted. A client may wait for that.
+/// How often the main process checks whether a deleter is wanted. A client may be waiting meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The name of a deleter in `ps`.
@@ -44,12 +44,12 @@ mod create {
 }
 
 thread_local! {
-    /// The number in the shared page for which the last deleter was forked.
+    /// The value of the page's `deleters_wanted` counter when the last deleter was forked.
     static FORKED_FOR: Cell<u32> = const { Cell::new(0) };
 }
 
 /// If the file may be due for deletion, asks the sidecar whether a client may open it. With `may_write`, the
-/// sidecar cancels the deletion, so pass it only after Samba has granted write access.
+/// sidecar cancels the deletion, so set that flag only after Samba has granted write access.
 pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), Status> {
     let stat = name.stat();
     let existing = (stat.nlink != 0).then(|| conn.file_id(&stat).key());
@@ -66,7 +66,7 @@ pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), 
     }
 }
 
-/// Makes the main process check whether a deleter is wanted.
+/// Schedules the main process's next check for whether the sidecar wants a deleter.
 pub(super) fn start() {
     if let Some(events) = Events::main() {
         events.after(POLL_INTERVAL, poll);
@@ -82,7 +82,7 @@ fn poll() {
     // there is no new process.
     if FORKED_FOR.replace(wanted) != wanted && unsafe { libc::fork() } == 0 {
         run_deleter();
-        // SAFETY: takes nothing. The handlers of `exit` belong to the main process.
+        // SAFETY: `_exit` takes no pointer. It skips the exit handlers, which belong to the main process.
         unsafe { libc::_exit(0) };
     }
     start();
@@ -90,7 +90,7 @@ fn poll() {
 
 fn run_deleter() {
     let Some(events) = Events::main() else { return };
-    // SAFETY: the first takes a C string. The second is what Samba calls after a fork.
+    // SAFETY: `prctl` gets a C string. Samba itself calls `smbd_reinit_after_fork` after a fork.
     let status = unsafe {
         libc::prctl(libc::PR_SET_NAME, PROCESS_NAME.as_ptr());
         smbd::smbd_reinit_after_fork(smbd::global_messaging_context(), events, true, ptr::null())
@@ -113,12 +113,12 @@ fn c_string(bytes: &[u8]) -> Result<CString, Status> {
     CString::new(bytes).map_err(|_| status::INVALID_PARAMETER)
 }
 
-/// Connects to the share of a deletion, and runs `action` there as its user.
+/// Connects to the share of a deletion, and runs `action` as the user who requested the deletion.
 fn as_user_in_share(
     deletion: &Deletion,
     action: impl FnOnce(Conn) -> Result<Deleted, Status>,
 ) -> Result<Deleted, Status> {
-    // The connection ends with the frame.
+    // Dropping this talloc frame closes the connection to the share.
     let frame = Frame::new();
     let (session, share, directory) =
         (session_of(&frame, deletion)?, c_string(&deletion.share)?, c_string(&deletion.directory)?);
@@ -147,7 +147,7 @@ fn as_user_in_share(
         };
         let Some(conn) = conn else { return Ok(Deleted::NotMounted) };
         checked(smbd::set_conn_force_user_group(conn, share))?;
-        // With `force user`, the open belongs to that user, whom the share's user lists need not admit.
+        // With `force user`, act as the forced user even if the share's user lists do not admit that user.
         let forced = conn.forced_session();
         let is_user = match forced {
             Some(session) => smbd::smbd_become_authenticated_pipe_user(session),
@@ -172,7 +172,7 @@ fn session_of(frame: &Frame, deletion: &Deletion) -> Result<Opaque, Status> {
     // SAFETY: the strings are C strings, and there is room for each result. This process has no other thread
     // that looks up users.
     unsafe {
-        // If the SID is unknown here, the dead node's uid is used, unless it is root.
+        // If this node cannot map the SID, fall back to the uid from the dead node, but never to root.
         if !(smbd::dom_sid_parse(owner.as_ptr(), &mut sid) && smbd::sid_to_uid(&sid, &mut uid)) {
             uid = Some(deletion.uid).filter(|uid| *uid != 0).ok_or(status::NO_SUCH_USER)?;
         }
@@ -192,7 +192,8 @@ fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
     let (frame, path, known) = (Frame::new(), c_string(&deletion.path)?, &deletion.state);
     let name = match conn.find(&frame, &path) {
         Ok((name, fsp)) if fsp.file_id() == FileId::of_key(deletion.file) => {
-            // Keep the file only if it has changed since. A file in an older state is still deleted.
+            // Keep the file only if it is newer than its known state. A file in an older state is still
+            // deleted.
             if Found::of(fsp).ok_or(status::UNEXPECTED_IO_ERROR)?.compare(known) == Err(Refusal::FileChanged)
             {
                 return Ok(Deleted::Changed);
@@ -206,7 +207,7 @@ fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
         Err(status) => return Err(status),
     };
     let mut fsp = None;
-    // SAFETY: Samba opens and closes files in this way where it has no request.
+    // SAFETY: Samba makes the same calls, with a null request, for its internal opens.
     unsafe {
         checked(vfs::smb_vfs_call_create_file(
             conn.top(),
@@ -231,7 +232,8 @@ fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
         ))?;
         checked(smbd::close_file_free(ptr::null_mut(), &mut fsp, Close::Normal))?;
     }
-    // Sync before the cluster forgets the deletion. Bypass the VFS: this connection has no thread pool.
+    // Sync the directory before the deletion is reported as done. Bypass the VFS, because this connection has
+    // no thread pool.
     if let Ok(directory) = sync::open(conn, &sync::split(&path).0, sync::CURRENT) {
         let _ = directory.duplicate().map(|directory| directory.sync_all());
         sync::close(directory);

@@ -1,4 +1,4 @@
-//! When the changes of a file are announced, synced and reported.
+//! Decides when the changes of a file are announced, synced and reported.
 //!
 //! ```text
 //!             before a change       before its response           a second after the last change
@@ -7,14 +7,14 @@
 //! ```
 //!
 //! An announcement covers the changes of the next [`ANNOUNCED_FOR_NS`], so a WRITE rarely waits for the
-//! cluster. If the file is tracked, even a process without a durable open of it announces its changes. So the
-//! cluster knows which clients have stale caches, regardless of the share or node through which the file is
-//! changed.
+//! cluster. If the file is tracked, every process announces its changes, even one that has no durable open of
+//! the file. So the cluster knows which clients have stale caches, regardless of the share or node through
+//! which the file is changed.
 //!
 //! # What must stay true
 //!
 //! - No change is acknowledged unless it is synced, or a quorum knows that its opens are dirty.
-//! - A state that is reported as synced was read before the sync began.
+//! - The file state that is reported as synced was read before the sync began.
 //! - After a failed sync the opens of the file stay dirty, in both modes.
 
 use std::cell::{Cell, RefCell};
@@ -38,8 +38,8 @@ use crate::abi::syslog::Problem;
 use crate::abi::tevent::Events;
 use crate::{connection, fence};
 
-/// How long an announcement is valid; less than the time until a silent node is declared down. If a local
-/// program changes a file within this time after a client did, that change goes unnoticed.
+/// How long an announcement is valid. This is shorter than the timeout after which a node is declared down.
+/// If a local program changes a file within this time after a client did, that change goes unnoticed.
 const ANNOUNCED_FOR_NS: i64 = 250_000_000;
 
 /// The time that a change may take to reach the file system. Its announcement must stay valid that long.
@@ -48,7 +48,8 @@ const CHANGE_DURATION_MAX_NS: i64 = ANNOUNCED_FOR_NS / 2;
 /// A file is synced and reported when it has not changed for this long.
 const IDLE_AFTER_NS: u64 = 1_000_000_000;
 
-/// How long a cancelled write still counts as in flight. Its thread goes on, and nothing reports its end.
+/// How long a cancelled write still counts as in flight. Its I/O thread continues, and never reports
+/// completion.
 const CANCELLED_WRITE_NS: u64 = 1_000_000_000;
 
 /// How often changed files are checked for being idle. This is less than [`CHANGE_DURATION_MAX_NS`], so that
@@ -68,7 +69,7 @@ pub(super) enum Change {
     Data,
     /// Times, attributes, names or named streams.
     Metadata,
-    /// The write time, when Samba updates it by itself. No client gets a response for such a change.
+    /// The write time, when Samba updates it by itself. No response acknowledges such a change.
     WriteTime,
 }
 
@@ -78,8 +79,8 @@ thread_local! {
     /// The announcements for files without durable opens in this process.
     static OTHERS: ManuallyDrop<RefCell<BTreeMap<FileId, Announced>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
-    /// The open named streams that have changed, each with its base file. The base file is stored here
-    /// because Samba may already have detached a stream from it when the stream is closed.
+    /// The handles of changed named streams, each with the id of its base file. The id is kept here because
+    /// Samba may detach a stream from its base file before it closes the stream.
     static STREAMS: ManuallyDrop<RefCell<Vec<(Fsp, FileId)>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
@@ -90,7 +91,7 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, is_new: bool) -> Resu
     let file = fsp.file_id();
     let synced = Found::of(fsp).ok_or(libc::EIO)?.stamp;
     add(fsp, id, share, synced);
-    // The grant marks only the new open as dirty.
+    // Committing the new open marks only that open as dirty, so announce for the file's other opens.
     if files::with(file, |known| known.is_dirty() && known.opens.len() > 1) == Some(true) {
         announce(file, Change::Metadata, 0);
     }
@@ -98,7 +99,8 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, is_new: bool) -> Resu
         sync_now(file).inspect_err(|_| forget(fsp, file))?;
     }
     let announced = files::with(file, |known| {
-        // Announce the writes that usually follow. This is safe: no other client has a new file open.
+        // Announce in advance the writes that usually follow the creation of a file. This is safe, because no
+        // other client has the new file open.
         if is_new {
             let until_ns = known.storage_time_ns().saturating_add(ANNOUNCED_FOR_NS);
             known.announced = Announced { until_ns, changes_data: true, ..known.announced };
@@ -118,7 +120,7 @@ pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &Fil
     let file = fsp.file_id();
     add(fsp, id, share, known.synced);
     let is_unsynced = files::with(file, |known| {
-        // The cluster does not know yet that this open is dirty, too.
+        // Force a new announcement: the cluster has not marked the reclaimed open as dirty yet.
         known.announced.is_dirty = false;
         known.changes != known.synced || known.has_failed
     });
@@ -132,7 +134,8 @@ pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &Fil
     }
 }
 
-/// Adds a durable open of a file in state `stamp`. Unsynced changes of other processes count as our own.
+/// Adds a durable open of a file in state `stamp`. If another process has left unsynced changes in the file,
+/// this process treats them as its own.
 fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
     let file = fsp.file_id();
     let is_unsynced =
@@ -184,7 +187,7 @@ pub(super) fn forget(fsp: Fsp, file: FileId) {
     files::forget_if_unused(file);
 }
 
-/// Forgets a handle when Samba frees it. After some errors, Samba does that without [`release`].
+/// Calls [`forget`] when Samba frees a handle. After some errors, Samba frees a handle without [`release`].
 struct Forgets(Fsp, FileId);
 
 impl Drop for Forgets {
@@ -204,7 +207,7 @@ pub(super) fn before_change(file: FileId, change: Change) {
     }
 }
 
-/// An asynchronous write in flight. Samba cancels a write by freeing its request, which drops this.
+/// An asynchronous write in flight. Samba cancels a write by freeing its request, which drops this guard.
 pub(super) struct Writing(FileId, Change);
 
 impl Drop for Writing {
@@ -226,7 +229,7 @@ pub(super) fn before_write(file: FileId, change: Change) -> Writing {
     Writing(file, change)
 }
 
-/// Notes a change that was made, or has failed halfway. The next response waits for its sync.
+/// Notes a completed or partly failed change. In strict mode, the next response waits for a sync.
 pub(super) fn after_change(file: FileId, change: Change) {
     if note_change(file, change) && change != Change::WriteTime {
         OWED.with(|owed| {
@@ -269,7 +272,7 @@ pub(super) fn directory_changes(file: FileId, directory: CString) {
     files::with(file, |known| known.directories.push(directory));
 }
 
-/// Returns whether the change has to be synced before it is acknowledged.
+/// Notes a change, and returns whether it has to be synced before it is acknowledged.
 fn note_change(file: FileId, change: Change) -> bool {
     unsynced::note(file, Part::Inode);
     // Announce again: the change may have been slow, or a FLUSH may have made the opens clean meanwhile.
@@ -315,7 +318,7 @@ fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64)
     }
     let until_ns = time_ns.saturating_add(valid_for_ns);
     let opens = files::with(file, |known| known.open_ids()).unwrap_or_default();
-    // Only the first announcement of dirty opens waits for the disks of the cluster.
+    // Set `is_dirty` only the first time, because a dirty mark waits until a quorum has synced it.
     let request = Request::Changing {
         file: key,
         opens,
@@ -352,9 +355,9 @@ pub(super) fn sync_owed() -> Synced {
     owed.into_iter().filter(|file| is_unsynced(*file)).map(sync_now).fold(Ok(()), Result::and)
 }
 
-/// Plans a sync of a file. `through` is the caller's handle of the file or of one of its streams. Other
-/// handles that are being closed are used only if the caller `waits` for the sync. Returns the plan and the
-/// number of changes that it covers, or `None` if the file is not protected.
+/// Plans a sync of a file. `through` is the caller's handle of the file or of one of its streams. The plan
+/// uses other handles that are being closed only if `waits` is set, that is, if the caller blocks. Returns
+/// the plan and the number of changes that it covers, or `None` if the file is not protected.
 fn begin_sync(file: FileId, through: Option<Fsp>, waits: bool) -> Option<(Plan, u64)> {
     let is_usable = |fsp: &Fsp| waits || Some(*fsp) == through || !fsp.has(Flag::Closing);
     let (fsp, changes, directories) = files::with(file, |known| {
@@ -370,9 +373,9 @@ fn begin_sync(file: FileId, through: Option<Fsp>, waits: bool) -> Option<(Plan, 
     Some((plan, changes))
 }
 
-/// Notes the result of a sync that covers this number of changes.
+/// Notes the result of a sync that covers the file's first `changes` changes.
 fn end_sync(file: FileId, changes: u64, synced: Synced) -> Synced {
-    // Collect the background sync first: the kernel reports an error to only one of two syncs.
+    // Wait for any background sync first: the kernel reports an error to only one of two concurrent syncs.
     end_background_sync(file);
     files::with(file, |known| match synced {
         Ok(()) => {
@@ -398,7 +401,7 @@ fn any_open(file: FileId) -> Option<Fsp> {
     files::with(file, |known| known.opens.iter().map(|open| open.fsp).find(|fsp| !fsp.has(Flag::Closing)))?
 }
 
-/// Starts one sync for all writes that wait, unless one is in progress.
+/// Starts one shared sync for all waiting writes, unless a sync is already in progress.
 fn sync_waiting(file: FileId) {
     /// Clears `is_syncing` when dropped, which also happens if Samba cancels the sync.
     struct Syncing(FileId);
@@ -457,22 +460,22 @@ fn take_error(file: FileId) -> Synced {
     files::with(file, |known| known.unreported_error.take()).flatten().map_or(Ok(()), Err)
 }
 
-/// Reports to the cluster that the first `changes` changes are synced, and left the file in state `synced`.
+/// Reports to the cluster that the first `changes` changes are synced. `synced` is the resulting file state.
 /// Does nothing if a client has changed the file since.
 fn report(file: FileId, changes: u64, synced: FileStamp) {
     let request = files::with(file, |known| {
         known.note_clock(synced);
         (known.of_clients <= changes && !known.has_failed).then(|| {
             known.announced.is_dirty = false;
-            // The announcement stays valid for a write in flight, and for a write time that Samba has set
-            // since.
+            // Keep the announcement if a write is in flight, or if Samba has updated the write time
+            // meanwhile.
             let is_at_rest = known.changes == changes && !known.is_writing();
             let until_ns = if is_at_rest { mem::take(&mut known.announced).until_ns } else { 0 };
             Request::Synced { file: file.key(), opens: known.open_ids(), until_ns, synced }
         })
     });
     if let Some(Some(request)) = request {
-        // If the cluster does not record it, the opens stay dirty there, which is safe.
+        // If this request fails, the cluster still considers the opens dirty, which is safe.
         connection::ask(&request, Vec::new());
     }
 }
@@ -510,7 +513,7 @@ fn settle(file: FileId) {
     }
 }
 
-/// Waits for the sync of a file in the background, if there is one.
+/// Waits for the file's background sync, if there is one.
 fn end_background_sync(file: FileId) {
     if let Some((sync, changes, stamp)) = files::with(file, |known| known.background.take()).flatten() {
         end_settling(file, changes, stamp, sync.wait());
@@ -576,7 +579,7 @@ impl File {
         self.clock_ahead_ns = self.clock_ahead_ns.max(stamp.change_time_ns.saturating_sub(time_of_day_ns()));
     }
 
-    /// The time by the storage's clock, as far as it is known to be ahead.
+    /// Estimates the storage's clock: the local time plus the largest lead observed so far.
     fn storage_time_ns(&self) -> i64 {
         time_of_day_ns().saturating_add(self.clock_ahead_ns)
     }

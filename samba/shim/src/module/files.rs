@@ -19,9 +19,9 @@ pub(super) struct Open {
     pub(super) fsp: Fsp,
     /// The low half of its persistent id.
     pub(super) id: u32,
-    /// What the cluster knows of the handle.
+    /// The handle state that was last reported to the cluster.
     pub(super) reported: HandleState,
-    /// Whether its client is lost, and Samba is about to keep the open for it.
+    /// Whether the client's connection is lost, and Samba is about to store the open as disconnected.
     pub(super) is_disconnecting: bool,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Announced {
     pub(super) is_dirty: bool,
 }
 
-/// A file with durable opens. One flat state, because each step of a sync in `durability` updates several
+/// A file with durable opens. The struct is flat because each step of a sync in `durability` updates several
 /// counters and flags together.
 #[derive(Default)]
 pub(super) struct File {
@@ -47,27 +47,27 @@ pub(super) struct File {
     pub(super) clock_ahead_ns: i64,
     /// The number of changes so far.
     pub(super) changes: u64,
-    /// `changes` after the last change by a client, as opposed to Samba itself.
+    /// The value of `changes` after the last change by a client. Samba's write time updates do not count.
     pub(super) of_clients: u64,
     /// How many of the changes are synced.
     pub(super) synced: u64,
     /// The time of the last change by a client, on the clock of [`frame::page::now_ns`].
     pub(super) changed_at_ns: u64,
-    /// Directories, besides its current parent, in which the file's entries changed since the last sync.
+    /// Other directories to sync besides the file's parent, because a link, unlink or rename changed them.
     pub(super) directories: Vec<CString>,
     /// Whether a sync has failed. The page cache may then differ from the storage forever.
     pub(super) has_failed: bool,
-    /// The `errno` of a failed sync in the background, until a client gets it.
+    /// The `errno` of a failed background sync, kept until it is returned to the client.
     pub(super) unreported_error: Option<c_int>,
-    /// The asynchronous writes that have not ended.
+    /// The number of asynchronous writes in flight.
     pub(super) writing: usize,
     /// Until this time, a write that Samba has cancelled may still reach the file.
     pub(super) cancelled_until_ns: u64,
-    /// Whether a sync is in progress that the next writes wait for.
+    /// Whether a sync for earlier writes is in progress. Later writes wait until it completes.
     pub(super) is_syncing: bool,
     /// The writes that share the next sync.
     pub(super) waiting: Vec<Waiter>,
-    /// A sync in the background, the number of changes that it covers, and the state of the file before it.
+    /// The running background sync, the number of changes that it covers, and the file state at its start.
     pub(super) background: Option<(Detached, u64, FileStamp)>,
 }
 
@@ -77,7 +77,7 @@ thread_local! {
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
 }
 
-/// Runs `action`, which must not call the VFS, on all files.
+/// Runs `action` on the table of files. `action` must not call the VFS.
 pub(super) fn all<R>(action: impl FnOnce(&mut BTreeMap<FileId, File>) -> R) -> R {
     FILES.with(|files| action(&mut files.borrow_mut()))
 }
@@ -108,7 +108,7 @@ pub(crate) fn closes_only_open(key: &[u8]) -> bool {
         && fence::page().is_some_and(|page| !page.may_share_file(key))
 }
 
-/// Whether the client of a handle is lost, and Samba is about to keep the open for it.
+/// Whether the handle's connection is lost, and Samba is about to store the open as disconnected.
 pub(super) fn is_disconnecting(fsp: Fsp) -> bool {
     with(fsp.file_id(), |known| known.opens.iter().any(|open| open.fsp == fsp && open.is_disconnecting))
         == Some(true)

@@ -1,4 +1,4 @@
-//! The name of a file that was being renamed when its node died.
+//! Finds the new name of a file that was being renamed when its node died.
 //!
 //! Samba renames a file and then stores the new name. If the node dies in between, all records contain the
 //! old name. Then a reclaim does not find the file, and this module searches for its inode: first in the
@@ -12,10 +12,11 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// The most names that a search reads. This takes tens of milliseconds on a local disk; the client waits.
+/// The maximum number of directory entries that one search reads. On a local disk, this keeps the client
+/// waiting for tens of milliseconds.
 const NAMES_MAX: usize = 10_000;
 
-/// The name of the file with this inode, if it is not `known_as`.
+/// Searches for the new path of this inode. `None` if the path is still `known_as`, or is not found.
 pub(super) fn new_name_of(inode: u64, known_as: &CStr) -> Option<CString> {
     let known_as = Path::new(OsStr::from_bytes(known_as.to_bytes()));
     if fs::metadata(known_as).is_ok_and(|found| found.ino() == inode) {

@@ -1,7 +1,7 @@
-//! A reclaim: the file is compared with what its client knows of it, and the sidecar learns of a refusal.
+//! Handles a reclaim: checks that the file is in the expected state, and reports a refusal to the sidecar.
 //!
 //! The record of an open contains a *cookie*, with the metadata that the file had when the client was
-//! disconnected. Samba refuses a reclaim if any of them differs. After the death of a node there are no such
+//! disconnected. Samba refuses a reclaim if the file's metadata differ. A node that dies saves no such
 //! metadata. So the module compares the file itself ([`super::stamp`]), and then lets Samba's comparison
 //! succeed.
 //!
@@ -33,7 +33,7 @@ use crate::{connection, fence};
 /// FILE_ATTRIBUTE_SPARSE_FILE (MS-FSCC 2.6).
 const SPARSE: u32 = 0x200;
 
-/// 1970 in the time of Windows, which counts 100 ns since 1601.
+/// The Unix epoch as a Windows FILETIME, in units of 100 ns since 1601.
 const UNIX_EPOCH_NT: u64 = 116_444_736_000_000_000;
 
 /// The reclaim in progress.
@@ -52,7 +52,7 @@ struct Reclaim {
 
 thread_local! {
     static RECLAIM: Cell<Option<Reclaim>> = const { Cell::new(None) };
-    /// The name that replaces the one in the cookie.
+    /// The new path of a renamed file. The cookie points to this string during the reclaim.
     static NEW_NAME: Cell<Option<CString>> = const { Cell::new(None) };
 }
 
@@ -78,7 +78,7 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     {
         (Some(conn), Some(Reply::Compare { known })) => (conn, known),
         (Some(conn), _) if matches!(tree_connect::entered(conn), Ok(None)) => return reconnect(),
-        // End the process, or the open would continue without write-through. The client reconnects.
+        // Kill the process: otherwise the open would continue without write-through. The client reconnects.
         _ => fence::end_process(),
     };
     let begun = Reclaim { conn, open, known, cookie: None, fsp: None, refusal: None };
@@ -96,8 +96,8 @@ pub(super) unsafe extern "C" fn durable_reconnect(
         durability::protect_reclaimed(fsp, id, share, &known);
     } else {
         let now = UNIX_EPOCH_NT + time_of_day_ns().cast_unsigned() / 100;
-        // SAFETY: the open has no file. Samba would keep it until the end of this process, and then do the
-        // same. A second call has no effect.
+        // SAFETY: the open has no file. Samba would make the same call when this process exits, and a second
+        // call is a no-op.
         unsafe { smbd::smbXsrv_open_close(open, now) };
         let refusal = ended.refusal.unwrap_or(ended.refusal_of_samba(status));
         connection::ask(&Request::ReclaimRefused { open: id, tree_id: conn.tree_id(), refusal }, Vec::new());
@@ -116,7 +116,7 @@ impl Reclaim {
         }
     }
 
-    /// Finds the file of a cookie and compares it.
+    /// Finds the file that a cookie names, and compares it with the known file state.
     fn accept(&self, cookie: Cookie) -> Result<(), Refusal> {
         if cookie.share_path() != self.conn.directory() {
             return Err(Refusal::OtherSharePath);
@@ -144,7 +144,7 @@ impl Reclaim {
     }
 }
 
-/// Compares the file of a reclaim, before Samba has changed anything.
+/// Decodes the cookie. In a reclaim, also verifies the file before Samba has changed anything.
 ///
 /// # Safety
 ///
@@ -178,7 +178,7 @@ pub(super) unsafe extern "C" fn fstat(handle: Handle, fsp: Fsp, stat: *mut Stat)
     result
 }
 
-/// Updates the cookie again, because the creation time comes with the DOS attributes.
+/// Updates the cookie again, because Samba reads the creation time together with the DOS attributes.
 pub(super) unsafe extern "C" fn fget_dos_attributes(
     handle: Handle,
     fsp: Fsp,
@@ -187,7 +187,7 @@ pub(super) unsafe extern "C" fn fget_dos_attributes(
     // SAFETY: passed through.
     let status = unsafe { vfs::smb_vfs_call_fget_dos_attributes(handle.next(), fsp, attributes) };
     // Before 4.25, Samba forgets that the client has made the file sparse.
-    // SAFETY: they are set if the call succeeds.
+    // SAFETY: `attributes` is set if the call succeeds.
     if update_cookie(fsp) && status == SUCCESS && unsafe { attributes.read() } & SPARSE != 0 {
         fsp.set(Flag::Sparse);
     }

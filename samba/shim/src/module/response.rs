@@ -1,8 +1,8 @@
-//! What has to happen before a client gets a response.
+//! Syncs and reports a request's changes before the client gets the response.
 //!
-//! One SMB2 request may make many changes, and no VFS operation marks its end. But Samba ends each request
-//! through libtevent, and names the type of its state. So two functions of that library are interposed. They
-//! cost a few memory loads for every other request.
+//! One SMB2 request may make many changes, and no VFS operation marks its end. But Samba completes each
+//! request through libtevent, and the type name of the request's state identifies the SMB2 command. So the
+//! shim interposes two functions of libtevent. For unrelated requests, they cost a few memory loads.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char};
@@ -26,7 +26,7 @@ const CHANGING: [&CStr; 3] =
     [c"struct smbd_smb2_write_state", c"struct smbd_smb2_ioctl_state", c"struct smbd_smb2_close_state"];
 
 thread_local! {
-    /// The client handle whose metadata Samba has read last. Samba reads them at the start of a SET_INFO.
+    /// The client handle of Samba's most recent fstat. Samba calls fstat at the start of a SET_INFO.
     static EXAMINED: Cell<Option<Fsp>> = const { Cell::new(None) };
 }
 
@@ -60,7 +60,7 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
             report_handles();
         }
         if let Err(error) = synced {
-            // SAFETY: it takes any number.
+            // SAFETY: the function accepts any error number.
             return request.fail(unsafe { smbd::map_nt_error_from_unix(error) });
         }
     }
@@ -68,7 +68,7 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     unsafe { tevent::_tevent_req_done(request, location) }
 }
 
-/// Gives a refused tree connect the status of the sidecar, and ends a CREATE that has failed.
+/// Replaces the status of a tree connect that the sidecar has refused, and cleans up after a failed CREATE.
 ///
 /// # Safety
 ///

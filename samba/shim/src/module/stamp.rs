@@ -1,10 +1,10 @@
-//! Checks that a file is in a state that the client of an open knows: the second defence against stale
-//! caches.
+//! Checks that a file has not changed without the knowledge of an open's client. This is the second defence
+//! against stale caches, after the revocation of cached reads.
 //!
 //! The check relies on the change time (`st_ctim`), which the file system sets at every change and no program
-//! can set. Every process announces its changes before it makes them, and reports the state of the file when
-//! it has synced them. So any other change time means a foreign change or a rollback. The check does not
-//! depend on the gate, on share names or on paths.
+//! can set. Every process announces its changes before it makes them, and reports the state of the file after
+//! syncing them. So any other change time means a foreign change or a rollback. The check does not depend on
+//! the gate, on share names or on paths.
 
 use frame::{FileStamp, FileState, Refusal};
 
@@ -15,7 +15,7 @@ use crate::abi::vfs;
 /// one tick of the kernel's clock.
 const CLOCK_TICK_MAX_NS: u64 = 10_000_000;
 
-/// A file as it is now.
+/// The current metadata of a file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Found {
     pub(super) stamp: FileStamp,
@@ -30,13 +30,13 @@ impl Found {
     /// Reads the metadata of an open file through the modules of its share.
     pub(super) fn of(fsp: Fsp) -> Option<Self> {
         let mut stat = Stat::zeroed();
-        // SAFETY: the file is open, and there is room for the reply.
+        // SAFETY: the file is open, and `stat` is writable.
         if unsafe { vfs::smb_vfs_call_fstat(fsp.conn().top().next(), fsp, &raw mut stat) } != 0 {
             return None;
         }
         let [access_time_ns, write_time_ns, change_time_ns] =
             [stat.atime, stat.mtime, stat.ctime].map(|time| nanoseconds(time.tv_sec, time.tv_nsec));
-        // Older versions of Samba put the seconds of the write time into the change time.
+        // Prefer the kernel's change time: older Samba versions overwrite its seconds with the write time's.
         let of_kernel = fsp.kernel_stat().map(|stat| nanoseconds(stat.st_ctime, stat.st_ctime_nsec));
         let change_time_ns = of_kernel.unwrap_or(change_time_ns);
         Some(Self {
@@ -45,7 +45,7 @@ impl Found {
         })
     }
 
-    /// Checks that the file is in a state that a client knows of.
+    /// Checks that the file matches the known state, or differs only by announced changes or by an access.
     pub(super) fn compare(&self, known: &FileState) -> Result<(), Refusal> {
         let (found, synced, until_ns) = (self.stamp, known.synced, known.changing_until_ns);
         let has_same_data = (found.size, found.write_time_ns) == (synced.size, synced.write_time_ns);

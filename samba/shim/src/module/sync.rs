@@ -28,12 +28,12 @@ pub(super) struct Outcome {
     pub(super) aio: AioState,
 }
 
-/// An asynchronous operation that ends after a sync.
+/// An asynchronous operation that completes only after a sync.
 pub(super) struct Waiter {
     request: Request,
     /// The handle of the operation. Samba keeps it open as long as the request exists.
     pub(super) fsp: Fsp,
-    /// Samba frees requests in progress when it loses the client.
+    /// Tracks whether `request` still exists: Samba frees pending requests when it loses the client.
     exists: Weak<()>,
 }
 
@@ -51,12 +51,12 @@ impl Waiter {
 
     pub(super) fn set_outcome(&self, outcome: Outcome) {
         if self.exists() {
-            // SAFETY: the request exists, and has such a state.
+            // SAFETY: the request exists, and its state is an `Outcome`.
             unsafe { self.request.state::<Outcome>().write(outcome) };
         }
     }
 
-    /// Ends the operation, with an error if the sync has failed. Samba then responds to its client.
+    /// Completes the operation, with an error if the sync has failed. Samba then responds to its client.
     pub(super) fn finish(self, synced: Synced) {
         if let Err(error) = synced {
             self.set_outcome(Outcome { result: -1, aio: AioState { error, duration_ns: 0 } });
@@ -67,7 +67,7 @@ impl Waiter {
     }
 }
 
-/// What one sync covers.
+/// The files and directories that one sync covers.
 #[derive(Default)]
 pub(super) struct Plan {
     /// Handles of clients.
@@ -75,7 +75,7 @@ pub(super) struct Plan {
     /// Handles that were opened for this sync.
     opened: Vec<Fsp>,
     changes: Vec<Changes>,
-    /// Why something could not be opened.
+    /// The `errno` of a failure while the plan was prepared. It makes the sync fail.
     error: Option<c_int>,
 }
 
@@ -125,7 +125,7 @@ impl Plan {
         }
     }
 
-    /// Adds a file or directory. One that no longer exists needs no sync.
+    /// Opens a file or directory and adds it to the plan. Skips it if it no longer exists.
     fn open(&mut self, conn: Conn, directory: &CStr, name: &CStr) {
         match open(conn, directory, name) {
             Ok(fsp) => self.opened.push(fsp),
@@ -134,8 +134,8 @@ impl Plan {
         }
     }
 
-    /// Starts the sync as a talloc child of `parent`. Unless Samba cancels it by freeing `parent`, `done` is
-    /// called from the event loop, or at once if there is nothing to sync.
+    /// Starts the sync as a talloc child of `parent`. `done` is called from the event loop, or at once if
+    /// there is nothing to sync. If Samba cancels the sync by freeing `parent`, `done` is never called.
     pub(super) fn start(self, parent: Opaque, events: Events, done: impl FnOnce(Synced) + 'static) {
         let all: Vec<_> = self.handles.iter().chain(&self.opened).copied().collect();
         let request = Request::new(parent, 0_u8);
@@ -144,7 +144,7 @@ impl Plan {
         for (fsp, request) in
             self.handles.iter().filter(|fsp| !fsp.has(Flag::Closing)).zip(request.iter().cycle())
         {
-            // SAFETY: both exist.
+            // SAFETY: the handle and the request exist.
             unsafe { smbd::aio_add_req_to_fsp(*fsp, *request) };
         }
         let job = Rc::new(Job { error: Cell::new(self.error), plan: self, request, done: Box::new(done) });
@@ -161,7 +161,8 @@ impl Plan {
         job.finish_if_last();
     }
 
-    /// Starts the sync in a thread. Returns the plan if that fails, as for a file unknown to the kernel.
+    /// Starts the sync in a thread. Returns the plan if that fails, for example if a file has no kernel
+    /// descriptor.
     pub(super) fn detach(self) -> Result<Detached, Self> {
         let files: Option<Vec<_>> =
             self.handles.iter().chain(&self.opened).map(|fsp| fsp.duplicate()).collect();
@@ -202,12 +203,12 @@ impl Plan {
     }
 }
 
-/// Whether a module of the share ends its operations only in the main loop.
+/// Whether the share has a VFS module that completes its I/O only in Samba's main event loop.
 fn needs_main_loop(fsp: Fsp) -> bool {
     fsp.conn().has_module(c"io_uring")
 }
 
-/// A sync in progress that needs nothing of Samba.
+/// A sync that runs in its own thread, independently of Samba.
 pub(super) struct Detached {
     thread: JoinHandle<Synced>,
     changes: Vec<Changes>,
@@ -225,9 +226,9 @@ impl Detached {
     }
 }
 
-/// Runs `spawn` so that a thread which it starts gets none of the signals that Samba waits for.
+/// Runs `spawn` with all signals blocked, so that the new thread never receives Samba's signals.
 fn without_signals<R>(spawn: impl FnOnce() -> R) -> R {
-    // SAFETY: all-zero bytes are a valid set, and both exist.
+    // SAFETY: all-zero bytes are a valid signal set, and both sets outlive the calls.
     unsafe {
         let (mut all, mut before) = (mem::zeroed(), mem::zeroed());
         libc::sigfillset(&mut all);
@@ -242,7 +243,7 @@ fn without_signals<R>(spawn: impl FnOnce() -> R) -> R {
 /// close all files, so the handles that were opened for the sync do not leak.
 struct Job {
     plan: Plan,
-    /// The parent of the parts.
+    /// The talloc parent of the individual fsync requests.
     request: Option<Request>,
     error: Cell<Option<c_int>>,
     done: Box<dyn FnOnce(Synced)>,
@@ -258,7 +259,7 @@ impl Job {
         self.finish_if_last();
     }
 
-    /// Gives up a reference, and ends the sync if that was the last one.
+    /// Drops this reference to the job. The last reference completes the sync.
     fn finish_if_last(self: Rc<Self>) {
         let Some(Self { plan, request, error, done }) = Rc::into_inner(self) else { return };
         if let Some(request) = request {
@@ -282,7 +283,7 @@ fn is_unsupported(error: c_int) -> bool {
 /// The current directory, which is also the path of the share's root.
 pub(super) const CURRENT: &CStr = c".";
 
-/// The directory of a path below the root of a share, and the name in it.
+/// Splits a path, relative to the share's root, into its directory and its file name.
 pub(super) fn split(path: &CStr) -> (CString, CString) {
     let bytes = path.to_bytes();
     let (directory, name) = match bytes.iter().rposition(|byte| *byte == b'/') {
@@ -303,7 +304,7 @@ pub(super) fn open(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_i
         if error != libc::EACCES {
             return Err(error);
         }
-        // SAFETY: they take nothing, and are called as a pair.
+        // SAFETY: `become_root` and `unbecome_root` take no arguments, and are called as a pair.
         unsafe {
             smbd::become_root();
             let opened = open_as_user(conn, directory, name);
@@ -330,7 +331,7 @@ fn open_as_user(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int>
     };
     let (path, name) = path.zip(Name::new(&frame, name)).ok_or(libc::ENOMEM)?;
     let (how, mut fsp) = (OpenHow { flags: libc::O_RDONLY | kind, mode: 0, resolve: 0 }, None);
-    // SAFETY: all of them exist. The new handle is freed here unless it is returned.
+    // SAFETY: all arguments are valid. The new handle is freed here unless it is returned.
     unsafe {
         status::checked(smbd::create_internal_fsp(conn, path, &mut fsp)).map_err(errno_of)?;
         let fsp = fsp.ok_or(libc::ENOMEM)?;

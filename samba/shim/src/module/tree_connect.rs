@@ -10,8 +10,8 @@
 //!
 //! So the sidecar never hears of a client that Samba's checks refuse. Printers have no VFS modules.
 //!
-//! While the cluster observes, no share is protected, and the sidecar knows no tree connect. When protection
-//! begins, each process enters its shares again. If another node serves one of them, the client is reset.
+//! In observe mode, no share is protected, and the sidecar knows no tree connect. When protection begins,
+//! each process enters its shares again. If another node serves one of them, the client is reset.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -35,14 +35,15 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How often an idle process checks whether protection has begun.
 const MODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A share whose durable opens the cluster knows.
+/// A share whose durable opens the cluster protects.
 #[derive(Clone, Copy)]
 pub(super) struct Protected {
     /// Whether changes are acknowledged before they are synced (`holdfast:durability = relaxed`).
     pub(super) is_relaxed: bool,
     /// The device of its root, as in Samba's file ids. 0 if it is unknown.
     pub(super) root_device: u64,
-    /// Whether the sidecar knows that this share grants durable handles. Other shares need no serving node.
+    /// Whether the sidecar knows that this share grants durable handles. A share without durable handles
+    /// needs no serving node.
     grants_durable_handles: bool,
 }
 
@@ -60,7 +61,8 @@ struct TreeConnect {
     tree_id: u32,
     share: Vec<u8>,
     gate: Cell<Gate>,
-    /// The incarnation that has decided `gate`. `None` if this process was passive.
+    /// The incarnation under which the sidecar learned of this tree connect. `None` if this process was
+    /// passive.
     known_to: Cell<Option<u64>>,
 }
 
@@ -85,7 +87,7 @@ impl TreeConnect {
         Ok(())
     }
 
-    /// Whether the incarnation that decides now has not heard of the tree connect.
+    /// Whether the tree connect has yet to be reported to the sidecar under the current incarnation.
     fn is_unknown(&self) -> bool {
         fence::incarnation().is_some_and(|now| self.known_to.get() != Some(now))
     }
@@ -117,9 +119,10 @@ impl Unavailable {
         }
     }
 
-    /// Whether the connection is reset. Otherwise the client gets STATUS_SHARE_UNAVAILABLE, which Windows
-    /// retries (MS-SMB2 3.2.5.5). macOS unmounts a volume after any status during a reconnect, and retries
-    /// only after a reset. But a reset would cost the non-durable opens in other shares.
+    /// Whether to reset the connection instead of sending STATUS_SHARE_UNAVAILABLE. Windows retries after
+    /// that status (MS-SMB2 3.2.5.5). But a reconnecting macOS client unmounts the volume after any error
+    /// status, and retries only after a reset. A client with other shares is never reset: it would lose its
+    /// non-durable opens there.
     fn resets(self, has_other_shares: bool, is_reconnecting: bool) -> bool {
         !has_other_shares && (is_reconnecting || self == Self::NotReady)
     }
@@ -128,7 +131,8 @@ impl Unavailable {
 thread_local! {
     /// Why the sidecar has refused the tree connect in progress.
     static REFUSAL: Cell<Option<Unavailable>> = const { Cell::new(None) };
-    /// The [`TreeConnect`]s of this process. Never dropped: Samba may end them while the process exits.
+    /// The [`TreeConnect`]s of this process. Never dropped: Samba may free tree connects while the process
+    /// exits.
     static TREE_CONNECTS: ManuallyDrop<RefCell<BTreeMap<u32, Conn>>> =
         const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
@@ -146,9 +150,9 @@ pub(super) fn client_reconnects() {
     IS_RECONNECTING.set(true);
 }
 
-/// Handles a tree connect that has just failed, and that Samba has freed. If the sidecar has refused it,
-/// returns the status for the client, and may reset the connection. Samba itself would say that the share
-/// does not exist.
+/// Called after a tree connect has failed and Samba has freed it. If the sidecar refused the tree connect,
+/// returns the status for the client, and may reset the connection. Samba's own status would say that the
+/// share does not exist.
 pub(super) fn failed() -> Option<Status> {
     if REFUSAL.take()?.resets(any(), IS_RECONNECTING.get()) {
         client::reset();
@@ -166,7 +170,8 @@ fn tree_connect_of<'a>(conn: Conn) -> Option<&'a TreeConnect> {
     unsafe { conn.top().data() }
 }
 
-/// Enters the shares again that the present incarnation does not know, also for an idle client.
+/// Passes the gate again for each tree connect that the current incarnation does not know. Runs on a timer,
+/// so that it also covers idle clients.
 fn poll_mode() {
     let all = TREE_CONNECTS.with(|all| all.borrow().clone());
     let mut unknown =
@@ -182,15 +187,15 @@ pub(super) fn serves_files(conn: Conn) -> bool {
     gate_of(conn).is_some()
 }
 
-/// The share of a connection, if it is protected. Every open calls this function, so it also enforces the
-/// gate if Samba has not resolved the path twice as expected.
+/// The share of a connection, if it is protected. The gate normally acts in Samba's second `realpath` call.
+/// If that call did not happen, this function enforces the gate, because every CREATE calls it.
 pub(super) fn entered(conn: Conn) -> Result<Option<Protected>, Status> {
     let Some(connect) = tree_connect_of(conn).filter(|_| !fence::is_passive()) else { return Ok(None) };
     let gate = &connect.gate;
     if connect.is_unknown() {
         connect.announce(conn).map_err(|_| SHARE_UNAVAILABLE)?;
         if !matches!(gate.get(), Gate::Unprotected) && enter(conn, gate, conn.directory()).is_err() {
-            // It has open files in a share that this node does not serve.
+            // The client has open files in a share that this node does not serve.
             client::reset();
             return Err(SHARE_UNAVAILABLE);
         }
@@ -257,7 +262,8 @@ pub(super) unsafe extern "C" fn realpath(handle: Handle, parent: Opaque, name: N
     resolved
 }
 
-/// The options are read here and not at `connect`, where a module such as `fruit` may change them.
+/// Asks the sidecar to let the client into the share. The share's options are read here, and not in
+/// `connect`, because a module such as `fruit` may change them during `connect`.
 fn enter(conn: Conn, gate: &Cell<Gate>, directory: &CStr) -> Result<Protected, Unavailable> {
     let grants_durable_handles = conn.grants_durable_handles();
     let root_device = loop {
@@ -286,7 +292,7 @@ fn enter(conn: Conn, gate: &Cell<Gate>, directory: &CStr) -> Result<Protected, U
 pub(super) fn device_of(conn: Conn, directory: &CStr) -> Option<u64> {
     let frame = Frame::new();
     let name = Name::new(&frame, directory)?;
-    // SAFETY: both exist.
+    // SAFETY: the connection and the name exist.
     let is_found = unsafe { vfs::smb_vfs_call_stat(conn.top().next(), name) } == 0;
     is_found.then(|| conn.file_id(&name.stat()).device)
 }

@@ -1,4 +1,4 @@
-//! Tracks the files that any process of this `smbd` has changed and that have not been synced since.
+//! Tracks which files have unsynced changes, across all processes of this `smbd`.
 //!
 //! A client may read such changes through its own durable open, and cache them. If a power cut undid the
 //! changes, the client would reclaim its lease with a stale cache. So a file that is listed here is synced
@@ -20,19 +20,19 @@ use crate::abi::smbd::FileId;
 /// positive rate is one in a thousand.
 const SLOTS: usize = 1 << 18;
 
-/// After this time the kernel has written a change by itself: ten times the default of
+/// After this time, the kernel's writeback is assumed to have synced a change. It is ten times the default of
 /// `vm.dirty_expire_centisecs`.
 const WRITEBACK_DELAY_MAX_US: u64 = 300_000_000;
 
 /// The low bits of a slot are the tag. The others are the time in microseconds, which wraps around.
 const TAG_BITS: u32 = 24;
 
-/// The tag of a slot that counts for all files.
+/// The tag of a slot after a collision. It matches every file.
 const ALL_FILES: u64 = 1;
 
 static TABLE: OnceLock<&[AtomicU64]> = OnceLock::new();
 
-/// What has changed of a file or directory.
+/// The part of a file or directory that has changed.
 #[derive(Clone, Copy)]
 pub(super) enum Part {
     /// Its data or metadata.
@@ -41,10 +41,10 @@ pub(super) enum Part {
     Entry,
 }
 
-/// The changes of a file up to some moment.
+/// A snapshot of a file's unsynced changes, taken before a sync.
 pub(super) struct Changes {
     slot: Option<&'static AtomicU64>,
-    /// The value of the slot at that moment, if it was only about this file.
+    /// The value of the slot at the time of the snapshot. `None` if the slot was shared with other files.
     value: Option<u64>,
 }
 
@@ -81,7 +81,7 @@ pub(super) fn changes(file: FileId, part: Part) -> Option<Changes> {
 }
 
 impl Changes {
-    /// Notes that they are synced. The file stays listed if it has changed since.
+    /// Marks these changes as synced. The file stays listed if it has changed since.
     pub(super) fn are_synced(self) {
         if let Some((slot, value)) = self.slot.zip(self.value) {
             let _ = slot.compare_exchange(value, 0, Ordering::SeqCst, Ordering::SeqCst);

@@ -1,8 +1,8 @@
 //! The number of chain locks that this process holds, in any database.
 //!
-//! A request whose reply may wait for other processes ([`frame::Request::Look`]) must not be sent under a
-//! lock that one of them may need. Samba takes chain locks only with `tdb_chainlock`, and libtdb's own locks
-//! end with each call.
+//! The reply to [`frame::Request::Look`] may wait for other processes. So sending that request under a chain
+//! lock could deadlock. Samba takes chain locks only with `tdb_chainlock`, and libtdb releases its internal
+//! locks before each call returns.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

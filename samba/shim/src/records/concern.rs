@@ -19,7 +19,7 @@ pub(crate) enum TdbWrite {
 /// Whether the sidecar has to be asked before this change.
 ///
 /// Without a page there is no sidecar yet, so no client is connected to a share, and there should be no
-/// changes. If there is one anyway, it has to wait for the sidecar.
+/// changes. A change that happens anyway has to wait for the sidecar.
 pub(crate) fn must_ask(page: Option<&PageReader>, database: Database, key: &[u8], change: TdbWrite) -> bool {
     let Some(page) = page else { return true };
     match database {
@@ -39,11 +39,12 @@ pub(crate) fn must_ask(page: Option<&PageReader>, database: Database, key: &[u8]
     }
 }
 
-/// Whether the sidecar has to be asked before `smbd` locks this record to read it. A reclaim begins in this
-/// way.
+/// Whether the sidecar has to be asked before `smbd` locks this record to read it. Every reclaim begins with
+/// such a read.
 ///
-/// - Under CTDB, this concerns opens that another node may have had.
-/// - Otherwise, it concerns tracked opens, except for those that this process has stored itself (`is_own`).
+/// - Under CTDB, the shim asks about opens that may have belonged to another node.
+/// - Without CTDB, it asks about tracked opens, except for those that this process has stored itself
+///   (`is_own`).
 ///
 /// Without a page, no client is connected to a share yet, so there is nothing to reclaim.
 pub(crate) fn must_ask_before_read(
@@ -59,8 +60,8 @@ pub(crate) fn must_ask_before_read(
     if file.is_clustered { page.must_ask_before_read(id) } else { page.may_track_id(id) && !is_own(id) }
 }
 
-/// Whether the sidecar has to know of this message, which asks for the break of an oplock or a lease, before
-/// it is sent. The message begins with the key of the file.
+/// Whether this oplock or lease break message has to be reported to the sidecar before it is sent. The
+/// message begins with the key of the file.
 ///
 /// Without a page, no client is connected to a share yet, so there is nothing to break.
 pub(crate) fn must_report_break(page: Option<&PageReader>, message: &[u8]) -> bool {
@@ -81,9 +82,9 @@ pub(crate) fn version_and_locks(lock_len: usize, value: &[u8]) -> (&[u8], &[u8])
     value.split_at(value.len() % lock_len)
 }
 
-/// The byte-range locks that a store removes from a record of `brlock.tdb`, and those that it adds: the
-/// remainders of both values without their common beginning and end. `smbd` adds a lock at the end, and
-/// closes the gap when it removes one.
+/// Returns the byte-range locks that a store removes from a record of `brlock.tdb`, and the locks that it
+/// adds. They are found by stripping the common prefix and suffix from both values: `smbd` appends a new
+/// lock, and closes the gap when it removes a lock.
 pub(crate) fn changed_locks<'a>(lock_len: usize, stored: &'a [u8], new: &'a [u8]) -> [&'a [u8]; 2] {
     let is_same = |(one, other): &(&[u8], &[u8])| one == other;
     let both = stored.chunks_exact(lock_len).zip(new.chunks_exact(lock_len));
@@ -98,7 +99,7 @@ pub(crate) fn changed_locks<'a>(lock_len: usize, stored: &'a [u8], new: &'a [u8]
 /// of its open.
 pub(crate) fn may_track_locks(page: &PageReader, lock_len: usize, locks: &[u8]) -> bool {
     locks.chunks(lock_len).any(|lock| {
-        // The low half is the key of the open.
+        // The low half of the persistent id is the key of the open.
         lock.first_chunk().is_none_or(|id| page.may_track_id(u32::from_ne_bytes(*id)))
     })
 }

@@ -1,11 +1,11 @@
 //! Reports requests to break an oplock or a lease, before one process of Samba sends them to another.
 //!
-//! A process that is about to change a file sends such a message to processes whose clients cache reads of
-//! it, and does not wait for them. If these processes die before they have passed the break on, their clients
-//! do not get it, and no record shows that it was due.
+//! Before a process changes a file, it sends a break message to each process whose client caches reads of the
+//! file. The sender does not wait. If a receiver dies before it has forwarded the break, its client never
+//! gets the break, and no record shows that one was due.
 //!
-//! Samba sends all messages through one function of another of its libraries. Its signature has not changed
-//! since 4.2.
+//! Samba sends all messages through `messaging_send`, which is in a separate library and can be interposed.
+//! Its signature has not changed since 4.2.
 
 use std::ffi::c_void;
 

@@ -1,4 +1,4 @@
-//! What a passive process tells the sidecar: its durable opens come and go. It waits for nothing.
+//! A passive process notifies the sidecar when it stores or deletes a durable open, and awaits no reply.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -11,11 +11,11 @@ use super::{copy_of, recent};
 use crate::{connection, fence};
 
 thread_local! {
-    /// The opens of which the sidecar was told. Never dropped: Samba may close files while the process exits.
+    /// The opens reported to the sidecar. Never dropped: Samba may close files while the process exits.
     static TOLD: ManuallyDrop<RefCell<BTreeSet<u32>>> = const { ManuallyDrop::new(RefCell::new(BTreeSet::new())) };
 }
 
-/// Reports a change of a record, if it is that of a durable open.
+/// Reports a store or delete if the record belongs to a durable open.
 pub(super) fn tell(
     database: Database,
     key: &[u8],

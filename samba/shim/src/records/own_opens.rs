@@ -7,7 +7,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// 2^16 bits: a process with a thousand opens has a false positive for one in seventy other opens.
+/// With 2^16 bits and a thousand opens in the process, the false positive rate is one in seventy.
 const BITS: usize = 1 << 16;
 
 // Samba uses its databases in one thread, so no ordering is needed.
@@ -30,7 +30,7 @@ pub(crate) fn begin() {
     OWN.iter().for_each(|word| word.store(0, Ordering::Relaxed));
 }
 
-/// The position in the set. The ids of a node are equal modulo eight, so Fibonacci hashing spreads them.
+/// The word and bit mask of an id. A node's ids are all equal modulo eight; Fibonacci hashing spreads them.
 fn place_of(persistent_id: u32) -> (usize, u64) {
     const GOLDEN_RATIO: u32 = 0x9E37_79B9;
     let bit = (persistent_id.wrapping_mul(GOLDEN_RATIO) >> (u32::BITS - BITS.ilog2())) as usize;

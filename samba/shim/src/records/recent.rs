@@ -1,13 +1,13 @@
-//! The keys of the shared records that this process has stored last.
+//! The keys of the share-mode record and the lease record that this process stored most recently.
 //!
-//! They almost always belong to the open that it makes durable next, and the sidecar needs these records. So
+//! These records almost always belong to the next open that becomes durable, and the sidecar needs them. So
 //! they are sent with the request, which saves a round trip. A wrong guess costs that round trip.
 
 use std::cell::RefCell;
 
 use frame::{Database, RecordKey};
 
-/// The longest key of a shared record is that of a lease.
+/// The length of a lease's key, which is longer than a file's key.
 const KEY_MAX: usize = 32;
 
 /// A key and its length.
@@ -27,11 +27,11 @@ struct Recent {
 const NONE: Key = Key { bytes: [0; KEY_MAX], len: 0 };
 
 thread_local! {
-    // All database calls of a process are made in one thread; that of the fence makes none.
+    // All database calls of a process are made in one thread. The fence thread makes none.
     static RECENT: RefCell<Recent> = const { RefCell::new(Recent { file: NONE, lease: NONE }) };
 }
 
-/// Records the key of a record that is about to be stored.
+/// Remembers the key of a record that is about to be stored.
 pub(crate) fn note(database: Database, key: &[u8]) {
     let mut bytes = [0; KEY_MAX];
     let Some(start) = bytes.get_mut(..key.len()) else { return };
@@ -44,13 +44,13 @@ pub(crate) fn note(database: Database, key: &[u8]) {
     });
 }
 
-/// Whether a condition holds for the key of the file whose share modes this process has stored last.
+/// Applies `condition` to the key of the most recently stored share modes. False if none were stored.
 pub(crate) fn is_of_last_file(condition: impl FnOnce(&[u8]) -> bool) -> bool {
     let Key { bytes, len } = RECENT.with_borrow(|recent| recent.file);
     len > 0 && bytes.get(..len).is_some_and(condition)
 }
 
-/// The keys of the records to send.
+/// The keys of the records to send along with the store of a durable open.
 pub(crate) fn keys() -> Vec<RecordKey> {
     let Recent { file, lease } = RECENT.with_borrow(|recent| *recent);
     let keys = [(Database::Locking, file), (Database::Leases, lease)];

@@ -10,7 +10,7 @@ use crate::state::{
 
 impl State {
     /// Closes the opens that an earlier instance of the application has of the file, on any node, connected
-    /// or not. Not for reconnects, in which the instance is ignored.
+    /// or not. Not called for reconnects, which ignore the application instance.
     pub(crate) fn close_earlier_app_instances(&mut self, create: &Create) -> Result<(), Rejection> {
         let Some(instance) = create.app_instance else { return Ok(()) };
         let mut to_close = Vec::new();
@@ -48,8 +48,8 @@ fn check_is_later(open: &OpenDescription, create: &Create, instance: AppInstance
     Err(Rejection::AppInstanceNotLater(open.durable_file_id))
 }
 
-/// Whether the new instance may close the open. Its user needs read access, unless the open has no CreateGuid
-/// and the share is not continuously available.
+/// Whether the new instance may close the open. Normally its user needs read access. No access is needed for
+/// an open without a CreateGuid on a share that is not continuously available.
 fn may_close(open: &OpenDescription, create: &Create) -> bool {
     create.client.may_read
         || (open.create_guid == CreateGuid::default() && !create.share.continuously_available)

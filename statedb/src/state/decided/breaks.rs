@@ -16,7 +16,7 @@ pub enum BreakTarget {
     /// The oplock of an open.
     #[display("open {_0}")]
     Oplock(DurableFileId),
-    /// A lease, and with it what all its opens may cache.
+    /// A lease. The break affects all opens of the lease.
     #[display("lease {}", _0.key)]
     Lease(LeaseId),
 }
@@ -28,8 +28,8 @@ pub struct Break {
     pub to: LeaseState,
     /// The final target of the break. If this is less than `to`, another break follows the acknowledgement.
     pub required: LeaseState,
-    /// The deadline for the acknowledgement. `None` while a persistent open is disconnected: its client is
-    /// asked when it reclaims the open.
+    /// The deadline for the acknowledgement. `None` while a persistent open is disconnected: the break is
+    /// sent when the client reclaims the open.
     pub ack_until: Option<Timestamp>,
 }
 
@@ -84,7 +84,8 @@ pub(crate) struct BreakRequest {
     pub(crate) lease: Option<LeaseId>,
     /// The requester's own open, which is not broken. `None` if its oplock has to be broken too.
     pub(crate) open: Option<DurableFileId>,
-    /// The requesting SMB server. If the breaks make a deletion due, this server deletes the file.
+    /// The requesting SMB server. If the breaks close the last open of a delete-on-close file, this server
+    /// deletes the file.
     pub(crate) owner: Owner,
 }
 
@@ -94,27 +95,29 @@ struct Holder {
     target: BreakTarget,
     held: LeaseState,
     opens: Vec<DurableFileId>,
-    /// Why it has to give up caching; `None` if it can keep everything.
+    /// Why the holder has to give up caching; `None` if it needs no break.
     cause: Option<BreakCause>,
 }
 
 /// How the break of one holder begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BreakAction {
-    /// Its client is asked, and has to acknowledge.
+    /// Send a break that the client has to acknowledge.
     Ask,
     /// A break is in flight; break further once it is acknowledged.
     RequireMore,
-    /// No acknowledgement is needed. Its client is notified if it is connected.
+    /// Lower the caching at once, without an acknowledgement. Notify the client if it is connected.
     Lower,
-    /// Its persistent open is disconnected. The client is asked when it reclaims the open.
+    /// The holder is a disconnected persistent open. Defer the break until the client reclaims the open.
     Save,
-    /// All its opens are disconnected. Durable ones are closed; resilient ones stay, without any caching.
+    /// All opens of the holder are disconnected. Close the durable opens. Resilient opens stay, but lose all
+    /// caching.
     Purge,
 }
 
 impl State {
-    /// Breaks what others cache of the file of an open. True if the request must wait for an acknowledgement.
+    /// Breaks the other oplocks and leases on the file of an open. Returns true if the request must wait for
+    /// an acknowledgement.
     pub(crate) fn break_others(&mut self, id: DurableFileId, cause: BreakCause) -> Result<bool, Rejection> {
         let Some(open) = self.opens.get(id) else { return Ok(false) };
         let Some(owner) = open.connected_through() else { return Ok(false) };
@@ -128,17 +131,17 @@ impl State {
         self.break_for(request, |_| Some(cause))
     }
 
-    /// Breaks the leases on a directory whose contents have changed. `except` is the parent lease that the
-    /// open making the change has named; it is not broken (MS-SMB2 3.3.4.20).
+    /// Breaks the leases on a directory whose contents have changed. `except` is the parent lease of the open
+    /// that made the change. That lease is not broken (MS-SMB2 3.3.4.20).
     pub(crate) fn break_directory(&mut self, directory: FileKey, owner: Owner, except: Option<LeaseId>) {
         let request = BreakRequest { file: directory, lease: except, open: None, owner };
         let waits = self.break_for(request, |_| Some(BreakCause::ChangeInDirectory));
         debug_assert_eq!(waits, Ok(false), "a change in a directory waits for no acknowledgement");
     }
 
-    /// Breaks the caching of a file's other opens. `cause` says why an open has to give up caching, if it has
-    /// to. Returns true if the request must wait for an acknowledgement. Refuses, without any change, if a
-    /// disconnected persistent open needs a break that cannot be deferred until its reclaim.
+    /// Breaks the caching of a file's other opens. `cause` returns why an open has to give up caching, or
+    /// `None`. Returns true if the request must wait for an acknowledgement. If a disconnected persistent
+    /// open needs a break that cannot be deferred, the request is refused and no break begins.
     pub(crate) fn break_for(
         &mut self,
         request: BreakRequest,
@@ -161,7 +164,7 @@ impl State {
         Ok(waits)
     }
 
-    /// The other holders that cache the file. The cause for a lease is the greatest one of all its opens.
+    /// The other oplocks and leases on the file. A lease gets the greatest break cause among its opens.
     fn holders(&self, request: BreakRequest, cause: impl Fn(&Open) -> Option<BreakCause>) -> Vec<Holder> {
         let mut holders: BTreeMap<BreakTarget, Holder> = BTreeMap::new();
         for open in self.opens.of_file(request.file) {
@@ -203,8 +206,9 @@ impl State {
             }
             BreakAction::Save
         } else {
-            // A resilient open stays without any caching (MS-SMB2 3.3.4.6). A durable open is closed if it
-            // loses handle caching, or write caching: its client can no longer write the data back.
+            // A durable open is closed if it loses handle caching. It is also closed if it loses write
+            // caching, because its client can no longer flush the data. A resilient open stays
+            // (MS-SMB2 3.3.4.6).
             let is_durable = |open: &Open| open.description.durability != Durability::Resilient;
             let lost = holder.held.without(required.to.0);
             let is_purged =
@@ -247,7 +251,7 @@ impl State {
         self.notify(target, from, to, None);
     }
 
-    /// Sends the client of a holder a break to `to`, over any of its connections.
+    /// Sends a break that the client has to acknowledge. Any of the client's connections may carry it.
     fn ask_for_ack(&mut self, target: BreakTarget, to: LeaseState, required: LeaseState) {
         let from = self.caching_of(target);
         let until = self.now.after(self.break_timeout(target));
@@ -324,8 +328,8 @@ impl State {
         Ok(Outcome::BreakAcknowledged)
     }
 
-    /// Ends up to `max` breaks whose acknowledgement is overdue, and returns their number. Their holders may
-    /// cache nothing any more (MS-SMB2 3.3.6.1).
+    /// Ends up to `max` breaks that have timed out, and returns their number. Their holders lose all caching
+    /// (MS-SMB2 3.3.6.1).
     pub(crate) fn end_overdue_breaks(&mut self, max: usize) -> u64 {
         let mut due = self.breaks.due(self.now, max);
         due.retain(|target| {
@@ -346,8 +350,8 @@ impl State {
         due.len() as u64
     }
 
-    /// Handles the disconnect of an open with a break in progress. The break ends unless another connected
-    /// open of the lease can acknowledge it. For a persistent open, it is sent again after the reclaim.
+    /// Handles the disconnect of an open with a break in progress. The break ends, unless another connected
+    /// open of the lease can acknowledge it. For a persistent open, the break is resent after the reclaim.
     pub(crate) fn holder_disconnected(&mut self, target: BreakTarget) {
         let Some(in_progress) = self.breaks.get(target) else { return };
         if self.opens_of(target).any(|open| open.connected_through().is_some()) {
@@ -361,7 +365,7 @@ impl State {
         }
     }
 
-    /// Asks the client of a reclaimed open for the break that was saved while it was disconnected.
+    /// After a reclaim, sends the break that was deferred while the open was disconnected.
     pub(crate) fn start_saved_break(&mut self, id: DurableFileId) {
         let Some(target) = self.opens.get(id).map(|open| open.description.break_target()) else { return };
         if let Some(Break { to, required, ack_until: None }) = self.breaks.get(target) {
@@ -369,7 +373,8 @@ impl State {
         }
     }
 
-    /// Ends an acknowledged break. Starts another break if `acknowledged` is more than is now allowed.
+    /// Ends an acknowledged break. Starts another break if a later request conflicts with the `acknowledged`
+    /// caching.
     fn end_break(&mut self, target: BreakTarget, acknowledged: LeaseState) {
         let Some(in_progress) = self.breaks.get(target) else { return };
         self.remove_break(target);
@@ -401,7 +406,8 @@ impl State {
         }
     }
 
-    /// Sets what the opens of a target may cache. Closes disconnected opens that are then not reclaimable.
+    /// Sets what the opens of a target may cache. Closes disconnected opens that become unreclaimable as a
+    /// result.
     pub(crate) fn set_caching(&mut self, target: BreakTarget, state: LeaseState) {
         for id in self.ids_of(target) {
             self.edit_open(id, |open| {
@@ -420,7 +426,7 @@ impl State {
         }
     }
 
-    /// Increments the epoch of a lease, by which its client orders the changes (MS-SMB2 3.3.1.12).
+    /// Increments the epoch of a lease. The client uses the epoch to order lease changes (MS-SMB2 3.3.1.12).
     fn increment_epoch(&mut self, target: BreakTarget) {
         for id in self.ids_of(target) {
             self.edit_open(id, |open| {
@@ -478,7 +484,7 @@ impl State {
 }
 
 impl OpenDescription {
-    /// The oplock or lease that is broken to reduce what the open caches.
+    /// The target of a break for this open: its lease if it has one, otherwise its oplock.
     #[must_use]
     pub fn break_target(&self) -> BreakTarget {
         self.lease_id().map_or(BreakTarget::Oplock(self.durable_file_id), BreakTarget::Lease)

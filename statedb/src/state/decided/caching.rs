@@ -1,9 +1,9 @@
-//! What several opens may cache of a file at the same time, and what a request makes them give up (MS-FSA
-//! 2.1.4.12 and 2.1.5.18).
+//! Which oplocks and leases can coexist on a file, and which breaks a request requires (MS-FSA 2.1.4.12 and
+//! 2.1.5.18).
 //!
 //! Oplocks are treated as leases ([`Oplock::caching`]): level II is R, exclusive is RW, batch is RWH. This
-//! module only computes. `breaks` decides which clients are asked, which requests wait, and what happens to
-//! disconnected opens.
+//! module changes no state. `breaks` decides which clients get a break, which requests wait, and what happens
+//! to disconnected opens.
 //!
 //! What must stay true: while an open caches writes, no open outside its lease caches anything.
 
@@ -15,10 +15,10 @@ use crate::state::{Lease, LeaseState, LeaseVersion, Oplock, OplockLevel};
 pub(crate) enum BreakCause {
     /// A CREATE whose [access](crate::state::AccessMask::breaks) affects the other open's caching.
     Open {
-        /// It empties the file: FILE_SUPERSEDE, FILE_OVERWRITE or FILE_OVERWRITE_IF of a file that exists.
+        /// The CREATE truncates an existing file: FILE_SUPERSEDE, FILE_OVERWRITE or FILE_OVERWRITE_IF.
         overwrites: bool,
-        /// The share modes exclude each other. The holder's application may have closed the file already, so
-        /// the holder is asked first.
+        /// The share modes conflict. The holder's application may have closed the file already, so handle
+        /// caching is broken before the CREATE is refused.
         excludes: bool,
     },
     /// Data is written, or the end of the file changes.
@@ -34,7 +34,7 @@ pub(crate) enum BreakCause {
 /// What a request requires of the holder of an oplock or a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RequiredBreak {
-    /// What it may cache from now on.
+    /// What the holder may cache after the break.
     pub(crate) to: LeaseState,
     /// Whether the request waits for the acknowledgement.
     pub(crate) waits: bool,
@@ -52,8 +52,8 @@ pub(crate) fn required_break(cause: BreakCause, held: LeaseState) -> Option<Requ
         BreakCause::Open { overwrites: false, .. } => {
             (held.without(LeaseState::WRITE), held.has_write_caching())
         }
-        // The request need not wait for a read cache, which may be stale until its client is told. It must
-        // wait for cached writes to be written back.
+        // The request need not wait for the break of a read cache, which may stay stale until the client gets
+        // the break. But the request must wait until cached writes are flushed.
         BreakCause::Open { overwrites: true, .. } | BreakCause::Write | BreakCause::Lock => {
             (LeaseState::NONE, held.has_write_caching())
         }
@@ -62,8 +62,8 @@ pub(crate) fn required_break(cause: BreakCause, held: LeaseState) -> Option<Requ
     (to != held).then_some(RequiredBreak { to, waits })
 }
 
-/// Whether an operation breaks the oplock of its own open, too. Level II ends even with the holder's own
-/// writes and locks (MS-FSA 2.1.4.12; smbtorture's oplock.levelii500).
+/// Whether an operation also breaks the oplock of the requesting open. A level II oplock is broken even by
+/// the holder's own writes and locks (MS-FSA 2.1.4.12; smbtorture's oplock.levelii500).
 pub(crate) fn breaks_own_oplock(cause: BreakCause, own: Oplock) -> bool {
     own == Oplock::LevelII && matches!(cause, BreakCause::Write | BreakCause::Lock)
 }
@@ -73,7 +73,8 @@ pub(crate) fn oplock_after(to: LeaseState) -> Oplock {
     if to.0 & LeaseState::READ == 0 { Oplock::None } else { Oplock::LevelII }
 }
 
-/// Whether the client has to acknowledge a break (MS-SMB2 3.3.4.6, 3.3.4.7): not if it cached only reads.
+/// Whether the client has to acknowledge a break (MS-SMB2 3.3.4.6, 3.3.4.7). A break of read caching alone
+/// needs no acknowledgement.
 pub(crate) fn needs_ack(held: LeaseState) -> bool {
     held.has_handle_caching() || held.has_write_caching()
 }
@@ -83,7 +84,7 @@ pub(crate) fn needs_ack(held: LeaseState) -> bool {
 pub(crate) struct OtherOpen {
     /// What it caches.
     pub(crate) caching: LeaseState,
-    /// Whether it has a lease, even one that allows nothing any more.
+    /// Whether the open has a lease, even a lease without any caching.
     pub(crate) is_lease: bool,
     /// Whether it can access only attributes.
     pub(crate) is_stat_only: bool,
@@ -105,7 +106,7 @@ pub(crate) fn grant(
     match requested {
         Oplock::Lease(lease) => {
             let state = others.lease_state(valid(lease.state, is_directory), file_has_locks);
-            // The epoch in a request of version 1 has no meaning: a lease of version 1 has none.
+            // A v1 lease has no epoch, so the epoch in its request is always replaced by 0.
             let has_changed = state != LeaseState::NONE || lease.version == LeaseVersion::V1;
             let epoch = if has_changed { lease.next_epoch() } else { lease.epoch };
             Oplock::Lease(Lease { state, epoch, ..lease })
@@ -139,7 +140,7 @@ pub(crate) fn upgraded(
     Lease { state: requested, epoch: current.next_epoch(), ..current }
 }
 
-/// Whether the break of a lease to `to` can be acknowledged with a state (MS-SMB2 3.3.5.22.2).
+/// Whether `acknowledged` is a valid acknowledgement of a lease break to `to` (MS-SMB2 3.3.5.22.2).
 pub(crate) fn accept_lease_ack(to: LeaseState, acknowledged: LeaseState) -> bool {
     acknowledged.is_within(to)
 }
@@ -165,13 +166,13 @@ fn valid(requested: LeaseState, is_directory: bool) -> LeaseState {
 /// A summary of the other opens of the file.
 #[derive(Clone, Copy, Debug, Default)]
 struct OtherOpens {
-    /// One of them caches writes.
+    /// Some other open caches writes.
     caches_writes: bool,
-    /// One of them has an oplock and no lease.
+    /// Some other open has an oplock rather than a lease.
     has_oplock: bool,
-    /// One of them has handle caching.
+    /// Some other open has handle caching.
     has_handle_caching: bool,
-    /// One of them can access data, or has an oplock or a lease.
+    /// Some other open can access data, or has an oplock or a lease.
     excludes_write_caching: bool,
 }
 
@@ -200,7 +201,7 @@ impl OtherOpens {
         if self.excludes_write_caching {
             state = state.without(LeaseState::WRITE);
         }
-        // Oplocks and handle caching by leases exclude each other.
+        // A lease gets no handle caching while another open has an oplock.
         if self.has_oplock {
             state = state.without(LeaseState::HANDLE);
         }

@@ -1,20 +1,21 @@
 //! Detects requests on an open that come too late, because the client has moved on to another channel
 //! (MS-SMB2 3.3.5.2.10).
 //!
-//! When a client loses a channel, it retries its outstanding requests on another one, with the next channel
-//! sequence. A request that still arrives from the lost channel must not be processed: it could undo later
-//! ones.
+//! When a client loses a channel, it retries its outstanding requests on another channel, with the next
+//! channel sequence. A late request from the lost channel must not be processed, because it could undo later
+//! requests.
 //!
-//! This is not part of the replicated state. An SMB server keeps a [`ChannelSequence`] beside each open, and
-//! counts the requests in flight on its node. After a failover there are none, because the earlier node is
-//! fenced. So an open that is reclaimed on another node starts with the channel sequence of the reconnect.
+//! Channel sequences are not part of the replicated state. An SMB server keeps a [`ChannelSequence`] beside
+//! each open, and counts the requests in flight on its node. After a failover no request is in flight,
+//! because the earlier node is fenced. So an open that is reclaimed on another node starts with the channel
+//! sequence of the reconnect.
 
-/// `Open.ChannelSequence`, with the number of requests in flight that used it or an earlier one. Needed only
-/// for the dialects of SMB 3.x, and for requests that name an open.
+/// `Open.ChannelSequence`, with the numbers of requests in flight for the current sequence and for earlier
+/// sequences. Needed only for SMB 3.x, and only for requests that name an open.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChannelSequence {
     newest: u16,
-    /// How often the sequence has changed. Unlike the 16 bits, this number does not repeat.
+    /// How often the sequence has changed. Unlike the 16-bit sequence, this counter does not wrap around.
     generation: u64,
     outstanding: u64,
     outstanding_before: u64,
@@ -35,12 +36,12 @@ pub struct CountedRequest {
 pub struct OutdatedRequest {
     /// The channel sequence of the request.
     pub sequence: u16,
-    /// The newest one of the open.
+    /// The newest channel sequence of the open.
     pub newest: u16,
 }
 
 impl ChannelSequence {
-    /// For an open whose CREATE or reconnect has this channel sequence.
+    /// The initial value for an open whose CREATE or reconnect has this channel sequence.
     #[must_use]
     pub fn new(sequence: u16) -> Self {
         Self { newest: sequence, generation: 0, outstanding: 0, outstanding_before: 0 }
@@ -52,7 +53,7 @@ impl ChannelSequence {
     ///
     /// [`OutdatedRequest`] if the sequence is outdated, or a replay overtakes requests of an earlier channel.
     pub fn begin(&mut self, sequence: u16, is_replay: bool) -> Result<CountedRequest, OutdatedRequest> {
-        /// Half of the 16 bits. A sequence that is further ahead counts as older.
+        /// Half of the 16-bit range. A sequence that is further ahead counts as older.
         const AHEAD_MAX: u16 = 0x7FFF;
         let outdated = OutdatedRequest { sequence, newest: self.newest };
         match sequence.wrapping_sub(self.newest) {

@@ -1,4 +1,4 @@
-//! What the durability contexts of a CREATE request together (MS-SMB2 3.3.5.9.6, .7, .10 and .12).
+//! Interprets the combination of durability contexts in a CREATE (MS-SMB2 3.3.5.9.6, .7, .10 and .12).
 //!
 //! Contradictory contexts are refused before any open is looked up, so the refusal reveals nothing about
 //! existing opens. The SMB server has already removed contexts that the connection's dialect does not have.

@@ -54,7 +54,7 @@ impl State {
         }
     }
 
-    /// Refuses an id that an open has, or that is reserved by a waiting CREATE.
+    /// Refuses an id that belongs to an open, or is reserved by a waiting CREATE.
     pub(crate) fn check_id_is_free(&self, id: DurableFileId) -> Result<(), Rejection> {
         if self.opens.get(id).is_some() || self.waiting.has_id(id) {
             return Err(Rejection::DurableFileIdInUse(id));
@@ -62,13 +62,15 @@ impl State {
         Ok(())
     }
 
-    /// An id that no open ever had: each log entry chooses at most one, and ids from SMB servers are smaller.
+    /// Returns an id that no open ever had. It is unique because each log entry chooses at most one id, and
+    /// ids from SMB servers do not have the top bit set.
     fn unused_id(&self) -> DurableFileId {
         let index = self.applied().expect("a request is an applied entry").index;
         DurableFileId(CHOSEN_BY_CLUSTER | index)
     }
 
-    /// Opens the file; or breaks what others cache of it, and returns `BreakPending` if that takes time.
+    /// Breaks conflicting oplocks and leases, and opens the file. Returns `BreakPending` instead if the
+    /// CREATE must wait for an acknowledgement.
     pub(crate) fn open_or_break(
         &mut self,
         owner: Owner,
@@ -166,7 +168,8 @@ impl State {
         };
         let state = OpenState::Connected { owner, session: Some(create.client.session) };
         self.put_open(Open { description, arbiter: Arbiter::Cluster, state, opened_at: self.now });
-        // The lease of a disconnected persistent open may have a saved break. This client can acknowledge it.
+        // The lease may have a deferred break from a disconnected persistent open. Send that break now,
+        // because the client of the new open can acknowledge it.
         self.start_saved_break(id);
         if create.create_action != CreateAction::Opened {
             self.break_parent(id, owner);
@@ -216,8 +219,8 @@ impl State {
         self.opens.of_file(create.file).filter(|open| create.excludes(open))
     }
 
-    /// Refuses a CREATE that conflicts with a disconnected persistent open whose break cannot be deferred
-    /// until its reclaim. The share mode of that open does not matter, as smbtorture expects.
+    /// Refuses a CREATE that conflicts with a disconnected persistent open, unless the break can be deferred
+    /// until the reclaim. The share mode of the persistent open does not matter, as smbtorture expects.
     fn check_persistent_opens(&self, create: &Create, lease: Option<LeaseId>) -> Result<(), Rejection> {
         let is_barrier = |open: &&Open| {
             let description = &open.description;
@@ -233,7 +236,8 @@ impl State {
         }
     }
 
-    /// Refuses a CREATE if an open that excludes it has no handle caching to give up. Waiting would not help.
+    /// Refuses a CREATE at once if its share mode conflicts with an open without handle caching. No break
+    /// could resolve that conflict.
     fn check_share_modes(&self, create: &Create, lease: Option<LeaseId>) -> Result<(), Rejection> {
         for open in self.excluding(create) {
             let with = open.description.durable_file_id;
@@ -259,10 +263,10 @@ impl State {
     }
 }
 
-/// Set in the ids that the cluster chooses.
+/// This bit is set in the ids that the cluster chooses.
 const CHOSEN_BY_CLUSTER: u64 = 1 << 63;
 
-/// The lease of another open after a grant. The parent key stays, because each open has its own.
+/// Applies a granted lease to another open of the same lease. That open keeps its own parent key.
 fn oplock_of_sibling(current: Oplock, granted: Lease) -> Oplock {
     match current {
         Oplock::Lease(lease) => Oplock::Lease(Lease { parent: lease.parent, ..granted }),

@@ -1,9 +1,10 @@
 //! What a new open is promised: whether, and for how long, it outlives its connection (MS-SMB2 3.3.5.9.6 and
 //! 3.3.5.9.10).
 //!
-//! The *granted* caching decides, not the requested one. Without handle caching, a client could not be asked
-//! to close its handle, so a durable open has BATCH or a lease with H. A persistent open needs neither,
-//! because others have to wait for its client anyway. Share access and desired access do not matter.
+//! Durability depends on the *granted* caching, not on the requested caching. A durable open needs BATCH or a
+//! lease with H, because only then can its client be asked to close the handle. A persistent open needs
+//! neither, because other clients have to wait for its client anyway. Share access and desired access do not
+//! matter.
 
 use crate::state::{
     AccessMask, Create, Durability, DurableResponse, Lease, LeaseState, Limits, Millis, Oplock,
@@ -13,14 +14,14 @@ use crate::state::{
 /// (MS-SMB2 appendix A, note on 3.3.5.9.6).
 const DURABLE_V1_TIMEOUT: Millis = Millis(16 * 60 * 1000);
 
-/// The longest timeout of a v2 open. A longer request gets this one.
+/// The longest timeout of a v2 open. A longer requested timeout is capped at this value.
 const DURABLE_V2_TIMEOUT_MAX: Millis = Millis(300_000);
 
 /// The timeout of a v2 open if neither the client nor the share sets one. The value of Windows (MS-SMB2
 /// appendix A, note on 3.3.5.9.10).
 const DURABLE_V2_TIMEOUT_DEFAULT: Millis = Millis(60_000);
 
-/// Access to data, or the right to delete the file. Without either, only a persistent open can be replayed.
+/// Data access and DELETE. An open needs one of these rights to be replay-eligible, unless it is persistent.
 const DATA_OR_DELETE: u32 = AccessMask::READ_DATA
     | AccessMask::WRITE_DATA
     | AccessMask::APPEND_DATA
@@ -36,7 +37,7 @@ pub(crate) struct GrantedDurability {
     pub(crate) timeout: Millis,
     /// The durability context in the response.
     pub(crate) response: Option<DurableResponse>,
-    /// `Open.IsReplayEligible`. Also for opens that are not durable: a client that sends a CreateGuid may
+    /// `Open.IsReplayEligible`. Can be true for a non-durable open too: a client that sends a CreateGuid may
     /// have to retry its CREATE, whatever was granted.
     pub(crate) is_replay_eligible: bool,
 }
@@ -58,8 +59,8 @@ pub(crate) fn grant(create: &Create, granted: Oplock, limits: &Limits) -> Grante
     }
 }
 
-/// The durability context for a response that grants `answered`. The response to a replay may grant less
-/// caching than the open has; durability that depends on handle caching is then left out.
+/// The durability context for a response that grants the oplock or lease `answered`. The response to a replay
+/// may grant less caching than the open has. Without handle caching, only a persistent open gets a context.
 pub(crate) fn response(durability: Durability, timeout: Millis, answered: Oplock) -> Option<DurableResponse> {
     match durability {
         Durability::Persistent => Some(DurableResponse::V2 { timeout, persistent: true }),
@@ -73,8 +74,8 @@ pub(crate) fn response(durability: Durability, timeout: Millis, answered: Oplock
     }
 }
 
-/// The requested oplock or lease, reduced to what the share allows. To be applied before anything is granted
-/// or broken.
+/// The requested oplock or lease, reduced to what the share allows. Call this before anything is granted or
+/// broken.
 ///
 /// On a share that all nodes serve at once (scale-out), clients get at most read caching (MS-SMB2 3.3.5.9,
 /// 3.3.5.9.8 and 3.3.5.9.11): BATCH and EXCLUSIVE become level II, and a lease keeps only R.
@@ -91,8 +92,8 @@ pub(crate) fn allowed_by_share(create: &Create) -> Oplock {
     }
 }
 
-/// Whether a CREATE asks for a persistent open, and share and connection support it. Otherwise the flag is
-/// ignored.
+/// Whether a CREATE asks for a persistent open, and both the share and the connection support that. Otherwise
+/// the persistent flag is ignored.
 pub(crate) fn wants_persistent(create: &Create) -> bool {
     let is_flagged = create.contexts.durable_request_v2.is_some_and(|request| request.persistent);
     is_flagged
@@ -110,7 +111,7 @@ fn durability(create: &Create, granted: Oplock) -> Durability {
     }
     match create.contexts.durable_request_v2 {
         Some(_) => Durability::DurableV2,
-        // The lease may have H from another open. That alone does not make this open durable.
+        // The CREATE itself must request H. It is not enough that another open gave the lease H.
         None if create.contexts.durable_request && create.requested.has_handle_caching() => {
             Durability::DurableV1
         }
@@ -126,7 +127,8 @@ fn timeout_v2(requested: Millis, ca_timeout: Option<Millis>) -> Millis {
     }
 }
 
-/// Whether a CREATE is replay-eligible. Without data access or DELETE, a duplicate open does no harm.
+/// Whether a CREATE is replay-eligible. A duplicate of an open without data access or DELETE does no harm, so
+/// such an open needs no replay detection.
 fn is_replay_eligible(create: &Create, durability: Durability) -> bool {
     let can_do_harm = !create.is_directory && create.granted_access.0 & DATA_OR_DELETE != 0;
     create.contexts.durable_request_v2.is_some() && (durability == Durability::Persistent || can_do_harm)

@@ -1,10 +1,9 @@
-//! Byte-range locks, and the array of lock sequences by which a replayed LOCK is detected (MS-SMB2 3.3.5.14,
-//! MS-FSA 2.1.4.10).
+//! Byte-range locks, and the lock sequences that detect a replayed LOCK (MS-SMB2 3.3.5.14, MS-FSA 2.1.4.10).
 //!
-//! A lock belongs to its open, and counts while the open is disconnected, too. No LOCK waits here: if a
+//! A lock belongs to its open, and stays in effect while the open is disconnected. No LOCK blocks here: if a
 //! client wants to wait, its SMB server retries.
 //!
-//! What must stay true: a range that one open has locked exclusively is locked by no other open.
+//! What must stay true: if one open has locked a range exclusively, no other open has a lock on that range.
 
 use super::caching::BreakCause;
 use crate::state::{
@@ -14,7 +13,7 @@ use crate::state::{
 
 /// How many entries `Open.LockSequenceArray` has (MS-SMB2 3.3.1.10). On the wire they are counted from 1.
 const LOCK_SEQUENCES: usize = 64;
-/// An entry whose `Valid` is FALSE. A number of four bits is never this large.
+/// Marks an entry whose `Valid` is FALSE. No four-bit sequence number can have this value.
 const INVALID: u8 = 0xFF;
 /// LockSequenceNumber has four bits.
 const NUMBER_MASK: u8 = 0xF;

@@ -11,7 +11,7 @@ use crate::state::{
 };
 
 impl State {
-    /// Lets a client change a file after others have given up caching what it changes.
+    /// Lets a client change a file, after the conflicting oplocks and leases are broken.
     pub(crate) fn operate(
         &mut self,
         owner: Owner,
@@ -29,7 +29,8 @@ impl State {
         }
     }
 
-    /// Does the operation; or breaks what others cache, and returns `BreakPending` if that takes time.
+    /// Breaks conflicting oplocks and leases, and records the operation. Returns `BreakPending` instead if
+    /// the operation must wait for an acknowledgement.
     pub(crate) fn operate_or_break(
         &mut self,
         owner: Owner,
@@ -37,7 +38,8 @@ impl State {
         operation: &Operation,
     ) -> Result<Outcome, Rejection> {
         self.connected_open(owner, id)?;
-        // A rename is reported a second time when it is done.
+        // The SMB server reports a rename a second time when it is done. The open then has the new path
+        // already.
         let is_done = |path: &Arc<str>| self.opens.get(id).is_some_and(|open| open.description.path == *path);
         let moves = matches!(operation, Operation::Rename { path, .. } if !is_done(path));
         if moves {
@@ -68,8 +70,8 @@ impl State {
         Ok(Outcome::Proceed)
     }
 
-    /// Breaks the leases on the directory of an open's file, in which something has changed. The lease that
-    /// the open names as its parent's is not broken.
+    /// Breaks the leases on the parent directory after a change through this open. The open's own parent
+    /// lease is not broken.
     pub(crate) fn break_parent(&mut self, id: DurableFileId, owner: Owner) {
         let Some(open) = self.opens.get(id) else { return };
         let Some(directory) = open.description.parent_directory else { return };
@@ -94,13 +96,12 @@ impl State {
         self.break_parent(id, owner);
     }
 
-    /// Refuses to rename a directory while a file below it is open (MS-FSA 2.1.5.15.11): the client of that
-    /// open knows the file by its old path, and would reclaim the open by that. Disconnected durable opens do
-    /// not count.
+    /// Refuses to rename a directory while a file below it is open (MS-FSA 2.1.5.15.11). The client of that
+    /// open knows only the old path, and would use it in a reclaim. Disconnected durable opens do not count.
     ///
-    /// If all those opens are connected and have handle caching, it is broken, so that their clients close
-    /// the handles that no application uses. The rename does not wait for these breaks, but its client can
-    /// retry.
+    /// If all blocking opens are connected and have handle caching, their handle caching is broken. Their
+    /// clients then close the handles that no application uses. The rename does not wait for these breaks,
+    /// but its client can retry.
     fn check_no_open_below(&mut self, id: DurableFileId, owner: Owner) -> Result<(), Rejection> {
         let files = self.files_below(id);
         let prevents = |open: &&Open| {
@@ -152,7 +153,8 @@ impl State {
         opens.filter(|open| open.path.starts_with(&below)).map(|open| open.file).collect()
     }
 
-    /// Records the position and image that a reclaim has to restore. A refused note changes nothing.
+    /// Records the position and image that a reclaim has to restore. If the request is refused, nothing
+    /// changes.
     pub(crate) fn note(&mut self, owner: Owner, note: &Note) -> Result<Outcome, Rejection> {
         let open = self.connected_open(owner, note.open)?;
         if let Some(image) = &note.image {

@@ -1,7 +1,7 @@
 //! A CREATE with which a client reclaims its disconnected open (`DHnC` or `DH2C`). The checks are those of
 //! MS-SMB2 3.3.5.9.7 and 3.3.5.9.12.
 //!
-//! If two nodes reclaim the same open, the first one in the log gets it, and the other one finds it
+//! If two nodes race to reclaim an open, the first request in the log wins, and the second finds the open
 //! connected. A refused reclaim changes nothing, so the rightful client can still get the open.
 
 use super::contexts::Reconnect;
@@ -12,8 +12,8 @@ use crate::state::{
 };
 
 impl State {
-    /// Reclaims an open. Its lease keeps state and epoch, because it was replicated, and is not rebuilt from
-    /// the request.
+    /// Reclaims an open. Its lease keeps the replicated state and epoch; the lease is not rebuilt from the
+    /// request.
     pub(crate) fn reconnect(
         &mut self,
         owner: Owner,
@@ -61,8 +61,8 @@ impl State {
             .ok_or(Rejection::OpenNotFound(id))
     }
 
-    /// Connects an open to the client that reclaims it, in a session of `owner`. The previous holder is
-    /// notified, unless it is `owner` itself and the open was disconnected.
+    /// Connects a reclaimed open to a session of `owner`, and notifies the previous holder. No notification
+    /// is needed if `owner` itself was keeping the disconnected open.
     pub(crate) fn complete_reclaim(&mut self, id: DurableFileId, owner: Owner, session: SessionId) {
         let Some(open) = self.opens.get(id) else { return };
         let (holder, was_connected) = (open.holder(), open.connected_through().is_some());
@@ -75,16 +75,16 @@ impl State {
         self.connect_reclaimed_open(id, owner, Some(session));
     }
 
-    /// Whether the response contains SMB2_LEASE_FLAG_BREAK_IN_PROGRESS. Not for a saved break, which is
-    /// announced after the response.
+    /// Whether the response contains SMB2_LEASE_FLAG_BREAK_IN_PROGRESS. A deferred break does not set the
+    /// flag, because that break is sent after the response.
     pub(crate) fn is_lease_breaking(&self, open: &OpenDescription) -> bool {
         let in_progress = open.lease_id().and_then(|lease| self.breaks.get(BreakTarget::Lease(lease)));
         in_progress.is_some_and(|in_progress| in_progress.ack_until.is_some())
     }
 }
 
-/// Refuses an open on which an SMB server has decided for itself: only such servers can grant its reclaim.
-/// Any other open can be reclaimed through any node, even if its keeper is up.
+/// Refuses to reclaim a reported open, because only SMB servers that decide for themselves can grant that
+/// reclaim. Any other open can be reclaimed through any node, even if its keeper is up.
 pub(crate) fn check_cluster_decides(open: &Open) -> Result<(), Rejection> {
     if open.arbiter != Arbiter::Cluster {
         return Err(Rejection::NotOwner { open: open.description.durable_file_id, holder: open.holder() });
@@ -93,9 +93,9 @@ pub(crate) fn check_cluster_decides(open: &Open) -> Result<(), Rejection> {
 }
 
 /// The checks of MS-SMB2 3.3.5.9.7 (`DHnC`) or 3.3.5.9.12 (`DH2C`) on the open that was found. The checks
-/// that fail with OBJECT_NAME_NOT_FOUND come first, then the name, then the user; a client can observe only
-/// this much of the order. For `DHnC` the specification compares the name earlier, but clients rely on this
-/// order.
+/// that fail with OBJECT_NAME_NOT_FOUND come first, then the file name, then the user. A client can observe
+/// only this much of the order. For `DHnC` the specification compares the name earlier, but clients rely on
+/// the order used here.
 fn check_reconnect(
     open: &Open,
     create: &Create,
@@ -106,12 +106,12 @@ fn check_reconnect(
     check_client_guid(description, create)?;
     if let Reconnect::V2(reconnect) = reconnect {
         check_persistent_flag(description, reconnect)?;
-        // A v1 open has a CreateGuid of zero, so DH2C can name it by that.
+        // A v1 open has a CreateGuid of zero, so a DH2C with a zero CreateGuid matches it.
         if description.create_guid != reconnect.create_guid {
             return Err(Rejection::CreateGuidMismatch(description.durable_file_id));
         }
     }
-    // From here on both versions are alike. Each can reclaim opens of either version.
+    // The remaining checks are the same for DHnC and DH2C. Each can reclaim both v1 and v2 opens.
     if description.durability == Durability::NotDurable {
         return Err(Rejection::NotPreserved(description.durable_file_id));
     }
@@ -130,7 +130,8 @@ fn check_reconnect(
     Ok(())
 }
 
-/// Checks the ClientGuid only for a lease: a lease belongs to its client, but an oplock to the open.
+/// Checks the ClientGuid if the open has a lease. A lease belongs to a client, but an oplock only to its
+/// open.
 fn check_client_guid(open: &OpenDescription, create: &Create) -> Result<(), Rejection> {
     if open.oplock.lease().is_some() && open.client_guid != create.client.client_guid {
         return Err(Rejection::ClientGuidMismatch(open.durable_file_id));
@@ -147,8 +148,8 @@ fn check_persistent_flag(open: &OpenDescription, reconnect: DurableReconnectV2) 
     }
 }
 
-/// Refuses an open that is connected. The exception is a persistent one that is reclaimed in another session:
-/// its client may notice the loss of a connection, or of a node, before the cluster does.
+/// Refuses to reclaim a connected open. The exception is a persistent open that is reclaimed in another
+/// session: its client may notice the loss of a connection or node before the cluster does.
 fn check_session(open: &Open, create: &Create, reconnect: Reconnect) -> Result<(), Rejection> {
     let OpenState::Connected { owner, session } = open.state else { return Ok(()) };
     let is_persistent = open.description.durability == Durability::Persistent;

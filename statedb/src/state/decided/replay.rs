@@ -12,7 +12,7 @@ use crate::state::{
 };
 
 impl State {
-    /// The response to a replayed CREATE; `None` if it has to be decided as a new one.
+    /// The response to a replayed CREATE; `None` if the request has to be decided as a new CREATE.
     pub(crate) fn replay(&mut self, owner: Owner, create: &Create) -> Result<Option<Outcome>, Rejection> {
         let Some(request) = create.contexts.durable_request_v2 else { return Ok(None) };
         // Without a CreateGuid, the request cannot refer to an earlier CREATE.
@@ -25,7 +25,8 @@ impl State {
         let is_persistent_replay = create.is_replay && wants_persistent(create);
         let lost = || self.disconnected_persistent_open_of(create, request).filter(|_| is_persistent_replay);
         let Some(open) = self.open_of(create, request).or_else(lost) else {
-            // The client may still have the earlier open. A new one would conflict with it.
+            // Refuse a persistent replay: the client may still have the earlier open, and a new open would
+            // conflict with it.
             return if is_persistent_replay { Err(Rejection::NothingToReplay) } else { Ok(None) };
         };
         check_replay(open, create, request)?;
@@ -39,8 +40,8 @@ impl State {
         Ok(Some(Outcome::Opened(opened)))
     }
 
-    /// The open of an earlier CREATE with the same CreateGuid, if its client has not used it and it still
-    /// exists.
+    /// Finds the open of an earlier CREATE with the same CreateGuid. The open must be unused, and either
+    /// connected or still reclaimable.
     fn open_of(&self, create: &Create, request: DurableRequestV2) -> Option<&Open> {
         self.opens.of_create_guid(create.client.client_guid, request.create_guid).find(|open| {
             let is_lost_for_good = open.connected_through().is_none()
@@ -49,8 +50,8 @@ impl State {
         })
     }
 
-    /// The disconnected persistent open of an earlier CREATE with the same CreateGuid, used or not. For such
-    /// an open the replay counts as a reconnect (MS-SMB2 3.3.5.9).
+    /// Finds the disconnected persistent open of an earlier CREATE with the same CreateGuid, even if the
+    /// client has used the open. The replay then counts as a reconnect (MS-SMB2 3.3.5.9).
     fn disconnected_persistent_open_of(&self, create: &Create, request: DurableRequestV2) -> Option<&Open> {
         self.opens.of_create_guid(create.client.client_guid, request.create_guid).find(|open| {
             open.description.durability == Durability::Persistent
@@ -60,13 +61,14 @@ impl State {
     }
 }
 
-/// Checks that the CREATE replays the one that made the open, with the same user and in an allowed session.
+/// Checks that the CREATE is a valid replay for this open: same user, share and lease, and an allowed
+/// session.
 fn check_replay(open: &Open, create: &Create, request: DurableRequestV2) -> Result<(), Rejection> {
     let description = &open.description;
     let id = description.durable_file_id;
     if !create.is_replay {
-        // On a scale-out share, the client may have moved to another node before the loss was noticed. It has
-        // to retry (smbtorture's replay5).
+        // On a scale-out share, the client may have moved to another node before the disconnect was noticed.
+        // The client has to retry (smbtorture's replay5).
         let is_lost_persistent =
             open.deadline().is_some() && description.durability == Durability::Persistent;
         return Err(if is_lost_persistent && create.share.scale_out {
@@ -95,9 +97,8 @@ fn check_replay(open: &Open, create: &Create, request: DurableRequestV2) -> Resu
     Ok(())
 }
 
-/// The response that the client has missed. It contains the current state of a lease. If the client now
-/// requests less than the oplock of the open, it is told the requested level, and the open keeps its own. It
-/// is never told more than the open has.
+/// Rebuilds the response that the client has missed. For a lease, the response has the current state. For an
+/// oplock, it has the lower of the requested level and the open's level. The open itself does not change.
 fn replayed_response(open: &OpenDescription, create: &Create) -> Opened {
     let oplock = match open.oplock {
         held @ Oplock::Lease(_) => held,

@@ -1,9 +1,9 @@
-//! FSCTL_LMR_REQUEST_RESILIENCY: from SMB 2.1 on, a client can ask for an open to outlive its connection
-//! whatever it may cache (MS-SMB2 3.3.5.15.9).
+//! FSCTL_LMR_REQUEST_RESILIENCY: from SMB 2.1 on, a client can ask for an open to outlive its connection,
+//! regardless of its oplock or lease (MS-SMB2 3.3.5.15.9).
 
 use crate::state::{Dialect, Durability, DurableFileId, Limits, Millis, Outcome, Owner, Rejection, State};
 
-/// The timeout if the client leaves it to the server. The value of Windows (MS-SMB2 appendix A, note on
+/// The timeout if the client requests 0. Windows uses the same value (MS-SMB2 appendix A, note on
 /// 3.3.5.15.9).
 const RESILIENCY_TIMEOUT_DEFAULT: Millis = Millis(120_000);
 
@@ -18,8 +18,8 @@ impl State {
         self.connected_open(owner, id)?;
         let timeout = granted_timeout(timeout, dialect, &self.limits)?;
         self.edit_open(id, |open| {
-            // A persistent open stays persistent, which is stronger: it excludes others while it is
-            // disconnected.
+            // A persistent open stays persistent. That is the stronger guarantee, because it keeps other
+            // clients out while the open is disconnected.
             if open.durability != Durability::Persistent {
                 open.durability = Durability::Resilient;
                 open.durable_open_timeout = timeout;

@@ -1,7 +1,7 @@
 //! The end of sessions and tree connects, and what happens to their opens.
 //!
-//! The state has no table of sessions: they end with their node. An open contains the id of its session. That
-//! is enough to find the opens of a session that its client has replaced through another node.
+//! The state has no table of sessions, because sessions end with their node. Each open contains the id of its
+//! session. The id is enough to find the opens when a client replaces its session through another node.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,8 @@ use crate::state::{
 };
 
 impl State {
-    /// Ends a session of `owner`. For its opens it is the same whether the last connection is lost (MS-SMB2
-    /// 3.3.7.1) or the client has logged off (3.3.5.6).
+    /// Ends a session of `owner`. Its opens are treated the same after the loss of the last connection
+    /// (MS-SMB2 3.3.7.1) and after a LOGOFF (3.3.5.6).
     pub(crate) fn end_session(&mut self, owner: Owner, session: SessionId) -> Outcome {
         self.cancel_waiting_of_session(owner, session);
         self.disconnect_opens(
@@ -21,14 +21,14 @@ impl State {
         )
     }
 
-    /// Ends the session `previous`, on whichever node: its client has replaced it by another one, with
-    /// `owner` (MS-SMB2 3.3.5.5.3). The session of another user is not affected.
+    /// Ends the session `previous`, on any node, because its client has set up a new session with `owner`
+    /// (MS-SMB2 3.3.5.5.3). The session of another user is not affected.
     pub(crate) fn replace_session(&mut self, owner: Owner, previous: SessionId, user: &Sid) -> Outcome {
         let hosts = self.owners_of_session(previous, user);
         for host in &hosts {
             self.cancel_waiting_of_session(*host, previous);
         }
-        // Skip the opens on a dead node: they were lost when the node died.
+        // Skip the opens on a dead node: they count as disconnected since the node died.
         let is_lost_now =
             |open: &Open| open.description.durable_owner == *user && self.declared_down_at(open).is_none();
         let outcome = self.disconnect_opens(owner, self.ids_of_session(previous, is_lost_now));
@@ -69,8 +69,9 @@ impl State {
         }
     }
 
-    /// Disconnects or closes opens whose session has ended, as the protocol says. The SMB server of `owner`
-    /// keeps its own ones. The others become orphans, so that they can be reclaimed through any node.
+    /// Disconnects or closes the opens of an ended session, as the protocol says. `owner` becomes the keeper
+    /// of its own opens. Opens of other servers become orphans, so that they can be reclaimed through any
+    /// node.
     fn disconnect_opens(&mut self, owner: Owner, ids: Vec<DurableFileId>) -> Outcome {
         let (mut disconnected, mut closed) = (Vec::new(), Vec::new());
         for id in ids {
@@ -98,7 +99,7 @@ impl State {
             WaitingAction::Create { create, .. } => {
                 create.client.session == session && create.client.user == *user
             }
-            // An operation's SMB server is already found through the open of that operation.
+            // Skip waiting operations: each has an open, so its SMB server is already in `opens`.
             WaitingAction::Operation { .. } => false,
         });
         opens.filter_map(Open::holder).chain(waiting.map(|waiting| waiting.owner)).collect()

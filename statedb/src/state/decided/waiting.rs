@@ -7,7 +7,7 @@ use crate::state::{
     SessionId, State,
 };
 
-/// A request that waits until others have given up what they cache of a file.
+/// A request that waits until other clients' oplocks or leases on a file are broken.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaitingRequest {
     /// Its log index. Earlier requests are decided first.
@@ -18,7 +18,7 @@ pub struct WaitingRequest {
     pub sequence: u64,
     /// The file.
     pub file: FileKey,
-    /// What is to be done.
+    /// The CREATE or operation that waits.
     pub action: WaitingAction,
 }
 
@@ -42,7 +42,7 @@ pub enum WaitingAction {
 }
 
 impl WaitingRequest {
-    /// What identifies the replay of a CREATE, if it can be replayed.
+    /// The key that matches a replay to this waiting CREATE. `None` if the request cannot be replayed.
     fn replay_key(&self) -> Option<(ClientGuid, CreateGuid)> {
         let WaitingAction::Create { create, .. } = &self.action else { return None };
         let request = create.contexts.durable_request_v2?;
@@ -57,7 +57,7 @@ impl WaitingRequest {
         }
     }
 
-    /// The session of a CREATE. An operation ends with its open instead.
+    /// The session of a waiting CREATE. `None` for an operation, which is cancelled together with its open.
     pub(crate) fn session(&self) -> Option<SessionId> {
         match &self.action {
             WaitingAction::Create { create, .. } => Some(create.client.session),
@@ -165,7 +165,7 @@ impl State {
         self.files_to_recheck.insert(file);
     }
 
-    /// The overdue opens that could affect the requests for the marked files.
+    /// The expired opens that could affect the waiting requests of the files in `files_to_recheck`.
     pub(crate) fn overdue_opens_before_recheck(&self) -> Vec<DurableFileId> {
         let waiting = self.files_to_recheck.iter().flat_map(|file| self.waiting.of_file(*file));
         let waiting = waiting.filter_map(|index| self.waiting.get(index));
@@ -176,8 +176,9 @@ impl State {
         overdue.map(|open| open.description.durable_file_id).collect()
     }
 
-    /// Decides the waiting requests for the marked files, in log order. A decision can mark further files, or
-    /// the same file again. The loop terminates because each decision leaves fewer requests waiting.
+    /// Decides the waiting requests of the files in `files_to_recheck`, in log order. A decision can add
+    /// further files, or the same file again. The loop terminates because each decision leaves fewer requests
+    /// waiting.
     pub(crate) fn decide_rechecked(&mut self) {
         while let Some(file) = self.files_to_recheck.pop_first() {
             self.orphan_opens_of_file(file);
@@ -207,7 +208,7 @@ impl State {
         self.changes.waiting.insert(index);
         let WaitingRequest { owner, sequence, .. } = waiting;
         let Ok(node) = self.live_node(owner) else { return };
-        // The request had only an interim response. This is the final one.
+        // Replace the cached interim response with the final response.
         if sequence >= node.first_outstanding {
             node.responses.insert(sequence, outcome.clone());
             self.changes.nodes.insert(owner.node);

@@ -1,4 +1,4 @@
-//! The memory of the opens: slots in chunks, and links between opens with a common key.
+//! The in-memory storage of opens: slots in chunks, and linked lists of the opens with the same index key.
 //!
 //! Slow readers take a copy ([`CopiedOpens`]), so that they do not delay commands.
 
@@ -24,9 +24,9 @@ pub(super) struct Slots {
 
 /// A copy-on-write snapshot of all opens, so that slow readers do not delay commands.
 ///
-/// Taking a copy of a million opens takes a millisecond, because the copy shares them with the state. While
-/// it exists, the state copies what it changes, `CHUNK_LEN` opens at a time. So do not keep a copy for a
-/// reader that may stall.
+/// Copying a million opens takes a millisecond, because the copy shares its chunks with the state. While the
+/// copy exists, the state clones each chunk of `CHUNK_LEN` opens before changing it. So do not keep a copy
+/// for a reader that may stall.
 #[derive(Clone, Debug)]
 pub struct CopiedOpens(Vec<Chunk>);
 
@@ -36,10 +36,10 @@ type Chunk = Arc<[Option<Open>]>;
 /// The links of an open in all chains.
 type Links = [Link; INDEXES];
 
-/// How many slots a chunk has: about 30 KiB.
+/// The number of slots in a chunk. A chunk takes about 30 KiB.
 const CHUNK_LEN: usize = 64;
 
-/// Only slots that are in use are in a chain or in the table of ids.
+/// The panic message for an empty slot. Chains and the table of ids refer only to slots that are in use.
 const IN_USE: &str = "a slot in use has an open";
 
 /// The neighbours of an open in one chain.
@@ -197,7 +197,7 @@ impl Slot {
         Self(number.expect("there are fewer than 2^32 opens"))
     }
 
-    /// Its chunk, and its position there.
+    /// The index of the slot's chunk, and the slot's position in that chunk.
     fn place(self) -> (usize, usize) {
         let before = self.0.get() as usize - 1;
         (before / CHUNK_LEN, before % CHUNK_LEN)

@@ -1,9 +1,9 @@
 //! A hash map that cannot be iterated.
 //!
-//! A hash map finds an open with one or two memory accesses, a tree of a million opens with six. But the
-//! order of a hash map differs between replicas, so the replicated state must not depend on it: nothing here
-//! iterates. The hashes have a random seed, because clients choose the keys and must not be able to choose
-//! keys that collide.
+//! With a million opens, a look-up takes one or two memory accesses in a hash map, and six in a tree. But
+//! the order of a hash map differs between replicas, and the replicated state must not depend on that order.
+//! So this wrapper offers no iteration. The hashes have a random seed, because clients choose the keys and
+//! could otherwise force collisions.
 
 #![expect(clippy::disallowed_types, reason = "wrapped, so that it cannot be iterated")]
 

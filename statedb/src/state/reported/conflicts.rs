@@ -1,15 +1,17 @@
-//! Opens on which SMB servers have decided for themselves. Each report is compared with the other opens of
-//! the file.
+//! Conflict checks for the opens that SMB servers report. Each report is compared with the other opens of the
+//! file.
 //!
-//! Between separate SMB servers, the serving node of a share prevents conflicts. A conflict that is reported
-//! anyway means that the files are reachable by a second path, for example through two shares. The reported
-//! open is refused. SMB servers that agree among themselves are always right: their reports are recorded.
+//! Between separate SMB servers, conflicts should not occur, because a share has only one serving node. A
+//! conflict therefore means that the files are reachable by a second path, for example through two shares.
+//! The reported open is refused. Reports of SMB servers that agree among themselves are trusted, and always
+//! recorded.
 
 use crate::state::share_mode;
 use crate::state::{Arbiter, CloseReason, EventKind, Open, OpenDescription, Owner, Rejection, State};
 
 impl State {
-    /// Refuses an open that a separate SMB server reports, if it contradicts an open of another SMB server.
+    /// Refuses a reported open that conflicts with an open of another SMB server. Applies only to separate
+    /// SMB servers.
     pub(crate) fn refuse_conflict(
         &mut self,
         owner: Owner,
@@ -29,8 +31,8 @@ impl State {
         Err(Rejection::SharingViolation { with })
     }
 
-    /// Announces the opens that contradict a reported one. If a separate SMB server has reported it, orphans
-    /// that contradict it are closed: what their clients cache is stale.
+    /// Emits an event for each open that contradicts the reported open. If the report comes from a separate
+    /// SMB server, contradicting orphans are closed, because their clients' caches are stale.
     pub(crate) fn record_contradictions(
         &mut self,
         owner: Owner,
@@ -51,9 +53,8 @@ impl State {
         }
     }
 
-    /// Whether the only change is that the open caches less than before, which cannot cause a contradiction.
-    /// An SMB server reports such a change first when it closes one open of a lease whose other opens keep
-    /// the lease.
+    /// Whether the report only reduces the open's caching. Such a change cannot cause a contradiction. An SMB
+    /// server sends such a report before it closes an open whose lease has other opens.
     fn only_reduces_caching(&self, reported: &OpenDescription) -> bool {
         self.opens.get(reported.durable_file_id).is_some_and(|Open { description: before, .. }| {
             let (cached, caches) = (before.oplock.caching(), reported.oplock.caching());
@@ -64,7 +65,7 @@ impl State {
     }
 }
 
-/// Whether two opens of one file cannot exist together: by their share modes, or because one caches writes.
+/// Whether two opens of one file conflict, either by their share modes or because one of them caches writes.
 fn contradicts(reported: &OpenDescription, open: &Open) -> bool {
     let other = &open.description;
     if other.durable_file_id == reported.durable_file_id {

@@ -6,7 +6,8 @@ use crate::state::{
 };
 
 impl FileState {
-    /// Carries this state over to an updated description. Without read caching, no cache can be stale.
+    /// Carries this state over to an updated description. Clears `is_stale` if the open no longer caches
+    /// reads.
     pub(super) fn kept_for(self, open: &OpenDescription) -> Self {
         Self { is_stale: self.is_stale && open.oplock.caching().has_read_caching(), ..self }
     }
@@ -28,11 +29,11 @@ impl FileState {
 enum Relation {
     /// The process serves the open.
     Own,
-    /// The process serves another open of its lease, so its client knows of the change.
+    /// The process serves another open of the same lease, so the client knows of the change.
     SameLease,
-    /// The SMB server of the process has the open, and has decided whether to break its caching.
+    /// The open belongs to the process's SMB server, which has decided whether to break the open's caching.
     Known,
-    /// It is an orphan, or the open of a separate SMB server.
+    /// The open is an orphan, or belongs to a separate SMB server.
     Unknown,
 }
 
@@ -80,7 +81,8 @@ impl State {
         Outcome::Updated
     }
 
-    /// The opens of a file, and their relations to the process of `owner` that serves `own`.
+    /// The opens of a file, each with its relation to the changing process. That process belongs to `owner`,
+    /// and serves the opens `own`.
     fn relations(
         &self,
         owner: Owner,

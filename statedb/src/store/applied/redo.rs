@@ -1,8 +1,8 @@
 //! Writes a large batch in parts, all or nothing.
 //!
 //! sled needs about 5 KiB of memory for each record of a batch, and the death of a node changes all its opens
-//! at once. So a large batch is first written to a *redo file*, and then to sled in small ones. If the
-//! process ends in between, the next one finds the file, and writes all parts again.
+//! at once. So a large batch is first written to a *redo file*, and then to sled in small parts. If the
+//! process dies in between, the next start finds the file, and writes all parts again.
 //!
 //! The file has a frame for each change: the length of the key in 4 bytes, the key, and the framed value,
 //! which is empty if the record is removed.
@@ -20,7 +20,7 @@ use crate::store::format::{self, Kind};
 /// The name of the file, in the directory of sled.
 const REDO: &str = "redo";
 
-/// Its name until it is complete.
+/// The name of the redo file while it is being written.
 const INCOMPLETE: &str = "redo.new";
 
 /// Writes a batch to the tree of the store in `dir`, and syncs it.
@@ -34,7 +34,7 @@ pub(super) fn resume(dir: &Path, tree: &Tree) -> Result<(), StoreError> {
     // Sync the directory: a killed process may have created or removed the redo file without a sync.
     sync_file(dir)?;
     let path = dir.join(REDO);
-    // An incomplete file only takes space. Usually it does not exist.
+    // Remove an incomplete redo file, which only wastes space. Usually there is none.
     let _ = fs::remove_file(dir.join(INCOMPLETE));
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,

@@ -142,8 +142,8 @@ impl Decode for StoreHeader {
 impl Encode for Payload {
     /// The length with a crc32 of its own, then the frame of [`format`](mod@format).
     ///
-    /// The length and its crc32 have eight bytes, as many as the checksum that `raft-log` adds to every
-    /// record. So a record without a payload that is mistaken for one with a payload fails here, too.
+    /// The length and its crc32 take eight bytes, like the checksum that `raft-log` adds to every record. So
+    /// if a damaged record is wrongly decoded as having a payload, this check fails before EOF is reached.
     fn encode<W: io::Write>(&self, mut writer: W) -> io::Result<usize> {
         let framed = format::seal(Kind::LogEntry, &[], &self.0);
         let len = u32::try_from(framed.len()).map_err(|_| invalid(format!("{} bytes", framed.len())))?;

@@ -25,7 +25,7 @@ impl RaftNode {
                 break warn!(%error, "failed to enable early acknowledgement; entries wait for the disk");
             }
             while self.can_be_early() {
-                // Repeated, because the log switches it off at each membership entry.
+                // Set in every iteration, because each membership entry turns early acknowledgement off.
                 self.storage.acknowledgements.set_early(true);
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -58,7 +58,7 @@ impl RaftNode {
             && self.liveness.all_peers_participate()
     }
 
-    /// Acknowledges no more entries early, and records that all of them are synced.
+    /// Turns early acknowledgement off, syncs the log, and then clears the flag on disk.
     pub(in super::super) async fn stop_early_acknowledgements(&self) -> Result<(), StoreError> {
         self.storage.acknowledgements.set_early(false);
         self.sync_log().await?;

@@ -1,9 +1,9 @@
 //! How a new cluster is formed.
 //!
 //! In a *new cluster* all nodes have empty directories. The node with the lowest id asks all others whether
-//! they are new, too. Only if all of them are, it tells them so and forms the cluster. If a node is not new,
-//! the asking node has lost its disk and must be rebuilt. If a node does not respond, the cluster is not
-//! complete yet.
+//! they are new, too. If all are new, it tells them so and forms the cluster. If a node is not new, the
+//! asking node has lost its disk and must be rebuilt. If a node does not respond, the cluster is not complete
+//! yet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,8 +19,7 @@ use crate::cluster::raft::{RaftNode, network};
 /// The pause between two attempts to form a new cluster.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a new cluster may be without a leader before it is formed again. An election takes a fraction of
-/// that.
+/// How long to wait for the first leader before the cluster is formed again. An election takes far less.
 const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a node of a new cluster may take to respond.
@@ -39,11 +38,12 @@ impl RaftNode {
             match formed.await {
                 Ok(()) => {
                     info!(nodes = voters.len(), "a new cluster is formed");
-                    // Peers that are restarted before the first election have to be told again.
+                    // Repeat if no leader appears: a peer that restarts before the election must be told
+                    // again.
                     let _ = tokio::time::timeout(FIRST_LEADER_TIMEOUT, self.until_leader(|_| true)).await;
                     continue;
                 }
-                // This may take days, so only changes are logged.
+                // The wait may take days, so a reason is logged only when it changes.
                 Err(why) if why != logged => {
                     info!(why, "waiting for all nodes of a new cluster");
                     logged = why;
@@ -54,7 +54,7 @@ impl RaftNode {
         }
     }
 
-    /// Asks all peers whether they are new. The error describes the first one that is not, or does not
+    /// Asks all peers whether they are new. The error names the first peer that is not new, or that does not
     /// respond.
     async fn all_are_new(&self, tell_them: bool) -> Result<(), String> {
         let responses = self.peers.ids().filter_map(|id| self.peers.control(id)).map(|mut peer| async move {

@@ -1,28 +1,28 @@
-//! The recovery rule: from this node's own state and the responses of its peers to a decision.
+//! The recovery rule: derives a decision from this node's own state and the responses of its peers.
 //!
-//! It is synchronous, and has no clock and no I/O. `tests/raft-model` compiles this very file, so it names
-//! only `std` and two types of its parent module.
+//! The rule is synchronous, and uses no clock and no I/O. `tests/raft-model` compiles this same file, so the
+//! file may import only `std` and two types of its parent module.
 //!
 //! # With a leader
 //!
-//! The leader commits a barrier without this node, which then installs a snapshot that includes the barrier.
-//! When a quorum acknowledged the barrier, none of its members had voted in a later term. Therefore:
+//! The leader commits a barrier without this node. This node then installs a snapshot that includes the
+//! barrier. When a quorum acknowledged the barrier, none of its members had voted in a later term. Therefore:
 //!
 //! - The leader has every entry that was committed with this node's acknowledgement.
-//! - A lost vote elects no leader. Its candidate also needs a member of that quorum. If the member had voted
-//!   for it before, it would not have acknowledged the barrier. Afterwards it refuses, because the candidate
-//!   campaigned before the barrier and lacks it.
+//! - A lost vote cannot elect a leader, because its candidate also needs the vote of a member of that quorum.
+//!   No member voted for the candidate before the barrier, or it would not have acknowledged the barrier.
+//!   After the barrier, each member refuses the candidate, whose log lacks the barrier.
 //!
 //! # Without a leader
 //!
 //! A node that still has its synced log asks all peers for their newest entries, in two rounds. From then on
-//! it votes for no candidate with an older log. Let *e* be a committed entry that it has acknowledged and
-//! lost.
+//! it refuses candidates whose log is older than the newest reported entry. Let *e* be a committed entry that
+//! the node has acknowledged and lost.
 //!
 //! - If *e* is committed before the second round, a quorum has it. Another member of this quorum reports it,
 //!   unless that member has lost it, too.
-//! - If *e* is committed later, its leader still runs, with the same start in both rounds. It had *e* before
-//!   this node did, so it reports *e*.
+//! - If *e* is committed later, the leader of *e* is still running, and did not restart between the rounds.
+//!   That leader had *e* before this node did, so it reports *e*.
 //!
 //! A peer that is unreachable for [`EVICT_AFTER`] is evicted, if the others can elect a leader. Entries that
 //! only this peer has were never synced on a quorum, and are discarded.
@@ -32,37 +32,37 @@ use std::time::Duration;
 
 use super::{LostState, Position};
 
-/// How long a quorum waits for an unreachable peer, or for an up-to-date candidate. The default timeout of a
-/// durable open: most clients have stopped reconnecting by then.
+/// How long a quorum waits for an unreachable peer, or for an up-to-date candidate. The value is the default
+/// timeout of a durable open: most clients have stopped reconnecting by then.
 pub(crate) const EVICT_AFTER: Duration = Duration::from_secs(60);
 
-/// What a node knows of itself.
+/// The state of the recovering node itself.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Own {
     pub(crate) id: u64,
     pub(crate) forgotten: LostState,
-    /// The newest entry of its log.
+    /// The newest entry of the node's log.
     pub(crate) last: Option<Position>,
-    /// It votes for no candidate with an older log.
+    /// The node refuses to vote for a candidate whose log ends before this position.
     pub(crate) oldest_log: Option<Position>,
-    /// Whether its log, or that of a peer, has a membership in which not all nodes vote.
+    /// Whether the log of this node or of a peer has a membership in which not all nodes vote.
     pub(crate) knows_fewer_voters: bool,
 }
 
 /// The response of a peer to the request for a barrier.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Response {
-    /// It leads, and has committed this barrier without the recovering node.
+    /// The peer is the leader, and has committed this barrier without the recovering node.
     Barrier(Position),
-    /// It has committed nothing, and has synced its log.
+    /// The peer could not commit a barrier. It has synced its log, and reports its state.
     Report {
         /// Changes when the peer restarts.
         start: u64,
-        /// The newest entry of its log.
+        /// The newest entry of the peer's log.
         last: Option<Position>,
-        /// Whether it leads a quorum.
+        /// Whether the peer is a leader that has a quorum.
         leads: bool,
-        /// Whether it cannot vote until a leader has rebuilt it.
+        /// Whether the peer must be rebuilt by a leader before it can vote.
         needs_leader: bool,
     },
     /// No response. `by_all` is false if the heartbeats show that some node reaches the peer.
@@ -72,9 +72,9 @@ pub(crate) enum Response {
 /// What a recovering node does after a round of requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// The round does not count. Retry.
+    /// The round is inconclusive, and must be retried.
     Wait,
-    /// The round counts, and another one has to confirm it.
+    /// The round is valid, but a second round must confirm it.
     Confirm,
     /// Install a snapshot of `leader`, if [`check_snapshot`] accepts it, and participate.
     Rebuild { leader: u64, barrier: Position },
@@ -87,15 +87,15 @@ pub(crate) enum Decision {
 pub(crate) struct Recovery {
     /// The unreachable peers, and when this set last changed. `None` if the other nodes form no quorum.
     unreachable: Option<(Vec<u64>, Duration)>,
-    /// The start of each peer in the previous round, if that round counted.
+    /// The start number of each peer in the previous round, if that round was valid.
     starts: BTreeMap<u64, u64>,
-    /// The newest entry of all rounds that counted.
+    /// The newest entry that was reported in any valid round.
     newest: Option<Position>,
 }
 
 impl Recovery {
-    /// Decides after a round, which has a barrier or a response for every peer. `applied` is the index that
-    /// the node had applied before the round. `now` counts from any fixed instant.
+    /// Decides what to do after a round. `round` contains either a barrier, or a response for every peer.
+    /// `applied` is the node's applied index before the round. `now` is measured from any fixed instant.
     pub(crate) fn decide(
         &mut self,
         own: &Own,
@@ -107,7 +107,8 @@ impl Recovery {
         let (mut newest, mut voters, mut has_leader, mut all_evictable) = (None, 0, false, true);
         for (&peer, response) in round {
             match *response {
-                // The cluster has discarded entries that only this node synced. Each retry adds an entry.
+                // This node has applied entries that the cluster has since discarded. Wait until a barrier is
+                // beyond them; each retry commits another barrier.
                 Response::Barrier(barrier) if applied >= Some(barrier.index) => return Decision::Wait,
                 Response::Barrier(barrier) => return Decision::Rebuild { leader: peer, barrier },
                 Response::Report { start, last, leads, needs_leader } => {
@@ -145,23 +146,24 @@ impl Recovery {
     }
 }
 
-/// Whether a node and `voters` of its `peers` are a quorum.
+/// Whether a node forms a quorum together with `voters` of its peers. `peers` is the total number of peers.
 fn form_quorum(voters: usize, peers: usize) -> bool {
     voters >= peers.div_ceil(2)
 }
 
-/// If two nodes cannot reach each other but a third reaches both, only the lower id may evict the other. With
-/// fewer voters nobody is evicted: the peer may have been a quorum by itself, and have synced its commits.
+/// Whether `peer` may be evicted. If a third node still reaches the peer, only the node with the lower id may
+/// evict the other. If not all nodes vote, no peer is evicted: the peer may have been a quorum by itself, and
+/// may have synced its commits.
 fn may_evict(own: &Own, peer: u64, is_unreachable_by_all: bool) -> bool {
     !own.knows_fewer_voters && (is_unreachable_by_all || own.id < peer)
 }
 
-/// Whether a node needs no recovery of its log. Lost votes are settled before Raft starts.
+/// Whether a node's log needs no recovery. Lost votes are handled separately, before Raft starts.
 pub(crate) fn has_all_entries(forgotten: LostState) -> bool {
     matches!(forgotten, LostState::Nothing | LostState::Votes)
 }
 
-/// Whether a node may vote for a candidate, or itself, whose newest entry is `last`.
+/// Whether a node may vote for a candidate (possibly itself) whose newest entry is `last`.
 pub(crate) fn may_elect(own: &Own, last: Option<Position>) -> bool {
     last >= own.oldest_log
 }
@@ -169,9 +171,10 @@ pub(crate) fn may_elect(own: &Own, last: Option<Position>) -> bool {
 /// Why the leader's snapshot cannot rebuild a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unusable {
-    /// It ends before the barrier.
+    /// The snapshot ends before the barrier.
     LacksBarrier,
-    /// The data directory is from another history of the cluster. openraft would prefer its entries, or stop.
+    /// The data directory is from another history of the cluster. openraft would keep the local entries, or
+    /// stop.
     Diverged,
 }
 
@@ -203,10 +206,11 @@ pub(crate) enum Peer {
 }
 
 /// Detects that no up-to-date candidate is electable: the node with the newest log may have died or been
-/// evicted. Returns the peers to evict after [`EVICT_AFTER`], when this node starts to vote for any log.
+/// evicted. Returns the peers to evict if the stall lasts for [`EVICT_AFTER`]. This node then votes for older
+/// logs too.
 pub(crate) fn stalled_election(own: &Own, peers: &BTreeMap<u64, Peer>) -> Option<Vec<u64>> {
     let voters = peers.values().filter(|peer| **peer == Peer::Voting).count();
-    // Without a quorum this node must evict nobody. The others may have a leader, or be needed to elect one.
+    // Without a quorum, evict no peer: the unreachable peers may have a leader, or be needed to elect one.
     if !form_quorum(voters, peers.len()) || may_elect(own, own.last) {
         return None;
     }
@@ -220,20 +224,21 @@ pub(crate) fn stalled_election(own: &Own, peers: &BTreeMap<u64, Peer>) -> Option
 /// What a peer remembers of this node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Recalled {
-    /// Whether it knows a start that this data directory does not.
+    /// Whether the peer knows a start of this node that is missing from this data directory.
     pub(crate) knows_later_start: bool,
-    /// The index of the newest committed entry that this node has acknowledged to it.
+    /// The index of the newest committed entry that this node has acknowledged to the peer.
     pub(crate) acknowledged: Option<u64>,
-    /// Whether this node has evicted the peer, or knows a later start of it.
+    /// Whether this node has evicted the peer, or knows a later start of the peer than the peer reports.
     pub(crate) is_evicted: bool,
 }
 
 /// Whether the data directory is stale, so that a leader must rebuild the node. Raft's log ends at
 /// `last_index`.
 pub(crate) fn is_stale(own: &Own, last_index: Option<u64>, recalled: &Recalled) -> bool {
-    // An evicted peer remembers entries that the cluster has given up.
+    // Ignore what an evicted peer remembers: the cluster may have discarded those entries.
     let acknowledged = recalled.acknowledged.filter(|_| !recalled.is_evicted);
-    // Entries lost in a crash do not mean a stale directory. The loss is known until the log catches up.
+    // Entries that a crash has lost do not make the directory stale. They are expected to be missing until
+    // the log catches up.
     let is_known_loss = |index| {
         own.forgotten == LostState::NewestEntries
             || (own.last < own.oldest_log && own.oldest_log.is_some_and(|oldest| index <= oldest.index))

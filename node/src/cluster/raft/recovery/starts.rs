@@ -1,4 +1,4 @@
-//! Detects a stale data directory, by what the peers remember of this node.
+//! Detects a stale data directory by comparing it with what the peers remember of this node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,8 +38,8 @@ impl RaftNode {
         }
     }
 
-    /// Asks a peer what it remembers of this node, which becomes non-voting if its data directory is stale.
-    /// Returns false if the peer does not respond.
+    /// Asks a peer what it remembers of this node. If the response shows that the data directory is stale,
+    /// this node becomes non-voting. Returns false if the peer does not respond.
     pub(in super::super) async fn recall(&self, peer: u64) -> bool {
         let Some(mut client) = self.peers.control(peer) else { return true };
         let request = pb::RecallRequest { envelope: Some(client.envelope) };
@@ -78,7 +78,7 @@ impl RaftNode {
     ) -> Result<pb::RecallResponse, Status> {
         let store = self.voting.store();
         let start = store.start();
-        // The peer stores this start, unless it knows a later one.
+        // The peer will store this start unless it knows a later one, so the start number must not be reused.
         if store.is_start_untold() && !start.is_superseded_by(known_start) {
             let told = self.voting.write(ElectionStore::tell_start).await;
             told.map_err(|error| Status::internal(error.to_string()))?;
