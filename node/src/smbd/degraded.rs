@@ -91,10 +91,10 @@ impl Degraded {
             return;
         }
         tally.logged_at = Some(now);
-        let so_far = tally.opens;
+        let total = tally.opens;
         drop(inner);
         let (user, share) = subject.as_ref().map(|of| (&*of.durable_owner.0, of.share.as_str())).unzip();
-        warn!(durable_file_id = %open, %reason, user, share, cause, so_far, "{what}");
+        warn!(durable_file_id = %open, %reason, user, share, cause, total, "{what}");
     }
 
     /// Up to `max` of the unprotected opens that may still be in use, starting at the id `first`.

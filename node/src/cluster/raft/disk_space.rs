@@ -31,7 +31,11 @@ impl RaftNode {
             let space = os::run_blocking(move || reserve::refill(&data_dir)).await;
             let is_short = !space.as_ref().is_ok_and(|space| is_enough(*space, self.read(State::held_bytes)));
             match (self.storage.status.lacks_space.swap(is_short, Ordering::Relaxed), is_short) {
-                (false, true) => warn!(?space, "the data directory has no space for new opens"),
+                (false, true) => warn!(
+                    data_dir = %self.storage.data_dir.display(),
+                    ?space,
+                    "the data directory has no space for new opens; they are not durable until you make space"
+                ),
                 (true, false) => info!("the data directory has space for new opens again"),
                 _ => {}
             }
