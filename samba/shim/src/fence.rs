@@ -18,7 +18,8 @@
 //! open can exist, because every tree connect waits for the sidecar. From then on, the timer is always set.
 //! If a bound process loses its page, it keeps the last deadline.
 //!
-//! In observe mode, there is no timer ([`mode`]).
+//! In observe mode, there is no timer ([`mode`]). The timer of the main process, which serves no client, is
+//! later ([`listener`]).
 //!
 //! # The thread
 //!
@@ -45,10 +46,10 @@
 
 #![expect(unsafe_code, reason = "timers, signals and threads are C interfaces")]
 
-mod backlog;
 pub(crate) mod event;
 pub(crate) mod exclusive;
 pub(crate) mod instance;
+mod listener;
 mod mode;
 mod priority;
 
@@ -125,6 +126,7 @@ pub(crate) fn begin(after_check: fn()) {
     // SAFETY: no other thread of this process uses it. This process was just forked, or did not belong to an
     // instance before.
     *unsafe { DEADLINE_NS.take_over() } = 0;
+    listener::resign();
     if mode::is_stranger() {
         priority::restore();
         return;
@@ -180,6 +182,14 @@ pub(crate) fn incarnation() -> Option<u64> {
 pub(crate) fn serves_passively() {
     SERVES_UNBOUND.store(true, Ordering::Relaxed);
     check();
+}
+
+/// Call this before a tree connect. With `smbd --interactive`, the main process serves the client itself, and
+/// then needs the exact timer.
+pub(crate) fn before_tree_connect() {
+    if listener::resign() && is_armed() {
+        follow_lease();
+    }
 }
 
 /// Makes this process permanently passive. A no-op in a bound process, which has protected opens.
@@ -278,9 +288,10 @@ fn follow_lease() -> Option<u64> {
         if left_ns == 0 {
             end_process();
         }
-        if *set_to != deadline_ns {
-            set_timer(Some(deadline_ns));
-            *set_to = deadline_ns;
+        let timer_ns = deadline_ns.saturating_add(listener::timer_delay_ns());
+        if *set_to != timer_ns {
+            set_timer(Some(timer_ns));
+            *set_to = timer_ns;
         }
         BOUND.store(true, Ordering::Relaxed);
         HAS_SERVED.store(true, Ordering::Relaxed);

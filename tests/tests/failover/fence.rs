@@ -59,6 +59,25 @@ async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_i
     session.echo().await.unwrap();
 }
 
+/// While a thousand clients connect, a fork can hold up all threads of the main process for seconds.
+#[test(Samba, Long)]
+async fn a_main_process_that_pauses_for_longer_than_the_lease_costs_no_connection_unless_it_hangs() {
+    let cluster = cluster(samba()).await;
+    let client = Client::new(cluster.credentials());
+    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    let main = Pid::from_raw(cluster.smbd(0).pid().unwrap());
+
+    kill(main, Signal::SIGSTOP).unwrap();
+    time::sleep(Duration::from_secs(3)).await;
+    kill(main, Signal::SIGCONT).unwrap();
+    cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+    open.write(0, b"written").await.unwrap();
+
+    kill(main, Signal::SIGSTOP).unwrap();
+    time::timeout(TIMEOUT, session.ended()).await.expect("the timer ends a main process that hangs");
+}
+
 /// A process that hangs in the kernel does not end, not even by SIGKILL. The service is declared down when
 /// its lease has ended.
 #[test(Samba, Ext4)]

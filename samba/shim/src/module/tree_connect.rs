@@ -221,6 +221,7 @@ pub(super) fn entered_for_durable_open(conn: Conn) -> Result<Option<Protected>, 
 }
 
 pub(super) unsafe extern "C" fn connect(handle: Handle, share: *const c_char, user: Word) -> c_int {
+    fence::before_tree_connect();
     let mut connect = None;
     if let Some(conn) = handle.conn().filter(|conn| conn.serves_files()) {
         // SAFETY: Samba passes the name of the share.
