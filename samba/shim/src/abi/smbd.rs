@@ -351,6 +351,8 @@ pub(crate) enum Flag {
     Pathref = 0,
     /// The client has set the write time.
     WriteTimeForced = 6,
+    /// The open has FILE_WRITE_DATA or FILE_APPEND_DATA.
+    CanWrite = 9,
     /// The open was made with FILE_DELETE_ON_CLOSE.
     InitialDeleteOnClose = 14,
     /// The open has marked its file for deletion.

@@ -39,10 +39,6 @@ operations! {
     Data: recvfile = smb_vfs_call_recvfile(socket; offset, len) -> isize, else -1;
     Data: ftruncate = smb_vfs_call_ftruncate(; len) -> c_int, else -1;
     Data: fallocate = smb_vfs_call_fallocate(; mode, offset, len) -> c_int, else -1;
-    // If a server-side copy outlasts this call, `pwrite_send` writes its data. `token` is a pointer.
-    Data: offload_write_send = smb_vfs_call_offload_write_send(
-        parent, events, fsctl, token, token_offset; offset, len
-    ) -> Option<Request>, else None;
     Metadata: fchmod = smb_vfs_call_fchmod(; mode) -> c_int, else -1;
     Metadata: fchown = smb_vfs_call_fchown(; uid, gid) -> c_int, else -1;
     Metadata: fsetxattr = smb_vfs_call_fsetxattr(; name, value, len, flags) -> c_int, else -1;
@@ -53,10 +49,18 @@ operations! {
     Metadata: set_compression = smb_vfs_call_set_compression(parent; format) -> Status, else INTERNAL_ERROR;
 }
 
+real! {
+    fn smb_vfs_call_offload_write_send(
+        handle: Handle, parent: Word, events: Word, fsctl: Word, token: Word, token_offset: Word, fsp: Fsp,
+        offset: Word, len: Word
+    ) -> Option<Request>, else None;
+}
+
 /// Adds all operations that change a file. `None` if Samba lacks one of them.
 pub(super) fn add_to(table: &mut Table) -> Option<()> {
     table.set("pwrite_send", &[pwrite_send as _, receive::<isize> as _])?;
     table.set("fsync_send", &[fsync_send as _, receive::<c_int> as _])?;
+    table.set("offload_write_send", &[offload_write_send as _])?;
     table.set("fntimes", &[fntimes as _])?;
     table.set("renameat", &[renameat as _])?;
     table.set("linkat", &[linkat as _])?;
@@ -146,6 +150,29 @@ unsafe extern "C" fn unlinkat(handle: Handle, directory: Fsp, name: Name, flags:
     change_entry(directory, name, || unsafe {
         vfs::smb_vfs_call_unlinkat(handle.next(), directory, name, flags)
     })
+}
+
+/// A server-side copy. If it outlasts this call, [`pwrite_send`] writes its data.
+///
+/// Unlike for all other changes, Samba checks the access of the handle only below this module. An announcement
+/// would let a user who may not write close the disconnected opens of others.
+unsafe extern "C" fn offload_write_send(
+    handle: Handle,
+    parent: Word,
+    events: Word,
+    fsctl: Word,
+    token: Word,
+    token_offset: Word,
+    fsp: Fsp,
+    offset: Word,
+    len: Word,
+) -> Option<Request> {
+    let next = handle.next();
+    // SAFETY: passed through.
+    let copy = || unsafe {
+        smb_vfs_call_offload_write_send(next, parent, events, fsctl, token, token_offset, fsp, offset, len)
+    };
+    if fsp.has(Flag::CanWrite) { change_handle(fsp, Change::Data, copy) } else { copy() }
 }
 
 unsafe extern "C" fn pwrite_send(
