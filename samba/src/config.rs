@@ -4,8 +4,9 @@
 //! not parse `smb.conf` itself, because testparm already resolves includes, defaults and the share options in
 //! `[global]`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -176,6 +177,28 @@ impl ShareSection {
     }
 }
 
+/// An unprotected share through which clients can reach the files of a protected share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Overlap<'a> {
+    unprotected: &'a ShareName,
+    protected: &'a ShareName,
+}
+
+impl Overlap<'_> {
+    /// What the administrator can do about it.
+    pub const ADVICE: &'static str = "protect both shares, or give them separate directories";
+}
+
+impl fmt::Display for Overlap<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { unprotected, protected } = self;
+        write!(
+            f,
+            "the unprotected share [{unprotected}] may have files in common with [{protected}], so its clients can change them at another node without breaking a lease"
+        )
+    }
+}
+
 impl SambaConfig {
     /// Reads `smb_conf` through `testparm`. Blocks for at most ten seconds.
     ///
@@ -216,6 +239,24 @@ impl SambaConfig {
         let section = |name: &str| self.shares.iter().find(|section| section.name.as_str() == name);
         let usershare = || self.usershare(share).and(self.usershares.as_ref()).map(|all| &all.template);
         section(share.as_str()).or_else(usershare).or_else(|| section(HOMES))
+    }
+
+    /// The pairs of an `unprotected` share and a protected share whose paths are equal or nested. Links and
+    /// mounts are not considered.
+    pub fn unprotected_overlaps<'a>(
+        &'a self,
+        unprotected: &'a BTreeSet<ShareName>,
+    ) -> impl Iterator<Item = Overlap<'a>> {
+        let located = move |is_unprotected| {
+            let shares =
+                self.shares.iter().filter(move |share| unprotected.contains(&share.name) == is_unprotected);
+            shares.filter_map(|share| Some((&share.name, share.fixed_directory()?)))
+        };
+        located(true).filter_map(move |(unprotected, one)| {
+            let (protected, _) =
+                located(false).find(|(_, other)| one.contains(other) || other.contains(&one))?;
+            Some(Overlap { unprotected, protected })
+        })
     }
 
     /// The file that defines a usershare.

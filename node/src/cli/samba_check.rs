@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use nix::sys::statfs::{FsType, TMPFS_MAGIC, statfs};
+use samba::config::Overlap;
 use samba::ctdb::Connection;
 use samba::identity::Tools;
 use samba::preload::Preload;
@@ -175,6 +176,9 @@ impl Findings {
                 ),
                 "remove the line for write-through, if clients cannot afford that",
             );
+        }
+        for overlap in conf.unprotected_overlaps(&unprotected) {
+            self.warning("smb.conf", overlap, Overlap::ADVICE);
         }
         let problems: Vec<_> = protected.flat_map(|share| &share.problems).collect();
         if problems.is_empty() {

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 use nix::sys::statvfs::statvfs;
 use proto::pb::ops::v1::{Cost, Facts, Finding};
 use samba::CommandError;
+use samba::config::Overlap;
 use samba::identity::{Logon, Tools};
 use statedb::State;
 use tokio_util::sync::CancellationToken;
@@ -116,7 +117,13 @@ fn options(shares: &Shares, has_dfs: bool) -> Found {
     let of_server = of_server.map(|(option, value)| (format!("\"{option}\""), value));
     let protected = config.shares.iter().filter(|share| !shares.is_named_unprotected(&share.name));
     let of_shares = protected.map(|share| (&share.name, &share.options));
-    Found { findings: Vec::new(), facts: vec![SERVER_OPTION.facts(of_server), SHARE.facts(of_shares)] }
+    let overlaps = config.unprotected_overlaps(shares.unprotected());
+    let findings =
+        overlaps.map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)));
+    Found {
+        findings: findings.collect(),
+        facts: vec![SERVER_OPTION.facts(of_server), SHARE.facts(of_shares)],
+    }
 }
 
 #[expect(clippy::useless_conversion, reason = "the types differ between platforms")]

@@ -78,6 +78,11 @@ impl Shares {
         Arc::clone(&self.known().config)
     }
 
+    /// The shares that the administrator has excluded from protection, and `IPC$`.
+    pub(crate) fn unprotected(&self) -> &BTreeSet<ShareName> {
+        &self.unprotected
+    }
+
     /// Whether the administrator has excluded a share from protection by its own name.
     pub(crate) fn is_named_unprotected(&self, share: &ShareName) -> bool {
         self.unprotected.contains(share)

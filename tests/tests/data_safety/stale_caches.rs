@@ -10,9 +10,10 @@ use std::{
 use harness::{
     cluster::ClusterOptions,
     samba::SHARE,
-    smb_client::{CreateRequest, NtStatus, Opened},
+    smb_client::{AccessMask, CreateRequest, NtStatus, Opened},
     volume::FileSystem,
 };
+use proto::pb::ops::v1::StatusResponse;
 use tokio::time::sleep;
 
 use crate::{
@@ -90,6 +91,13 @@ async fn a_write_through_an_unprotected_share_costs_the_handle() {
         symlink(site.share_dir(), site.dir_of("wide").join(SHARE)).unwrap();
         let lines = format!("[above]\npath = {}\n[wide]\nwide links = yes\n", site.dir().display());
         (0..scene.cluster.len()).for_each(|node| scene.cluster.smbd(node).configure(&lines).unwrap());
+        if mode != Mode::Plain {
+            let warning = format!("the unprotected share [above] may have files in common with [{SHARE}]");
+            let warns = |status: &StatusResponse| status.warnings.concat().contains(&warning);
+            scene.cluster.wait_until("the warning", 0, warns).await.unwrap();
+            let checked = scene.cluster.samba_check(0).unwrap().to_string();
+            assert!(checked.contains(&warning), "{checked}");
+        }
         let client = scene.client().await;
         let opens = [read_and_written(&client, "above").await, read_and_written(&client, "wide").await];
         let untouched = client.open("untouched").await;
@@ -142,6 +150,33 @@ async fn a_change_by_a_client_that_was_back_first_costs_the_other_one_its_handle
         let late = scene.again(&late).await;
         late.reclaim(&of_late.pop().unwrap()).await.unwrap();
         assert_all_refused(&scene, &late, &of_late).await;
+    }
+}
+
+#[test(EverySamba, Long)]
+async fn a_change_that_samba_refuses_costs_no_handle() {
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &samba()).await;
+        let (owner, other) = (scene.client().await, scene.client().await);
+        owner.write("file", OLD).await;
+        other.write("source", NEW).await;
+        let open = owner.open("file").await;
+        let source = other.open("source").await;
+        // This access breaks no lease.
+        let request =
+            CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new("file") };
+        let target = other.tree.create(request).await.unwrap();
+        let changes = [
+            target.copy_chunk(&source, 0, 0, 3).await,
+            target.set_zero_data(0, 3).await,
+            target.write(0, NEW).await.map(drop),
+            target.set_end_of_file(1).await,
+        ];
+        assert_eq!(changes.map(|change| change.unwrap_err().status()), [Some(NtStatus::ACCESS_DENIED); 4]);
+        target.close().await.unwrap();
+
+        scene.fail([&owner]).await;
+        scene.again(&owner).await.reclaim(&open).await.unwrap();
     }
 }
 
