@@ -231,6 +231,12 @@ impl ClusterOptions {
         Self { protected: false, ..self }
     }
 
+    /// The control and then these nodes, for a test that does the same steps on both.
+    #[must_use]
+    pub fn plain_and_protected(self) -> [Self; 2] {
+        [self.clone().unprotected(), self]
+    }
+
     /// The same with a share on a file system of its own. Any name but [`SHARE`] adds a share.
     #[must_use]
     pub fn with_volume(mut self, share: &str, file_system: FileSystem) -> Self {
@@ -501,6 +507,11 @@ impl Cluster {
     /// Always false.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
+    }
+
+    /// Whether the nodes have Holdfast.
+    pub fn has_holdfast(&self) -> bool {
+        self.protected
     }
 
     /// The share with its users and files. It can be kept while the cluster changes.
@@ -1118,6 +1129,11 @@ impl Cluster {
                 _ => self.look_again(deadline, what).await?,
             }
         }
+    }
+
+    /// Waits until a node says that every durable handle is protected.
+    pub async fn wait_for_protection(&mut self, node: usize) -> Result<StatusResponse, ClusterError> {
+        self.wait_until("every handle protected", node, |status| status.is_protected).await
     }
 
     /// Waits until the cluster has a version.

@@ -33,8 +33,20 @@ impl Storage {
     /// # Errors
     /// If this process may not mount, or the image file cannot be created.
     pub fn mount(at: &Path) -> io::Result<Self> {
+        Self::mount_image(at, LEN)
+    }
+
+    /// The same with room for a data directory.
+    ///
+    /// # Errors
+    /// As for [`Storage::mount`].
+    pub fn mount_large(at: &Path) -> io::Result<Self> {
+        Self::mount_image(at, 1 << 30)
+    }
+
+    fn mount_image(at: &Path, len: u64) -> io::Result<Self> {
         let image = at.with_extension("image");
-        fs::File::create(&image)?.set_len(LEN)?;
+        fs::File::create(&image)?.set_len(len)?;
         let made = run("mkfs.ext4", [OsStr::new("-q"), image.as_os_str()]);
         let made = made.and_then(|_| {
             run("mount", [OsStr::new("-o"), OsStr::new("loop"), image.as_os_str(), at.as_os_str()])

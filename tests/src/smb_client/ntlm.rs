@@ -4,7 +4,7 @@
 
 use std::error::Error;
 
-use ntlmclient::{Flags, Message, NegotiateMessage, OsVersion, TargetInfoEntry};
+use ntlmclient::{ChallengeResponse, Flags, Message, NegotiateMessage, OsVersion, TargetInfoEntry};
 
 use super::{error::SmbError, types::Credentials};
 
@@ -38,10 +38,13 @@ pub(super) fn authenticate(credentials: &Credentials, challenge: &[u8]) -> Resul
     };
     let target: Vec<u8> = challenge.target_information.iter().flat_map(TargetInfoEntry::to_bytes).collect();
     let time = ntlmclient::get_ntlm_time();
-    ntlmclient::respond_challenge_ntlm_v2(challenge.challenge, &target, time, &credentials)
-        .to_message(&credentials, "", FLAGS)
-        .to_bytes()
-        .map_err(failed)
+    let response = if credentials.username.is_empty() {
+        // An anonymous user sends no responses (MS-NLMP 3.2.5.1.2).
+        ChallengeResponse { lm_response: Vec::new(), ntlm_response: Vec::new(), session_key: Vec::new() }
+    } else {
+        ntlmclient::respond_challenge_ntlm_v2(challenge.challenge, &target, time, &credentials)
+    };
+    response.to_message(&credentials, "", FLAGS).to_bytes().map_err(failed)
 }
 
 fn failed(error: impl Into<Box<dyn Error + Send + Sync>>) -> SmbError {

@@ -16,6 +16,11 @@ impl Credentials {
     pub fn new(user: impl Into<String>, password: impl Into<String>) -> Self {
         Self { user: user.into(), password: password.into() }
     }
+
+    /// Those of an anonymous session, which every stranger can set up.
+    pub fn anonymous() -> Self {
+        Self::new("", "")
+    }
 }
 
 /// An SMB2 command (MS-SMB2 2.2.1.2).
