@@ -5,30 +5,41 @@ use std::{fs, os::unix::fs::PermissionsExt};
 use harness::{
     cluster::{Cluster, Release},
     smb_client::{Client, CreateRequest},
+    workload::reclaim,
 };
 
-use super::options;
+use super::{options, until_green};
 use crate::{PROGRAM, data_safety::scene::eventually};
 
 async fn until_fenced(cluster: &mut Cluster) {
     eventually("the end of smbd", async || cluster.smbd_mut(0).has_ended()).await;
 }
 
+/// In the control, the clocks are the same.
 #[test(Samba, Root, Long)]
 async fn the_fence_is_in_time_although_the_boot_clock_of_the_sidecar_is_an_hour_ahead() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
-    let program = cluster.config_file(0).with_file_name("holdfast");
-    fs::write(&program, format!("#!/bin/sh\nexec unshare --time --boottime 3600 --fork {PROGRAM} \"$@\"\n"))
-        .unwrap();
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-    cluster.kill(0).unwrap();
-    cluster.install(0, Release::Build(program)).await.unwrap();
-    cluster.start_smbd(0).await.unwrap();
-    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
-    assert!(share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap().is_durable());
+    for ahead in [0, 3600] {
+        let mut cluster = Cluster::start(options()).await.unwrap();
+        let program = cluster.config_file(0).with_file_name("holdfast");
+        let script = format!("#!/bin/sh\nexec unshare --time --boottime {ahead} --fork {PROGRAM} \"$@\"\n");
+        fs::write(&program, script).unwrap();
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        cluster.kill(0).unwrap();
+        cluster.install(0, Release::Build(program)).await.unwrap();
+        cluster.start_smbd(0).await.unwrap();
+        until_green(&mut cluster, 0).await;
+        let client = Client::new(cluster.credentials());
+        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+        let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+        open.write(0, b"the first owner").await.unwrap();
 
-    cluster.pause_sidecar(0);
-    until_fenced(&mut cluster).await;
+        cluster.pause_sidecar(0);
+        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        reclaim(&share, &open).await.unwrap();
+        // A WRITE would wait for the sidecar.
+        open.read(0, 1).await.expect_err("two nodes serve the handle");
+        until_fenced(&mut cluster).await;
+    }
 }
 
 #[test(Samba, Long)]

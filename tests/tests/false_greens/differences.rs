@@ -51,10 +51,11 @@ async fn another_name_sid_or_share_is_found_while_the_cluster_runs() {
 async fn options_with_which_nothing_is_durable_are_named() {
     let cases = [("a", "oplocks = No"), ("b", "fake oplocks = Yes"), ("c", "veto oplock files = /*/")];
     let mut options = options();
-    for (share, option) in cases {
-        options.smbd.shares_apart.push(share.to_owned());
-        options.smbd.more_lines += &format!("[{share}]\n{option}\n");
-    }
+    options.smbd.shares_apart = cases.map(|(share, _)| share.to_owned()).into();
+    // The control.
+    until_green(&mut Cluster::start(options.clone()).await.unwrap(), 0).await;
+
+    options.smbd.more_lines = cases.map(|(share, option)| format!("[{share}]\n{option}\n")).concat();
     let mut cluster = Cluster::start(options).await.unwrap();
     let named =
         cases.map(|(share, option)| format!("[{share}] has \"{option}\", with which no handle is durable"));
@@ -109,4 +110,6 @@ async fn another_device_number_is_found_although_the_storage_is_mounted_on_one_n
     drop(mounted);
     cluster.start_node(0).await.unwrap();
     until_red(&mut cluster, 0, &["the device number of share data differs: node 1 has", "fileid"]).await;
+    let (text, is_well) = doctor(&cluster, 0);
+    assert!(!is_well && text.contains("the device number of share data differs"), "{text}");
 }

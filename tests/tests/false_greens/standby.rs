@@ -12,27 +12,36 @@ use super::{options, readiness, until_green, until_red};
 
 #[test(Samba, Long)]
 async fn a_standby_without_its_smb_conf_votes_and_takes_over_when_the_file_appears() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    let smb_conf = cluster.smbd(1).config_file();
-    let elsewhere = smb_conf.with_extension("elsewhere");
+    for options in options().plain_and_protected() {
+        let mut cluster = Cluster::start(options).await.unwrap();
+        let client = Client::new(cluster.credentials());
+        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+        let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+        let smb_conf = cluster.smbd(1).config_file();
+        let elsewhere = smb_conf.with_extension("elsewhere");
 
+        fs::rename(&smb_conf, &elsewhere).unwrap();
+        if cluster.has_holdfast() {
+            restart_the_sidecar_and_end_smbd(&mut cluster).await;
+        }
+        cluster.kill_smbd(1).unwrap();
+
+        cluster.kill(0).unwrap();
+        fs::rename(&elsewhere, &smb_conf).unwrap();
+        cluster.start_smbd(1).await.unwrap();
+        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        assert_eq!(reclaim(&share, &open).await.is_ok(), cluster.has_holdfast());
+    }
+}
+
+async fn restart_the_sidecar_and_end_smbd(cluster: &mut Cluster) {
     // With a running smbd, a missing file is a wrong path.
-    fs::rename(&smb_conf, &elsewhere).unwrap();
     cluster.kill_sidecar(1).unwrap();
     cluster.start_sidecar(1).unwrap();
-    until_red(&mut cluster, 0, &["node 2: smbd is running, but"]).await;
+    until_red(cluster, 0, &["node 2: smbd is running, but"]).await;
 
     cluster.kill_smbd(1).unwrap();
-    let status = until_green(&mut cluster, 0).await;
+    let status = until_green(cluster, 0).await;
     assert!(status.notes.concat().contains("smb.conf does not exist now"), "{:?}", status.notes);
-    assert_eq!(readiness(&cluster, 1).await.0, 200);
-
-    cluster.kill(0).unwrap();
-    fs::rename(&elsewhere, &smb_conf).unwrap();
-    cluster.start_smbd(1).await.unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
+    assert_eq!(readiness(cluster, 1).await.0, 200);
 }
