@@ -1,27 +1,35 @@
-//! Short version of the test with many clients. `cargo run --release --bin chaos -- --clients 400` is the
-//! long one.
+//! All clients of a dead node reclaim their files at the next one, and no other node loses its service lease.
+//! `cargo run --release --bin chaos -- --clients 1000` measures the same.
 
-use std::time::Duration;
+use std::{process::Command, time::Duration};
 
 use harness::{
-    cluster::ClusterOptions,
+    cluster::{Cluster, ClusterOptions},
     many_clients::{self, Options},
 };
 
 use crate::{PROGRAM, samba};
 
-/// All clients of a dead node reclaim their files at the next one, and no other node loses its service lease.
-/// The control uses clients without files, which need little work of the sidecar.
 #[test(Samba, Long, Alone)]
 async fn a_node_dies_with_all_its_clients_and_no_other_node_loses_its_lease() {
-    let tools = samba();
-    for opens_each in [0, 3] {
+    lose_nodes(60, 1).await;
+}
+
+/// The second node that dies is the leader.
+#[test(Samba, Manual, Alone)]
+async fn two_nodes_die_in_turn_with_a_thousand_clients_and_no_other_node_loses_its_lease() {
+    lose_nodes(1000, 2).await;
+}
+
+/// The clients of the control have no files, because plain Samba would lose them.
+async fn lose_nodes(clients: usize, deaths: usize) {
+    for cluster in ClusterOptions::with_samba(PROGRAM, samba()).plain_and_protected() {
         let report = many_clients::run(Options {
-            clients: 60,
-            opens_each,
+            clients,
+            opens_each: if cluster.protected { 3 } else { 0 },
             entering: Duration::from_secs(2),
-            deaths: 1,
-            cluster: ClusterOptions::with_samba(PROGRAM, tools.clone()),
+            deaths,
+            cluster,
             evidence: std::env::temp_dir().join(format!("holdfast-many-clients-test-{}", std::process::id())),
             verbose: true,
         })
@@ -29,5 +37,19 @@ async fn a_node_dies_with_all_its_clients_and_no_other_node_loses_its_lease() {
         .unwrap();
         eprintln!("{report}");
         assert!(report.all_kept(), "{report}");
+    }
+}
+
+/// With Samba's backlog, some of a thousand clients got no response to their NEGOTIATE for 45 s.
+#[test(Samba, Networks)]
+async fn the_accept_queue_of_smbd_is_as_long_as_the_kernel_allows() {
+    let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+    for options in ClusterOptions::with_samba(PROGRAM, samba()).patient().plain_and_protected() {
+        let expected = if options.protected { allowed.trim() } else { "50" };
+        let cluster = Cluster::start(options).await.unwrap();
+        let address = cluster.smb_address(0).to_string();
+        let sockets = Command::new("ss").args(["-Hltn", "src", &address]).output().unwrap();
+        let sockets = String::from_utf8(sockets.stdout).unwrap();
+        assert_eq!(sockets.split_whitespace().nth(2), Some(expected), "{sockets}");
     }
 }

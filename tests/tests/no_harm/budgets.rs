@@ -38,7 +38,8 @@ fn options(limits: &[(&'static str, u64)]) -> ClusterOptions {
     ClusterOptions { users: 2, limits: limits.to_vec(), ..options }
 }
 
-fn two_users(cluster: &Cluster) -> [Client; 2] {
+/// Only an `smbd` that runs as root has two.
+pub(super) fn two_users(cluster: &Cluster) -> [Client; 2] {
     let users: Vec<_> = cluster.site().users().collect();
     [0, 1].map(|user| Client::new(users[user].clone()))
 }
@@ -60,7 +61,7 @@ fn data_dir(cluster: &Cluster, node: usize) -> std::path::PathBuf {
     cluster.config_file(node).with_file_name("data")
 }
 
-fn bytes_on_disk(path: &Path) -> u64 {
+pub(super) fn bytes_on_disk(path: &Path) -> u64 {
     let inner = fs::read_dir(path).into_iter().flatten().flatten().map(|file| bytes_on_disk(&file.path()));
     fs::metadata(path).map_or(0, |metadata| metadata.blocks() * 512) + inner.sum::<u64>()
 }
@@ -75,7 +76,7 @@ fn peak_memory(cluster: &Cluster, node: usize) -> u64 {
     cluster.sidecar_processes(node).iter().filter_map(of_process).max().unwrap() * 1024
 }
 
-#[test(EverySamba, Long)]
+#[test(EverySamba, Root, Long)]
 async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     let mut cluster = Cluster::start(options(&[("user_bytes_max", 12_000)])).await.unwrap();
     let [greedy, other] = two_users(&cluster);
@@ -116,14 +117,49 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     until_durable(&share, "within the budget again").await.unwrap();
 }
 
-/// The limits are those of the installation guide. `HOLDFAST_WORST_OPENS=32768` tries the default budget.
-#[test(Samba, Long)]
+#[test(Samba, Mounts, Long)]
 async fn a_user_with_the_longest_paths_stays_within_the_memory_and_disk_of_the_guide() {
-    const OF_CONNECTION: u64 = 128;
-    let opens: u64 = std::env::var("HOLDFAST_WORST_OPENS").map_or(256, |opens| opens.parse().unwrap());
+    open_the_longest_paths(256).await;
+}
+
+#[test(Samba, Mounts, Manual)]
+async fn tens_of_thousands_of_the_longest_paths_stay_within_the_default_budget() {
+    open_the_longest_paths(32_768).await;
+}
+
+/// The budget has room for a part of the opens. With 32,768 of them, it is the default one.
+async fn open_the_longest_paths(opens: u64) {
     let budget = opens * 4096;
-    let mut cluster = Cluster::start(options(&[("user_bytes_max", budget)])).await.unwrap();
-    let ([greedy, other], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
+    for options in options(&[("user_bytes_max", budget)]).plain_and_protected() {
+        let (mut cluster, _disks) = start_on_small_disks(options, 1024).await;
+        open_and_disconnect(&cluster, opens).await;
+        let [_, other] = two_users(&cluster);
+        let (_session, share) = cluster.connect(&other, 0).await.unwrap();
+        let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
+        assert!(kept.is_durable());
+        kept.write(0, b"the others go on").await.unwrap();
+        if cluster.has_holdfast() {
+            fail_over_within_the_guide(&mut cluster, &other, &kept, budget).await;
+        }
+    }
+}
+
+/// Starts a cluster whose data directories have so many MiB each.
+async fn start_on_small_disks(options: ClusterOptions, mebibytes: u32) -> (Cluster, Vec<Storage>) {
+    let mut cluster = Cluster::start(options).await.unwrap();
+    if !cluster.has_holdfast() {
+        return (cluster, Vec::new());
+    }
+    cluster.kill_all().unwrap();
+    let mount = |node| Storage::mount_small(&data_dir(&cluster, node), mebibytes).unwrap();
+    let disks = (0..cluster.len()).map(mount).collect();
+    cluster.start_all().await.unwrap();
+    (cluster, disks)
+}
+
+async fn open_and_disconnect(cluster: &Cluster, opens: u64) {
+    const OF_CONNECTION: u64 = 128;
+    let ([greedy, _], deep) = (two_users(cluster), deep_directory(&cluster.site()));
     let mut sessions = Vec::new();
     for first in (0..opens).step_by(OF_CONNECTION as usize) {
         let (session, share) = cluster.connect(&greedy, 0).await.unwrap();
@@ -135,31 +171,42 @@ async fn a_user_with_the_longest_paths_stays_within_the_memory_and_disk_of_the_g
     for session in sessions {
         session.drop_connection().await;
     }
-    wait_for_metric(&cluster, 0, CONNECTED_OPENS, 0.0).await;
-    let (_session, share) = cluster.connect(&other, 0).await.unwrap();
-    let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
+    if cluster.has_holdfast() {
+        wait_for_metric(cluster, 0, CONNECTED_OPENS, 0.0).await;
+    }
+}
+
+/// The limits are those of the installation guide.
+async fn fail_over_within_the_guide(cluster: &mut Cluster, client: &Client, kept: &Opened, budget: u64) {
     let held = cluster.metric(0, "holdfast_state_bytes").await as u64;
     assert!((budget / 2..budget).contains(&held), "{held} bytes in a budget of {budget}");
-    let on_serving_node = peak_memory(&cluster, 0);
+    let on_serving_node = peak_memory(cluster, 0);
 
     cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&other, 1).await.unwrap();
-    reclaim(&share, &kept).await.unwrap();
+    let (_session, share) = cluster.connect(client, 1).await.unwrap();
+    reclaim(&share, kept).await.unwrap();
     // Until the stored state has the orphans.
     sleep(Duration::from_secs(2)).await;
-    let memory = on_serving_node.max(peak_memory(&cluster, 1));
-    let stored = bytes_on_disk(&data_dir(&cluster, 1).join("applied"));
+    let memory = on_serving_node.max(peak_memory(cluster, 1));
+    let stored = bytes_on_disk(&data_dir(cluster, 1).join("applied"));
     eprintln!("{} MiB held, {} MiB of memory, {} MiB stored", held / MIB, memory / MIB, stored / MIB);
     assert!(memory < 200 * MIB + 6 * held && stored < 32 * MIB + 4 * held);
 }
 
 /// All opens of a file change with its write time. Together they are larger than a log entry.
-#[test(Samba, Long)]
+#[test(Samba, Root, Long)]
 async fn a_file_with_many_large_opens_can_be_changed_and_they_stay_protected() {
-    const OPENS: usize = 80;
-    const LOCKS: usize = 10;
-    for options in [options(&[]).unprotected(), options(&[])] {
-        let is_protected = options.protected;
+    set_the_write_time_of_a_file_with(80, 10).await;
+}
+
+#[test(Samba, Root, Manual)]
+async fn a_file_with_thousands_of_locks_can_be_changed_and_they_stay_protected() {
+    set_the_write_time_of_a_file_with(32, 750).await;
+}
+
+/// A user who may only read has the opens, and another user sets the time.
+async fn set_the_write_time_of_a_file_with(open_count: usize, locks_each: usize) {
+    for options in options(&[]).plain_and_protected() {
         let cluster = Cluster::start(options).await.unwrap();
         let ([reader, writer], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
         let path = format!("{deep}file");
@@ -170,27 +217,30 @@ async fn a_file_with_many_large_opens_can_be_changed_and_they_stay_protected() {
         let request = CreateRequest::new(&path).with_lease(Lease::request(LeaseState::READ_HANDLE));
         let request = CreateRequest { desired_access: AccessMask::READ_DATA, ..request };
         let mut opens = Vec::new();
-        for _ in 0..OPENS {
+        for _ in 0..open_count {
             opens.push(share.create(request.clone().durable_v2()).await.unwrap());
         }
         assert!(opens.iter().all(Opened::is_durable));
         let locks: Vec<_> =
-            (0..LOCKS as u64).map(|at| LockElement::shared((1 << 62) + at, 1 << 61)).collect();
+            (0..locks_each as u64).map(|at| LockElement::shared((1 << 62) + at, 1 << 61)).collect();
         for open in &opens {
-            open.lock(&locks).await.unwrap();
+            // Samba reads only one byte of LockCount.
+            for locks in locks.chunks(250) {
+                open.lock(locks).await.unwrap();
+            }
         }
         let desired_access = AccessMask::READ_ATTRIBUTES | AccessMask::WRITE_ATTRIBUTES;
         let setter = writers_share.create(CreateRequest { desired_access, ..CreateRequest::new(&path) });
         setter.await.unwrap().set_last_write_time(1_000_000_000).await.unwrap();
-        if is_protected {
+        if cluster.has_holdfast() {
             let known = cluster.opens(0).await.unwrap();
             let locks: Vec<_> = known.iter().map(|open| open.description.byte_range_locks.len()).collect();
-            assert_eq!(locks, [LOCKS; OPENS]);
+            assert_eq!(locks, vec![locks_each; open_count]);
         }
     }
 }
 
-#[test(Samba, Long)]
+#[test(Samba, Root, Long)]
 async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     let options = options(&[("user_bytes_max", 12_000)]).with_time_for_sidecars();
     let mut cluster = Cluster::start(options).await.unwrap();
@@ -226,11 +276,7 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
 
 #[test(Samba, Mounts, Long)]
 async fn a_cluster_with_full_disks_serves_and_fails_over() {
-    let mut cluster = Cluster::start(options(&[])).await.unwrap();
-    cluster.kill_all().unwrap();
-    let mount = |node| Storage::mount_small(&data_dir(&cluster, node), 192).unwrap();
-    let disks: Vec<_> = (0..cluster.len()).map(mount).collect();
-    cluster.start_all().await.unwrap();
+    let (mut cluster, disks) = start_on_small_disks(options(&[]), 192).await;
     let ([client, _], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();

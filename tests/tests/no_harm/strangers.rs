@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use futures::future::join_all;
+use futures::{StreamExt, TryStreamExt, future::join_all, stream};
 use harness::{
     cluster::{Cluster, ClusterOptions},
     process::{ProcessGroup, peak_memory},
@@ -36,20 +36,29 @@ fn environment(cluster: &mut Cluster) -> Vec<(String, String)> {
 
 /// Asserts that no `smbd` was replaced, and that a client is still served.
 async fn assert_undisturbed(cluster: &Cluster, share: &Tree) {
-    assert!(share.create(CreateRequest::durable_v2_with_lease("last")).await.unwrap().is_durable());
-    let nodes = cluster.status(0).await.unwrap().nodes;
-    assert!(nodes.iter().all(|node| node.up && node.incarnation == 1), "{nodes:?}");
+    let open = share.create(CreateRequest::durable_v2_with_lease("last")).await.unwrap();
+    assert!(open.is_durable());
+    open.close().await.unwrap();
+    if cluster.has_holdfast() {
+        let nodes = cluster.status(0).await.unwrap().nodes;
+        assert!(nodes.iter().all(|node| node.up && node.incarnation == 1), "{nodes:?}");
+    }
 }
 
 #[test(EverySamba, Long)]
 async fn other_programs_with_the_library_change_nothing() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
+    for options in options().plain_and_protected() {
+        run_other_programs(Cluster::start(options).await.unwrap()).await;
+    }
+}
+
+async fn run_other_programs(mut cluster: Cluster) {
     let (site, env, conf) = (cluster.site(), environment(&mut cluster), cluster.smbd(0).config_file());
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     // Their list is longer than a pipe, so `smbstatus` lives until it is read.
-    for number in 0..400 {
-        share.create(CreateRequest::new(format!("{number:0200}"))).await.unwrap();
+    for number in 0..2000 {
+        share.create(CreateRequest::new(number.to_string())).await.unwrap();
     }
     let command = |name, arguments: &[&str]| {
         let mut command = Command::new(site.tools().program(name).unwrap());
@@ -67,7 +76,9 @@ async fn other_programs_with_the_library_change_nothing() {
         ["pid", "lock"].map(|it| format!("--option={it} directory={}", elsewhere.path().display()));
     let second = command("smbd", &["-F", "--no-process-group", "--port=4450", &pids, &locks]);
     let _second = ProcessGroup::spawn(second).unwrap();
-    cluster.wait_for_log(0, "refusing a second smbd").await.unwrap();
+    if cluster.has_holdfast() {
+        cluster.wait_for_log(0, "refusing a second smbd").await.unwrap();
+    }
     assert!(smbstatus.wait_with_output().unwrap().stdout.len() > 65_536);
     assert_undisturbed(&cluster, &share).await;
 }
@@ -80,6 +91,8 @@ async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     let (site, client) = (cluster.site(), Client::new(cluster.credentials()));
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let names_it = |status: &StatusResponse| status.warnings.concat().contains("another smbd");
+    // The control.
+    cluster.wait_for_protection(0).await.unwrap();
 
     for (name, env) in [("without", Vec::new()), ("with", environment(&mut cluster))] {
         let mut other = site.smbd(name, SmbdOptions { env, ..SmbdOptions::default() }).unwrap();
@@ -105,28 +118,52 @@ async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
 
 #[test(Samba, Long)]
 async fn handles_fail_over_while_no_log_is_read() {
-    let mut cluster = Cluster::start(ClusterOptions { log_pipes: true, ..options() }).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
-    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    (0..cluster.len()).for_each(|node| cluster.block_log(node, true));
+    fail_over_with_blocked_logs(20).await;
+}
 
-    cluster.kill(0).unwrap();
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
-    assert!(!cluster.sidecar_log(1).contains("placed an orphan"), "the log is not blocked");
-    cluster.block_log(1, false);
-    cluster.wait_for_log(1, "placed an orphan").await.unwrap();
+#[test(Samba, Manual)]
+async fn over_a_thousand_handles_fail_over_with_blocked_logs() {
+    fail_over_with_blocked_logs(1500).await;
+}
+
+/// Each orphan gets a line in the log. In the control, the logs are read.
+async fn fail_over_with_blocked_logs(opens: usize) {
+    for is_blocked in [false, true] {
+        let mut cluster = Cluster::start(ClusterOptions { log_pipes: true, ..options() }).await.unwrap();
+        let client = Client::new(cluster.credentials());
+        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+        let open = |number: usize| share.create(CreateRequest::durable_v2_with_lease(number.to_string()));
+        let opens: Vec<_> = stream::iter(0..opens).map(open).buffered(16).try_collect().await.unwrap();
+        (0..cluster.len()).for_each(|node| cluster.block_log(node, is_blocked));
+
+        cluster.kill(0).unwrap();
+        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        let reclaims = stream::iter(&opens).map(|open| reclaim(&share, open)).buffered(16);
+        reclaims.try_collect::<Vec<_>>().await.unwrap();
+        let survivors = &cluster.status(1).await.unwrap().nodes[1..];
+        assert!(survivors.iter().all(|node| node.up && node.incarnation == 1), "{survivors:?}");
+        assert!(!is_blocked || !cluster.sidecar_log(1).contains("placed an orphan"), "the log is read");
+        cluster.block_log(1, false);
+        cluster.wait_for_log(1, "placed an orphan").await.unwrap();
+    }
 }
 
 #[test(Samba, Long)]
 async fn a_flood_of_calls_with_one_certificate_costs_little_memory_and_no_lease() {
-    const CONNECTIONS: usize = 18;
-    const CALLS: usize = 300;
+    flood(18, 300).await;
+}
 
+#[test(Samba, Manual)]
+async fn hundreds_of_connections_with_thousands_of_calls_each_cost_little_memory_and_no_lease() {
+    flood(200, 4000).await;
+}
+
+async fn flood(connections: usize, calls_each: usize) {
     let cluster = Cluster::start(options().with_tls()).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    // The control.
+    assert_undisturbed(&cluster, &share).await;
     let target = |name: &str| {
         let until = SystemTime::now() + Duration::from_secs(3600);
         let tls = Some(cluster.authority().issue(&name.parse().unwrap(), until).unwrap());
@@ -134,7 +171,7 @@ async fn a_flood_of_calls_with_one_certificate_costs_little_memory_and_no_lease(
     };
     let (flooding, sidecar) = (target("viewer-flood"), cluster.sidecar_processes(0)[0]);
     let mut admitted = Vec::new();
-    for _ in 0..CONNECTIONS {
+    for _ in 0..connections {
         if let Ok(node) = flooding.connect().await
             && node.ops().status(StatusRequest::default()).await.is_ok()
         {
@@ -144,7 +181,7 @@ async fn a_flood_of_calls_with_one_certificate_costs_little_memory_and_no_lease(
     assert_eq!(admitted.len(), 16);
 
     let (before, end) = (peak_memory(sidecar), Instant::now() + LONGER_THAN_A_LEASE);
-    let calls = admitted.iter().flat_map(|node| (0..CALLS).map(|_| node.ops())).map(async |mut ops| {
+    let calls = admitted.iter().flat_map(|node| (0..calls_each).map(|_| node.ops())).map(async |mut ops| {
         while Instant::now() < end {
             // The node allows no more streams, so further calls wait in the client, and may time out.
             let _ = ops.status(StatusRequest::default()).await;
