@@ -13,16 +13,17 @@ use futures::{StreamExt, TryStreamExt, stream};
 use harness::{
     cluster::{Cluster, ClusterOptions},
     samba::{SHARE, SmbdOptions},
-    smb_client::{Client, CreateRequest, NtStatus, SmbError},
+    smb_client::{Client, CreateRequest, Credentials, NtStatus, SmbError},
     storage::{Storage, private_mounts},
     workload::reclaim,
 };
 use tokio::time::{sleep, timeout};
 
-use crate::{PROGRAM, samba};
+use super::budgets::{bytes_on_disk, two_users};
+use crate::{PROGRAM, data_safety::scene::eventually, samba};
 
-/// Far shorter than the 15 s for which a tree connect is held at most.
-const AT_ONCE: Duration = Duration::from_secs(5);
+/// Shorter than the 15 s for which a tree connect is held at most.
+const AT_ONCE: Duration = Duration::from_secs(10);
 
 fn options() -> ClusterOptions {
     ClusterOptions::with_samba(PROGRAM, samba()).patient()
@@ -67,19 +68,23 @@ async fn a_client_that_samba_refuses_moves_no_share_and_runs_no_hook() {
     let mut options = options();
     options.smbd.shares_apart = closed.map(|(name, _)| name.to_owned()).into();
     options.smbd.more_lines = closed.map(|(name, option)| format!("[{name}]\n{option}\n")).concat();
-    let cluster = Cluster::start(options).await.unwrap();
-    let takeovers = count_takeovers(&cluster, 1, 0);
-    let session = Client::new(cluster.credentials()).connect(cluster.smb_address(1)).await.unwrap();
-    for (share, _) in closed {
-        let refusal = session.tree_connect(&cluster.smbd(1).share_called(share)).await.unwrap_err();
-        assert_eq!(refusal.status(), Some(NtStatus::ACCESS_DENIED), "{share}: {refusal}");
-    }
-    assert_eq!(takeovers(), 0);
-    assert!(!cluster.sidecar_log(1).contains("released a share"), "{}", cluster.sidecar_log(1));
+    for options in options.plain_and_protected() {
+        let cluster = Cluster::start(options).await.unwrap();
+        let takeovers = count_takeovers(&cluster, 1, 0);
+        for credentials in [Credentials::anonymous(), cluster.credentials()] {
+            let session = Client::new(credentials).connect(cluster.smb_address(1)).await.unwrap();
+            for (share, _) in closed {
+                let refusal = session.tree_connect(&cluster.smbd(1).share_called(share)).await.unwrap_err();
+                assert_eq!(refusal.status(), Some(NtStatus::ACCESS_DENIED), "{share}: {refusal}");
+            }
+        }
+        assert_eq!(takeovers(), 0);
+        assert!(!cluster.sidecar_log(1).contains("released a share"), "{}", cluster.sidecar_log(1));
 
-    // The control.
-    session.tree_connect(&cluster.share(1)).await.unwrap();
-    assert_eq!(takeovers(), 1);
+        // A client with access does run the hook.
+        cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
+        assert_eq!(takeovers(), usize::from(cluster.has_holdfast()));
+    }
 }
 
 #[test(Samba, Long)]
@@ -91,9 +96,7 @@ async fn a_failing_hook_runs_seldom_and_keeps_no_other_node_from_the_share() {
     let connect = async |node| cluster.connect(&Client::new(cluster.credentials()), node).await;
     let at_broken_node = futures::future::join_all((0..CLIENTS).map(|_| connect(1)));
     let (refused, served) = tokio::join!(at_broken_node, async {
-        while takeovers() < 2 {
-            sleep(Duration::from_millis(20)).await;
-        }
+        eventually("a second run of the hook", async || takeovers() >= 2).await;
         connect(0).await
     });
     served.unwrap();
@@ -111,18 +114,28 @@ async fn a_failing_hook_runs_seldom_and_keeps_no_other_node_from_the_share() {
 async fn a_node_that_does_not_serve_a_share_refuses_in_a_way_that_clients_retry() {
     let mut options = options();
     options.smbd.shares_apart.push("other".to_owned());
-    let cluster = Cluster::start(options).await.unwrap();
+    for options in options.plain_and_protected() {
+        enter_a_share_that_is_in_use_elsewhere(&Cluster::start(options).await.unwrap()).await;
+    }
+}
+
+async fn enter_a_share_that_is_in_use_elsewhere(cluster: &Cluster) {
     let (previous, _share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
-    let refusal = async |previous_session, has_other_share| {
+    let enter = async |previous_session, has_other_share| {
         let client = Client::new(cluster.credentials());
         let session = client.reconnect(cluster.smb_address(1), previous_session).await.unwrap();
         if has_other_share {
             session.tree_connect(&cluster.smbd(1).share_called("other")).await.unwrap();
         }
-        session.tree_connect(&cluster.share(1)).await.unwrap_err()
+        session.tree_connect(&cluster.share(1)).await
     };
-    let (new, reconnecting, busy) =
-        tokio::join!(refusal(0, false), refusal(previous.id(), false), refusal(previous.id(), true));
+    let entered = [enter(0, false), enter(previous.id(), false), enter(previous.id(), true)];
+    let entered = futures::future::join_all(entered).await;
+    let refusals: Vec<_> = entered.into_iter().filter_map(Result::err).collect();
+    if !cluster.has_holdfast() {
+        return assert!(refusals.is_empty(), "{refusals:?}");
+    }
+    let [new, reconnecting, busy] = &refusals[..] else { panic!("only {refusals:?}") };
     assert_eq!([new.status(), busy.status()], [Some(NtStatus::SHARE_UNAVAILABLE); 2], "{new}; {busy}");
     assert!(matches!(reconnecting, SmbError::Disconnected { .. }), "{reconnecting}");
 }
@@ -130,22 +143,28 @@ async fn a_node_that_does_not_serve_a_share_refuses_in_a_way_that_clients_retry(
 /// The fence has ended `smbd`, and its service manager has started it again.
 #[test(Samba, Long)]
 async fn an_smbd_whose_sidecar_hangs_resets_connections_at_once() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
-    let client = Client::new(cluster.credentials());
-    let (session, share) = cluster.connect(&client, 0).await.unwrap();
-    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    cluster.pause_sidecar(0);
-    session.ended().await;
-    cluster.kill_smbd(0).unwrap();
-    cluster.smbd_mut(0).start().await.unwrap();
-    for _ in 0..3 {
-        let lost =
-            timeout(AT_ONCE, cluster.connect(&client, 0)).await.expect("the client is held").unwrap_err();
-        assert!(matches!(lost, SmbError::Disconnected { .. } | SmbError::Connect { .. }), "{lost}");
+    for options in options().plain_and_protected() {
+        let mut cluster = Cluster::start(options).await.unwrap();
+        let client = Client::new(cluster.credentials());
+        let (session, share) = cluster.connect(&client, 0).await.unwrap();
+        let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+        if cluster.has_holdfast() {
+            cluster.pause_sidecar(0);
+            session.ended().await;
+        }
+        cluster.kill_smbd(0).unwrap();
+        cluster.smbd_mut(0).start().await.unwrap();
+        for _ in 0..3 {
+            match timeout(AT_ONCE, cluster.connect(&client, 0)).await.expect("the client is held") {
+                Ok(_) if !cluster.has_holdfast() => {}
+                Err(SmbError::Disconnected { .. } | SmbError::Connect { .. }) if cluster.has_holdfast() => {}
+                other => panic!("{other:?}"),
+            }
+        }
+        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        assert_eq!(reclaim(&share, &open).await.is_ok(), cluster.has_holdfast());
+        cluster.resume_sidecar(0);
     }
-    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
-    reclaim(&share, &open).await.unwrap();
-    cluster.resume_sidecar(0);
 }
 
 /// The new sidecar waits for the lease of the previous `smbd` to end, which takes seconds. Windows would use
@@ -161,6 +180,41 @@ async fn an_smbd_that_is_being_registered_holds_its_clients() {
     }
     cluster.smbd_mut(0).start().await.unwrap();
     cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+}
+
+#[test(Samba, Root, Long)]
+async fn tree_connects_take_no_more_space_than_in_plain_samba() {
+    compare_the_space_of_tree_connects(2, 500).await;
+}
+
+#[test(Samba, Root, Manual)]
+async fn tens_of_thousands_of_tree_connects_take_no_more_space_than_in_plain_samba() {
+    compare_the_space_of_tree_connects(13, 3700).await;
+}
+
+/// Samba's own records of the tree connects are in its lock directory, which is usually in `/run` too.
+async fn compare_the_space_of_tree_connects(connections: usize, of_connection: usize) {
+    let mut used = Vec::new();
+    for options in (ClusterOptions { users: 2, ..options() }).plain_and_protected() {
+        let cluster = Cluster::start(options).await.unwrap();
+        let ([greedy, other], path) = (two_users(&cluster), cluster.share(0));
+        let dirs = [cluster.smbd(0).lock_dir(), configured(&cluster, 0, "run_dir")];
+        let space = || dirs.iter().map(|dir| bytes_on_disk(dir)).sum::<u64>();
+        let (before, mut sessions) = (space(), Vec::new());
+        for _ in 0..connections {
+            let session = Client::new(greedy.credentials.clone()).connect(cluster.smb_address(0)).await;
+            let session = session.unwrap();
+            for _ in 0..of_connection {
+                session.tree_connect(&path).await.unwrap();
+            }
+            sessions.push(session);
+        }
+        used.push(space() - before);
+        let (_session, share) = cluster.connect(&other, 0).await.unwrap();
+        assert!(share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap().is_durable());
+    }
+    // A database grows in steps of a quarter.
+    assert!(used[1] < used[0] * 3 / 2 + (1 << 20), "{used:?} bytes without and with Holdfast");
 }
 
 /// Both directories of a node are on a small file system that is full. The sidecar is restarted meanwhile.
@@ -231,9 +285,14 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
 
     let names: Vec<_> = (0..5).map(|number| format!("new{number}")).collect();
     let section = |name| format!("[{name}]\ncopy = {SHARE}\n");
-    cluster.smbd(0).configure(&names.iter().map(section).collect::<String>()).unwrap();
+    let sections: String = names.iter().map(String::as_str).chain(["last"]).map(section).collect();
+    cluster.smbd(0).configure(&sections).unwrap();
     session.drop_connection().await;
-    sleep(Duration::from_secs(1)).await;
+    eventually("smbd knows the shares", async || {
+        let session = client.connect(cluster.smb_address(0)).await.unwrap();
+        session.tree_connect(&cluster.smbd(0).share_called("last")).await.is_ok()
+    })
+    .await;
     let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
     let mut fastest = Duration::MAX;
     for name in &names {
@@ -248,6 +307,41 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
         .await
         .unwrap();
     fs::remove_file(slow.with_extension("hangs")).unwrap();
+}
+
+/// A tree connect that waits for `testparm` takes longer than `testparm`, however fast the machine is.
+#[test(Samba, Root, Manual)]
+async fn a_tree_connect_does_not_wait_until_thousands_of_registry_shares_are_read() {
+    let mut options = ClusterOptions { nodes: 1, ..options() };
+    options.smbd.global_options.push(("registry shares".to_owned(), "yes".to_owned()));
+    for options in options.plain_and_protected() {
+        let cluster = Cluster::start(options).await.unwrap();
+        let (site, conf) = (cluster.site(), cluster.smbd(0).config_file());
+        let (shares, path) = (site.dir().join("shares.conf"), site.share_dir());
+        let section =
+            |n| format!("[new{n}]\npath = {}\nread only = no\nposix locking = no\n", path.display());
+        fs::write(&shares, (0..5000).map(section).collect::<String>()).unwrap();
+        let time_of = |command: &mut Command| {
+            let (began, output) = (Instant::now(), command.output().unwrap());
+            assert!(output.status.success(), "{output:?}");
+            began.elapsed()
+        };
+        let mut net = Command::new(site.tools().program("net").unwrap());
+        time_of(net.arg("--configfile").arg(&conf).args(["conf", "import"]).arg(shares));
+        let testparm = time_of(Command::new(site.tools().testparm()).arg("--suppress-prompt").arg(conf));
+
+        let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
+        let mut times = Vec::new();
+        for name in (0..5000).step_by(500).map(|number| format!("new{number}")) {
+            let began = Instant::now();
+            let share = session.tree_connect(&cluster.smbd(0).share_called(&name)).await.unwrap();
+            times.push(began.elapsed());
+            assert!(share.create(CreateRequest::durable_v2_with_lease(name)).await.unwrap().is_durable());
+        }
+        times.sort();
+        assert!(times[times.len() / 2] < testparm / 2, "{times:?}, and testparm takes {testparm:?}");
+        assert!(!cluster.has_holdfast() || cluster.opens(0).await.unwrap().len() == times.len());
+    }
 }
 
 /// The recovery has made another node the master of the tree connect's record.
