@@ -7,7 +7,7 @@ use harness::{
     smb_client::{Client, CreateRequest, NtStatus, Opened, ShareAccess, Tree},
     workload::reclaim,
 };
-use proto::pb::ops::v1::StatusResponse;
+use proto::pb::ops::v1::{Failover, FailoverStepKind, StatusResponse};
 use tokio::time;
 
 use crate::{PROGRAM, samba};
@@ -90,7 +90,7 @@ async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
         assert!(!status.is_protected && status.failure_tolerance == 0, "{status:?}");
 
         cluster.start_all().await.unwrap();
-        cluster.wait_until("protection", 0, |status| status.is_protected).await.unwrap();
+        cluster.wait_for_protection(0).await.unwrap();
     }
     session.echo().await.unwrap();
 
@@ -99,6 +99,48 @@ async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
     for open in &opens {
         reclaim(&share, open).await.unwrap();
     }
+}
+
+/// The control of this module. Plain Samba needs no quorum, and nothing prevents a split brain.
+#[test(Samba, Long)]
+async fn plain_samba_serves_without_the_others_and_beside_them_when_they_return() {
+    let mut cluster = Cluster::start(options().unprotected()).await.unwrap();
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let before = open(&share, "before").await;
+    cluster.kill(2).unwrap();
+    shut_down(&mut cluster, 1).await;
+    before.write(0, b"still mine").await.unwrap();
+    open(&share, "file").await;
+
+    cluster.start_all().await.unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    open(&share, "file").await;
+}
+
+/// The fenced `smbd` is declared down only when the quorum is back. The control is a death with a quorum.
+#[test(Samba, Long)]
+async fn the_report_of_a_failover_includes_the_time_without_a_quorum() {
+    const OUTAGE: Duration = Duration::from_secs(6);
+    let time_of = |failover: &Failover, kind| {
+        failover.steps.iter().find(|step| step.kind() == kind).map(|step| step.unix_ms)
+    };
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    cluster.kill_smbd(1).unwrap();
+    let control = cluster.wait_for_failover(0, |_| true).await.unwrap();
+    assert_eq!(time_of(&control, FailoverStepKind::QuorumLost), None, "{control:?}");
+
+    let (session, _share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+    cluster.kill(1).unwrap();
+    cluster.kill(2).unwrap();
+    session.ended().await;
+    time::sleep(OUTAGE).await;
+    cluster.start_all().await.unwrap();
+
+    let failover = cluster.wait_for_failover(0, |failover| failover.id != control.id).await.unwrap();
+    let [lost, down] = [FailoverStepKind::QuorumLost, FailoverStepKind::DeclaredDown]
+        .map(|kind| time_of(&failover, kind).unwrap_or_else(|| panic!("no {kind:?} in {failover:?}")));
+    assert!(Duration::from_millis(down - lost) >= OUTAGE, "{failover:?}");
 }
 
 /// The two others are a majority of the nodes, but lack what the last one has committed alone.
@@ -141,6 +183,8 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     cluster.rejoin(0);
     // The wires still deliver old heartbeats.
     time::sleep(Duration::from_secs(1)).await;
+    let is_alone = |status: &StatusResponse| status.nodes[1..].iter().all(|node| !node.is_reachable);
+    cluster.wait_until("the loss of both", 0, is_alone).await.unwrap();
 
     let unconfirmed = holdfast(&cluster, 0, &FORCE[..2]).await.unwrap_err();
     assert!(unconfirmed.contains("powered off") && unconfirmed.contains("not confirmed"), "{unconfirmed}");
@@ -173,7 +217,7 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
 
     holdfast(&cluster, 0, &["quorum", "restore"]).await.unwrap();
     cluster.start_all().await.unwrap();
-    cluster.wait_until("protection", 0, |status| status.is_protected).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
     session.echo().await.unwrap();
     cluster.kill(0).unwrap();
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
@@ -208,22 +252,26 @@ async fn of_two_forced_nodes_the_earlier_one_is_fenced_when_they_meet() {
     open(&connections[1].1, "file").await;
 }
 
-#[test(Long)]
+/// Raft would still have three voters. The control is a restart with the list as it was.
+#[test(Samba, Long)]
 async fn a_changed_list_of_nodes_is_refused() {
-    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM).patient()).await.unwrap();
-    cluster.wait_until("the log", 0, |status| status.applied_index > Some(0)).await.unwrap();
-    cluster.stop_sidecar(0).await.unwrap();
-    let path = cluster.config_file(0).to_owned();
-    let three = fs::read_to_string(&path).unwrap();
-    let more = r#"nodes = [{ id = 44, address = "127.0.0.1:1" }, { id = 55, address = "127.0.0.1:2" },"#;
-    fs::write(&path, three.replacen("nodes = [", more, 1)).unwrap();
+    let mut cluster = Cluster::start(options()).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+    cluster.kill_all().unwrap();
+    for node in 0..cluster.len() {
+        let path = cluster.config_file(node).to_owned();
+        let three = fs::read_to_string(&path).unwrap();
+        let more = r#"nodes = [{ id = 44, address = "127.0.0.1:1" }, { id = 55, address = "127.0.0.1:2" },"#;
+        fs::write(&path, three.replacen("nodes = [", more, 1)).unwrap();
 
-    cluster.start_sidecar(0).unwrap();
-    let ended = cluster.wait_until("its end", 0, |_| false).await.unwrap_err();
-    assert!(matches!(ended, ClusterError::SidecarEnded { node: 0, .. }), "{ended}");
-    assert!(cluster.sidecar_log(0).contains("its nodes cannot be changed"), "{ended}");
+        cluster.start_sidecar(node).unwrap();
+        let ended = cluster.wait_until("its end", node, |_| false).await.unwrap_err();
+        assert!(matches!(ended, ClusterError::SidecarEnded { .. }), "{ended}");
+        assert!(cluster.sidecar_log(node).contains("its nodes cannot be changed"), "{ended}");
+        cluster.kill_sidecar(node).unwrap();
+        fs::write(&path, three).unwrap();
+    }
 
-    fs::write(&path, three).unwrap();
-    cluster.start_sidecar(0).unwrap();
-    cluster.wait_until("a leader", 0, |status| status.has_quorum).await.unwrap();
+    cluster.start_all().await.unwrap();
+    assert_eq!(cluster.wait_for_protection(0).await.unwrap().failure_tolerance, 1);
 }

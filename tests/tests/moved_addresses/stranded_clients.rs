@@ -7,7 +7,7 @@ use std::{
 };
 
 use harness::{
-    cluster::{Cluster, ClusterOptions, Release},
+    cluster::{Cluster, ClusterOptions},
     machines::Machine,
     samba::{SHARE, SMB_PORT},
     smb_client::{Client, CreateRequest, Opened, Session, SmbError},
@@ -24,9 +24,9 @@ use crate::{
 /// Shorter than the time for which a tree connect is held at most.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(12);
 
-async fn start(machines: &[Arc<Machine>], release: Release) -> Cluster {
+fn options(machines: &[Arc<Machine>]) -> ClusterOptions {
     let options = ClusterOptions::with_samba(PROGRAM, samba()).patient().on(machines);
-    Cluster::start(ClusterOptions { smbd: at_all_addresses(), release, ..options }).await.unwrap()
+    ClusterOptions { smbd: at_all_addresses(), ..options }
 }
 
 /// A client with a handle at a floating address of node 0, and a second channel to the node's fixed address.
@@ -51,28 +51,40 @@ async fn assert_ended(channels: &[Session], cluster: &Cluster) {
 #[test(Samba, Networks)]
 fn a_share_follows_an_address_that_leaves_a_living_node() {
     on_machines(3, async |machines| {
-        let cluster = start(machines, Release::Current).await;
-        for address in [Machine::free_address(), Machine::free_ipv6_address()] {
-            machines[0].add_address(address);
-            let (client, channels, open) = with_two_channels(&cluster, address).await;
-            // Only while no client of another node has asked for a share.
-            if address.is_ipv4() {
-                machines[0].remove_address(address);
-                sleep(Duration::from_millis(1200)).await;
-                machines[0].add_address(address);
+        for options in options(machines).plain_and_protected() {
+            let cluster = Cluster::start(options).await.unwrap();
+            for address in [Machine::free_address(), Machine::free_ipv6_address()] {
+                move_away_from_an_idle_client(&cluster, machines, address).await;
             }
-            open.write(0, b"still connected").await.unwrap();
-
-            machines[0].remove_address(address);
-            machines[1].add_address(address);
-            let (newcomer, _) = connect(&Client::new(cluster.credentials()), address, SHARE).await.unwrap();
-            assert_ended(&channels, &cluster).await;
-            let (session, share) = connect(&client, address, SHARE).await.unwrap();
-            reclaim(&share, &open).await.unwrap().close().await.unwrap();
-            newcomer.drop_connection().await;
-            session.drop_connection().await;
         }
     });
+}
+
+async fn move_away_from_an_idle_client(cluster: &Cluster, machines: &[Arc<Machine>], address: IpAddr) {
+    machines[0].add_address(address);
+    let (client, channels, open) = with_two_channels(cluster, address).await;
+    // Only while no client of another node has asked for a share.
+    if address.is_ipv4() {
+        machines[0].remove_address(address);
+        sleep(Duration::from_millis(1200)).await;
+        machines[0].add_address(address);
+    }
+    open.write(0, b"still connected").await.unwrap();
+
+    machines[0].remove_address(address);
+    machines[1].add_address(address);
+    let (newcomer, _) = connect(&Client::new(cluster.credentials()), address, SHARE).await.unwrap();
+    if cluster.has_holdfast() {
+        assert_ended(&channels, cluster).await;
+    }
+    let (session, share) = connect(&client, address, SHARE).await.unwrap();
+    match reclaim(&share, &open).await {
+        Ok(open) if cluster.has_holdfast() => open.close().await.unwrap(),
+        other => assert!(other.is_err() && !cluster.has_holdfast(), "{other:?}"),
+    }
+    newcomer.drop_connection().await;
+    session.drop_connection().await;
+    machines[1].remove_address(address);
 }
 
 /// No other machine gets the address, so only the node itself can tell a client. One with another channel
@@ -80,7 +92,7 @@ fn a_share_follows_an_address_that_leaves_a_living_node() {
 #[test(Samba, Networks)]
 fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {
     on_machines(3, async |machines| {
-        let cluster = start(machines, Release::Current).await;
+        let cluster = Cluster::start(options(machines)).await.unwrap();
         let address = Machine::free_address();
         machines[0].add_address(address);
         let (single, _) = connect(&Client::new(cluster.credentials()), address, SHARE).await.unwrap();
@@ -101,7 +113,7 @@ fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {
 #[test(Samba, Networks)]
 fn all_channels_of_an_idle_client_are_reset_after_the_death_of_its_machine() {
     on_machines(3, async |machines| {
-        let mut cluster = start(machines, Release::Current).await;
+        let mut cluster = Cluster::start(options(machines)).await.unwrap();
         let (address, staying) = (Machine::free_address(), Machine::free_ipv6_address());
         [address, staying].into_iter().for_each(|address| machines[0].add_address(address));
         let (client, channels, open) = with_two_channels(&cluster, address).await;
@@ -123,19 +135,21 @@ fn all_channels_of_an_idle_client_are_reset_after_the_death_of_its_machine() {
 fn a_held_tree_connect_ends_although_its_address_has_left() {
     on_machines(3, async |machines| {
         let dir = tempfile::tempdir().unwrap();
-        let cluster = start(machines, started_by("setpriv --bounding-set=-net_raw", dir.path())).await;
+        let release = started_by("setpriv --bounding-set=-net_raw", dir.path());
+        let cluster = Cluster::start(ClusterOptions { release, ..options(machines) }).await.unwrap();
         let address = Machine::free_address();
         machines[0].add_address(address);
         let client = Client { request_timeout: TIMEOUT, ..Client::new(cluster.credentials()) };
         let session = client.connect(SocketAddr::new(address, SMB_PORT)).await.unwrap();
         cluster.pause_sidecar(0);
         let share = share_at(address, SHARE);
-        let (held, ()) = tokio::join!(timeout(NOTICE_TIMEOUT, session.tree_connect(&share)), async {
-            sleep(Duration::from_millis(200)).await;
-            machines[0].remove_address(address);
-            machines[1].add_address(address);
-        });
+        let held = tokio::spawn(async move { session.tree_connect(&share).await });
+        sleep(Duration::from_millis(200)).await;
+        // These calls block, so the time limit begins after them.
+        machines[0].remove_address(address);
+        machines[1].add_address(address);
+        let held = timeout(NOTICE_TIMEOUT, held).await;
         cluster.resume_sidecar(0);
-        assert!(matches!(held, Ok(Err(SmbError::Disconnected { .. }))), "{held:?}");
+        assert!(matches!(held, Ok(Ok(Err(SmbError::Disconnected { .. })))), "{held:?}");
     });
 }
