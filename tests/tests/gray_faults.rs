@@ -6,6 +6,7 @@ use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
     net,
     smb_client::{Client, CreateRequest, Opened, Tree},
+    storage::Storage,
     workload::reclaim,
 };
 use proto::pb::ops::v1::{StatusRequest, StatusResponse};
@@ -16,7 +17,8 @@ use crate::{PROGRAM, samba};
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// A cluster in which one more node may fail, its leader, and its followers.
+/// A cluster, its leader, and its followers. The control of each test: without the fault, one more node may
+/// fail.
 async fn start() -> (Cluster, [usize; 3]) {
     let options = ClusterOptions::with_samba(PROGRAM, samba()).patient().with_wires();
     let mut cluster = Cluster::start(options).await.unwrap();
@@ -72,6 +74,7 @@ async fn assert_first_incarnations(cluster: &Cluster, nodes: &[usize]) {
 async fn a_leader_whose_link_drops_large_packets_is_replaced_and_the_others_keep_their_leases() {
     let (mut cluster, [leader, serving, other]) = start().await;
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), serving).await.unwrap();
+    open(&share, "before").await;
 
     cluster.drop_large_packets(leader, true);
 
@@ -129,6 +132,25 @@ async fn a_follower_whose_disk_hangs_is_no_spare() {
     assert!(!is_ready(&cluster, hung).await);
     cluster.hang_syncs(hung, false);
     until_tolerance(&cluster, leader, 1).await;
+}
+
+/// A frozen file system blocks writes, and not only syncs.
+#[test(Samba, Ext4)]
+async fn a_follower_whose_data_directory_is_frozen_is_no_spare() {
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba()).patient()).await.unwrap();
+    cluster.kill(2).unwrap();
+    let mut disk = Storage::mount_large(&cluster.config_file(2).with_file_name("data")).unwrap();
+    cluster.start_node(2).await.unwrap();
+    until_tolerance(&cluster, 0, 1).await;
+
+    disk.freeze().unwrap();
+
+    let names_it = |status: &StatusResponse| status.warnings.concat().contains("has not returned");
+    let status = until_status(&cluster, 0, names_it).await;
+    assert!(!status.is_protected && status.failure_tolerance == 0, "{status:?}");
+    disk.thaw().unwrap();
+    cluster.start_all().await.unwrap();
+    until_tolerance(&cluster, 0, 1).await;
 }
 
 #[test(Samba, Long)]

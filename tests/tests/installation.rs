@@ -330,12 +330,19 @@ async fn open_and_drain(
 fn restart_and_stop(machine: &Machine) {
     let socket = || machine.run(&format!("ss -Hlte src {}:7400 | grep -o 'ino:[0-9]*'", machine.address));
     let (before, smbd) = (socket(), machine.main_pid("smbd"));
+    // A local user tries all the time to take the port, and ends when that succeeds.
+    let listen = format!(r#"new IO::Socket::INET(LocalAddr=>"{}:7400",Listen=>1,Reuse=>1)"#, machine.address);
+    let script = format!("select undef,undef,undef,0.005 until {listen}");
+    machine.run(&format!("systemd-run --unit rival --uid nobody perl -MIO::Socket::INET -e '{script}'"));
     for command in ["systemctl restart holdfast", "systemctl kill --signal KILL holdfast"] {
         machine.run(command);
         until("it protects again", || machine.output("holdfast status").status.success().then_some(()));
         assert_eq!((socket(), machine.main_pid("smbd")), (before.clone(), smbd.clone()), "{command}");
     }
+    machine.run("systemctl is-active rival");
     machine.run("systemctl stop holdfast");
+    // The control.
+    until("the user gets a free port", || (machine.main_pid("rival") == "0\n").then_some(()));
     until("smbd is restarted", || (![&*smbd, "0\n"].contains(&&*machine.main_pid("smbd"))).then_some(()));
     assert_eq!(machine.main_pid("holdfast"), "0\n");
     machine.run("systemctl start holdfast");

@@ -59,6 +59,8 @@ async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_
         let client = Client::new(cluster.credentials());
         let (session, share) = cluster.connect(&client, 0).await.unwrap();
         let open = open(&share, "file").await;
+        // The control.
+        cluster.wait_for_protection(0).await.unwrap();
 
         kill(Pid::from_raw(cluster.sidecar_processes(0)[0]), signal).unwrap();
 
@@ -67,6 +69,7 @@ async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_
         assert!(cluster.sidecar_log(0).contains(message), "{}", cluster.sidecar_log(0));
         let (_session, share) = cluster.connect(&client, 1).await.unwrap();
         reclaim(&share, &open).await.unwrap();
+        assert!(!cluster.status(1).await.unwrap().is_protected);
     }
 }
 

@@ -1,5 +1,7 @@
 //! A Samba that is linked with `-Bsymbolic-functions`, like Ubuntu's.
 
+use std::time::Duration;
+
 use harness::{
     cluster::{Cluster, ClusterOptions},
     preload::Preload,
@@ -7,6 +9,7 @@ use harness::{
     smb_client::{Client, CreateRequest, SmbError},
     workload::PlannedOpen,
 };
+use tokio::time::timeout;
 
 use crate::{PROGRAM, samba};
 
@@ -38,6 +41,10 @@ async fn open_survives_its_node_although_calls_within_a_library_cannot_be_interp
     let planned = PlannedOpen { request, lock: true, write: Some(b"data".to_vec()) };
     let granted = planned.open(&share).await.unwrap();
     assert!(granted.locked && granted.written.is_some(), "{granted:?}");
+    cluster.wait_for_protection(0).await.unwrap();
+    let rival = Client::new(cluster.credentials());
+    let entered = timeout(Duration::from_secs(2), cluster.connect(&rival, 2)).await;
+    assert!(!matches!(entered, Ok(Ok(_))), "two nodes serve the share");
 
     cluster.kill(0).unwrap();
     let (_, share) = cluster.connect(&client, 1).await.unwrap();
