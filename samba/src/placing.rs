@@ -358,13 +358,14 @@ pub fn place_byte_range_locks(
     let (id, persistent) = (image.durable_file_id(), image.open_global().persistent);
     let orphaned =
         image.byte_range_locks().iter().map(|lock| BrlockEntry::disconnected(id, *lock, persistent));
-    let others = local.iter().copied().filter(|lock| !traces.has_lock(lock));
-    let locks: Vec<_> = others.chain(orphaned).collect();
-    if locks.len() == local.len() && locks.iter().all(|lock| local.contains(lock)) {
-        Edit::Keep
-    } else {
-        Edit::Store(locks)
+    let (mut own, mut locks): (Vec<BrlockEntry>, Vec<BrlockEntry>) =
+        local.iter().partition(|lock| traces.has_lock(lock));
+    let mut wanted: Vec<_> = orphaned.collect();
+    locks.extend(&wanted);
+    for locks in [&mut own, &mut wanted] {
+        locks.sort_unstable_by_key(|lock| (lock.start, lock.size, lock.exclusive));
     }
+    if own == wanted { Edit::Keep } else { Edit::Store(locks) }
 }
 
 /// The result of a removal.

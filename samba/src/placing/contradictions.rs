@@ -18,8 +18,11 @@
 //! An open that has access only to attributes never contradicts an orphan. Its CREATE may have overwritten
 //! the file, but the records do not show that.
 
+use std::cell::LazyCell;
+use std::collections::HashMap;
+
 use statedb::state::share_mode;
-use statedb::{AccessMask, ClientGuid, LeaseKey, LeaseState};
+use statedb::{AccessMask, ByteRangeLock, ClientGuid, LeaseKey, LeaseState};
 
 use super::Traces;
 use crate::image::OpenImage;
@@ -143,25 +146,83 @@ pub fn has_contradicting_lock(
     is_alive: impl Fn(ServerId) -> bool,
 ) -> bool {
     let caches_data = Caching { entry: image.entry(), state: image.caching() }.has_data();
-    let mut others = locks.iter().filter(|lock| {
-        let is_there = lock.server_id == ServerId::DISCONNECTED || is_alive(lock.server_id);
-        is_there && lock.smblctx != image.durable_file_id().0
+    let own = image.byte_range_locks();
+    let (all, exclusive) = (Ranges::of(own.iter()), Ranges::of(own.iter().filter(|lock| lock.exclusive)));
+    let under_lease = LazyCell::new(|| holders_under_lease_of(record, image));
+    let of_one_open =
+        locks.chunk_by(|one, next| (one.server_id, one.smblctx) == (next.server_id, next.smblctx));
+    let mut others = of_one_open.filter(|locks| {
+        let is_there = locks[0].server_id == ServerId::DISCONNECTED || is_alive(locks[0].server_id);
+        is_there && locks[0].smblctx != image.durable_file_id().0
     });
-    others.any(|lock| {
-        image.byte_range_locks().iter().any(|own| own.conflicts_with_lock(lock.range(), false))
-            || (caches_data && !is_under_lease_of(lock, record, image))
+    others.any(|locks| {
+        locks.iter().any(|lock| if lock.exclusive { &all } else { &exclusive }.overlap(lock.range()))
+            || (caches_data && under_lease.get(&holder(locks[0].server_id, locks[0].smblctx)) != Some(&true))
     })
 }
 
-/// Whether a lock certainly belongs to an open that shares the orphan's lease. A lock names only its process,
-/// so all of that process's opens of the file must have this lease.
-fn is_under_lease_of(lock: &BrlockEntry, record: &LockingRecord, image: &OpenImage) -> bool {
-    let may_have_it = |entry: &&ShareModeEntry| {
-        entry.server_id == lock.server_id
-            && (entry.server_id != ServerId::DISCONNECTED || entry.share_file_id == lock.smblctx)
-    };
-    let entries = record.share_modes().map_or(&[][..], |share_modes| &share_modes.entries);
-    let lease = image.entry().lease();
-    let mut holders = entries.iter().filter(may_have_it).peekable();
-    lease.is_some() && holders.peek().is_some() && holders.all(|entry| entry.lease() == lease)
+/// What a lock says about its holder: the process, and the open only if that is disconnected.
+fn holder(process: ServerId, open: u64) -> (ServerId, Option<u64>) {
+    (process, (process == ServerId::DISCONNECTED).then_some(open))
+}
+
+/// For each [`holder`], whether all its opens of the file share the orphan's lease.
+fn holders_under_lease_of(
+    record: &LockingRecord,
+    image: &OpenImage,
+) -> HashMap<(ServerId, Option<u64>), bool> {
+    let (lease, mut holders) = (image.entry().lease(), HashMap::new());
+    for entry in record.share_modes().iter().flat_map(|share_modes| &share_modes.entries) {
+        *holders.entry(holder(entry.server_id, entry.share_file_id)).or_insert(true) &=
+            lease.is_some() && entry.lease() == lease;
+    }
+    holders
+}
+
+/// Byte ranges with an overlap test in logarithmic time. One user can put tens of thousands of locks on a
+/// file, and the clients of all users wait while its orphans are placed.
+struct Ranges {
+    /// The offsets in ascending order, each with the largest end of the ranges up to there.
+    sorted: Vec<(u128, u128)>,
+}
+
+impl Ranges {
+    fn of<'a>(locks: impl Iterator<Item = &'a ByteRangeLock>) -> Self {
+        let mut sorted: Vec<_> = locks.map(|lock| bounds(*lock)).collect();
+        sorted.sort_unstable();
+        for at in 1..sorted.len() {
+            sorted[at].1 = sorted[at].1.max(sorted[at - 1].1);
+        }
+        Self { sorted }
+    }
+
+    /// Whether any range overlaps that of `lock` (MS-FSA 2.1.4.10).
+    fn overlap(&self, lock: ByteRangeLock) -> bool {
+        let (start, end) = bounds(lock);
+        let earlier = &self.sorted[..self.sorted.partition_point(|(offset, _)| *offset < end)];
+        earlier.last().is_some_and(|(_, largest_end)| start < *largest_end)
+    }
+}
+
+fn bounds(lock: ByteRangeLock) -> (u128, u128) {
+    (lock.offset.into(), u128::from(lock.offset) + u128::from(lock.length))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sorted_ranges_agree_with_a_comparison_of_all_pairs() {
+        let numbers = [0, 1, 2, 3, u64::MAX - 1, u64::MAX];
+        let lock = |offset| numbers.map(|length| ByteRangeLock { offset, length, exclusive: true });
+        let locks = numbers.map(lock).concat();
+        for held in locks.iter().flat_map(|one| locks.iter().map(|other| [*one, *other])) {
+            let ranges = Ranges::of(held.iter());
+            for wanted in &locks {
+                let expected = held.iter().any(|held| held.conflicts_with_lock(*wanted, false));
+                assert_eq!(ranges.overlap(*wanted), expected, "{held:?} and {wanted:?}");
+            }
+        }
+    }
 }

@@ -260,6 +260,23 @@ fn orphans_that_existed_together_do_not_contradict_each_other() {
     }
 }
 
+/// A comparison of each lock with each other lock and each open would take minutes.
+#[test]
+fn an_orphan_is_checked_against_very_many_opens_and_locks_of_its_lease() {
+    const COUNT: u64 = 100_000;
+    let lock = |offset| ByteRangeLock { offset, length: 1, exclusive: true };
+    let image = leased_orphan(Layout::V4_22, RH, READS);
+    let image = image.with_byte_range_locks((0..COUNT).map(|at| lock(2 * at)).collect());
+    let entry =
+        |id| ShareModeEntry { server_id: ServerId::DISCONNECTED, share_file_id: id, ..image.entry().clone() };
+    let record = record_of(&image, (0..COUNT).map(entry).collect());
+    let mut locks: Vec<_> =
+        (0..COUNT).map(|id| BrlockEntry::disconnected(DurableFileId(id), lock(2 * id + 1), false)).collect();
+    assert!(!has_contradicting_lock(&locks, &record, &image, is_alive));
+    locks.push(BrlockEntry::disconnected(DurableFileId(0), lock(COUNT), false));
+    assert!(has_contradicting_lock(&locks, &record, &image, is_alive));
+}
+
 #[test]
 fn locks_of_others_overlap_or_break_caching() {
     for layout in Layout::ALL {
