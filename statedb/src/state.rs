@@ -151,7 +151,7 @@ pub struct State {
     waiting: WaitingTable,
     deletes: BTreeMap<FileKey, DeletePending>,
     /// The bytes that `deletes` count against the budget.
-    bytes_of_deletes: u64,
+    bytes_of_deletes: open_table::Usage,
     public_addresses: BTreeMap<PublicAddress, Owner>,
     next_event: u64,
 
@@ -205,7 +205,7 @@ impl State {
             breaks: BreakTable::default(),
             waiting: WaitingTable::default(),
             deletes: BTreeMap::new(),
-            bytes_of_deletes: 0,
+            bytes_of_deletes: open_table::Usage::default(),
             public_addresses: BTreeMap::new(),
             next_event: FIRST_EVENT,
             changes: Changes::default(),

@@ -95,7 +95,7 @@ messages! {
     ServingNode = pb::ShareRecord { owner } + { encode(_) { share: String::new() } }
     Break = pb::BreakRecord { to, required; ack_until = ack_until_ms } + { encode(_) { target: None } }
     DeletePending = pb::DeleteRecord {
-        share, path, image, file_state, state, parent_directory, parent_lease
+        durable_owner, share, path, image, file_state, state, parent_directory, parent_lease
     } + {
         encode(pending) {
             file: None,

@@ -15,12 +15,14 @@ use std::sync::Arc;
 
 use crate::state::{
     Arbiter, EventKind, FileKey, FileState, LeaseId, NodeState, Open, OpenDescription, Outcome, Owner,
-    Rejection, ShareName, State,
+    Rejection, ShareName, Sid, State,
 };
 
 /// A file that is to be deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeletePending {
+    /// The user whose open requested the deletion. Empty in a record from an older build.
+    pub durable_owner: Sid,
     /// The share through which the deletion was requested.
     pub share: ShareName,
     /// The path in that share.
@@ -42,7 +44,7 @@ pub struct DeletePending {
 }
 
 impl DeletePending {
-    /// The bytes that the deletion counts against the cluster's budget. Never more than those of the closed
+    /// The bytes that the deletion counts against the budgets. Never more than those of the closed
     /// open.
     pub(super) fn held_bytes(&self) -> u64 {
         OpenDescription::FIXED_BYTES + (self.path.len() + self.image.len()) as u64
@@ -84,6 +86,7 @@ impl State {
             Arbiter::SmbServer | Arbiter::SmbCluster => Arc::clone(&description.image),
         };
         let pending = DeletePending {
+            durable_owner: description.durable_owner.clone(),
             share: description.share.clone(),
             path: Arc::clone(&description.path),
             parent_directory: description.parent_directory,
@@ -94,7 +97,7 @@ impl State {
             state: DeleteState::Pending,
         };
         if let Entry::Vacant(vacant) = self.deletes.entry(description.file) {
-            self.bytes_of_deletes += vacant.insert(pending).held_bytes();
+            self.bytes_of_deletes.change(&description.durable_owner, 0, vacant.insert(pending).held_bytes());
         }
         self.changes.deletes.insert(description.file);
     }
@@ -103,7 +106,7 @@ impl State {
     pub(super) fn clear_delete_pending(&mut self, file: FileKey) {
         self.changes.deletes.insert(file);
         if let Some(pending) = self.deletes.remove(&file) {
-            self.bytes_of_deletes -= pending.held_bytes();
+            self.bytes_of_deletes.change(&pending.durable_owner, pending.held_bytes(), 0);
             self.forget_unused_share(&pending.share);
         }
     }

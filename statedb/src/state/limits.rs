@@ -13,7 +13,7 @@ use crate::state::{Millis, OpenDescription, Rejection, Sid, State};
 pub struct Limits {
     /// Bytes of all opens ([`OpenDescription::held_bytes`]) and pending deletions.
     pub state_bytes_max: u64,
-    /// Bytes of the opens of one user.
+    /// Bytes of the opens and pending deletions of one user.
     pub user_bytes_max: u64,
     /// Bytes of one open: its image and its other parts of variable length.
     pub open_bytes_max: u64,
@@ -78,7 +78,7 @@ impl State {
     /// The bytes that count against [`Limits::state_bytes_max`].
     #[must_use]
     pub fn held_bytes(&self) -> u64 {
-        self.opens.bytes() + self.bytes_of_deletes
+        self.opens.bytes() + self.bytes_of_deletes.total
     }
 
     /// Checks that a new open is within all limits and budgets.
@@ -104,7 +104,7 @@ impl State {
 
     fn check_budgets(&self, user: &Sid, added: u64, usable: fn(u64) -> u64) -> Result<(), Rejection> {
         let limit = self.limits.user_bytes_max;
-        if self.opens.bytes_of(user) + added > usable(limit) {
+        if self.opens.bytes_of(user) + self.bytes_of_deletes.of(user) + added > usable(limit) {
             return Err(Rejection::UserOverBudget { limit });
         }
         let limit = self.limits.state_bytes_max;

@@ -45,22 +45,26 @@ pub(super) struct OpenTable {
     usage: Usage,
 }
 
-/// The sums of [`OpenDescription::held_bytes`].
+/// The bytes that opens, or pending deletions, count against the budgets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Usage {
-    total: u64,
+pub(super) struct Usage {
+    pub(super) total: u64,
     /// Users without opens have no entry.
     by_user: UnorderedMap<Sid, u64>,
 }
 
 impl Usage {
+    pub(super) fn of(&self, user: &Sid) -> u64 {
+        self.by_user.get(user).copied().unwrap_or(0)
+    }
+
     /// Updates the sums after an open of `user` has changed in size from `before` to `after` bytes.
-    fn change(&mut self, user: &Sid, before: u64, after: u64) {
+    pub(super) fn change(&mut self, user: &Sid, before: u64, after: u64) {
         if before == after {
             return;
         }
         self.total = self.total + after - before;
-        match self.by_user.get(user).copied().unwrap_or(0) + after - before {
+        match self.of(user) + after - before {
             0 => self.by_user.remove(user),
             bytes => self.by_user.insert(user.clone(), bytes),
         };
@@ -235,7 +239,7 @@ impl OpenTable {
 
     /// The bytes that the opens of a user count against the budgets.
     pub(super) fn bytes_of(&self, user: &Sid) -> u64 {
-        self.usage.by_user.get(user).copied().unwrap_or(0)
+        self.usage.of(user)
     }
 
     /// Changes the description of an open. `edit` must not change the user or an index key. Returns `None` if

@@ -132,7 +132,7 @@ impl State {
                 Record::Break(target, in_progress) => state.breaks.insert(target, in_progress).is_none(),
                 Record::Waiting(waiting) => state.waiting.insert(*waiting).is_none(),
                 Record::Delete(file, pending) => {
-                    state.bytes_of_deletes += pending.held_bytes();
+                    state.bytes_of_deletes.change(&pending.durable_owner, 0, pending.held_bytes());
                     state.deletes.insert(file, pending).is_none()
                 }
                 Record::Address(address, owner) => state.public_addresses.insert(address, owner).is_none(),

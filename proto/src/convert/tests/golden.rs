@@ -690,6 +690,7 @@ fn golden_bytes(message: &str, name: &str, encode: impl FnOnce() -> Vec<u8>) -> 
 
 fn delete_pending(arbiter: Arbiter, image: &[u8], state: DeleteState) -> DeletePending {
     DeletePending {
+        durable_owner: Sid("".into()),
         share: share(),
         path: "dir/file.txt".into(),
         parent_directory: None,

@@ -686,10 +686,27 @@ pub(super) fn record() -> impl Strategy<Value = Record> {
     let delete_state =
         prop_oneof![Just(DeleteState::Pending), option::of(owner()).prop_map(DeleteState::Due),];
     let parent = (option::of(file()), option::of(lease_id()));
-    let of_open = (image(), option::of(file_state()));
+    let of_open = (image(), option::of(file_state()), user());
     let pending = (share_name(), path(), parent, select(&ARBITERS[..]), of_open, delete_state).prop_map(
-        |(share, path, (parent_directory, parent_lease), arbiter, (image, file_state), state)| {
-            DeletePending { file_state, share, path, parent_directory, parent_lease, arbiter, image, state }
+        |(
+            share,
+            path,
+            (parent_directory, parent_lease),
+            arbiter,
+            (image, file_state, durable_owner),
+            state,
+        )| {
+            DeletePending {
+                durable_owner,
+                file_state,
+                share,
+                path,
+                parent_directory,
+                parent_lease,
+                arbiter,
+                image,
+                state,
+            }
         },
     );
     prop_oneof![
