@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use proto::pb::ops::v1::{Cost, Finding};
 use statedb::ShareName;
 use tracing::{error, warn};
+
+use crate::support::health_warning::finding;
 
 /// How long a problem is shown after its last report. Problems that persist are reported every second.
 const SHOWN_FOR: Duration = Duration::from_secs(60);
@@ -24,6 +27,8 @@ pub(crate) struct Problems {
     seen: Mutex<Vec<(String, Instant)>>,
     /// The current problems of single shares.
     in_shares: Mutex<ShareProblems>,
+    /// For each cost, why the newest tree connect was refused, and when.
+    refusals: Mutex<BTreeMap<Cost, (String, Instant)>>,
 }
 
 impl Problems {
@@ -61,6 +66,24 @@ impl Problems {
     /// The problems of single shares.
     pub(crate) fn of_shares(&self) -> Vec<String> {
         self.in_shares().values().flatten().cloned().collect()
+    }
+
+    /// Notes that a tree connect was refused. `why` completes "it has refused a client because".
+    pub(crate) fn note_refusal(&self, cost: Cost, why: String) {
+        self.refusals().insert(cost, (why, Instant::now()));
+    }
+
+    /// The refusals of the last minute.
+    pub(crate) fn recent_refusals(&self) -> Vec<Finding> {
+        let refusals = self.refusals();
+        let recent = refusals.iter().filter(|(_, (_, at))| at.elapsed() < SHOWN_FOR);
+        recent
+            .map(|(cost, (why, _))| finding(*cost, format!("it has refused a client because {why}")))
+            .collect()
+    }
+
+    fn refusals(&self) -> MutexGuard<'_, BTreeMap<Cost, (String, Instant)>> {
+        self.refusals.lock().expect("no holder of this lock can panic")
     }
 
     fn in_shares(&self) -> MutexGuard<'_, ShareProblems> {

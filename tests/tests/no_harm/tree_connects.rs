@@ -115,11 +115,11 @@ async fn a_node_that_does_not_serve_a_share_refuses_in_a_way_that_clients_retry(
     let mut options = options();
     options.smbd.shares_apart.push("other".to_owned());
     for options in options.plain_and_protected() {
-        enter_a_share_that_is_in_use_elsewhere(&Cluster::start(options).await.unwrap()).await;
+        enter_a_share_that_is_in_use_elsewhere(&mut Cluster::start(options).await.unwrap()).await;
     }
 }
 
-async fn enter_a_share_that_is_in_use_elsewhere(cluster: &Cluster) {
+async fn enter_a_share_that_is_in_use_elsewhere(cluster: &mut Cluster) {
     let (previous, _share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let enter = async |previous_session, has_other_share| {
         let client = Client::new(cluster.credentials());
@@ -138,6 +138,8 @@ async fn enter_a_share_that_is_in_use_elsewhere(cluster: &Cluster) {
     let [new, reconnecting, busy] = &refusals[..] else { panic!("only {refusals:?}") };
     assert_eq!([new.status(), busy.status()], [Some(NtStatus::SHARE_UNAVAILABLE); 2], "{new}; {busy}");
     assert!(matches!(reconnecting, SmbError::Disconnected { .. }), "{reconnecting}");
+    let warning = format!("it has refused a client because node 1 serves the share {SHARE}");
+    cluster.wait_until(&warning, 0, |status| status.warnings.concat().contains(&warning)).await.unwrap();
 }
 
 /// The fence has ended `smbd`, and its service manager has started it again.

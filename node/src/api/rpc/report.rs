@@ -108,6 +108,7 @@ impl Parts {
         add(Cost::Attention, self.smbd.degraded.warnings());
         add(Cost::Attention, self.warnings());
         findings.extend(self.smbd.survey.findings());
+        findings.extend(self.smbd.problems.recent_refusals());
         findings
     }
 

@@ -68,7 +68,7 @@ impl Incarnation {
             return Ok(reply_to(&decision));
         }
         if !self.crashed_opens_ready(&share, HELD_MAX.saturating_sub(started_at.elapsed())).await {
-            warn!(%share, pid = connect.process, "refusing a tree connect: the opens of a crashed process are not placed yet; see the errors above");
+            self.gate.note_unplaced(&[share].into());
             return Ok(reply_to(&GateDecision::Undecided));
         }
         self.deletions.finish_in(&share).await;

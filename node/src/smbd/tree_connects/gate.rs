@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex as SyncMutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::join_all;
+use proto::pb::ops::v1::Cost;
 use statedb::{Directory, NodeId, Outcome, Owner, Rejection, Request, ShareName, State};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -34,6 +35,7 @@ use super::super::context::Context;
 use super::super::installation::SmbdSetup;
 use super::super::local_opens::LocalOpens;
 use super::super::orphans::progress::Reconciled;
+use super::super::problems::Problems;
 use super::mounts::MountTable;
 use super::{TreeConnect, TreeConnects};
 use crate::cluster::proposer::{Proposer, RequestError};
@@ -83,6 +85,7 @@ pub(crate) struct Gate {
     reconciled: Reconciled,
     smbd: Arc<SmbdSetup>,
     hooks: Arc<Hooks>,
+    problems: Arc<Problems>,
     mounts: Arc<MountTable>,
     tree_connects: SyncMutex<TreeConnects>,
     /// The processes whose tree connect waits for the storage.
@@ -165,6 +168,7 @@ impl Gate {
             smbd: Arc::clone(&opens.smbd),
             opens,
             hooks: Arc::clone(&context.hooks),
+            problems: Arc::clone(&context.problems),
             mounts,
             held: SyncMutex::default(),
             tree_connects: SyncMutex::new(tree_connects),
@@ -391,6 +395,12 @@ impl Gate {
             () = self.replica.until(is_released) => None,
             refusal = self.wait_for_refusal(owner, held) => {
                 warn!(%share, %used, served_by = %owner, "refusing a tree connect: another node serves the share, or another share with the same files");
+                // One idle client at another node's own address is enough to lock out all other clients.
+                let why = format!(
+                    "node {} serves the share {used}: lead all clients of a share to one address, or drain that node",
+                    owner.node
+                );
+                self.problems.note_refusal(Cost::Attention, why);
                 Some(refusal)
             }
         }
@@ -453,12 +463,16 @@ impl Gate {
         let all = join_all(shares.iter().map(|share| self.reconciled.through(Some(share), index)));
         let are_placed = timeout(left, all).await.is_ok();
         if !are_placed {
-            warn!(
-                ?shares,
-                "refusing a tree connect: the orphans of these shares are not placed yet; see the errors above"
-            );
+            self.note_unplaced(shares);
         }
         are_placed
+    }
+
+    /// Reports that a tree connect is refused, because placing the orphans of these shares takes too long.
+    pub(crate) fn note_unplaced(&self, shares: &BTreeSet<ShareName>) {
+        warn!(?shares, "refusing a tree connect: the orphans of these shares are not placed yet");
+        let why = "the handles of a dead node or process were not placed in time: see its log";
+        self.problems.note_refusal(Cost::Protection, why.to_owned());
     }
 
     /// Records a tree connect, before the directory of its share is known.
