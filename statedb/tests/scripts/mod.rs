@@ -123,6 +123,7 @@ macro_rules! scripts {
 scripts! {
     arbiters,
     budgets,
+    budgets_of_deletions,
     close_by_operator,
     close_one_open_of_a_lease,
     cluster_time,
