@@ -474,7 +474,7 @@ fn listen(config: &Config) -> anyhow::Result<(TcpListener, Option<TcpListener>)>
             // Debian's installer maps the machine's own name to a loopback address in /etc/hosts.
             if address.ip().is_loopback() && !is_loopback(&node.address) {
                 bail!(
-                    "{} is {address} on this machine, where no other node reaches it; correct /etc/hosts, or set [node] listen",
+                    "{} resolves to the loopback address {address}, which other nodes cannot reach; correct /etc/hosts, or set [node] listen",
                     node.address
                 );
             }

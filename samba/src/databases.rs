@@ -496,9 +496,7 @@ pub enum PlaceError {
     Edit(#[from] EditError),
     /// While the orphan was not in the databases, smbd granted an open or a lock that contradicts it. The
     /// orphan cannot be reclaimed any more and has to be closed.
-    #[error(
-        "open {id} cannot be reclaimed: its file was opened, locked or changed in the meantime in a way that excludes it"
-    )]
+    #[error("open {id} cannot be reclaimed: it conflicts with a later open, lock or change of its file")]
     Contradicted {
         /// The open.
         id: DurableFileId,
@@ -513,13 +511,13 @@ pub enum PlaceError {
         id: DurableFileId,
     },
     /// The open was purged or has expired in the meantime.
-    #[error("open {id} has ended before its records were placed")]
+    #[error("open {id} was purged or expired before its records were placed")]
     Ended {
         /// The open.
         id: DurableFileId,
     },
     /// Other processes keep changing the records of the file.
-    #[error("the records of file {file} change too often to place an open in them")]
+    #[error("cannot place an open: other processes keep changing the records of file {file}")]
     Changed {
         /// The file.
         file: FileKey,
@@ -531,6 +529,6 @@ pub enum PlaceError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// This open was skipped, because the databases failed while an earlier open was placed.
-    #[error("not tried, because the cluster's databases failed for another open")]
+    #[error("skipped this open because placing another open failed")]
     NotTried,
 }

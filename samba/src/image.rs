@@ -670,7 +670,7 @@ pub enum ImageError {
         file: FileKey,
     },
     /// Two opens of the file cannot be distinguished.
-    #[error("open {id} cannot be distinguished from another of the {file_opens} opens of its file")]
+    #[error("open {id} matches more than one of the {file_opens} share-mode entries of its file")]
     TwoShareModeEntries {
         /// The open.
         id: DurableFileId,
@@ -678,7 +678,7 @@ pub enum ImageError {
         file_opens: usize,
     },
     /// The share modes of its file lack the data that all opens share.
-    #[error("open {id}: the share modes of file {file} have no common data")]
+    #[error("open {id}: the share-mode record of file {file} lacks its per-file data")]
     NoShareModeData {
         /// The open.
         id: DurableFileId,
@@ -686,7 +686,7 @@ pub enum ImageError {
         file: FileKey,
     },
     /// The open has a lease that has no record.
-    #[error("open {id} has lease {lease_key} of client {client_guid}, which has no record")]
+    #[error("open {id}: no record found for its lease {lease_key} of client {client_guid}")]
     NoLease {
         /// The open.
         id: DurableFileId,
@@ -696,7 +696,7 @@ pub enum ImageError {
         lease_key: LeaseKey,
     },
     /// The image has a lease record, but the open's share-mode entry names no lease.
-    #[error("the image of open {id} has a lease that its share-mode entry does not have")]
+    #[error("the image of open {id} contains a lease record, but its share-mode entry names no lease")]
     LeaseWithoutEntry {
         /// The open.
         id: DurableFileId,
@@ -742,7 +742,7 @@ pub enum ImageError {
         to: Layout,
     },
     /// The image ends too soon.
-    #[error("the image ends within its {what}: {wanted} bytes are wanted, {left} are left")]
+    #[error("the image is truncated in its {what}: expected {wanted} bytes, found {left}")]
     Truncated {
         /// The incomplete part.
         what: &'static str,

@@ -172,7 +172,7 @@ pub enum StoreError {
         lock_directory: PathBuf,
     },
     /// CTDB has failed.
-    #[error("the cluster's databases cannot be used")]
+    #[error("cannot access CTDB's databases")]
     Ctdb(#[from] CtdbError),
 }
 

@@ -457,7 +457,7 @@ pub enum LibtdbError {
         source: Arc<libloading::Error>,
     },
     /// No other process has this database open, so opening it would empty it.
-    #[error("no running smbd or ctdbd has {} open; does the running one use this directory?", path.display())]
+    #[error("no running smbd or ctdbd has {} open; does Samba use another directory?", path.display())]
     NotOpenElsewhere {
         /// The database.
         path: PathBuf,

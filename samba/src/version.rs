@@ -155,8 +155,8 @@ pub enum VersionError {
     },
     /// The record layout of this version is unknown.
     #[error(
-        "the record layouts of Samba {version} are not known, those of {known} are; \
-         install one of these, or a Holdfast that knows this one",
+        "Samba {version} is not supported, only {known}; \
+         install one of these, or a Holdfast release that supports this version",
         known = Layout::KNOWN
     )]
     Unknown {

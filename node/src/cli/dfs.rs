@@ -170,14 +170,14 @@ fn switch(Switch { query, link: name, node }: &Switch) -> anyhow::Result<()> {
     let Some(server) = dfs.servers_of(link.config, &namespace.site).find(|server| server.node == *node)
     else {
         let nodes: BTreeSet<_> = dfs.servers_of(link.config, &namespace.site).map(|it| it.node).collect();
-        bail!("{name} cannot lead to node {node}, only to {nodes:?}");
+        bail!("cannot switch link {name} to node {node}: its possible targets are {nodes:?}");
     };
-    ensure!(services.up.contains(node), "node {node} is down or drained, so {name} cannot lead there");
+    ensure!(services.up.contains(node), "cannot switch link {name}: node {node} is down or drained");
     let wanted = server.target(link.config.share());
     let targets = order::targets(dfs, link.config, &namespace.site, &services, Some(&wanted));
     let link = Link { targets, ..link };
     let first = &link.targets[0];
-    ensure!(first.server == server, "{name} leads to {}: {}", unc(first), first.reason());
+    ensure!(first.server == server, "link {name} must point to {}: {}", unc(first), first.reason());
     links::write(&link.path, &link.text())?;
     let target = unc(first);
     let text = format!(

@@ -128,7 +128,7 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
         None if dry_run && checked.warnings.is_empty() => Ok(()),
         None if dry_run => Err(NeedsAttention::as_printed().into()),
         None if checked.warnings.is_empty() => bail!("node {id} {NO_LONGER_DRAINED}"),
-        None => bail!("node {id} is not drained, because of these warnings: --force drains it anyway"),
+        None => bail!("node {id} was not drained because of the warnings; use --force to override"),
     }
 }
 

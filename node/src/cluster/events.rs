@@ -74,7 +74,7 @@ pub struct AnomalyCounts {
 
 /// The requested events are not in this node's ring. The listener must read the current state instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("events before {first} are not kept here: read the state instead")]
+#[error("this node does not retain events before {first}: read the current state instead")]
 pub struct Missed {
     /// The first event that is kept.
     pub first: u64,

@@ -89,7 +89,7 @@ pub(crate) enum RefusedSender {
     #[error(transparent)]
     TooOld(#[from] TooOld),
     /// Its sender or this node runs on an old copy of its disk.
-    #[error("node {node} runs on an old copy of its data directory: its peers know a later start of it")]
+    #[error("node {node} has a stale data directory: its peers have seen a later start of that node")]
     Outdated {
         /// The node with the old copy.
         node: u64,

@@ -61,9 +61,7 @@ pub enum RequestError {
         reason: String,
     },
     /// The request had to wait, and this node has missed the event with the decision.
-    #[error(
-        "the request was decided, but its answer is lost because this node was far behind: read the state"
-    )]
+    #[error("the request was decided, but this node lagged and missed the result: read the current state")]
     AnswerLost,
 }
 

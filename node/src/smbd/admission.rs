@@ -43,7 +43,7 @@ pub(crate) enum Refusal {
     /// The process does not descend from the main process that its hello names. Without this check, a process
     /// could make this sidecar kill any other process.
     #[error(
-        "process {pid} names process {main_process} as the main process of smbd, \
+        "process {pid} claims that {main_process} is the main process of smbd, \
          but does not descend from it"
     )]
     NotDescended {

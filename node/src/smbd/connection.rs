@@ -68,7 +68,7 @@ pub(crate) enum ConnectionError {
         expected: &'static str,
     },
     /// The process cannot read its records. It has cancelled its request, and expects no reply.
-    #[error("the process has abandoned the change")]
+    #[error("the smbd process cannot read its records and has cancelled its request")]
     Abandoned,
     /// The process has timed out.
     #[error("process {pid} did not respond within {timeout:?}")]

@@ -34,7 +34,7 @@ pub(crate) enum SmbServiceError {
     #[error("cannot read the list of mounts; is /proc mounted?")]
     Mounts(#[source] io::Error),
     /// The shared page cannot be used.
-    #[error("cannot use the page that smbd and the sidecar share")]
+    #[error("cannot use the memory page shared with smbd")]
     Page(#[from] frame::PageError),
     /// smbd is missing, or its version is not supported.
     #[error("cannot serve the smbd on this node")]

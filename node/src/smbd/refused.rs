@@ -19,7 +19,7 @@ pub(crate) enum Refused {
     #[error(transparent)]
     Request(#[from] RequestError),
     /// The process did not return the requested records.
-    #[error("cannot fetch records from the process")]
+    #[error("cannot fetch records from the smbd process")]
     Connection(#[from] ConnectionError),
     /// A record is invalid.
     #[error("cannot decode the record")]
@@ -39,13 +39,13 @@ pub(crate) enum Refused {
     )]
     NoTreeConnect,
     /// Samba does not call all interposed functions, so the shim would miss changes of the open.
-    #[error("smbd does not call all functions of the library; see `holdfast status`")]
+    #[error("smbd bypasses some functions of the preloaded library; see `holdfast status`")]
     UnboundHook,
     /// The step has no effect, because this process does not have the open.
     #[error("open {0} belongs to another connection, or is closed")]
     NotOwned(DurableFileId),
     /// The change is too large for the process to send.
-    #[error("the change does not fit into a message")]
+    #[error("the changed records are too large for smbd to send to the sidecar")]
     Unreported,
     /// The open has just lost its protection. The loss has already been counted.
     #[error("open {0} has lost its protection")]

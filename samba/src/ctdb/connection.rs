@@ -563,7 +563,7 @@ pub enum CtdbError {
         name: String,
     },
     /// ctdbd has opened a database with other flags than those of a volatile database.
-    #[error("database {name} has flags {flags:#x}, which are not those of a volatile database")]
+    #[error("CTDB database {name} is not volatile (flags {flags:#x})")]
     NotVolatile {
         /// Its name.
         name: String,
@@ -574,14 +574,17 @@ pub enum CtdbError {
     #[error("the cluster is recovering its databases; check `ctdb status` if this persists")]
     Recovering,
     /// Samba keeps a record on disk, for a persistent handle.
-    #[error("a record of {name} belongs to a persistent handle, which Samba keeps on disk by itself")]
+    #[error(
+        "cannot use a record in {name}: it belongs to one of Samba's own persistent handles, \
+         which must be turned off"
+    )]
     OnDisk {
         /// The database.
         name: String,
     },
     /// A record was migrated to this node several times, but migrated away each time before it could be
     /// locked.
-    #[error("a record of {name} moved to another node on every attempt to change it")]
+    #[error("cannot change a record in {name}: CTDB migrated it to another node on every attempt")]
     Elsewhere {
         /// The database.
         name: String,

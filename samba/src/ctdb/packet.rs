@@ -274,13 +274,13 @@ impl<'a> Fields<'a> {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum PacketError {
     /// The length is impossible.
-    #[error("a packet of {length} bytes, where {HEADER_LEN} to {PACKET_MAX} are possible")]
+    #[error("invalid packet length {length}: expected {HEADER_LEN} to {PACKET_MAX} bytes")]
     Length {
         /// The length.
         length: u64,
     },
     /// The packet ends too early.
-    #[error("{packet} ends inside its field `{field}`")]
+    #[error("{packet} is truncated in field `{field}`")]
     Truncated {
         /// The packet.
         packet: &'static str,

@@ -21,7 +21,7 @@ pub struct RecordError {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Problem {
     /// The value ends too soon.
-    #[error("{wanted} bytes are wanted, {left} are left")]
+    #[error("truncated: expected {wanted} bytes, found {left}")]
     Truncated {
         /// The length of the field, in bytes.
         wanted: usize,
@@ -29,7 +29,7 @@ pub enum Problem {
         left: usize,
     },
     /// Bytes follow the end of the value.
-    #[error("{left} bytes follow the end")]
+    #[error("{left} unexpected bytes after the end of the record")]
     Trailing {
         /// The number of bytes.
         left: usize,
@@ -49,7 +49,7 @@ pub enum Problem {
     #[error("the two copies of the time stamp differ")]
     SecondPass,
     /// A string lacks its terminating zero, or contains a zero before its end.
-    #[error("the string is not terminated at its end")]
+    #[error("the string's NUL terminator is missing or misplaced")]
     Unterminated,
     /// A string is not valid UTF-8, although Samba stores these strings in UTF-8.
     #[error("the string is not UTF-8")]

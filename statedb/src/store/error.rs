@@ -39,7 +39,7 @@ pub enum StoreError {
 
     /// Another process uses the directory.
     #[error(
-        "{} is in use by another process; stop the other node that has this data directory, or give this \
+        "{} is in use by another process; stop the other node that uses this data directory, or give this \
          one a directory of its own",
         path.display()
     )]

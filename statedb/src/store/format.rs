@@ -53,7 +53,7 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// Fewer bytes than a header has.
-    #[error("{0} bytes, fewer than the {HEADER_LEN} of a header")]
+    #[error("only {0} bytes, too short for the {HEADER_LEN}-byte header")]
     TooShort(usize),
     /// The magic is missing.
     #[error("magic {0:02x?} instead of {MAGIC:02x?}")]
@@ -70,7 +70,7 @@ pub enum FrameError {
     #[error("format version {0}, this release knows {FORMAT_VERSION}")]
     Version(u8),
     /// The length in the header differs from the length of the payload.
-    #[error("{found} bytes, but the header says {stated}")]
+    #[error("the payload has {found} bytes, but the header says {stated}")]
     Length {
         /// The length in the header.
         stated: usize,
@@ -78,7 +78,7 @@ pub enum FrameError {
         found: usize,
     },
     /// The checksum does not match.
-    #[error("checksum {stored:08x} stored, {computed:08x} computed")]
+    #[error("checksum mismatch: stored {stored:08x}, computed {computed:08x}")]
     Checksum {
         /// As stored.
         stored: u32,

@@ -173,7 +173,7 @@ impl AttachPoint {
             Some(occupant) if occupant.instance == instance => {
                 occupant.streams.try_send(events).map_err(|_| {
                     Status::failed_precondition(
-                        "the lease of this instance is over, or it attaches too often: stop serving, and attach as a new instance",
+                        "this instance's service lease has expired, or it attaches too often: stop serving, and attach as a new instance",
                     )
                 })?;
             }

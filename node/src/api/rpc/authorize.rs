@@ -48,7 +48,7 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let method = request.uri().path().to_owned();
         let Some(caller) = request.extensions().get::<Caller>().cloned() else {
-            return ready(Ok(Status::internal("the caller is unknown").into_http())).boxed();
+            return ready(Ok(Status::internal("cannot identify the caller").into_http())).boxed();
         };
         let place = match caller.may_call(&method).and_then(|()| caller.begin_call()) {
             Ok(place) => place,

@@ -286,7 +286,7 @@ struct UnderWay(Arc<Mutex<HashMap<u64, Progress>>>);
 enum Progress {
     /// The request has no response yet. Each sender belongs to a cancel request that needs its sequence.
     Asked(Vec<oneshot::Sender<u64>>),
-    /// The request waits for a break. The value is its sequence.
+    /// The request waits for an oplock or lease break. Holds the request's sequence number.
     Waits(u64),
 }
 

@@ -292,7 +292,7 @@ impl Caller {
         // An SMB server must be local, because its lease is measured on this machine's clock.
         if role == Role::SmbServer && !self.is_on_this_machine {
             return Err(Status::permission_denied(
-                "an SMB server must use the sidecar of its own machine: their lease is counted by one clock",
+                "an SMB server must use the sidecar of its own machine: the service lease needs one clock",
             ));
         }
         Ok(())

@@ -88,10 +88,10 @@ pub(crate) enum PeerStreamError {
     #[error("refused: {0}")]
     OtherGeneration(String, pb::Generation),
     /// The connection does not begin with the expected preface.
-    #[error("unexpected first bytes; does the other end run this version of Holdfast?")]
+    #[error("invalid connection preface; does the peer run this version of Holdfast?")]
     NoPeerStream,
     /// A message is too long.
-    #[error("a message of {len} bytes is longer than {max}")]
+    #[error("a message of {len} bytes exceeds the limit of {max} bytes")]
     TooLong {
         /// Its length.
         len: usize,

@@ -147,7 +147,7 @@ impl Authority {
             let of_name = self.certificates(ISSUED_DIR, Some(name))?;
             // Revoked certificates count, too: an interrupted call may not have added them to the CRL.
             let has_any = !of_name.is_empty() || !self.certificates(REVOKED_DIR, Some(name))?.is_empty();
-            ensure!(has_any, "{name} has no certificate that could be revoked");
+            ensure!(has_any, "{name} has no certificate to revoke");
             certificates.extend(of_name.into_iter().map(|(_, path)| path));
         }
         for path in certificates {

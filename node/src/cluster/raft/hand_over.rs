@@ -29,7 +29,7 @@ pub enum HandOverError {
     #[error("no leader is known")]
     NoLeader,
     /// The node that received the request is not the leader.
-    #[error("node {0} does not lead")]
+    #[error("node {0} is not the leader")]
     NotLeader(u64),
     /// The named node is the leader.
     #[error("node {0} leads already")]

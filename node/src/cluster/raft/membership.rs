@@ -41,7 +41,7 @@ pub enum QuorumError {
     #[error("a quorum is reachable, so no node may serve alone: see `holdfast status`")]
     HasQuorum,
     /// The quorum was lost only a moment ago, so an election may still be in progress.
-    #[error("the quorum was lost or this sidecar was started only a moment ago: retry")]
+    #[error("too soon after the loss of the quorum or the start of this sidecar: retry")]
     TooEarly,
     /// This node was not forced to serve alone.
     #[error("this node does not serve alone by force: run the command on the node that was forced")]

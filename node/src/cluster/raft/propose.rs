@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This node does not lead. The command was not and will not be proposed.
-    #[error("this node does not lead{}", leader.map_or(String::new(), |leader| format!(", node {leader} does")))]
+    #[error("this node is not the leader{}", leader.map_or(String::new(), |leader| format!("; node {leader} is")))]
     NotLeader {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,

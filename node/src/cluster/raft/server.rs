@@ -120,7 +120,7 @@ impl RaftNode {
 /// The caller of a request, and its message.
 fn of<T>(request: Request<T>) -> Result<(Caller, T), Status> {
     let caller = request.extensions().get().cloned();
-    Ok((caller.ok_or_else(|| Status::internal("the caller of a request is unknown"))?, request.into_inner()))
+    Ok((caller.ok_or_else(|| Status::internal("cannot identify the caller"))?, request.into_inner()))
 }
 
 fn stopped(error: impl fmt::Display) -> Status {
