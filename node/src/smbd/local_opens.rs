@@ -3,6 +3,7 @@
 //! This copy is ahead of the replicated state, which sees a change only after the commit. The copy is built
 //! from the records of `smbd` and from the log, and is not needed after a crash.
 
+mod file_locks;
 mod index;
 
 use std::collections::BTreeSet;
@@ -16,10 +17,11 @@ use statedb::{
     CloseReason, DurableFileId, FileKey, ImageDigest, Open, OpenDescription, OpenState, Outcome, Rejection,
     Request, State, Subject, Update,
 };
+use tokio::sync::OwnedMutexGuard;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::{Mutex, OwnedMutexGuard};
 use tracing::{debug, warn};
 
+use self::file_locks::FileLocks;
 use super::connection::SmbdConnection;
 use super::degraded::{Degraded, Unprotected};
 use super::group_commit::GroupCommit;
@@ -33,10 +35,6 @@ use crate::cluster::replica::Replica;
 use crate::support::error_chain::chain;
 
 pub(crate) use self::index::{LocalOpen, OpenIndex};
-
-/// The number of lock stripes. A file's lock makes its changes reach the log in order. With this many
-/// stripes, concurrent changes of two files rarely share a lock.
-const STRIPES: usize = 64;
 
 /// The size limit of one update, which only a single open may exceed. Updates can be large: a new name or
 /// write time changes all opens of a file, and each open's description includes all its locks.
@@ -57,7 +55,7 @@ pub(crate) struct LocalOpens {
     pub(super) key_filter: Arc<KeyFilter>,
     pub(super) degraded: Arc<Degraded>,
     index: SyncMutex<OpenIndex>,
-    stripes: [Arc<Mutex<()>>; STRIPES],
+    file_locks: FileLocks,
     group_commit: GroupCommit,
 }
 
@@ -81,9 +79,9 @@ impl LocalOpens {
             };
             index.insert(LocalOpen::committed(description, process));
         }
-        let stripes = std::array::from_fn(|_| Arc::default());
+        let file_locks = FileLocks::default();
         let (index, group_commit) = (SyncMutex::new(index), GroupCommit::default());
-        Self { proposer, replica, smbd, key_filter, degraded, index, stripes, group_commit }
+        Self { proposer, replica, smbd, key_filter, degraded, index, file_locks, group_commit }
     }
 
     /// Proposes one of the frequent requests (CREATE, LOCK, CLOSE) and waits for its outcome. The request may
@@ -392,24 +390,22 @@ impl LocalOpens {
 
     /// Locks a file, so that its changes reach the log in their order.
     pub(super) async fn lock_file(&self, file: FileKey) -> OwnedMutexGuard<()> {
-        Arc::clone(&self.stripes[stripe_of(file)]).lock_owned().await
+        self.file_locks.lock(file).await
     }
 
     /// Waits until all changes that are in progress have reached the log.
     pub(super) async fn settled(&self) {
-        for stripe in &self.stripes {
-            drop(stripe.lock().await);
-        }
+        self.file_locks.released().await;
     }
 
     /// Locks the files of all opens that share a record, in an order that cannot deadlock. Skips opens that
     /// the same process is closing: their client already knows that they are closed.
     pub(super) async fn lock_sharing(&self, record: SharedRecord, process: u32) -> Vec<OwnedMutexGuard<()>> {
-        let stripes: BTreeSet<_> =
-            self.index().concerned(record, process).map(|local| stripe_of(local.description.file)).collect();
-        let mut locked = Vec::with_capacity(stripes.len());
-        for stripe in stripes {
-            locked.push(Arc::clone(&self.stripes[stripe]).lock_owned().await);
+        let files: BTreeSet<_> =
+            self.index().concerned(record, process).map(|local| local.description.file).collect();
+        let mut locked = Vec::with_capacity(files.len());
+        for file in files {
+            locked.push(self.lock_file(file).await);
         }
         locked
     }
@@ -427,11 +423,6 @@ fn batches(changed: &[(ImageDigest, OpenDescription)]) -> Vec<&[(ImageDigest, Op
     }
     batches.extend(Some(&changed[start..]).filter(|rest| !rest.is_empty()));
     batches
-}
-
-/// The lock stripe of a file. Files created together have consecutive inodes, and so get different stripes.
-fn stripe_of(file: FileKey) -> usize {
-    usize::try_from(file.inode % STRIPES as u64).expect("it is less than STRIPES")
 }
 
 /// The opens that share a record, as the cluster knows them.
