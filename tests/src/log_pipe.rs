@@ -20,17 +20,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct LogPipe {
     writer: PipeWriter,
     is_blocked: Arc<AtomicBool>,
+    /// Whether the reader has noticed `is_blocked`.
+    has_stopped: Arc<AtomicBool>,
 }
 
 impl LogPipe {
     pub(crate) fn to(mut file: File) -> io::Result<Self> {
         let ((reader, writer), is_blocked) = (io::pipe()?, Arc::new(AtomicBool::new(false)));
-        let pipe = Self { writer, is_blocked: Arc::clone(&is_blocked) };
+        let has_stopped = Arc::new(AtomicBool::new(false));
+        let pipe =
+            Self { writer, is_blocked: Arc::clone(&is_blocked), has_stopped: Arc::clone(&has_stopped) };
         thread::spawn(move || {
             for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
                 while is_blocked.load(Ordering::Relaxed) {
+                    has_stopped.store(true, Ordering::Relaxed);
                     thread::sleep(POLL_INTERVAL);
                 }
+                has_stopped.store(false, Ordering::Relaxed);
                 if !line.is_empty() {
                     let _ = file.write_all(&[&line[..], b"\n"].concat());
                 }
@@ -49,7 +55,15 @@ impl LogPipe {
         // Opened anew: with a duplicate, O_NONBLOCK would also apply to the program.
         let path = format!("/proc/self/fd/{}", self.writer.as_raw_fd());
         let mut filler = File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path)?;
-        while is_blocked && filler.write(&[b'\n'; 4096]).is_ok() {}
+        let mut fill = || while filler.write(&[b'\n'; 4096]).is_ok() {};
+        if is_blocked {
+            // The reader takes one more buffer out of the pipe before it stops.
+            while !self.has_stopped.load(Ordering::Relaxed) {
+                fill();
+                thread::sleep(POLL_INTERVAL);
+            }
+            fill();
+        }
         Ok(())
     }
 }

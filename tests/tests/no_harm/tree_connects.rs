@@ -96,7 +96,8 @@ async fn a_failing_hook_runs_seldom_and_keeps_no_other_node_from_the_share() {
     let connect = async |node| cluster.connect(&Client::new(cluster.credentials()), node).await;
     let at_broken_node = futures::future::join_all((0..CLIENTS).map(|_| connect(1)));
     let (refused, served) = tokio::join!(at_broken_node, async {
-        eventually("a second run of the hook", async || takeovers() >= 2).await;
+        eventually("a third run of the hook", async || takeovers() >= 3).await;
+        assert!(began.elapsed() >= Duration::from_secs(4), "the hook is retried without a pause");
         connect(0).await
     });
     served.unwrap();
