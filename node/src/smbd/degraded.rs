@@ -102,6 +102,11 @@ impl Degraded {
         self.inner().in_use.range(first..).take(max).copied().collect()
     }
 
+    /// The number of unprotected opens that may still be in use.
+    pub(crate) fn in_use_len(&self) -> usize {
+        self.inner().in_use.len()
+    }
+
     /// Notes that no client has these opens any more.
     pub(crate) fn ended(&self, opens: &[DurableFileId]) {
         let mut inner = self.inner();
@@ -110,7 +115,7 @@ impl Degraded {
 
     /// One message for each recent reason that affects all users, and one if unprotected opens are in use.
     pub(crate) fn problems(&self) -> Vec<String> {
-        let opens = self.inner().in_use.len();
+        let opens = self.in_use_len();
         let in_use = (opens > 0).then(|| {
             format!("{opens} of its durable handles have lost their protection until they are opened again; `holdfast events` names recent ones")
         });

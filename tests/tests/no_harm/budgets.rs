@@ -259,6 +259,8 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
     assert_eq!(cluster.metric(0, "holdfast_unprotected_opens").await, 2.0);
     let status = printed(&cluster, &["status"]);
     assert!(status.contains("2 of its durable handles have lost their protection"), "{status}");
+    let drain = printed(&cluster, &["nodes", "drain", "1", "--dry-run"]);
+    assert!(drain.contains("2 of its handles are not durable"), "{drain}");
     renamed.close().await.unwrap();
     wait_for_metric(&cluster, 0, "holdfast_unprotected_opens", 1.0).await;
     // The next sidecar finds the open in Samba's records. The lock waits until that sidecar serves.

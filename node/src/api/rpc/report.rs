@@ -139,7 +139,8 @@ impl Parts {
         warnings
     }
 
-    /// The opens of this node's `smbd` that are not durable. `None` if they are unknown.
+    /// The opens of this node's `smbd` that are not durable. Their number includes the opens that have lost
+    /// their protection. `None` if they are unknown.
     pub(crate) async fn non_durable_opens(&self) -> Option<NonDurableOpens> {
         let service = Arc::clone(self.smb_service.get()?);
         let search = ONE_SEARCH_AT_A_TIME.acquire().await;
@@ -147,7 +148,9 @@ impl Parts {
             let _search = search;
             service.non_durable_opens().await
         });
-        found.await.ok().flatten().map(|opens| opens_to_pb(&opens))
+        let mut opens = opens_to_pb(&found.await.ok()??);
+        opens.number += self.smbd.degraded.in_use_len() as u64;
+        Some(opens)
     }
 }
 
