@@ -41,7 +41,7 @@
 //! - Only functions that Samba calls from another library are interposed. The linker may bind calls within
 //!   one library (`-Bsymbolic-functions`).
 //! - `errno` after a call is that of libtdb.
-//! - A process that was ever bound never outlives the service lease: a kernel timer kills it.
+//! - A bound process that can serve a client never outlives the service lease: a kernel timer kills it.
 //! - A forked child never uses its parent's connection or timer.
 //! - A process waits for the sidecar while it holds the chain lock of a record. So the sidecar must serve
 //!   each process independently of all others, and must not need a chain lock to reply. The exceptions are in

@@ -154,8 +154,8 @@ unsafe extern "C" fn unlinkat(handle: Handle, directory: Fsp, name: Name, flags:
 
 /// A server-side copy. If it outlasts this call, [`pwrite_send`] writes its data.
 ///
-/// Unlike for all other changes, Samba checks the access of the handle only below this module. An announcement
-/// would let a user who may not write close the disconnected opens of others.
+/// Unlike for all other changes, Samba checks the access of the handle only below this module. An
+/// announcement would let a user who may not write close the disconnected opens of others.
 unsafe extern "C" fn offload_write_send(
     handle: Handle,
     parent: Word,
