@@ -571,6 +571,6 @@ mod tests {
         };
         with_others(INTERMEDIATES_MAX).expect("they are ignored");
         let error = with_others(INTERMEDIATES_MAX + 1).expect_err("too many").to_string();
-        assert!(error.contains("comes with 3 others, and 2 are allowed"), "{error}");
+        assert!(error.contains("has 3 intermediates; limit: 2"), "{error}");
     }
 }

@@ -276,7 +276,7 @@ mod tests {
             "\"../x\" is not a path",
             "\"a,b\" cannot be",
             "names node 2",
-            "\"x\" leads nowhere",
+            "\"x\" has no target",
         ] {
             assert!(problems.iter().any(|problem| problem.contains(expected)), "{expected}: {problems:#?}");
         }

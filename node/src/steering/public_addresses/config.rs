@@ -185,7 +185,7 @@ mod tests {
             "cannot connect to fe80::1",
             "192.0.2.3 is the fixed address of a node",
             "fe80::1 prefers node 7",
-            "192.0.2.10, 192.0.2.11 lead to the same shares, so they stay at one node, but prefer the nodes 1, 2",
+            "192.0.2.10, 192.0.2.11 have a share in common and must stay on one node, but have different preferred nodes: 1, 2",
         ] {
             assert!(problems.iter().any(|problem| problem.contains(expected)), "{expected}: {problems:#?}");
         }
