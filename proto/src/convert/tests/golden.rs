@@ -542,6 +542,16 @@ fn records() -> Named<Record> {
                 },
             ),
         ),
+        (
+            "delete-owner",
+            Record::Delete(
+                FILE,
+                DeletePending {
+                    durable_owner: Sid("S-1-5-21-1-2-3-1000".into()),
+                    ..delete_pending(Arbiter::SmbServer, &[], DeleteState::Pending)
+                },
+            ),
+        ),
         ("node-registered-at", Record::Node(NodeId(1), registered)),
         ("node-dead-holders", Record::Node(NodeId(1), after_a_death)),
         ("node-drained", Record::Node(NodeId(1), drained)),
