@@ -1,6 +1,6 @@
 //! Problems that keep the `smbd` of this node unprotected, for the node's status.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -27,8 +27,15 @@ pub(crate) struct Problems {
     seen: Mutex<Vec<(String, Instant)>>,
     /// The current problems of single shares.
     in_shares: Mutex<ShareProblems>,
-    /// For each cost, why the newest tree connect was refused, and when.
-    refusals: Mutex<BTreeMap<Cost, (String, Instant)>>,
+    /// The newest refused tree connect of each cost.
+    refusals: Mutex<BTreeMap<Cost, Refusal>>,
+}
+
+#[derive(Debug)]
+struct Refusal {
+    shares: BTreeSet<ShareName>,
+    why: String,
+    at: Instant,
 }
 
 impl Problems {
@@ -68,21 +75,26 @@ impl Problems {
         self.in_shares().values().flatten().cloned().collect()
     }
 
-    /// Notes that a tree connect was refused. `why` completes "it has refused a client because".
-    pub(crate) fn note_refusal(&self, cost: Cost, why: String) {
-        self.refusals().insert(cost, (why, Instant::now()));
+    /// Notes that a tree connect to one of `shares` was refused. `why` completes "it has refused a client
+    /// because".
+    pub(crate) fn note_refusal(&self, cost: Cost, shares: BTreeSet<ShareName>, why: String) {
+        self.refusals().insert(cost, Refusal { shares, why, at: Instant::now() });
     }
 
-    /// The refusals of the last minute.
+    /// Notes that a client has entered a share, so that the reasons for earlier refusals are gone.
+    pub(crate) fn note_entry(&self, share: &ShareName) {
+        self.refusals().retain(|_, refusal| !refusal.shares.contains(share));
+    }
+
+    /// The refusals of the last minute whose reason may still exist.
     pub(crate) fn recent_refusals(&self) -> Vec<Finding> {
         let refusals = self.refusals();
-        let recent = refusals.iter().filter(|(_, (_, at))| at.elapsed() < SHOWN_FOR);
-        recent
-            .map(|(cost, (why, _))| finding(*cost, format!("it has refused a client because {why}")))
-            .collect()
+        let recent = refusals.iter().filter(|(_, refusal)| refusal.at.elapsed() < SHOWN_FOR);
+        let text = |refusal: &Refusal| format!("it has refused a client because {}", refusal.why);
+        recent.map(|(cost, refusal)| finding(*cost, text(refusal))).collect()
     }
 
-    fn refusals(&self) -> MutexGuard<'_, BTreeMap<Cost, (String, Instant)>> {
+    fn refusals(&self) -> MutexGuard<'_, BTreeMap<Cost, Refusal>> {
         self.refusals.lock().expect("no holder of this lock can panic")
     }
 
@@ -122,6 +134,16 @@ mod tests {
         assert_eq!((problems.of_shares().len(), problems.of_smbd().len()), (2, 0));
         problems.set_share_problems([of("home", "two")].into());
         assert_eq!(problems.of_shares(), ["two"]);
+    }
+
+    #[test]
+    fn a_refusal_is_listed_until_a_client_enters_its_share() {
+        let (problems, share) = (Problems::default(), ShareName::new("data"));
+        problems.note_refusal(Cost::Protection, [share.clone()].into(), "why".to_owned());
+        problems.note_entry(&ShareName::new("other"));
+        assert_eq!(problems.recent_refusals().len(), 1);
+        problems.note_entry(&share);
+        assert!(problems.recent_refusals().is_empty());
     }
 
     #[test]

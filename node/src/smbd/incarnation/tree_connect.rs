@@ -71,6 +71,7 @@ impl Incarnation {
             self.gate.note_unplaced(&[share].into());
             return Ok(reply_to(&GateDecision::Undecided));
         }
+        self.gate.note_entry(&share);
         self.deletions.finish_in(&share).await;
         self.history.failovers.admitted();
         Ok(Reply::Proceed)

@@ -400,7 +400,9 @@ impl Gate {
                     "node {} serves the share {used}: lead all clients of a share to one address, or drain that node",
                     owner.node
                 );
-                self.problems.note_refusal(Cost::Attention, why);
+                if refusal == GateDecision::ServedBy(owner) {
+                    self.problems.note_refusal(Cost::Attention, [share.clone()].into(), why);
+                }
                 Some(refusal)
             }
         }
@@ -472,7 +474,12 @@ impl Gate {
     pub(crate) fn note_unplaced(&self, shares: &BTreeSet<ShareName>) {
         warn!(?shares, "refusing a tree connect: the orphans of these shares are not placed yet");
         let why = "the handles of a dead node or process were not placed in time: see its log";
-        self.problems.note_refusal(Cost::Protection, why.to_owned());
+        self.problems.note_refusal(Cost::Protection, shares.clone(), why.to_owned());
+    }
+
+    /// Reports that a tree connect has passed all checks.
+    pub(crate) fn note_entry(&self, share: &ShareName) {
+        self.problems.note_entry(share);
     }
 
     /// Records a tree connect, before the directory of its share is known.
