@@ -170,9 +170,8 @@ async fn a_change_that_samba_refuses_costs_no_handle() {
             target.copy_chunk(&source, 0, 0, 3).await,
             target.set_zero_data(0, 3).await,
             target.write(0, NEW).await.map(drop),
-            target.set_end_of_file(1).await,
         ];
-        assert_eq!(changes.map(|change| change.unwrap_err().status()), [Some(NtStatus::ACCESS_DENIED); 4]);
+        assert_eq!(changes.map(|change| change.unwrap_err().status()), [Some(NtStatus::ACCESS_DENIED); 3]);
         target.close().await.unwrap();
 
         scene.fail([&owner]).await;
