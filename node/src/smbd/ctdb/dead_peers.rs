@@ -66,8 +66,8 @@ pub(super) async fn watch(replica: Replica, socket: PathBuf, stop: CancellationT
                     continue;
                 }
                 let images: Vec<_> = replica.read(|state| {
-                    // The verdict on a node with many opens lists none of them, so they are read from the
-                    // state.
+                    // If the dead node had many opens, `NodeDown` does not list them. So they are read from
+                    // the state.
                     let left = state.opens_to_orphan(OPENS_EXAMINED_MAX);
                     let opens = lost.into_iter().flatten().chain(&left).take(OPENS_EXAMINED_MAX);
                     let opens = opens.filter_map(|id| state.open(*id));

@@ -39,8 +39,8 @@ pub(in crate::smbd) async fn with_databases<R: Send + 'static>(
         let databases = LocalDatabases::open(&smbd.libtdb, location, layout, RECORD_LOCK_TIMEOUT)?;
         let is_known = move |id| replica.read(|state| state.open(id).is_some());
         let shares = Arc::clone(&smbd.shares);
-        // Uses the key filter, which knows an open before it is granted. The state of a follower learns of
-        // the open only later.
+        // A follower's state may still lack a newly granted open. So this uses the key filter, which has the
+        // open's id before the grant.
         let may_exist = move |id, path: &str| key_filter.has(id) || !shares.protect_path(path);
         let mut databases = databases.with_known_opens(is_known, may_exist);
         Ok::<_, StoreError>(work(&mut databases))
