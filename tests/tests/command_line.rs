@@ -274,14 +274,18 @@ async fn every_command_answers_its_question() {
     // Without a Samba there is nothing to check.
     let unchecked = operator.run("samba check", &["--config", &config]);
     assert_says(&text(&unchecked.stderr), &["has no [samba]"]);
-    // The drained node may have led, and an election takes a moment.
-    cluster.wait_until("every handle protected", 0, |status| status.is_protected).await.unwrap();
-    let doctor = operator.run("doctor", &[&["--config", &config], &json[..]].concat());
-    let doctor = &documents(&fields, "doctor", &doctor)[0];
-    let findings = doctor["findings"].as_array().expect("a list").iter();
-    // On a busy machine, the disk may be slow enough for a warning.
-    let is_unexpected = |finding: &&Value| finding["verdict"] != "ok" && finding["what"] != "cluster";
-    assert_eq!(findings.filter(is_unexpected).count(), 0, "{doctor:#}");
+    // The drained node may have led, and an election can begin even after a green status. On a busy machine,
+    // the disk may also be slow enough for a warning.
+    let is_unexpected = |finding: &Value| finding["verdict"] != "ok" && finding["what"] != "cluster";
+    for attempt in 1.. {
+        cluster.wait_until("every handle protected", 0, |status| status.is_protected).await.unwrap();
+        let doctor = operator.run("doctor", &[&["--config", &config], &json[..]].concat());
+        let doctor = &documents(&fields, "doctor", &doctor)[0];
+        if !doctor["findings"].as_array().expect("a list").iter().any(is_unexpected) {
+            break;
+        }
+        assert!(attempt < 5, "{doctor:#}");
+    }
 
     // A dead node, whose client turns to another one.
     let client = client.in_new_session();
