@@ -182,7 +182,7 @@ async fn run_until_stopped(
     }
     parts.raft.shutdown().await;
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, futures::future::join_all(servers)).await.is_err() {
-        warn!("shutdown timeout expired; closing the remaining connections");
+        warn!("graceful shutdown timed out; closing the remaining connections");
     }
     ended
 }

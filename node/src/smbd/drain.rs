@@ -300,10 +300,10 @@ impl Drainer {
         // An operator may have ended this drain meanwhile, and begun another one.
         self.replica.caught_up().await;
         if self.drain() != self.progress.drain {
-            warn!("not aborting the drain, which has already ended: {why}");
+            warn!(reason = why, "a drain has failed, but an operator has already ended it");
             return;
         }
-        error!("aborting the drain; this node serves its clients again: {why}; see `holdfast events`");
+        error!(reason = why, "drain aborted; this node accepts clients again, see `holdfast events`");
         let undrain = Command::UndrainNode { node: self.replica.id() };
         if let Some((log_id, _)) = self.replica.propose_until_answered(undrain).await {
             self.replica.applied_through(log_id.index).await;
