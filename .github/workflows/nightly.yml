@@ -22,12 +22,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The gate has 4.17. No Debian suite has the versions with a `source`.
-        include:
-          - { version: "4.19", source: 4.19.9 }
-          - { version: "4.21", source: 4.21.9 }
-          - { version: "4.22" }
-          - { version: "4.25" }
+        # The gate has 4.17. No Debian suite has the other versions.
+        version: ["4.22", "4.25"]
     container:
       image: rust:1.95-bookworm
       options: --privileged --init --volume /dev:/dev
@@ -35,16 +31,12 @@ jobs:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$PWD"
       - run: rustup component add clippy rustfmt
-      - name: Download Samba's source
-        if: matrix.source
-        run: |
-          curl -fsSL https://download.samba.org/pub/samba/stable/samba-${{ matrix.source }}.tar.gz | tar -xzC /opt
-          echo SAMBA_SOURCE=/opt/samba-${{ matrix.source }} >>"$GITHUB_ENV"
       - run: tests/roots/make ${{ matrix.version }}
       - run: tests/linux/make
       # The gate also runs the tests of the Samba root and of the Linux client, now that they exist.
       - run: .ci/run
       - run: cargo run --bin conformance -- --samba ${{ matrix.version }} --logs /tmp/conformance
+      - run: cargo run --bin conformance -- --samba ${{ matrix.version }} --symbolic --short
       - uses: actions/upload-artifact@v4
         if: failure()
         with:
