@@ -162,7 +162,7 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
         Verb::Config(config) => config::run(&config),
         Verb::Leader(leader) => leader::run(&leader),
         Verb::Quorum(quorum) => quorum::run(&quorum),
-        Verb::Samba(samba_check::Samba::Check(check)) => samba_check::run(&check),
+        Verb::Samba(command) => samba_check::run(&command),
         Verb::Pki(pki) => pki::run(&pki),
         Verb::Doctor(doctor) => doctor::run(&doctor),
         Verb::Completions { shell } => {

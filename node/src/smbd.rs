@@ -40,7 +40,7 @@ mod file_state;
 mod group_commit;
 pub(crate) mod hooks;
 mod incarnation;
-mod installation;
+pub(crate) mod installation;
 mod key_filter;
 mod local_opens;
 pub(crate) mod mode;

@@ -6,8 +6,8 @@
 
 use statedb::{AppInstanceVersion, ClientGuid, CreateGuid, DurableFileId, FileKey, Millis};
 
+use crate::Layout;
 use crate::records::{NtTime, OpenGlobal, SecurityId, ServerId};
-use crate::version::Layout;
 
 /// How many bytes longer a SID with 15 sub-authorities (the maximum) is than a SID with 5.
 const LONGEST_SID_ADDS: u32 = 4 * 10;
@@ -17,12 +17,7 @@ const LONGEST_SID_ADDS: u32 = 4 * 10;
 /// bytes.
 #[must_use]
 pub fn open_global_durable_min_len(layout: Layout) -> u32 {
-    let not_durable_len = match layout {
-        Layout::V4_17 => 256,
-        Layout::V4_19 | Layout::V4_21 | Layout::V4_22 => 248,
-        Layout::V4_25 => 304,
-    };
-    not_durable_len + LONGEST_SID_ADDS + 1
+    u32::from(layout.open_len) + LONGEST_SID_ADDS + 1
 }
 
 /// An `open_global` value that makes smbd consider the id in use, but that no client can reclaim. The open is

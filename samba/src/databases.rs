@@ -24,6 +24,7 @@ use std::time::{Duration, Instant, SystemTime};
 use statedb::{ClientGuid, DurableFileId, FileKey, LeaseKey, LeaseState};
 use thiserror::Error;
 
+use crate::Layout;
 use crate::image::OpenImage;
 use crate::placing::{self, Edit, EditError, LiveHolders, Removed, Traces};
 pub use crate::record_store::StoreError;
@@ -33,7 +34,6 @@ use crate::records::{
     UnixMicros, file_key, lease_record_key, open_global_key, open_of_key,
 };
 use crate::tdb::{RawRecord, Tdb};
-use crate::version::Layout;
 
 /// How long to wait before a retry if another process is changing a share-mode record.
 const LOCKED_POLL: Duration = Duration::from_millis(2);
@@ -206,9 +206,9 @@ impl LocalDatabases {
             let record = LockingRecord::decode(self.layout, &value)?;
             let Some(ShareModes { data: Some(data), entries }) = record.share_modes() else { continue };
             let name = data.base_name.as_deref().unwrap_or_default();
-            // Skip directories, which have no recorded write time. In layouts with version 1 records, files
+            // Skip directories, which have no recorded write time. Since Samba 4.23, files
             // have none either, so only the share's root can be recognised.
-            if name == "." || (!self.layout.has_version_1() && data.old_write_time.0 == 0) {
+            if name == "." || (self.layout.delays_write_time && data.old_write_time.0 == 0) {
                 continue;
             }
             let path = Path::new(data.service_path.as_deref().unwrap_or_default()).join(name);

@@ -36,11 +36,11 @@ use statedb::{
 };
 use thiserror::Error;
 
+use crate::Layout;
 use crate::records::{
     DeleteTokens, DurableCookie, Holder, LeaseRecord, LockingRecord, NtTime, OpenGlobal, RecordError,
     ShareModeData, ShareModeEntry, ShareModes, file_key, lease_record_key,
 };
-use crate::version::Layout;
 
 /// The version of an application instance whose client gave none.
 const NO_VERSION: AppInstanceVersion = AppInstanceVersion { high: 0, low: 0 };
@@ -355,15 +355,18 @@ impl OpenImage {
         if !self.data.delete_tokens.marks.is_empty() {
             return Err(refused("a mark for deletion"));
         }
-        if self.open_global.persistent && !layout.has_version_1() {
+        if self.open_global.persistent && !layout.has_version_1 {
             return Err(refused("a persistent handle"));
         }
         let mut image = Self { layout, ..self.clone() };
-        if !self.layout.has_version_1() {
+        if !self.layout.open_has_create_action {
             image.open_global.create_action = FILE_OPENED;
+        }
+        if !self.layout.has_version_1 {
             image.open_global.file = self.file();
             image.open_global.name_hash = self.entry.name_hash;
-        } else if !layout.has_version_1() {
+        }
+        if !self.layout.delays_write_time {
             image.data.old_write_time = NtTime::from(self.cookie().stat.mtime);
         }
         // Encoding drops the fields that the layout does not have.
@@ -507,7 +510,7 @@ impl OpenImage {
 
     fn create_action(&self) -> CreateAction {
         match self.open_global.create_action {
-            0 if self.layout.has_version_1() => CreateAction::Superseded,
+            0 if self.layout.open_has_create_action => CreateAction::Superseded,
             2 => CreateAction::Created,
             3 => CreateAction::Overwritten,
             _ => CreateAction::Opened,
@@ -550,7 +553,7 @@ impl OpenImage {
         ];
         let mut bytes = Vec::new();
         bytes.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
-        bytes.extend_from_slice(&self.layout.number().to_le_bytes());
+        bytes.extend_from_slice(&self.layout.number.to_le_bytes());
         for section in sections {
             let length = u32::try_from(section.len()).expect("a tdb record is smaller than 4 GiB");
             bytes.extend_from_slice(&length.to_le_bytes());
@@ -571,7 +574,8 @@ impl OpenImage {
             return Err(ImageError::FormatVersion { version });
         }
         let number = take_u16(&mut rest, "layout")?;
-        let layout = Layout::from_number(number).ok_or(ImageError::UnknownLayout { number })?;
+        let layout = Layout::ALL.into_iter().find(|layout| layout.number == number);
+        let layout = layout.ok_or(ImageError::UnknownLayout { number })?;
         let open_global = OpenGlobal::decode(layout, take_section(&mut rest, "open_global")?)?;
         let share_modes = ShareModes::decode(layout, take_section(&mut rest, "share modes")?)?;
         let lease = take_section(&mut rest, "lease")?;

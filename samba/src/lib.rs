@@ -10,7 +10,7 @@
 //!            smbd on a survivor ◄──tdb, databases──── placing ◄──────┘
 //! ```
 //!
-//! - [`version`]: the record layout of a given smbd. Unknown versions are refused.
+//! - [`version`]: the version of a given smbd, and whether its records are known.
 //! - [`records`]: the records as checked types, byte-exact in both directions.
 //! - [`image`]: all that a surviving node needs of one open.
 //! - [`placing`]: the records to store for an orphan, and how they are removed again; pure.
@@ -47,9 +47,10 @@ pub mod version;
 
 pub use ctdb::CtdbError;
 pub use databases::{LocalDatabases, Location, Orphan, PlaceError, StoreError};
+pub use frame::Layout;
 pub use image::{CaptureResult, ImageChange, ImageError, OpenImage};
 pub use placing::EditError;
 pub use process::CommandError;
 pub use records::RecordError;
 pub use tdb::LibtdbError;
-pub use version::{Layout, SambaVersion, VersionError};
+pub use version::{SambaVersion, VersionError};

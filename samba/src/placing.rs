@@ -38,7 +38,6 @@ use crate::records::{
     BrlockEntry, CookieStat, DurableCookie, Holder, LeaseRecord, LockingRecord, NtTime, OpenGlobal, ServerId,
     ShareModeData, ShareModeEntry, ShareModeLock, ShareModes, UnixMicros,
 };
-use crate::version::Layout;
 
 pub use contradictions::{has_contradicting_lock, has_contradicting_open};
 pub use stale_entries::LiveHolders;
@@ -137,7 +136,7 @@ impl Traces {
 pub fn keeps_open_with_locks(image: &OpenImage) -> bool {
     // A durable open without a lease has a batch oplock, which includes write caching.
     let caches_writes = image.lease().is_none_or(|lease| lease.current_state.has_write_caching());
-    caches_writes || image.byte_range_locks().is_empty() || image.layout().keeps_locks_without_write_caching()
+    caches_writes || image.byte_range_locks().is_empty() || image.layout().keeps_locks_without_write_caching
 }
 
 /// The edit that places an orphan's own record. `local` is the current record under its key.
@@ -304,12 +303,9 @@ fn flags_of(image: &OpenImage) -> u16 {
     const FILE_SHARE_DELETE: u32 = 0x4;
 
     let entry = image.entry();
-    let summed_up = match image.layout() {
-        // Samba 4.17 checks only for read caching, and sets no other bit when it grants an open.
-        Layout::V4_17 => LeaseState::READ,
-        Layout::V4_19 | Layout::V4_21 | Layout::V4_22 | Layout::V4_25 => {
-            LeaseState::READ | LeaseState::WRITE | LeaseState::HANDLE
-        }
+    let summed_up = match image.layout().summarises_all_caching {
+        true => LeaseState::READ | LeaseState::WRITE | LeaseState::HANDLE,
+        false => LeaseState::READ,
     };
     let caching = image.caching().0 & summed_up;
     let summary = [

@@ -10,11 +10,11 @@ use std::{io, thread};
 
 use frame::{CTDB_HEADER_LEN, Database};
 
+use crate::Layout;
 use crate::ctdb::{Connection, CtdbError};
 use crate::databases::{Location, StoreError};
 use crate::records::TconGlobal;
 use crate::tdb::{LibtdbError, Tdb, TdbFile};
-use crate::version::Layout;
 
 /// How long failed reads of the database are retried.
 const TIMEOUT: Duration = Duration::from_secs(5);

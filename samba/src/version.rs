@@ -1,9 +1,11 @@
 //! The version of Samba, which determines the layout of its records.
 
 use std::ffi::OsStr;
+use std::path::Path;
 use std::time::Duration;
 
 use derive_more::Display;
+use frame::{PRINT_FIELDS_ENV, Release};
 use thiserror::Error;
 
 use crate::process::{self, CommandError};
@@ -56,89 +58,54 @@ impl SambaVersion {
     }
 }
 
-/// The layout of the records of a version of Samba.
+/// The row of the `smbd` binary in the table of versions, and its version. Blocks for at most twenty seconds.
 ///
-/// A layout belongs to a minor version and is never guessed. Storing a record in the wrong layout loses at
-/// least a handle, and may make smbd fail.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Display)]
-#[display("4.{}", self.number() % 100)]
-pub enum Layout {
-    /// Samba 4.17. Checked on 4.17.12; patch releases of a stable series do not change stored structures.
-    V4_17,
-    /// Samba 4.19. Checked on 4.19.5.
-    V4_19,
-    /// Samba 4.20 and 4.21. Not tested; the source up to 4.21.10 was compared with 4.19 and 4.22.
-    V4_21,
-    /// Samba 4.22. Checked on 4.22.11.
-    V4_22,
-    /// Samba 4.25. Checked on 4.25.1.
-    V4_25,
+/// With the path of the shim, Samba's own description of its structures is compared too.
+///
+/// # Errors
+///
+/// [`VersionError`] if `smbd` cannot be run, or if its records are unknown.
+pub fn installed(smbd: &Path, shim: Option<&Path>) -> Result<(&'static Release, SambaVersion), VersionError> {
+    let version = SambaVersion::of_smbd(smbd)?;
+    let known = Release::named(&version.to_string());
+    let mut older =
+        Release::ALL.iter().filter(|release| (4, release.minor) <= (version.major, version.minor));
+    let nearest = older.next_back().unwrap_or(&Release::ALL[0]);
+    let fields = match shim.map(|shim| fields_of(smbd, shim)) {
+        // An unknown version may crash while it prints its structures.
+        Some(Err(error)) if known.is_some() => return Err(error.into()),
+        fields => fields.and_then(Result::ok).flatten(),
+    };
+    let differences = fields.map(|fields| nearest.differences(&fields).join("; "));
+    match (known, differences) {
+        (None, Some(differences)) => Err(VersionError::UnknownButCompared { version, nearest, differences }),
+        (_, differences) => Ok((running(&version.to_string(), &differences.unwrap_or_default())?, version)),
+    }
 }
 
-impl Layout {
-    /// The known versions, for messages.
-    const KNOWN: &str = "4.17.x, 4.19.x to 4.22.x and 4.25.x";
+/// The fields of the structures that `smbd` stores. `None` if the shim cannot be loaded.
+fn fields_of(smbd: &Path, shim: &Path) -> Result<Option<String>, CommandError> {
+    let environment = [("LD_PRELOAD", shim.as_os_str()), (PRINT_FIELDS_ENV, OsStr::new("1"))];
+    let printed = process::printed(smbd.as_os_str(), &[OsStr::new("-V")], &environment, VERSION_TIMEOUT)?;
+    Ok(Some(printed.stdout).filter(|printed| printed.contains(": ")))
+}
 
-    /// All layouts, in the order of their versions.
-    pub const ALL: [Self; 5] = [Self::V4_17, Self::V4_19, Self::V4_21, Self::V4_22, Self::V4_25];
-
-    /// The layout of a version.
-    ///
-    /// # Errors
-    ///
-    /// [`VersionError::Unknown`] if the version is not supported.
-    pub fn for_version(version: &SambaVersion) -> Result<Self, VersionError> {
-        match (version.major, version.minor) {
-            (4, 17) => Ok(Self::V4_17),
-            (4, 19) => Ok(Self::V4_19),
-            (4, 20 | 21) => Ok(Self::V4_21),
-            (4, 22) => Ok(Self::V4_22),
-            (4, 25) => Ok(Self::V4_25),
-            _ => Err(VersionError::Unknown { version: version.clone() }),
-        }
+/// The row of a running `smbd`, from the version and the differences that its shim has reported.
+///
+/// # Errors
+///
+/// [`VersionError`] if its records are unknown.
+pub fn running(version: &str, differences: &str) -> Result<&'static Release, VersionError> {
+    let (known, version) = (Release::named(version), version.to_owned());
+    match known {
+        None => Err(VersionError::Unknown { version }),
+        Some(release) if differences.is_empty() => Ok(release),
+        Some(_) => Err(VersionError::Patched { version, differences: differences.to_owned() }),
     }
+}
 
-    /// Whether the records of this layout have Samba's structure version 1. Version 1 adds persistent
-    /// handles, and the CreateAction of an open.
-    pub(crate) fn has_version_1(self) -> bool {
-        match self {
-            Self::V4_17 | Self::V4_19 | Self::V4_21 | Self::V4_22 => false,
-            Self::V4_25 => true,
-        }
-    }
-
-    /// Whether `smbd` keeps a disconnected open that has byte-range locks under a lease without write
-    /// caching. Newer versions close such an open, as Windows does (smbtorture's
-    /// durable-open.lock-noW-lease): 4.20 from 4.20.6 on, and 4.21 from 4.21.1 on. Earlier releases of 4.20
-    /// and 4.21 are treated like the later ones, so that the result depends only on the layout.
-    pub(crate) fn keeps_locks_without_write_caching(self) -> bool {
-        match self {
-            Self::V4_17 | Self::V4_19 => true,
-            Self::V4_21 | Self::V4_22 | Self::V4_25 => false,
-        }
-    }
-
-    /// Whether `smbd` grants a reclaim while the file has other opens. It does since 4.20.6 and 4.21.1.
-    #[must_use]
-    pub fn reclaims_beside_other_opens(self) -> bool {
-        !self.keeps_locks_without_write_caching()
-    }
-
-    /// The number of the layout in stored images. Never reused.
-    pub(crate) fn number(self) -> u16 {
-        match self {
-            Self::V4_17 => 417,
-            Self::V4_19 => 419,
-            Self::V4_21 => 421,
-            Self::V4_22 => 422,
-            Self::V4_25 => 425,
-        }
-    }
-
-    /// The layout with this number.
-    pub(crate) fn from_number(number: u16) -> Option<Self> {
-        Self::ALL.into_iter().find(|layout| layout.number() == number)
-    }
+fn known_versions() -> String {
+    Release::ALL.iter().map(Release::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// The version of Samba cannot be determined or is not supported.
@@ -153,58 +120,67 @@ pub enum VersionError {
         /// The output.
         printed: String,
     },
-    /// The record layout of this version is unknown.
-    #[error(
-        "Samba {version} is not supported, only {known}; \
-         install one of these, or a Holdfast release that supports this version",
-        known = Layout::KNOWN
-    )]
+    /// The version is not in the table.
+    #[error("Samba {version} is unknown to this Holdfast, which knows {}", known_versions())]
     Unknown {
         /// The version.
+        version: String,
+    },
+    /// The version is not in the table, and its structures were compared with those of the nearest one.
+    #[error(
+        "Samba {version} is unknown to this Holdfast, which knows {}; compared with {nearest}, {}",
+        known_versions(),
+        if differences.is_empty() { "its records have the same fields" } else { differences }
+    )]
+    UnknownButCompared {
+        /// The version.
         version: SambaVersion,
+        /// The newest known version that is not newer, or else the oldest.
+        nearest: &'static Release,
+        /// See [`Release::differences`].
+        differences: String,
+    },
+    /// The version is known, but its structures are not those of the table. A vendor's patch can cause that.
+    #[error("Samba {version} stores other records than its version usually does: {differences}")]
+    Patched {
+        /// The version.
+        version: String,
+        /// See [`Release::differences`].
+        differences: String,
     },
 }
 
 #[cfg(test)]
 mod tests {
+    use frame::Layout;
+
     use super::*;
 
     #[test]
     fn versions_of_distributions_are_parsed() {
-        for (printed, shown, layout) in [
-            ("Version 4.17.12-Debian\n", "4.17.12-Debian", Layout::V4_17),
-            ("Version 4.19.5-Ubuntu\n", "4.19.5-Ubuntu", Layout::V4_19),
-            ("Version 4.20.2\n", "4.20.2", Layout::V4_21),
-            ("Version 4.21.3\n", "4.21.3", Layout::V4_21),
-            (
-                "Version 4.22.11-Debian-4.22.11+dfsg-0+deb13u1\n",
-                "4.22.11-Debian-4.22.11+dfsg-0+deb13u1",
-                Layout::V4_22,
-            ),
-            ("Version 4.25.1-Debian-4.25.1+dfsg-1\n", "4.25.1-Debian-4.25.1+dfsg-1", Layout::V4_25),
+        for (shown, layout) in [
+            ("4.17.12-Debian", Layout::V4_17),
+            ("4.19.5-Ubuntu", Layout::V4_19),
+            ("4.20.2", Layout::V4_21),
+            ("4.22.11-Debian-4.22.11+dfsg-0+deb13u1", Layout::V4_22),
+            ("4.23.6-Ubuntu-4.23.6+dfsg-1ubuntu2", Layout::V4_23),
+            ("4.24.5-git.450.1a2b3c4SUSE-oS16.9-x86_64", Layout::V4_23),
+            ("4.25.1-Debian-4.25.1+dfsg-1", Layout::V4_25),
         ] {
-            let version = SambaVersion::parse(printed).unwrap();
+            let version = SambaVersion::parse(&format!("Version {shown}\n")).unwrap();
             assert_eq!(version.to_string(), shown);
-            assert_eq!(Layout::for_version(&version).unwrap(), layout);
+            assert_eq!(running(shown, "").unwrap().layout, layout);
         }
     }
 
     #[test]
-    fn unknown_version_is_refused_by_name() {
-        for unknown in ["4.16.4", "4.18.0", "4.23.0-Debian", "4.24.5", "4.26.0", "3.17.0", "5.17.0"] {
-            let version = SambaVersion::parse(&format!("Version {unknown}")).unwrap();
-            let message = Layout::for_version(&version).unwrap_err().to_string();
-            assert!(message.contains(unknown) && message.contains(Layout::KNOWN), "{message}");
+    fn unknown_records_are_reported_by_name() {
+        for unknown in ["4.16.4", "4.18.0", "4.99.0-Debian", "3.17.0", "5.17.0"] {
+            let message = running(unknown, "").unwrap_err().to_string();
+            assert!(message.contains(unknown) && message.contains("4.17, 4.19"), "{message}");
         }
-    }
-
-    #[test]
-    fn every_layout_has_its_own_number() {
-        for layout in Layout::ALL {
-            assert_eq!(Layout::from_number(layout.number()), Some(layout));
-            assert_eq!(layout.number().to_string(), layout.to_string().replace('.', ""));
-        }
-        assert_eq!(Layout::from_number(418), None);
+        let message = running("4.22.1", "delete_token is missing").unwrap_err().to_string();
+        assert!(message.contains("4.22.1") && message.contains("delete_token is missing"), "{message}");
     }
 
     #[test]

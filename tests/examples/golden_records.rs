@@ -5,7 +5,7 @@
 //! cargo run -p holdfast-harness --example golden_records -- 4.25
 //! ```
 //!
-//! It has to run as root, and needs the root directory made by `tests/roots/make 4.25`.
+//! It has to run as root, and needs a root directory with that version.
 
 #![expect(clippy::print_stdout, reason = "which files it has written is to be read on a terminal")]
 
@@ -21,7 +21,7 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Parser;
-use frame::{BoundService, Database, FrameBuffer, Limits, PageWriter, Reply, Request};
+use frame::{BoundService, Database, FileState, FrameBuffer, Limits, PageWriter, Reply, Request};
 use harness::samba::{SambaSite, SambaTools, Smbd, SmbdOptions};
 use harness::smb_client::{
     AccessMask, Client, ClientGuid, CreateDisposition, CreateGuid, CreateOptions, CreateRequest, Durability,
@@ -110,8 +110,8 @@ impl Scene {
         out.write(
             "stores_of_a_create",
             "every store of one durable CREATE, a WRITE and two LOCKs on a new connection, in their order: what the \
-             records look like in between",
-            self.recorder.take(),
+             records look like in between. Then the tree connects",
+            self.recorder.take().into_iter().chain(self.records_of(Database::TconGlobal)?).collect(),
         )?;
         out.write(
             "rwh_v2_locks",
@@ -372,8 +372,8 @@ struct Recorder {
 
 impl Recorder {
     fn start(run_directory: &Path) -> Result<Self> {
-        // The shim reports every store of an open, durable or not.
-        let limits = Limits { fence_tick_ns: 1_000_000_000, open_global_durable_min_len: 0 };
+        // Without a minimum length, the shim reports every store of an open, durable or not.
+        let limits = Limits { fence_tick_ns: 1_000_000_000 };
         frame::make_private_dir(run_directory)?;
         let page = Arc::new(Mutex::new(PageWriter::open(&run_directory.join(frame::PAGE_FILE), limits)?));
         let stores = Arc::new(Mutex::new(Vec::new()));
@@ -432,6 +432,10 @@ fn serve(mut stream: UnixStream, page: &Mutex<PageWriter>, stores: &Mutex<Vec<St
                     page.lock().expect("no thread panicked").lease().bind(&service, u64::MAX);
                     Reply::Welcome
                 }
+                // Every change counts as announced.
+                Request::Reclaiming { .. } => Reply::Compare {
+                    known: FileState { changing_until_ns: i64::MAX, ..FileState::default() },
+                },
                 _ => Reply::Proceed,
             };
             let mut answer = Vec::new();

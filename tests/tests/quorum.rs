@@ -43,7 +43,7 @@ async fn wait_for_warning(cluster: &mut Cluster, node: usize, text: &str) -> Sta
 }
 
 /// Runs a command of `holdfast` without input. `Err` has its standard error.
-async fn holdfast(cluster: &Cluster, node: usize, verb: &[&str]) -> Result<(), String> {
+pub(crate) async fn holdfast(cluster: &Cluster, node: usize, verb: &[&str]) -> Result<(), String> {
     let mut command = cluster.holdfast(node, verb);
     let output = tokio::task::spawn_blocking(move || command.stdin(Stdio::null()).output());
     let output = output.await.unwrap().unwrap();

@@ -9,9 +9,9 @@ use serde_json::json;
 use super::findings::{Findings, NeedsAttention, Verdict, text};
 use super::output::bytes;
 use super::query::Query;
-use super::samba_check::SHIM;
 use super::status::{self, needs_attention};
 use crate::config::Config;
+use crate::smbd::installation::SHIM;
 use crate::support::error_chain::chain;
 
 #[derive(Debug, Args)]

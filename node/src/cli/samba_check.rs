@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use nix::sys::statfs::{FsType, TMPFS_MAGIC, statfs};
+use samba::VersionError;
 use samba::config::Overlap;
 use samba::ctdb::Connection;
 use samba::identity::Tools;
 use samba::preload::Preload;
 use samba::running::{self, RunningSmbd};
 use samba::tdb::Tdb;
-use samba::{Layout, SambaVersion};
 use serde_json::json;
 
 use super::findings::{Findings, NeedsAttention, text};
@@ -22,12 +22,10 @@ use super::output::{Output, print};
 use crate::config::ClusterConfig;
 use crate::config::Config;
 use crate::smbd::config::SambaConfig;
+use crate::smbd::installation::{SHIM, VERSION_ADVICE};
 use crate::smbd::unprotected::Flaw;
 use crate::steering::dfs;
 use crate::telemetry::chain;
-
-/// Where the library that smbd preloads is installed.
-pub(super) const SHIM: &str = "/usr/lib/holdfast/libholdfast_tdb.so";
 
 /// The label of the finding that says whether the running smbd is protected.
 pub(super) const RUNNING_SMBD: &str = "running smbd";
@@ -39,6 +37,12 @@ const CTDBD_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) enum Samba {
     /// Checks this node's smbd, smb.conf, identity and shim, and says what to change. Changes nothing.
     Check(Check),
+    /// Lists the minor versions of Samba whose handles this release of Holdfast protects.
+    Versions {
+        /// The format of the list.
+        #[arg(long, value_enum, default_value_t)]
+        output: Output,
+    },
 }
 
 /// What to check.
@@ -55,8 +59,18 @@ pub(super) struct Check {
     output: Output,
 }
 
+pub(super) fn run(command: &Samba) -> anyhow::Result<()> {
+    let versions: Vec<_> = frame::Release::ALL.iter().map(ToString::to_string).collect();
+    print(&match command {
+        Samba::Check(check) => return run_checks(check),
+        Samba::Versions { output: Output::Json } => json!({ "versions": versions }).to_string(),
+        Samba::Versions { output: Output::Table } => versions.join("\n"),
+    })?;
+    Ok(())
+}
+
 /// Runs all checks and prints the findings. Fails if a problem was found.
-pub(super) fn run(check: &Check) -> anyhow::Result<()> {
+fn run_checks(check: &Check) -> anyhow::Result<()> {
     let config = Config::load(&check.config)?;
     let Some(samba) = &config.samba else {
         anyhow::bail!("{} has no [samba], so there is nothing to check", check.config.display());
@@ -81,17 +95,15 @@ impl Findings {
 
     /// Checks the version of smbd, and whether the shim can interpose libtdb.
     fn smbd(&mut self, samba: &SambaConfig, shim: &Path) {
-        let version = SambaVersion::of_smbd(&samba.smbd);
-        match version.and_then(|version| Layout::for_version(&version).map(|layout| (version, layout))) {
-            Ok((version, layout)) => {
-                let smbd = samba.smbd.display();
+        match samba::version::installed(&samba.smbd, Some(shim)) {
+            Ok((release, version)) => {
+                let (smbd, layout) = (samba.smbd.display(), release.layout);
                 self.ok("smbd", format!("{smbd} is {version}, which is supported (records of {layout})"));
             }
-            Err(error) => self.problem(
-                "smbd",
-                chain(&error),
-                "install a supported Samba, or name its smbd in [samba] smbd",
-            ),
+            Err(error @ (VersionError::Command(_) | VersionError::Malformed { .. })) => {
+                self.problem("smbd", chain(&error), "install Samba, or name its smbd in [samba] smbd");
+            }
+            Err(error) => self.problem("smbd", error, VERSION_ADVICE),
         }
         match Preload::ask(&samba.smbd, shim) {
             Ok(Preload::Works) => self.ok("shim", format!("{} can be preloaded", shim.display())),

@@ -8,7 +8,6 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use samba::SambaVersion;
 use samba::proc_stat::ProcStat;
 use samba::running::{self, RunningSmbd};
 
@@ -51,20 +50,6 @@ pub(crate) enum Refusal {
         pid: u32,
         /// The main process that it names.
         main_process: u32,
-    },
-    /// Holdfast does not know the record layout of this Samba version.
-    #[error("smbd cannot be protected, and this sidecar would fail at its next start: {0}")]
-    UnknownSamba(#[source] samba::VersionError),
-    /// The records of the process may have another layout.
-    #[error(
-        "smbd runs Samba {running}, but holdfast was started with Samba {known}, \
-         whose records have another layout: restart smbd if it is the older one, then restart holdfast"
-    )]
-    Samba {
-        /// The version of the process.
-        running: String,
-        /// The version that was installed when this sidecar was started.
-        known: SambaVersion,
     },
 }
 

@@ -175,7 +175,7 @@ impl Capture {
         new_open: NewOpen,
         connection: &mut SmbdConnection,
     ) -> Result<Reply, Refused> {
-        let record = OpenGlobal::decode(self.opens.smbd.layout, value)?;
+        let record = OpenGlobal::decode(self.opens.smbd.layout()?, value)?;
         let id = record.open_persistent_id;
         let Some(cookie) = record.backend_cookie.as_ref().filter(|_| record.durable) else {
             // Not durable, or no longer durable. If smbd is about to delete the file, the open is closed only
@@ -304,7 +304,8 @@ impl Capture {
         let key = open_global_key(record.open_persistent_id).to_vec();
         let fetched = connection.fetch(vec![RecordKey { database: Database::OpenGlobal, key }]).await?;
         let stored = fetched.into_iter().find_map(|record| record.value);
-        let stored = stored.map(|stored| OpenGlobal::decode(self.opens.smbd.layout, &stored)).transpose()?;
+        let layout = self.opens.smbd.layout()?;
+        let stored = stored.map(|stored| OpenGlobal::decode(layout, &stored)).transpose()?;
         Ok(match stored.filter(|stored| stored.durable) {
             None => UnknownOpen::New,
             // Each claim gives the open a new volatile id.
@@ -378,7 +379,7 @@ impl Capture {
     ) -> Result<OpenImage, Refused> {
         let mut records = BTreeMap::new();
         for _ in 0..FETCH_ROUNDS_MAX {
-            match OpenImage::capture(self.opens.smbd.layout, value, &records)? {
+            match OpenImage::capture(self.opens.smbd.layout()?, value, &records)? {
                 CaptureResult::Complete(mut image) => {
                     let opened_as = image.cookie().base_name.clone();
                     image.restore_name(&opened_as, |share, path| {
@@ -406,7 +407,7 @@ impl Capture {
         if is_back {
             self.claim(&local).await?;
         }
-        let before = OpenImage::of(&local.description, self.opens.smbd.layout)?;
+        let before = OpenImage::of(&local.description, self.opens.smbd.layout()?)?;
         let mut image = before.clone();
         image.update_open_global(value)?;
         let local = if is_back && self.opens.smbd.topology.is_only_writer() {

@@ -37,8 +37,8 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bytes read from the socket at a time: several usual requests of about 1 KiB.
 const READ_LEN: usize = 16 * 1024;
 
-/// Limit on the reported list of unbound hooks, which goes into every node report. All hook names fit.
-const HOOKS_LEN_MAX: usize = 512;
+/// How many characters of each text in a hello are kept. They appear in the status.
+const HELLO_TEXT_LEN_MAX: usize = 512;
 
 /// The name of the process that closes disconnected opens when their time is up.
 const SCAVENGER: &str = "smbd-scavenger";
@@ -97,6 +97,8 @@ pub(crate) struct Hello {
     pub smb_conf: PathBuf,
     /// The functions of the shim that Samba does not call; empty if it calls all.
     pub unbound_hooks: String,
+    /// How Samba's structures differ from those of its version; usually empty.
+    pub differences: String,
 }
 
 impl Hello {
@@ -507,14 +509,14 @@ impl SmbdConnection {
                     client,
                     smb_conf,
                     unbound_hooks,
+                    differences,
                 },
             ) => {
                 self.request_id = request_id;
                 self.client_address = text_of_address(&client).into();
-                let samba_version = String::from_utf8_lossy(&samba_version).into_owned();
                 let smb_conf = OsString::from_vec(smb_conf).into();
-                let unbound_hooks =
-                    String::from_utf8_lossy(&unbound_hooks).chars().take(HOOKS_LEN_MAX).collect();
+                let [samba_version, unbound_hooks, differences] = [samba_version, unbound_hooks, differences]
+                    .map(|text| String::from_utf8_lossy(&text).chars().take(HELLO_TEXT_LEN_MAX).collect());
                 Ok(Hello {
                     protocol,
                     instance,
@@ -523,6 +525,7 @@ impl SmbdConnection {
                     samba_version,
                     smb_conf,
                     unbound_hooks,
+                    differences,
                 })
             }
             (_, other) => Err(self.unexpected(name_of(&other), "a hello")),

@@ -2,18 +2,23 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use samba::Layout;
 use samba::tdb::Tdb;
-use samba::{Layout, SambaVersion, VersionError};
 use tracing::info;
 
-use super::admission::Refusal;
 use super::problems::Problems;
 use super::shares::Shares;
 use super::topology::Topology;
 
 use crate::smbd::config::SambaConfig;
+
+/// Where the library that smbd preloads is installed.
+pub(crate) const SHIM: &str = "/usr/lib/holdfast/libholdfast_tdb.so";
+
+/// The remedy for a Samba whose records are unknown.
+pub(crate) const VERSION_ADVICE: &str = "upgrade Holdfast, or install a Samba that it knows";
 
 /// Why the sidecar cannot serve the `smbd` beside it.
 #[derive(Debug, thiserror::Error)]
@@ -36,9 +41,6 @@ pub(crate) enum SmbServiceError {
     /// The shared page cannot be used.
     #[error("cannot use the memory page shared with smbd")]
     Page(#[from] frame::PageError),
-    /// smbd is missing, or its version is not supported.
-    #[error("cannot serve the smbd on this node")]
-    Version(#[from] samba::version::VersionError),
     /// libtdb is missing.
     #[error("cannot write to the databases of the smbd on this node")]
     Libtdb(#[from] samba::tdb::LibtdbError),
@@ -47,13 +49,28 @@ pub(crate) enum SmbServiceError {
     Configuration(#[from] samba::config::ConfigError),
 }
 
+/// What this sidecar knows about the records of the running `smbd`. Only that `smbd` can tell: the installed
+/// version may be a newer one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Records {
+    /// No `smbd` has connected since this sidecar started.
+    NotSeen,
+    Known(Layout),
+    /// The `smbd` is fenced and its clients pass the gate, but the sidecar never touches its databases.
+    Unknown,
+}
+
+/// The layout of the records is not known.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the records of this version of Samba are unknown")]
+pub(crate) struct UnknownLayout;
+
 /// Version and configuration of the `smbd` on this node.
 #[derive(Debug)]
 pub(crate) struct SmbdSetup {
-    /// The installed version when this sidecar started.
-    pub version: SambaVersion,
-    /// The layout of its records.
-    pub layout: Layout,
+    records: Mutex<Records>,
+    /// The run directory of the sidecar.
+    pub run_dir: PathBuf,
     /// Whether this `smbd` is separate from those of other nodes, or in a CTDB cluster with them.
     pub topology: Topology,
     /// The current share options of smb.conf.
@@ -65,29 +82,34 @@ pub(crate) struct SmbdSetup {
 }
 
 impl SmbdSetup {
-    /// Reads the version and the configuration by running `smbd` and `testparm`, which may take seconds.
+    /// Reads the configuration by running `testparm`, which may take seconds.
     ///
     /// # Errors
     ///
     /// If this Samba cannot be served. The error says what to change.
     pub(crate) fn read(config: &SambaConfig, problems: Arc<Problems>) -> Result<Self, SmbServiceError> {
-        let version = SambaVersion::of_smbd(&config.smbd)?;
-        let layout = Layout::for_version(&version)?;
         let shares = Arc::new(Shares::read(config, problems)?);
         let topology = Topology::of(&shares.config());
-        info!(%version, ?layout, databases = ?topology.0, "this version of smbd is supported");
-        Ok(Self { version, layout, topology, shares, libtdb: Tdb::load()?, databases: Mutex::default() })
+        info!(databases = ?topology.0, "read the configuration of Samba");
+        let (records, run_dir) = (Mutex::new(Records::NotSeen), config.run_dir.clone());
+        Ok(Self { records, run_dir, topology, shares, libtdb: Tdb::load()?, databases: Mutex::default() })
     }
 
-    /// Checks that the records of an `smbd` have the layout that this sidecar uses. `running` is the version
-    /// that the process reports, or empty.
-    pub(crate) fn check_layout_of(&self, running: &str) -> Result<(), Refusal> {
-        let version = SambaVersion::parse(&format!("Version {running}"));
-        match version.and_then(|version| Layout::for_version(&version)) {
-            _ if running.is_empty() => Ok(()),
-            Ok(layout) if layout == self.layout => Ok(()),
-            Err(error @ VersionError::Unknown { .. }) => Err(Refusal::UnknownSamba(error)),
-            _ => Err(Refusal::Samba { running: running.to_owned(), known: self.version.clone() }),
+    pub(crate) fn records(&self) -> Records {
+        *self.records.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether this is a change.
+    pub(crate) fn set_records(&self, records: Records) -> bool {
+        std::mem::replace(&mut *self.records.lock().unwrap_or_else(PoisonError::into_inner), records)
+            != records
+    }
+
+    /// The layout of the records of the running `smbd`.
+    pub(crate) fn layout(&self) -> Result<Layout, UnknownLayout> {
+        match self.records() {
+            Records::Known(layout) => Ok(layout),
+            Records::NotSeen | Records::Unknown => Err(UnknownLayout),
         }
     }
 }

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard};
 
 use frame::{NodeSlot, PageError, PageWriter};
-use samba::records::{file_key, lease_record_key};
+use samba::Layout;
+use samba::records::{BrlockEntry, LOCKING_PRELUDE, file_key, lease_record_key};
 use statedb::{DurableFileId, FileKey, OpenDescription};
 
 use crate::cluster::service_lease::LeaseInstant;
@@ -87,6 +88,14 @@ impl KeyFilter {
             leases.keys().map(|lease| lease.to_vec()),
             elsewhere.iter().filter_map(|id| samba_id(*id)),
         );
+    }
+
+    /// Tells the shim the lengths of the records in this layout.
+    pub(crate) fn set_layout(&self, layout: Layout) {
+        let page = &mut self.inner().page;
+        page.set_open_global_durable_min_len(samba::allocator::open_global_durable_min_len(layout));
+        page.set_locking_prelude(LOCKING_PRELUDE);
+        page.set_lock_len(u32::try_from(BrlockEntry::encoded_len(layout)).unwrap_or_default());
     }
 
     /// Whether an open is tracked.
@@ -247,7 +256,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         frame::make_private_dir(directory.path()).expect("a private directory");
         let path = directory.path().join(frame::PAGE_FILE);
-        let limits = Limits { fence_tick_ns: 1, open_global_durable_min_len: 1 };
+        let limits = Limits { fence_tick_ns: 1 };
         let key_filter = KeyFilter::new(PageWriter::open(&path, limits).expect("a page"));
         let page =
             PageReader::open(&CString::new(path.as_os_str().as_bytes()).expect("a path")).expect("a page");

@@ -121,8 +121,8 @@ impl LocalOpens {
     /// Fills in the unknown processes of opens from their `records`, and returns these processes. Also
     /// updates the images, because the cluster's image may be older than the last reclaim.
     pub(crate) fn learn_processes(&self, records: Vec<OpenGlobal>) -> BTreeSet<u32> {
-        let layout = self.smbd.layout;
         let mut processes = BTreeSet::new();
+        let Ok(layout) = self.smbd.layout() else { return processes };
         for record in records {
             let Some(process) = process_of(record.holder()) else { continue };
             let mut index = self.index();
@@ -210,7 +210,7 @@ impl LocalOpens {
         change: impl Fn(&mut OpenImage) -> Result<ImageChange, ImageError>,
     ) -> Result<LocalOpen, Refused> {
         loop {
-            let mut image = OpenImage::of(&local.description, self.smbd.layout)?;
+            let mut image = OpenImage::of(&local.description, self.smbd.layout()?)?;
             let changed = change(&mut image)?;
             let description = described(&image, &local.description);
             if changed != ImageChange::Changed {
@@ -385,7 +385,7 @@ impl LocalOpens {
         let key = RecordKey { database: Database::Locking, key: file_key(file).to_vec() };
         let fetched = connection.fetch(vec![key]).await?;
         let value = fetched.into_iter().find_map(|record| record.value).unwrap_or_default();
-        Ok(LockingRecord::decode(self.smbd.layout, &value)?)
+        Ok(LockingRecord::decode(self.smbd.layout()?, &value)?)
     }
 
     /// Locks a file, so that its changes reach the log in their order.

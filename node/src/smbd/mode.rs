@@ -28,6 +28,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::context::Context;
+use super::installation::Records;
 use super::observer::Observer;
 use super::orphans::databases::with_databases;
 use super::registrar::Registrar;
@@ -291,6 +292,9 @@ fn has_shim(pid: u32) -> bool {
 async fn remove_orphans(registrar: &Registrar) {
     // The reconciler may be placing its last batch.
     sleep(SEEN_WITHIN).await;
+    while registrar.smbd.records() == Records::NotSeen {
+        sleep(SEEN_WITHIN).await;
+    }
     let remove = |databases: &mut LocalDatabases| {
         for open in databases.disconnected_opens()? {
             if let Some(cookie) =

@@ -142,7 +142,9 @@ impl Observer {
             let closed = match notice {
                 Notice::Deleted(id) => id,
                 Notice::Stored { value, records } => {
-                    let Ok(record) = OpenGlobal::decode(self.smbd.layout, &value) else { continue };
+                    let Ok(Ok(record)) = self.smbd.layout().map(|it| OpenGlobal::decode(it, &value)) else {
+                        continue;
+                    };
                     let id = record.open_persistent_id;
                     if record.durable && record.holder() != Holder::Disconnected {
                         if !own.contains(&id)
@@ -173,7 +175,7 @@ impl Observer {
         let records =
             records.into_iter().map(|Record { database, key, value }| (RecordKey { database, key }, value));
         let CaptureResult::Complete(image) =
-            OpenImage::capture(self.smbd.layout, value, &records.collect()).ok()?
+            OpenImage::capture(self.smbd.layout().ok()?, value, &records.collect()).ok()?
         else {
             return None;
         };

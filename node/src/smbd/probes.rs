@@ -6,21 +6,23 @@
 mod storage;
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use nix::sys::statvfs::statvfs;
 use proto::pb::ops::v1::{Cost, Facts, Finding};
-use samba::CommandError;
 use samba::config::Overlap;
 use samba::identity::{Logon, Tools};
+use samba::{CommandError, VersionError};
 use statedb::State;
 use tokio_util::sync::CancellationToken;
 
 use self::storage::Storage;
 use super::config::SambaConfig;
 use super::context::Context;
+use super::installation::{SHIM, VERSION_ADVICE};
 use super::shares::Shares;
 use crate::steering::public_addresses::{Fitness, OwnAddresses};
 use crate::support::error_chain::chain;
@@ -63,14 +65,20 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two runs of the logon probe, which sends a request to a domain controller.
 const LOGON_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The SIDs are read again after this time, even if their files look unchanged.
-const SIDS_AGE_MAX: Duration = Duration::from_secs(300);
+/// The SIDs and the version are read again after this time, even if their files look unchanged.
+const CACHED_FOR: Duration = Duration::from_secs(300);
 
 /// A failover needs this much free space for Samba's databases, plus [`SPACE_PER_OPEN`] for each open.
 const SPACE_MIN: u64 = 256 * 1024;
 const SPACE_PER_OPEN: u64 = 2 * 1024;
 
-/// Starts all probes.
+/// Starts the probe of the installed version. Unlike the others, it needs no `smb.conf`.
+pub(super) fn start_for_version(samba: &SambaConfig, context: &Context, stop: &CancellationToken) {
+    let mut installed = Installed { smbd: samba.smbd.clone(), known_at: None };
+    context.survey.start("the version of its Samba", INTERVAL, stop, move || installed.probe().into());
+}
+
+/// Starts all other probes.
 pub(super) fn start(
     samba: &SambaConfig,
     data_dir: &Path,
@@ -164,6 +172,30 @@ fn logon(tools: &Tools) -> (Fitness, Option<Finding>) {
     (fitness, Some(finding(cost, text)))
 }
 
+/// The installed `smbd`, which may be newer than the running one. On a standby, none runs before a failover.
+struct Installed {
+    smbd: PathBuf,
+    /// When its version was last found to be known, and the inode and change time of its file then.
+    known_at: Option<(Instant, Option<(u64, i64)>)>,
+}
+
+impl Installed {
+    fn probe(&mut self) -> Option<Finding> {
+        let file = fs::metadata(&self.smbd).ok().map(|file| (file.ino(), file.ctime()));
+        if self.known_at.is_some_and(|(at, then)| then == file && at.elapsed() < CACHED_FOR) {
+            return None;
+        }
+        let shim = PathBuf::from(std::env::var_os("HOLDFAST_SHIM").unwrap_or_else(|| SHIM.into()));
+        let error = samba::version::installed(&self.smbd, shim.exists().then_some(&shim)).err();
+        self.known_at = error.is_none().then(|| (Instant::now(), file));
+        let text = match error? {
+            error @ (VersionError::Command(_) | VersionError::Malformed { .. }) => chain(&error).to_string(),
+            error => format!("its installed smbd cannot take over handles: {error}; {VERSION_ADVICE}"),
+        };
+        Some(finding(Cost::Protection, text))
+    }
+}
+
 /// Caches the SIDs, and reads them again when the files that contain them have changed.
 struct Sids {
     tools: Tools,
@@ -185,7 +217,7 @@ impl Sids {
         // SID.
         let is_absent = config.clustering.is_some() || smb_conf.is_none() || secrets.is_none();
         let is_current = |(read_at, then, found): &(Instant, _, Found)| {
-            *then == now && read_at.elapsed() < SIDS_AGE_MAX && found.findings.is_empty()
+            *then == now && read_at.elapsed() < CACHED_FOR && found.findings.is_empty()
         };
         if is_absent {
             self.read = None;

@@ -9,6 +9,7 @@ use statedb::{CloseReason, DurableFileId, Outcome, Rejection};
 use tracing::{debug, warn};
 
 use super::connection::{ConnectionError, Decision};
+use super::installation::UnknownLayout;
 use crate::cluster::proposer::RequestError;
 use crate::support::error_chain::chain;
 
@@ -24,6 +25,9 @@ pub(crate) enum Refused {
     /// A record is invalid.
     #[error("cannot decode the record")]
     Record(#[from] samba::RecordError),
+    /// The process has sent a record, although its Samba is unknown.
+    #[error(transparent)]
+    Layout(#[from] UnknownLayout),
     /// The records of an open contradict each other.
     #[error("cannot make an image of the open")]
     Image(#[from] ImageError),
@@ -78,6 +82,7 @@ impl Refused {
             Self::Request(RequestError::AnswerLost)
             | Self::Rejected(_)
             | Self::Record(_)
+            | Self::Layout(_)
             | Self::Image(_)
             | Self::Message
             | Self::UnboundHook

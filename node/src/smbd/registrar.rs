@@ -8,10 +8,10 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex as SyncMutex};
 use std::time::Duration;
 
+use frame::NodeSlot;
 use proto::pb::ops::v1::{Cost, Finding};
 use statedb::{Instance, NodeState, Owner};
 use tokio::sync::{Mutex, watch};
@@ -23,7 +23,7 @@ use super::connection::Hello;
 use super::context::Context;
 use super::ctdb::Ctdb;
 use super::incarnation::Incarnation;
-use super::installation::SmbdSetup;
+use super::installation::{Records, SmbdSetup, VERSION_ADVICE};
 use super::key_filter::KeyFilter;
 use super::local_opens::LocalOpens;
 use super::orphans::crashed_processes::CrashedProcesses;
@@ -31,9 +31,9 @@ use super::orphans::deletions::Deletions;
 use super::orphans::progress::Reconciled;
 use super::orphans::reconciler::{FoundOpens, Reconciler};
 use super::processes::{Processes, is_ending};
-use super::tree_connects::TreeConnects;
 use super::tree_connects::gate::Gate;
 use super::tree_connects::mounts::MountTable;
+use super::tree_connects::{Journal, TreeConnects};
 use super::unconnected_processes::UnconnectedProcesses;
 use crate::cluster::proposer::Proposer;
 use crate::cluster::registration::Registered;
@@ -61,6 +61,9 @@ const HOLD_RENEW_INTERVAL: Duration = Duration::from_millis(50);
 /// The minimum time for which each renewal makes `smbd` hold its clients. Longer than an election.
 const HOLD_MIN: Duration = Duration::from_secs(1);
 
+/// The name under which an unknown version of the running `smbd` is reported.
+const RUNNING_VERSION: &str = "the version of its running smbd";
+
 /// Whether an `smbd` is registered with this run of the sidecar.
 #[derive(Clone, Debug)]
 pub(super) enum Phase {
@@ -80,7 +83,6 @@ pub(super) struct Registrar {
     pub(super) key_filter: Arc<KeyFilter>,
     pub(super) crashed_processes: Arc<CrashedProcesses>,
     pub(super) ctdb: Ctdb,
-    pub(super) run_dir: PathBuf,
     pub(super) mounts: Arc<MountTable>,
     reconciled: Reconciled,
     found: watch::Receiver<Option<FoundOpens>>,
@@ -98,7 +100,6 @@ impl Registrar {
         context: Context,
         smbd: Arc<SmbdSetup>,
         key_filter: Arc<KeyFilter>,
-        run_dir: PathBuf,
         mounts: MountTable,
     ) -> (Self, Reconciler) {
         let (crashed_processes, proposer) = (Arc::default(), watch::Sender::default());
@@ -121,7 +122,6 @@ impl Registrar {
             smbd,
             key_filter,
             crashed_processes,
-            run_dir,
             mounts: Arc::new(mounts),
             reconciled,
             found: reconciler.found(),
@@ -239,7 +239,7 @@ impl Registrar {
                 None => {
                     let registered = tokio::select! {
                         biased;
-                        registered = self.replace_current(hello) => registered?,
+                        registered = self.replace_current(hello) => registered,
                         never = self.hold_clients() => match never {},
                     };
                     let Some(incarnation) = registered else { return Ok(None) };
@@ -278,19 +278,40 @@ impl Registrar {
         });
         let read = os::run_blocking(move || TreeConnects::read(&smbd, main_process, &served)).await;
         read.inspect_err(
-            |error| error!(error = %chain(error), "refusing smbd: cannot read its tree connects"),
+            |error| error!(error = %chain(&**error), "refusing smbd: cannot read its tree connects"),
         )
         .ok()
     }
 
+    /// Adopts the version of Samba that a process runs. No process of another instance may be served any more.
+    pub(super) fn follow_version(&self, hello: &Hello) {
+        let release = samba::version::running(&hello.samba_version, &hello.differences);
+        let problem = |error| {
+            let text = format!("it protects no handle, and serves only while no other node does: {error}");
+            finding(Cost::Protection, format!("{text}; {VERSION_ADVICE}"))
+        };
+        self.context.survey.set(RUNNING_VERSION, release.as_ref().err().map(problem).into());
+        let layout = release.ok().map(|release| release.layout);
+        if self.smbd.set_records(layout.map_or(Records::Unknown, Records::Known))
+            && let Some(layout) = layout
+        {
+            info!(version = hello.samba_version, %layout, "this version of smbd is supported");
+            self.key_filter.set_layout(layout);
+            if self.smbd.topology.needs_id_ranges() {
+                let slot = NodeSlot::new(self.context.slot).expect("there are no more nodes than slots");
+                let in_use = samba::allocator::in_use_record(layout);
+                self.key_filter.set_allocator(slot, &in_use).expect("the page has room for every layout");
+            }
+        }
+    }
+
     /// Registers an instance in place of the current one. `None` if the new instance must exit. The current
-    /// instance is not affected if the new one is refused or has already ended.
-    async fn replace_current(self: &Arc<Self>, hello: &Hello) -> Result<Option<Arc<Incarnation>>, Refusal> {
+    /// instance is not affected if the new one has already ended.
+    async fn replace_current(self: &Arc<Self>, hello: &Hello) -> Option<Arc<Incarnation>> {
         let instance = Instance(hello.instance);
         if self.ended.lock().expect("no holder of this lock can panic").contains(&instance) {
-            return Ok(None);
+            return None;
         }
-        self.smbd.check_layout_of(&hello.samba_version)?;
         let known = self
             .context
             .replica
@@ -311,6 +332,10 @@ impl Registrar {
             }
             _ => {}
         }
+        self.follow_version(hello);
+        if let Some(journal) = Journal::of(&self.smbd).filter(|_| !reattaches) {
+            journal.clear();
+        }
         let tree_connects = match reattaches {
             true => self.earlier_tree_connects(hello.main_process).await,
             false => Some(TreeConnects::default()),
@@ -323,7 +348,7 @@ impl Registrar {
         if current.is_some() {
             self.context.problems.clear();
         }
-        Ok(current)
+        current
     }
 
     async fn register(
@@ -481,6 +506,11 @@ impl Registrar {
 
     fn mark_ended(&self, incarnation: &Incarnation) {
         incarnation.ended().cancel();
+        // From now on, the installed version decides whether this node could take over handles.
+        if matches!(&*self.phase.borrow(), Phase::Registered(current) if current.owner() == incarnation.owner())
+        {
+            self.context.survey.set(RUNNING_VERSION, None.into());
+        }
         self.remember_ended(incarnation.instance);
         self.context.lease.end(incarnation.owner());
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use frame::{NodeSlot, PageWriter, Reply, TdbError};
+use frame::{PageWriter, Reply, TdbError};
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
 use statedb::{DurableFileId, Owner, State};
 use tokio::net::{UnixListener, UnixStream};
@@ -78,13 +78,14 @@ impl SmbService {
         addresses: Arc<OwnAddresses>,
         stop: &CancellationToken,
     ) -> Result<(Arc<Self>, UnixListener), SmbServiceError> {
+        probes::start_for_version(samba, context, stop);
         let prepare = || Self::prepare(samba, context.clone(), stop);
         let (service, listener) = startup::retry(samba, context, prepare).await?;
         probes::start(samba, data_dir, &service.registrar.smbd.shares, context, addresses, stop);
         Ok((service, listener))
     }
 
-    /// Reads version and configuration of the Samba on this node, and prepares the run directory.
+    /// Reads the configuration of the Samba on this node, and prepares the run directory.
     async fn prepare(
         samba: &SambaConfig,
         context: Context,
@@ -102,10 +103,9 @@ impl SmbService {
             warn!(run_dir = %samba.run_dir.display(), "other users could enter the directory {} in the run directory; its permissions are corrected", frame::PRIVATE_DIR);
         }
         let run_dir_lock = lock_run_dir(&samba.run_dir)?;
-        let key_filter = Arc::new(open_page(&samba.run_dir, &smbd, &context)?);
+        let key_filter = Arc::new(open_page(&samba.run_dir, &context)?);
         let mounts = os::run_blocking(MountTable::read).await.map_err(SmbServiceError::Mounts)?;
-        let (registrar, reconciler) =
-            Registrar::new(context, smbd, Arc::clone(&key_filter), samba.run_dir.clone(), mounts);
+        let (registrar, reconciler) = Registrar::new(context, smbd, Arc::clone(&key_filter), mounts);
         // The reconciler is subscribed already, so it learns of every later change.
         let opens = registrar.context.replica.read(State::copy_opens);
         os::run_blocking(move || key_filter.replace_all(opens.iter().map(|open| &open.description))).await;
@@ -160,7 +160,7 @@ impl SmbService {
     }
 
     fn start_tasks(&self, addresses: Arc<OwnAddresses>, stop: &CancellationToken) {
-        let Registrar { context, smbd, crashed_processes, ctdb, run_dir, .. } = &*self.registrar;
+        let Registrar { context, smbd, crashed_processes, ctdb, .. } = &*self.registrar;
         let registrar = || Arc::clone(&self.registrar);
         tasks::spawn("unclaimed-lease", registrar().end_unclaimed_lease());
         let drainer = Drainer::new(registrar(), addresses, Arc::clone(&self.emptied_for));
@@ -178,7 +178,7 @@ impl SmbService {
             let (registrar, replica) = (registrar(), context.replica.clone());
             let watch = unprotected::Watch {
                 pid_directory: smbd.shares.config().pid_directory.clone(),
-                run_dir: run_dir.clone(),
+                run_dir: smbd.run_dir.clone(),
                 may_end: self.config.end_unprotected_smbd,
                 is_registered: move |pid| registrar.may_know(pid),
             };
@@ -213,6 +213,13 @@ impl SmbService {
 
     async fn read_non_durable_opens(&self) -> Option<Vec<NonDurableOpen>> {
         let Registrar { smbd, context, key_filter, .. } = &*self.registrar;
+        let has_clients = match self.registrar.running() {
+            Some(running) => !running.gate.processes().is_empty(),
+            None => context.lease.owner().borrow().is_some(),
+        };
+        if smbd.layout().is_err() && !has_clients {
+            return Some(Vec::new());
+        }
         let opens =
             with_databases(smbd, &context.replica, key_filter, LocalDatabases::non_durable_opens).await?;
         let failed =
@@ -299,7 +306,7 @@ impl SmbService {
         let (pid, uid) = (connection.pid(), connection.uid());
         // Close the connection at once, so that it does not count against `PENDING_HELLO_MAX`.
         if !admission::is_trusted(uid) {
-            warn!(pid, uid, run_dir = %self.registrar.run_dir.display(), "rejecting a connection from a process of another user; the directory {} must not be accessible to other users", frame::PRIVATE_DIR);
+            warn!(pid, uid, run_dir = %self.config.run_dir.display(), "rejecting a connection from a process of another user; the directory {} must not be accessible to other users", frame::PRIVATE_DIR);
             return Ok(());
         }
         let hello = connection.hello().await?;
@@ -315,6 +322,7 @@ impl SmbService {
                 }
                 Ok(Route::Observer(observer)) => {
                     drop(pending_hello);
+                    self.registrar.follow_version(&hello);
                     observer.serve(&mut connection, &hello).await
                 }
                 Ok(Route::Nowhere) | Err(_) => Ok(()),
@@ -374,28 +382,17 @@ async fn serve_requests(
 }
 
 /// Opens the page that `smbd` shares with this sidecar, and publishes the service lease there.
-fn open_page(run_dir: &Path, smbd: &SmbdSetup, context: &Context) -> Result<KeyFilter, SmbServiceError> {
+fn open_page(run_dir: &Path, context: &Context) -> Result<KeyFilter, SmbServiceError> {
     let self_fence_after = context.replica.timeouts().now().self_fence_after();
     let limits = frame::Limits {
         // The fence ticks ten times in each lease. That is often enough for a process to survive if its fence
         // thread is starved for most of a lease, and rare enough for a thousand processes. Near the end of a
         // shorter lease, the shim checks more often.
         fence_tick_ns: u64::try_from(self_fence_after.as_nanos() / 10).unwrap_or(u64::MAX),
-        open_global_durable_min_len: samba::allocator::open_global_durable_min_len(smbd.layout),
     };
-    let mut page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits)?;
-    page.set_locking_prelude(samba::records::LOCKING_PRELUDE);
-    page.set_lock_len(
-        u32::try_from(samba::records::BrlockEntry::encoded_len(smbd.layout)).unwrap_or_default(),
-    );
+    let page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits)?;
     context.lease.show_in(page.lease());
-    let key_filter = KeyFilter::new(page);
-    if smbd.topology.needs_id_ranges() {
-        let slot =
-            NodeSlot::new(context.slot).expect("a configuration has no more nodes than there are slots");
-        key_filter.set_allocator(slot, &samba::allocator::in_use_record(smbd.layout))?;
-    }
-    Ok(key_filter)
+    Ok(KeyFilter::new(page))
 }
 
 /// Locks the run directory for this process until the file is closed. The lock file is in the private

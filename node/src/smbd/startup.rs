@@ -27,7 +27,7 @@ use crate::support::os;
 /// How often to check whether a missing `smb.conf` has appeared. In a failover, clients wait meanwhile.
 const MISSING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause before a retry after any other failure. Each attempt runs `smbd` and `testparm`.
+/// The pause before a retry after any other failure. Each attempt runs `testparm`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a running `smbd` keeps its lease while a restarted sidecar cannot serve it.
@@ -61,7 +61,7 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
             }
             let (smb_conf, run_dir) = (samba.smb_conf.clone(), samba.run_dir.clone());
             let missing = os::run_blocking(move || why_missing(&smb_conf, &run_dir)).await;
-            match missing.filter(|_| matches!(error, SmbServiceError::Configuration(_))) {
+            match missing.filter(|_| is_of_smb_conf(&error)) {
                 Some(missing) => context.survey.set(CONFIGURATION, Some(missing).into()),
                 None => break,
             }
@@ -75,15 +75,22 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
     }
 }
 
-/// Whether an error may be transient: a problem in `smb.conf` or a full file system, not a bad installation.
+/// Whether an error may be transient. All that concerns Samba is: it may be missing, or being updated.
 fn may_pass(error: &SmbServiceError) -> bool {
     let causes = iter::successors(Some(error as &(dyn Error + 'static)), |&cause| cause.source());
     match error {
-        SmbServiceError::Configuration(ConfigError::Testparm(CommandError::Spawn { .. })) => false,
-        SmbServiceError::Configuration(_) => true,
+        SmbServiceError::Configuration(_) | SmbServiceError::Libtdb(_) => true,
         _ => causes
             .filter_map(|cause| cause.downcast_ref::<io::Error>())
             .any(|it| it.kind() == ErrorKind::StorageFull),
+    }
+}
+
+/// Whether a missing `smb.conf` explains an error. It does not explain a missing Samba.
+fn is_of_smb_conf(error: &SmbServiceError) -> bool {
+    match error {
+        SmbServiceError::Configuration(ConfigError::Testparm(CommandError::Spawn { .. })) => false,
+        error => matches!(error, SmbServiceError::Configuration(_)),
     }
 }
 

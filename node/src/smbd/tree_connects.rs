@@ -1,6 +1,6 @@
 //! The tree connects of this node to protected shares.
 //!
-//! They are kept in memory only. A restarted sidecar reads them from `smbXsrv_tcon_global.tdb`. It needs them
+//! A restarted sidecar reads them from `smbXsrv_tcon_global.tdb`, or else from its [`Journal`]. It needs them
 //! to find the share of a new open, and to avoid releasing shares that are in use.
 //!
 //! [`gate`] decides when a client may enter a share.
@@ -9,8 +9,9 @@ pub(crate) mod gate;
 pub(crate) mod mounts;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::{fs, io};
 
-use samba::StoreError;
 use statedb::ShareName;
 
 use super::admission::descends_from;
@@ -44,9 +45,12 @@ impl TreeConnects {
         smbd: &SmbdSetup,
         main_process: u32,
         served: &BTreeSet<ShareName>,
-    ) -> Result<Self, StoreError> {
+    ) -> anyhow::Result<Self> {
+        if let Some(journal) = Journal::of(smbd) {
+            return Ok(journal.read(main_process, served)?);
+        }
         let (mut this, mut lives, mut is_protected) = (Self::default(), BTreeMap::new(), BTreeMap::new());
-        for record in samba::tree_connects::read(&smbd.libtdb, &smbd.topology.0, smbd.layout)? {
+        for record in samba::tree_connects::read(&smbd.libtdb, &smbd.topology.0, smbd.layout()?)? {
             let share = ShareName::new(&record.share_name);
             let process = u32::try_from(record.server_id.pid).unwrap_or_default();
             let protects =
@@ -108,6 +112,59 @@ impl TreeConnects {
     /// The processes that have tree connects.
     pub(crate) fn processes(&self) -> BTreeSet<u32> {
         self.shares.keys().map(|connect| connect.process).collect()
+    }
+}
+
+/// The tree connects of a Samba whose records are unknown, for a restarted sidecar. It is a directory in the
+/// run directory. Each tree connect has a file `PROCESS.TREE_ID`, which contains the name of its share.
+#[derive(Debug)]
+pub(crate) struct Journal(PathBuf);
+
+impl Journal {
+    /// `None` if the tree connects can be read from Samba's records.
+    pub(crate) fn of(smbd: &SmbdSetup) -> Option<Self> {
+        smbd.layout().is_err().then(|| Self(smbd.run_dir.join(frame::PRIVATE_DIR).join("tree_connects")))
+    }
+
+    /// Removes the files of an earlier `smbd`.
+    pub(crate) fn clear(&self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+
+    fn add(&self, connect: TreeConnect, share: &ShareName) -> io::Result<()> {
+        fs::create_dir_all(&self.0)?;
+        fs::write(self.path_of(connect), share.as_str())
+    }
+
+    /// A file that cannot be removed only keeps its share at this node until the process exits.
+    fn remove(&self, connect: TreeConnect) {
+        let _ = fs::remove_file(self.path_of(connect));
+    }
+
+    fn path_of(&self, connect: TreeConnect) -> PathBuf {
+        self.0.join(format!("{}.{}", connect.process, connect.tree_id))
+    }
+
+    /// Fails if this node serves shares but the directory is gone, because the shares may have clients.
+    fn read(&self, main_process: u32, served: &BTreeSet<ShareName>) -> io::Result<TreeConnects> {
+        let mut connects = TreeConnects::default();
+        if served.is_empty() {
+            fs::create_dir_all(&self.0)?;
+        }
+        let named = |name: &str| {
+            let (process, tree_id) = name.split_once('.')?;
+            Some(TreeConnect { process: process.parse().ok()?, tree_id: tree_id.parse().ok()? })
+        };
+        for file in fs::read_dir(&self.0)? {
+            let Some(connect) = file?.file_name().to_str().and_then(named) else { continue };
+            match descends_from(connect.process, main_process) {
+                true => {
+                    connects.insert(connect, &ShareName::new(&fs::read_to_string(self.path_of(connect))?))
+                }
+                false => self.remove(connect),
+            }
+        }
+        Ok(connects)
     }
 }
 

@@ -117,13 +117,12 @@ fn a_process_with_a_false_hello_is_refused_with_a_remedy() {
             client: Vec::new(),
             smb_conf: Vec::new(),
             unbound_hooks: Vec::new(),
+            differences: Vec::new(),
         }
     };
     for (hello, remedy) in [
         (hello(this, this + 1, ""), "different PID namespace"),
         (hello(other, this, ""), "does not descend from it"),
-        (hello(this, this, "4.22.6-Debian"), "restart holdfast"),
-        (hello(this, this, "no version"), "restart holdfast"),
     ] {
         let mut smbd = Smbd::connect(&site.run_dir).expect("it listens");
         assert_eq!(smbd.ask(&hello).expect("an answer"), Some(Reply::Refuse { tdb_error: TdbError::Io }));
@@ -131,18 +130,6 @@ fn a_process_with_a_false_hello_is_refused_with_a_remedy() {
     }
     // The same while an smbd is served, which must not be affected.
     assert_serves(&mut sidecar, &site);
-    let upgraded = Request::Hello {
-        protocol: PROTOCOL,
-        instance: *b"another instance",
-        main_pid: this,
-        pid: this,
-        samba_version: b"4.22.6".to_vec(),
-        client: Vec::new(),
-        smb_conf: Vec::new(),
-        unbound_hooks: Vec::new(),
-    };
-    let refused = Smbd::connect(&site.run_dir).expect("it listens").ask(&upgraded);
-    assert_eq!(refused.expect("an answer"), Some(Reply::Refuse { tdb_error: TdbError::Io }));
     let mut smbd = Smbd::connect(&site.run_dir).expect("it listens");
     let refusal = Some(Reply::Refuse { tdb_error: TdbError::Io });
     assert_eq!(smbd.ask(&hello(this, this + 1, "")).expect("an answer"), refusal);

@@ -1,46 +1,53 @@
-//! Samba is missing, unsupported or hangs, or its configuration allows no durable handles.
+//! Samba is missing, unknown or hangs, or its configuration allows no durable handles.
 
 use std::fs;
-use std::path::PathBuf;
+use std::process::Command;
 
 use frame::Database;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 
-use crate::sidecar::{Samba, Sidecar, Site, assert_says, holdfast, installed_smbd, refused, wait_until};
+use crate::sidecar::{Samba, Sidecar, Site, assert_says, holdfast, installed_smbd, wait_until};
 use crate::smbd::Smbd;
 
-/// Runs a node beside this `smbd`.
-fn beside(site: &mut Site, smbd: PathBuf) -> Sidecar {
-    site.samba = Some(Samba { smbd, smb_conf: site.path("smb.conf") });
-    Sidecar::spawn(site.run())
+/// Starts a sidecar, and waits until its status has a warning with these texts. The sidecar has to keep voting.
+fn assert_warns(site: &Site, command: Command, texts: &[&str]) -> Sidecar {
+    let mut sidecar = Sidecar::spawn(command);
+    let shown = || site.try_status().map_or_else(|error| error, |status| status["warnings"].to_string());
+    wait_until(
+        || texts.iter().all(|text| shown().contains(text)),
+        || format!("{texts:?} not in {}", shown()),
+    );
+    assert!(!sidecar.has_ended(), "{}", sidecar.log());
+    sidecar
 }
 
-fn refused_smbd(body: &str) -> String {
-    let mut site = Site::alone();
-    let smbd = site.script("smbd", body);
-    let ended = beside(&mut site, smbd.clone()).wait_for_end();
-    assert!(!ended.success);
-    ended.assert_no_panic();
-    assert_says(&ended.stderr, &["cannot serve the smbd on this node"]);
-    ended.stderr
+/// Like [`assert_warns`], beside an `smbd` that is this script.
+fn assert_warns_of_smbd(body: &str, texts: &[&str]) -> (Site, Sidecar) {
+    let site = Site::with_scripted_samba();
+    site.script("smbd", body);
+    let sidecar = assert_warns(&site, site.run(), texts);
+    (site, sidecar)
 }
 
-#[test]
-fn an_unsupported_version_is_refused_with_a_list_of_the_supported_ones() {
-    let error = refused_smbd("echo Version 4.99.0");
-    assert_says(&error, &["Samba 4.99.0", "4.17.x", "install one of these"]);
+#[test(Libtdb)]
+fn an_unknown_version_is_reported_until_a_known_one_is_installed() {
+    let texts = ["cannot take over handles", "Samba 4.99.0", "4.17, 4.19", "upgrade Holdfast"];
+    let (site, _sidecar) = assert_warns_of_smbd("echo Version 4.99.0", &texts);
+    site.script("smbd", "echo Version 4.22.1");
+    let shown = || site.status()["warnings"].to_string();
+    wait_until(|| !shown().contains("4.99"), shown);
 }
 
-#[test]
+#[test(Libtdb)]
 fn the_output_of_another_program_is_reported() {
-    assert_says(&refused_smbd("echo GNU coreutils 9.1"), &["GNU coreutils 9.1", "smbd -V"]);
-    assert_says(&refused_smbd("echo cannot load libfoo >&2; exit 127"), &["smbd -V", "cannot load libfoo"]);
+    assert_warns_of_smbd("echo GNU coreutils 9.1", &["GNU coreutils 9.1", "smbd -V"]);
+    assert_warns_of_smbd("echo cannot load libfoo >&2; exit 127", &["smbd -V", "cannot load libfoo"]);
 }
 
-#[test]
+#[test(Libtdb, Long)]
 fn an_smbd_that_hangs_is_reported_after_a_timeout() {
-    assert_says(&refused_smbd("exec sleep 600"), &["smbd -V", "has not ended within 10s"]);
+    assert_warns_of_smbd("exec sleep 15", &["smbd -V", "has not ended within 10s"]);
 }
 
 /// A database of this `smbd` is a pipe, from which nothing can be read.
@@ -58,15 +65,13 @@ fn a_node_answers_while_its_search_for_opens_hangs() {
     assert_says(&drain.wait_for_end().stdout, &["node 1 cannot tell which of its handles are not durable"]);
 }
 
-#[test]
+#[test(Libtdb)]
 fn a_missing_smbd_is_reported() {
-    let mut site = Site::alone();
-    let smbd = site.path("no-smbd");
-    let error = beside(&mut site, smbd.clone()).wait_for_end().stderr;
-    assert_says(
-        &error,
-        &[&smbd.display().to_string(), "No such file", "check that it is installed, and its path"],
-    );
+    let site = Site::with_scripted_samba();
+    let smbd = site.path("smbd");
+    fs::remove_file(&smbd).expect("the script exists");
+    let texts = [&smbd.display().to_string(), "No such file", "check that it is installed, and its path"];
+    assert_warns(&site, site.run(), &texts);
 }
 
 #[test]
@@ -77,7 +82,7 @@ fn a_missing_testparm_is_reported() {
     let mut command = site.run();
     // The script is called by its path, and only uses a builtin of the shell.
     command.env("PATH", site.path("nothing-here"));
-    assert_says(&refused(command), &["testparm", "No such file"]);
+    assert_warns(&site, command, &["testparm", "No such file"]);
 }
 
 /// A node beside the real Samba of this machine.

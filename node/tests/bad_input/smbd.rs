@@ -118,7 +118,7 @@ pub(crate) fn encoded(request: &Request, request_id: u32) -> Vec<u8> {
 /// The hello of a process of [`INSTANCE`].
 pub(crate) fn hello(protocol: u16) -> Request {
     let pid = std::process::id();
-    let (samba_version, client) = (Vec::new(), Vec::new());
+    let (samba_version, client) = (b"4.17.12".to_vec(), Vec::new());
     Request::Hello {
         protocol,
         instance: INSTANCE,
@@ -128,6 +128,7 @@ pub(crate) fn hello(protocol: u16) -> Request {
         client,
         smb_conf: Vec::new(),
         unbound_hooks: Vec::new(),
+        differences: Vec::new(),
     }
 }
 

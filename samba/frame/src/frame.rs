@@ -43,7 +43,7 @@ use crate::file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal}
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 7;
+pub const PROTOCOL: u16 = 8;
 
 /// The request id of frames that get no reply.
 pub const NOTICE_ID: u32 = u32::MAX;
@@ -101,6 +101,8 @@ pub enum Request {
         smb_conf: Vec<u8>,
         /// The shim's interposed functions that Samba bypasses, as a list for operators. Usually empty.
         unbound_hooks: Vec<u8>,
+        /// How Samba's structures differ from those of its version, as a list for operators. Usually empty.
+        differences: Vec<u8>,
     },
     /// Asks for permission to store a record other than an open's. `smbd` stores it only after
     /// [`Reply::Proceed`].
@@ -443,7 +445,9 @@ macro_rules! messages {
 
 // The numbers of the kinds are never reused. Replies have the high bit set.
 messages!(Request {
-    0x01 => Hello { protocol, instance, main_pid, pid, samba_version, client, smb_conf, unbound_hooks },
+    0x01 => Hello {
+        protocol, instance, main_pid, pid, samba_version, client, smb_conf, unbound_hooks, differences
+    },
     0x02 => Store { database, key, value },
     0x03 => Delete { database, key },
     0x04 => Records { records },
@@ -752,6 +756,7 @@ mod tests {
                 client: vec![192, 0, 2, 7],
                 smb_conf: b"/etc/samba/smb.conf".to_vec(),
                 unbound_hooks: b"messaging_send".to_vec(),
+                differences: b"delete_token is missing".to_vec(),
             },
             Request::Store { database: Database::OpenGlobal, key: vec![0, 0, 0, 9], value: vec![3; 648] },
             Request::Store { database: Database::Locking, key: Vec::new(), value: Vec::new() },

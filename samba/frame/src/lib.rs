@@ -11,9 +11,11 @@
 //!   memory loads, a process learns which keys require a request, how long this node may serve, and which
 //!   persistent ids this node may use.
 //!
+//! Both sides also share the table of Samba's versions ([`Release`]).
+//!
 //! # What it does not do
 //!
-//! It knows neither the record layouts (see the `samba` crate) nor the cluster (see `node`). A record is
+//! It neither decodes records (see the `samba` crate) nor knows the cluster (see `node`). A record is
 //! bytes under a key of a [`Database`]. The only I/O is to map the page and to create its directory. There
 //! are no threads, and `libc` is the only dependency, because the shim becomes part of `smbd`.
 //!
@@ -31,6 +33,7 @@ pub mod frame;
 pub mod page;
 mod run_dir;
 mod tdb;
+mod version;
 
 pub use file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal, time_of_day_ns};
 pub use frame::{FrameBuffer, FrameError, Record, RecordKey, Reply, Request};
@@ -39,12 +42,17 @@ pub use page::{
 };
 pub use run_dir::make_private_dir;
 pub use tdb::{CTDB_HEADER_LEN, Database, DatabaseFile, TdbError};
+pub use version::{Layout, Release};
 
 /// The environment variable with the run directory. If it is not set, the shim passes all calls to libtdb.
 pub const RUN_DIR_ENV: &str = "HOLDFAST_RUN_DIR";
 
 /// The environment variable with the sidecar's data directory, if that is not [`DEFAULT_DATA_DIR`].
 pub const DATA_DIR_ENV: &str = "HOLDFAST_DATA_DIR";
+
+/// If this environment variable is set, the shim prints the fields of Samba's stored structures when it is
+/// loaded. See [`Release::differences`].
+pub const PRINT_FIELDS_ENV: &str = "HOLDFAST_PRINT_FIELDS";
 
 /// The usual data directory of the sidecar.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/holdfast";

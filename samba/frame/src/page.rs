@@ -156,9 +156,6 @@ impl PageLayout {
 pub struct Limits {
     /// How often a process checks whether it may continue to serve.
     pub fence_tick_ns: u64,
-    /// The minimum length of an `open_global` value of a durable open. Shorter values are stored without a
-    /// request, unless their id is tracked.
-    pub open_global_durable_min_len: u32,
 }
 
 /// The first part of a value in `locking.tdb`. It lists the processes that wait for the record or hold its
@@ -350,7 +347,6 @@ impl PageWriter {
         let mapping = Mapping::open_or_create(path, 0o600)?;
         let layout = mapping.layout();
         layout.fence_tick_ns.store(limits.fence_tick_ns, Ordering::SeqCst);
-        layout.open_global_durable_min_len.store(limits.open_global_durable_min_len, Ordering::SeqCst);
         Ok(Self {
             mapping: Arc::new(mapping),
             ids: KeyBits::default(),
@@ -469,6 +465,12 @@ impl PageWriter {
     /// one changes.
     pub fn set_lock_len(&mut self, lock_len: u32) {
         self.mapping.layout().lock_len.store(lock_len, Ordering::SeqCst);
+    }
+
+    /// Sets the minimum length of an `open_global` value of a durable open, in bytes. Shorter values are stored
+    /// without a request, unless their id is tracked. In a new page it is 0.
+    pub fn set_open_global_durable_min_len(&mut self, len: u32) {
+        self.mapping.layout().open_global_durable_min_len.store(len, Ordering::SeqCst);
     }
 
     /// Removes the mark of [`Self::mark_remote_open`]: the open belongs to this node, or does not exist any
@@ -935,7 +937,7 @@ impl Drop for Mapping {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits = Limits { fence_tick_ns: 50_000_000, open_global_durable_min_len: 400 };
+    const LIMITS: Limits = Limits { fence_tick_ns: 50_000_000 };
 
     struct TestDir(tempfile::TempDir);
 
@@ -983,7 +985,7 @@ mod tests {
         let reader = dir.reader();
         assert_eq!(reader.serving_until(&[0; 16]), None);
         assert_eq!(reader.fence_tick_ns(), LIMITS.fence_tick_ns);
-        assert_eq!(reader.open_global_durable_min_len(), 400);
+        assert_eq!(reader.open_global_durable_min_len(), 0);
         assert_eq!(reader.node_slot(), None);
         assert_eq!(reader.in_use_record(&mut [0; IN_USE_RECORD_MAX]), None);
         assert!(!reader.may_track_id(0) && !reader.may_track_file(&[]) && !reader.may_track_lease(&[]));

@@ -35,7 +35,7 @@ use frame::page::now_ns;
 use frame::{FrameBuffer, Record, RecordKey, Reply, Request, TdbError};
 
 use crate::abi::syslog::Problem;
-use crate::abi::{databases, errno, libtdb};
+use crate::abi::{databases, errno, libtdb, version};
 use crate::fence;
 use crate::fence::event::Event;
 use crate::fence::exclusive::Exclusive;
@@ -181,10 +181,11 @@ pub(crate) fn begin() {
         instance: process.instance,
         main_pid: process.main_pid,
         pid: instance::pid(),
-        samba_version: process.samba_version.to_bytes().to_vec(),
+        samba_version: version::running().name.clone().into(),
         client: client::begin(),
         smb_conf: process.smb_conf.clone(),
         unbound_hooks: process.unbound_hooks.clone(),
+        differences: version::running().differences.clone().into(),
     };
     // If the allocation fails, the hello stays empty, and the sidecar will not accept this process.
     let _ = hello.encode(HELLO_ID, &mut connection.hello);

@@ -28,7 +28,7 @@
 //! # Limits
 //!
 //! The library does not decode records. It knows only their keys, the length of CTDB's header, and where a
-//! byte-range lock has the id of its open. It keeps no records, prints nothing and links only libc. It starts
+//! byte-range lock has the id of its open. It keeps no records and links only libc. It starts
 //! a fence thread in each process, and a thread for each background sync; neither uses a database. It does
 //! not interpose `tdb_append`, `tdb_wipe_all` and transactions, because Samba does not use them on these
 //! databases.
@@ -38,6 +38,7 @@
 //! - Without [`frame::RUN_DIR_ENV`], `smbd` works as if the library were not loaded. If the variable is set
 //!   but the library cannot work, the process refuses all tree connects, and writes the reason to syslog
 //!   once.
+//! - In a Samba whose structures are unknown, the library accesses none of them (`module::without_module`).
 //! - Only functions that Samba calls from another library are interposed. The linker may bind calls within
 //!   one library (`-Bsymbolic-functions`).
 //! - `errno` after a call is that of libtdb.

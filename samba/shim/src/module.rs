@@ -6,6 +6,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `tree_connect` | the gate, and the options of a share |
+//! | `without_module` | the gate in an unknown Samba, which gets no module |
 //! | `create_file` | an open from its CREATE to its close, and how it becomes durable |
 //! | `changes` | the operations that change a file |
 //! | `response` | what has to happen before a client gets a response |
@@ -34,6 +35,7 @@ mod stamp;
 mod sync;
 mod tree_connect;
 mod unsynced;
+mod without_module;
 
 use std::cell::RefCell;
 use std::ffi::{CStr, c_char, c_int};
@@ -48,7 +50,7 @@ pub(crate) use self::create_file::{
 pub(crate) use self::files::closes_only_open;
 use crate::abi::smbd;
 use crate::abi::syslog::Problem;
-use crate::abi::version::Version;
+use crate::abi::version;
 use crate::abi::vfs::Table;
 use crate::fence::{self, instance};
 
@@ -64,7 +66,7 @@ thread_local! {
 pub(crate) fn start() {
     static START: Once = Once::new();
     START.call_once(|| {
-        if instance::current().is_some() && Version::known().is_some() {
+        if instance::current().is_some() && version::known().is_some() {
             unsynced::start();
             deletion::start();
         }
@@ -87,8 +89,12 @@ unsafe extern "C" fn lp_vfs_objects(share: c_int) -> *const *const c_char {
         // SAFETY: passed through.
         return unsafe { smbd::lp_vfs_objects(share) };
     }
+    if version::is_unknown() {
+        // SAFETY: passed through.
+        return unsafe { without_module::vfs_objects(share) };
+    }
     let register =
-        || Version::known().zip(table()).is_some_and(|(version, table)| table.register(NAME, version));
+        || version::known().zip(table()).is_some_and(|(version, table)| table.register(NAME, version));
     if !IS_REGISTERED.get_or_init(register) {
         if fence::is_passive() {
             fence::serves_passively();

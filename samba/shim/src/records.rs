@@ -19,7 +19,7 @@ use frame::{Database, DatabaseFile, Record, RecordKey, Reply, Request, TdbError}
 
 use self::concern::TdbWrite;
 use crate::abi::libtdb::{self, Context, Data, Parser};
-use crate::abi::{databases, keeping_errno};
+use crate::abi::{databases, keeping_errno, version};
 use crate::fence::instance;
 use crate::{connection, fence, module};
 
@@ -51,6 +51,8 @@ unsafe extern "C" fn tdb_open_ex(
     let file_name = path.and_then(|path| path.rsplit(|byte| *byte == b'/').next());
     let file =
         file_name.and_then(DatabaseFile::from_name).filter(|_| keeping_errno(|| instance::join(begin)));
+    // The records of an unknown Samba are not watched.
+    let file = file.filter(|_| !version::is_unknown());
     let hash_size = if hash_size == 0 && file.is_some() { HASH_SIZE } else { hash_size };
     // SAFETY: passed through.
     let context =

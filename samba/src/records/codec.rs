@@ -3,13 +3,7 @@
 //! `smbXsrv_open_global` and `smbXsrv_tcon_global` are structures inside a versioned envelope. The blobs
 //! inside `locking` and inside the durable cookie are plain structures. All of them are marshalled as NDR.
 //! The rest of `locking` is packed by hand without alignment, and `brlock` is an array of C structures.
-//!
-//! | Samba | derived from records of | differences from the row above |
-//! |---|---|---|
-//! | 4.17 | 4.17.12 | |
-//! | 4.19 to 4.21 | 4.19.5 | no `db_rec` in an open; security tokens vary, but are not decoded |
-//! | 4.22 | 4.22.11 | a mark for deletion has a lease key |
-//! | 4.25 | 4.25.1 | version 1: persistent handles, references for inner structures, time stamps only once |
+//! [`Layout`] says which members a version has.
 
 use frame::Database;
 use statedb::{
@@ -29,7 +23,7 @@ use super::parts::{
     write_db_rec, write_file_key, write_lease_key, write_lock, write_server_id, write_sid, write_stat,
     write_unix_micros, write_unix_nanos,
 };
-use crate::version::Layout;
+use crate::Layout;
 
 /// The length of a `struct lock_struct` of version 0 on a 64-bit machine.
 const LOCK_STRUCT_LEN: usize = 72;
@@ -38,21 +32,18 @@ const LOCK_STRUCT_LEN: usize = 72;
 /// to make the length a multiple of 8.
 const LOCK_STRUCT_PADDING: usize = 7;
 
-impl Layout {
+/// Reads and writes the structures of one layout.
+#[derive(Clone, Copy)]
+pub(super) struct Codec(pub(super) Layout);
+
+impl Codec {
     /// Samba's version number of the structures.
     fn version(self) -> u32 {
-        self.has_version_1().into()
-    }
-
-    fn marks_have_lease_keys(self) -> bool {
-        match self {
-            Self::V4_17 | Self::V4_19 | Self::V4_21 => false,
-            Self::V4_22 | Self::V4_25 => true,
-        }
+        self.0.has_version_1.into()
     }
 
     fn read_version(self, reader: &mut NdrReader<'_>, field: &'static str) -> Result<(), RecordError> {
-        reader.constant(field, self.version(), if self.has_version_1() { "version 1" } else { "version 0" })
+        reader.constant(field, self.version(), if self.0.has_version_1 { "version 1" } else { "version 0" })
     }
 
     /// Reads the envelope of an `smbXsrv_*_global` structure, and returns its sequence number.
@@ -60,7 +51,7 @@ impl Layout {
         self.read_version(reader, "version")?;
         let seqnum = reader.u32("seqnum")?;
         self.read_version(reader, "info.level")?;
-        if self.has_version_1() {
+        if self.0.has_version_1 {
             reader.reference("info")?
         } else {
             reader.pointer_to_some("info")?
@@ -73,7 +64,7 @@ impl Layout {
         writer.u32(self.version());
         writer.u32(seqnum);
         writer.u32(self.version());
-        if self.has_version_1() {
+        if self.0.has_version_1 {
             writer.reference()
         } else {
             writer.pointer(true)
@@ -87,15 +78,15 @@ impl Layout {
         seqnum: u32,
     ) -> Result<OpenGlobal, RecordError> {
         const NO_FILE: FileKey = FileKey { device: 0, inode: 0, extid: 0 };
-        let v1 = self.has_version_1();
-        if self == Self::V4_17 {
+        let (v1, has_action) = (self.0.has_version_1, self.0.open_has_create_action);
+        if self.0.open_has_db_rec {
             read_db_rec(reader)?;
         }
         Ok(OpenGlobal {
             seqnum,
             server_id: read_server_id(reader, "server_id")?,
-            session_global_id: if v1 { reader.hyper("session_global_id")? } else { 0 },
-            tcon_global_id: if v1 { reader.u32("tcon_global_id")? } else { 0 },
+            session_global_id: if has_action { reader.hyper("session_global_id")? } else { 0 },
+            tcon_global_id: if has_action { reader.u32("tcon_global_id")? } else { 0 },
             open_global_id: reader.u32("open_global_id")?,
             open_persistent_id: DurableFileId(reader.hyper("open_persistent_id")?),
             open_volatile_id: reader.hyper("open_volatile_id")?,
@@ -110,7 +101,7 @@ impl Layout {
                 high: if v1 { reader.hyper("app_instance_vhigh")? } else { 0 },
                 low: if v1 { reader.hyper("app_instance_vlow")? } else { 0 },
             },
-            create_action: if v1 { reader.u32("create_action")? } else { 0 },
+            create_action: if has_action { reader.u32("create_action")? } else { 0 },
             disconnect_time: NtTime(reader.udlong("disconnect_time")?),
             durable_timeout: Millis(u64::from(reader.u32("durable_timeout_msec")?)),
             durable: reader.bool8("durable")?,
@@ -123,12 +114,12 @@ impl Layout {
     }
 
     pub(super) fn write_open(self, writer: &mut NdrWriter, open: &OpenGlobal) {
-        let v1 = self.has_version_1();
-        if self == Self::V4_17 {
+        let (v1, has_action) = (self.0.has_version_1, self.0.open_has_create_action);
+        if self.0.open_has_db_rec {
             write_db_rec(writer);
         }
         write_server_id(writer, open.server_id);
-        if v1 {
+        if has_action {
             writer.hyper(open.session_global_id);
             writer.u32(open.tcon_global_id);
         }
@@ -147,6 +138,8 @@ impl Layout {
         if v1 {
             writer.hyper(open.app_instance_version.high);
             writer.hyper(open.app_instance_version.low);
+        }
+        if has_action {
             writer.u32(open.create_action);
         }
         writer.udlong(open.disconnect_time.0);
@@ -162,7 +155,7 @@ impl Layout {
     }
 
     fn read_cookie(self, reader: &mut NdrReader<'_>) -> Result<DurableCookie, RecordError> {
-        let v0 = !self.has_version_1();
+        let (v0, delays) = (!self.0.has_version_1, self.0.delays_write_time);
         read_cookie_magic(reader)?;
         self.read_version(reader, "backend_cookie.version")?;
         let allow_reconnect = reader.bool8("backend_cookie.allow_reconnect")?;
@@ -174,10 +167,16 @@ impl Layout {
             file,
             initial_allocation_size: reader.hyper("backend_cookie.initial_allocation_size")?,
             position: reader.hyper("backend_cookie.position_information")?,
-            update_write_time_triggered: v0 && reader.bool8("backend_cookie.update_write_time_triggered")?,
-            update_write_time_on_close: v0 && reader.bool8("backend_cookie.update_write_time_on_close")?,
+            update_write_time_triggered: delays
+                && reader.bool8("backend_cookie.update_write_time_triggered")?,
+            update_write_time_on_close: delays
+                && reader.bool8("backend_cookie.update_write_time_on_close")?,
             write_time_forced: reader.bool8("backend_cookie.write_time_forced")?,
-            close_write_time: NtTime(if v0 { reader.udlong("backend_cookie.close_write_time")? } else { 0 }),
+            close_write_time: NtTime(if delays {
+                reader.udlong("backend_cookie.close_write_time")?
+            } else {
+                0
+            }),
             initial_delete_on_close: !v0 && reader.bool8("backend_cookie.initial_delete_on_close")?,
             stat: read_stat(reader)?,
             service_path: reader.string("backend_cookie.servicepath")?,
@@ -204,19 +203,21 @@ impl Layout {
         writer.pointer(true);
         writer.hyper(cookie.initial_allocation_size);
         writer.hyper(cookie.position);
-        if self.has_version_1() {
-            writer.bool8(cookie.write_time_forced);
-            writer.bool8(cookie.initial_delete_on_close);
-        } else {
+        if self.0.delays_write_time {
             writer.bool8(cookie.update_write_time_triggered);
             writer.bool8(cookie.update_write_time_on_close);
-            writer.bool8(cookie.write_time_forced);
+        }
+        writer.bool8(cookie.write_time_forced);
+        if self.0.delays_write_time {
             writer.udlong(cookie.close_write_time.0);
+        }
+        if self.0.has_version_1 {
+            writer.bool8(cookie.initial_delete_on_close);
         }
         write_stat(writer, &cookie.stat);
         writer.string(&cookie.service_path);
         writer.string(&cookie.base_name);
-        if !self.has_version_1() {
+        if !self.0.has_version_1 {
             cookie.stat.times().into_iter().for_each(|time| write_unix_nanos(writer, time));
         }
     }
@@ -226,7 +227,7 @@ impl Layout {
         self,
         reader: &mut NdrReader<'_>,
     ) -> Result<ShareModeData, RecordError> {
-        let v1 = self.has_version_1();
+        let v1 = self.0.has_version_1;
         if v1 {
             self.read_version(reader, "version")?;
         }
@@ -245,12 +246,13 @@ impl Layout {
         let has_stream_name = reader.pointer("stream_name")?;
         let num_persistent = if v1 { reader.u32("num_persistent")? } else { 0 };
         let marks = self.read_delete_marks(reader)?;
+        let delays = self.0.delays_write_time;
         Ok(ShareModeData {
             unique_content_epoch,
             flags,
             num_persistent,
-            old_write_time: NtTime(if v1 { 0 } else { reader.udlong("old_write_time")? }),
-            changed_write_time: NtTime(if v1 { 0 } else { reader.udlong("changed_write_time")? }),
+            old_write_time: NtTime(if delays { reader.udlong("old_write_time")? } else { 0 }),
+            changed_write_time: NtTime(if delays { reader.udlong("changed_write_time")? } else { 0 }),
             file: read_file_key(reader, "id")?,
             service_path: reader.string_if(has_service_path, "servicepath")?,
             base_name: reader.string_if(has_base_name, "base_name")?,
@@ -260,7 +262,7 @@ impl Layout {
     }
 
     pub(super) fn write_share_mode_data(self, writer: &mut NdrWriter, data: &ShareModeData) {
-        let v1 = self.has_version_1();
+        let v1 = self.0.has_version_1;
         if v1 {
             writer.u32(self.version());
             write_summary(writer, data);
@@ -277,7 +279,7 @@ impl Layout {
             writer.u32(data.num_persistent);
         }
         self.write_delete_marks(writer, &data.delete_tokens.marks);
-        if !v1 {
+        if self.0.delays_write_time {
             writer.udlong(data.old_write_time.0);
             writer.udlong(data.changed_write_time.0);
         }
@@ -290,7 +292,7 @@ impl Layout {
 
     /// Reads the marks for deletion, without their tokens. The number of marks precedes them twice.
     fn read_delete_marks(self, reader: &mut NdrReader<'_>) -> Result<Vec<DeleteMark>, RecordError> {
-        let (has_key, v1) = (self.marks_have_lease_keys(), self.has_version_1());
+        let (has_key, v1) = (self.0.marks_have_lease_keys, self.0.has_version_1);
         // A mark has three 32-bit numbers and, depending on the layout, a lease key and a persistent id.
         let mark_len = 12 + 16 * usize::from(has_key) + 8 * usize::from(v1);
         let announced = reader.u32("num_delete_tokens")?;
@@ -319,7 +321,7 @@ impl Layout {
     }
 
     fn write_delete_marks(self, writer: &mut NdrWriter, marks: &[DeleteMark]) {
-        let has_key = self.marks_have_lease_keys();
+        let has_key = self.0.marks_have_lease_keys;
         writer.count(marks.len());
         writer.count(marks.len());
         for mark in marks {
@@ -328,7 +330,7 @@ impl Layout {
             if has_key {
                 write_lease_key(writer, mark.parent_lease_key);
             }
-            if self.has_version_1() {
+            if self.0.has_version_1 {
                 writer.hyper(mark.open_persistent_id.0);
             }
             writer.pointer(mark.has_nt_token);
@@ -336,16 +338,11 @@ impl Layout {
         }
     }
 
-    /// The length of an open's entry among the share modes.
-    pub(super) fn share_mode_entry_len(self) -> usize {
-        if self.has_version_1() { 128 } else { 132 }
-    }
-
     pub(super) fn read_share_mode_entry(
         self,
         reader: &mut NdrReader<'_>,
     ) -> Result<ShareModeEntry, RecordError> {
-        let v1 = self.has_version_1();
+        let (v1, has_options) = (self.0.has_version_1, self.0.entry_has_private_options);
         let entry = ShareModeEntry {
             server_id: read_server_id(reader, "share_modes.pid")?,
             op_mid: reader.hyper("share_modes.op_mid")?,
@@ -355,7 +352,7 @@ impl Layout {
             lease_key: read_lease_key(reader, "share_modes.lease_key")?,
             access_mask: AccessMask(reader.u32("share_modes.access_mask")?),
             share_access: ShareAccess(reader.u32("share_modes.share_access")?),
-            private_options: if v1 { 0 } else { reader.u32("share_modes.private_options")? },
+            private_options: if has_options { reader.u32("share_modes.private_options")? } else { 0 },
             time: read_unix_micros(reader)?,
             share_file_id: reader.udlong("share_modes.share_file_id")?,
             uid: reader.u32("share_modes.uid")?,
@@ -370,7 +367,7 @@ impl Layout {
     }
 
     pub(super) fn write_share_mode_entry(self, writer: &mut NdrWriter, entry: &ShareModeEntry) {
-        let v1 = self.has_version_1();
+        let v1 = self.0.has_version_1;
         write_server_id(writer, entry.server_id);
         writer.hyper(entry.op_mid);
         writer.u16(entry.op_type);
@@ -381,7 +378,7 @@ impl Layout {
         write_lease_key(writer, entry.lease_key);
         writer.u32(entry.access_mask.0);
         writer.u32(entry.share_access.0);
-        if !v1 {
+        if self.0.entry_has_private_options {
             writer.u32(entry.private_options);
         }
         write_unix_micros(writer, entry.time);
@@ -403,12 +400,12 @@ impl BrlockEntry {
     /// [`RecordError`] if the value does not match `layout`.
     pub fn decode_all(layout: Layout, value: &[u8]) -> Result<Vec<Self>, RecordError> {
         let mut reader = NdrReader::new(Database::Brlock, value);
-        if !layout.has_version_1() || value.is_empty() {
+        if !layout.has_version_1 || value.is_empty() {
             return reader.items("lock_struct", LOCK_STRUCT_LEN, read_lock);
         }
         // The only big-endian number in all these records.
         let version = u32::from_be_bytes(reader.array("version")?);
-        if version != layout.version() {
+        if version != Codec(layout).version() {
             return Err(reader.error_at(0, "version", Problem::unexpected(version, "version 1")));
         }
         let lock_len = LOCK_STRUCT_LEN + 1 + LOCK_STRUCT_PADDING;
@@ -433,14 +430,14 @@ impl BrlockEntry {
         let mut writer = NdrWriter::default();
         for lock in locks {
             write_lock(&mut writer, lock);
-            if layout.has_version_1() {
+            if layout.has_version_1 {
                 writer.bool8(lock.persistent);
                 writer.align(8);
             }
         }
         // Alignment counts from the first lock, not from the version.
-        match layout.has_version_1() && !locks.is_empty() {
-            true => [&layout.version().to_be_bytes()[..], &writer.into_bytes()].concat(),
+        match layout.has_version_1 && !locks.is_empty() {
+            true => [&Codec(layout).version().to_be_bytes()[..], &writer.into_bytes()].concat(),
             false => writer.into_bytes(),
         }
     }

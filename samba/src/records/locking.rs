@@ -65,9 +65,9 @@ pub struct ShareModeData {
     pub num_persistent: u32,
     /// The marks for deletion.
     pub delete_tokens: DeleteTokens,
-    /// The file's last write time at the moment of its first open. Before 4.25.
+    /// The file's last write time at the moment of its first open. Before 4.23.
     pub old_write_time: NtTime,
-    /// The last write time that a client has set. Before 4.25.
+    /// The last write time that a client has set. Before 4.23.
     pub changed_write_time: NtTime,
     /// The file.
     pub file: FileKey,
@@ -163,16 +163,16 @@ pub struct ShareModeEntry {
     pub access_mask: AccessMask,
     /// The access that other opens may have.
     pub share_access: ShareAccess,
-    /// Options of the CREATE that only smbd's own emulations need. Before 4.25.
+    /// Options of the CREATE that only smbd's own emulations need. Before 4.23.
     pub private_options: u32,
     /// When the open was made. This time links the entry to the open's record in `smbXsrv_open_global.tdb`.
     pub time: UnixMicros,
     /// The number of the open within its process, or the persistent id if the open is disconnected. Since
-    /// 4.25 it is always the persistent id.
+    /// 4.25 it is always the persistent id, and in 4.24 after a reclaim.
     pub share_file_id: u64,
     /// The Unix user.
     pub uid: u32,
-    /// `SHARE_ENTRY_FLAG_POSIX_OPEN` and, since 4.25, others.
+    /// `SHARE_ENTRY_FLAG_POSIX_OPEN` and, since 4.23, others.
     pub flags: u16,
     /// A hash of the file's name.
     pub name_hash: u32,

@@ -14,9 +14,9 @@ pub struct OpenGlobal {
     pub seqnum: u32,
     /// The process that has the open.
     pub server_id: ServerId,
-    /// The session of the open; zero while it is disconnected. Since 4.25.
+    /// The session of the open; zero while it is disconnected. Since 4.23.
     pub session_global_id: u64,
-    /// The tree connect of the open; zero while it is disconnected. Since 4.25.
+    /// The tree connect of the open; zero while it is disconnected. Since 4.23.
     pub tcon_global_id: u32,
     /// The record's own key.
     pub open_global_id: u32,
@@ -40,7 +40,7 @@ pub struct OpenGlobal {
     pub app_instance_id: [u8; 16],
     /// The AppInstanceVersion; zero if the client sent none. Since 4.25.
     pub app_instance_version: AppInstanceVersion,
-    /// The CreateAction of the response (MS-SMB2 2.2.14). Since 4.25.
+    /// The CreateAction of the response (MS-SMB2 2.2.14). Since 4.23.
     pub create_action: u32,
     /// When the client was disconnected; zero while it is connected.
     pub disconnect_time: NtTime,
@@ -94,13 +94,13 @@ pub struct DurableCookie {
     pub initial_allocation_size: u64,
     /// FilePositionInformation at the time of the store.
     pub position: u64,
-    /// Whether a write has started the delayed update of the last write time. Before 4.25.
+    /// Whether a write has started the delayed update of the last write time. Before 4.23.
     pub update_write_time_triggered: bool,
-    /// Whether the last write time is to be set at the CLOSE. Before 4.25.
+    /// Whether the last write time is to be set at the CLOSE. Before 4.23.
     pub update_write_time_on_close: bool,
     /// Whether the client has set the last write time itself.
     pub write_time_forced: bool,
-    /// The last write time to set at the CLOSE. Before 4.25.
+    /// The last write time to set at the CLOSE. Before 4.23.
     pub close_write_time: NtTime,
     /// Whether the open was made with FILE_DELETE_ON_CLOSE. Since 4.25.
     pub initial_delete_on_close: bool,

@@ -4,6 +4,7 @@ use frame::Database;
 use statedb::{ByteRangeLock, DurableFileId, LeaseEpoch, LeaseState};
 
 use super::brlock::BrlockEntry;
+use super::codec::Codec;
 use super::error::RecordError;
 use super::identity::{NtTime, ServerId};
 use super::lease::{LeaseFile, LeaseRecord};
@@ -15,7 +16,7 @@ use super::parts::{
     write_file_key, write_packed_server_id, write_server_id,
 };
 use super::tcon_global::TconGlobal;
-use crate::version::Layout;
+use crate::Layout;
 
 impl OpenGlobal {
     /// Decodes a record's value.
@@ -25,8 +26,8 @@ impl OpenGlobal {
     /// [`RecordError`] if the value does not match `layout`.
     pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
         let mut reader = NdrReader::new(Database::OpenGlobal, value);
-        let seqnum = layout.read_envelope(&mut reader)?;
-        let open = layout.read_open(&mut reader, seqnum)?;
+        let seqnum = Codec(layout).read_envelope(&mut reader)?;
+        let open = Codec(layout).read_open(&mut reader, seqnum)?;
         reader.end("lock_sequence_array")?;
         Ok(open)
     }
@@ -35,8 +36,8 @@ impl OpenGlobal {
     #[must_use]
     pub fn encode(&self, layout: Layout) -> Vec<u8> {
         let mut writer = NdrWriter::default();
-        layout.write_envelope(&mut writer, self.seqnum);
-        layout.write_open(&mut writer, self);
+        Codec(layout).write_envelope(&mut writer, self.seqnum);
+        Codec(layout).write_open(&mut writer, self);
         writer.into_bytes()
     }
 }
@@ -49,7 +50,7 @@ impl TconGlobal {
     /// [`RecordError`] if the value does not match `layout`.
     pub fn decode(layout: Layout, value: &[u8]) -> Result<Self, RecordError> {
         let mut reader = NdrReader::new(Database::TconGlobal, value);
-        let seqnum = layout.read_envelope(&mut reader)?;
+        let seqnum = Codec(layout).read_envelope(&mut reader)?;
         read_db_rec(&mut reader)?;
         let tcon = Self {
             seqnum,
@@ -70,7 +71,7 @@ impl TconGlobal {
     #[must_use]
     pub fn encode(&self, layout: Layout) -> Vec<u8> {
         let mut writer = NdrWriter::default();
-        layout.write_envelope(&mut writer, self.seqnum);
+        Codec(layout).write_envelope(&mut writer, self.seqnum);
         write_db_rec(&mut writer);
         writer.u32(self.tcon_global_id);
         writer.u32(self.tcon_wire_id);
@@ -249,11 +250,11 @@ impl ShareModes {
     /// The part of a record that its lock protects, byte for byte as smbd would store it.
     pub(crate) fn encode(&self, layout: Layout) -> Vec<u8> {
         let mut writer = NdrWriter::default();
-        writer.blob(self.data.as_ref(), |writer, data| layout.write_share_mode_data(writer, data));
+        writer.blob(self.data.as_ref(), |writer, data| Codec(layout).write_share_mode_data(writer, data));
         for share_mode_entry in &self.entries {
             // Each entry is marshalled separately: alignment counts from its beginning.
             let mut entry = NdrWriter::default();
-            layout.write_share_mode_entry(&mut entry, share_mode_entry);
+            Codec(layout).write_share_mode_entry(&mut entry, share_mode_entry);
             writer.raw(&entry.into_bytes());
         }
         writer.into_bytes()
@@ -261,8 +262,9 @@ impl ShareModes {
 }
 
 fn read_share_modes(layout: Layout, reader: &mut NdrReader<'_>) -> Result<ShareModes, RecordError> {
-    let data = reader.blob("share_mode_data", |reader| layout.read_share_mode_data(reader))?;
-    let entry_len = layout.share_mode_entry_len();
-    let entries = reader.items("share_modes", entry_len, |reader| layout.read_share_mode_entry(reader))?;
+    let data = reader.blob("share_mode_data", |reader| Codec(layout).read_share_mode_data(reader))?;
+    let entry_len = usize::from(layout.share_mode_entry_len);
+    let entries =
+        reader.items("share_modes", entry_len, |reader| Codec(layout).read_share_mode_entry(reader))?;
     Ok(ShareModes { data, entries })
 }

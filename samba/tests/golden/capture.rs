@@ -412,7 +412,7 @@ fn persistent_handle_is_not_converted_to_a_layout_without_them() {
     let mut persistent = image;
     assert_eq!(persistent.update_open_global(&open.encode(Layout::V4_25)), Ok(ImageChange::Changed));
     assert_eq!(persistent.describe(share()).durability, Durability::Persistent);
-    for layout in Layout::ALL.into_iter().filter(|layout| *layout != Layout::V4_25) {
+    for layout in Layout::ALL.into_iter().filter(|layout| !layout.has_version_1) {
         let error = persistent.in_layout(layout).unwrap_err();
         assert!(error.to_string().contains("a persistent handle"), "{error}");
     }
@@ -472,7 +472,7 @@ fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
             has_nt_token: false,
             has_unix_token: false,
         });
-        if layout != Layout::V4_25 {
+        if layout.delays_write_time {
             data.changed_write_time = NtTime(5);
         }
 
@@ -480,7 +480,7 @@ fn image_of_a_file_with_a_reused_inode_ignores_the_deleted_file() {
         assert_eq!(image.update_locking(Some(&record.encode(layout))), Ok(ImageChange::Changed));
         image.restore_name(path, name_hash);
         assert_eq!(image.path(), path);
-        assert_eq!(image.data().changed_write_time, NtTime(if layout == Layout::V4_25 { 0 } else { 5 }));
+        assert_eq!(image.data().changed_write_time, NtTime(if layout.delays_write_time { 5 } else { 0 }));
         assert!(image.data().delete_tokens.marks.is_empty());
 
         // Changes of the file itself are recognised: its own mark, and a rename in two steps, as smbd stores

@@ -80,9 +80,9 @@ fn damaged_byte_is_detected_or_kept() {
 
 /// Whether a byte is padding of a C structure, which need not be zero.
 fn is_brlock_padding(layout: Layout, offset: usize) -> bool {
-    match layout {
-        Layout::V4_17 | Layout::V4_19 | Layout::V4_21 | Layout::V4_22 => (12..16).contains(&(offset % 72)),
-        Layout::V4_25 => offset >= 4 && matches!((offset - 4) % 80, 12..16 | 73..80),
+    match layout.has_version_1 {
+        false => (12..16).contains(&(offset % 72)),
+        true => offset >= 4 && matches!((offset - 4) % 80, 12..16 | 73..80),
     }
 }
 
@@ -110,7 +110,11 @@ proptest! {
 /// The shim finds the locks in a record by their length.
 #[test]
 fn length_of_a_lock_is_known() {
-    assert_eq!(Layout::ALL.map(BrlockEntry::encoded_len), [72, 72, 72, 72, 80]);
+    for layout in Layout::ALL {
+        let two_locks = Situation::load(layout, "rwh_v2_locks").value(Database::Brlock).len();
+        let version_len = if layout.has_version_1 { 4 } else { 0 };
+        assert_eq!(2 * BrlockEntry::encoded_len(layout) + version_len, two_locks, "{layout}");
+    }
 }
 
 #[test]
@@ -118,11 +122,8 @@ fn error_says_what_is_wrong_and_where() {
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "rwh_v2_locks");
         let mut value = situation.value(Database::OpenGlobal).to_vec();
-        let durable = match layout {
-            Layout::V4_17 => 168,
-            Layout::V4_19 | Layout::V4_21 | Layout::V4_22 => 160,
-            Layout::V4_25 => 216,
-        };
+        // Padding and the length of the cookie follow it.
+        let durable = value.windows(11).position(|window| window == b"VFS_DEFAULT").unwrap() - 8;
         value[durable] = 7;
         let error = OpenGlobal::decode(layout, &value).unwrap_err().to_string();
         let expected = format!("smbXsrv_open_global.tdb: durable at offset {durable}: 0x7 is not 0 or 1");
@@ -149,10 +150,8 @@ fn tree_connect_names_its_share() {
         let situation = Situation::load(layout, "stores_of_a_create");
         let stores =
             situation.values(Database::TconGlobal).map(|value| TconGlobal::decode(layout, value).unwrap());
-        let mut stores = stores.filter(|tcon| tcon.share_name == "share");
-        let (making, made) = (stores.next().unwrap(), stores.next().unwrap());
-        assert_eq!(making.tcon_global_id, made.tcon_global_id);
-        assert_eq!(making.signing_flags, 0);
+        let made = stores.filter(|tcon| tcon.share_name == "share").last().unwrap();
+        assert_eq!(made.tcon_global_id, made.tcon_wire_id);
         assert_ne!(made.signing_flags, 0);
     }
 }
@@ -170,12 +169,10 @@ fn record_without_opens_is_only_a_lock() {
 
 #[test]
 fn layouts_do_not_decode_each_others_opens() {
-    const WITH_THE_SAME_OPENS: [Layout; 3] = [Layout::V4_19, Layout::V4_21, Layout::V4_22];
     for layout in Layout::ALL {
         let situation = Situation::load(layout, "rwh_v2_locks");
         for other in Layout::ALL {
-            let is_same =
-                other == layout || [layout, other].iter().all(|one| WITH_THE_SAME_OPENS.contains(one));
+            let is_same = other.open_len == layout.open_len;
             let decoded = OpenGlobal::decode(other, situation.value(Database::OpenGlobal));
             assert_eq!(decoded.is_ok(), is_same, "{layout} by {other}");
         }

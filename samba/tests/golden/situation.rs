@@ -120,16 +120,14 @@ impl Situation {
     }
 }
 
-/// Whether there is a type for this record. Samba 4.25 keeps its replay cache in the database of the opens,
+/// Whether there is a type for this record. Since 4.23, Samba keeps its replay cache among the opens,
 /// under keys with another length.
 pub(crate) fn is_known(database: Database, key: &[u8]) -> bool {
     database != Database::OpenGlobal || key.len() == size_of::<u32>()
 }
 
 fn testdata(layout: Layout) -> PathBuf {
-    // There are no records of 4.20 and 4.21, whose structures are those of 4.19.
-    let recorded = if layout == Layout::V4_21 { Layout::V4_19 } else { layout };
-    let directory = format!("v{}", recorded.to_string().replace('.', "_"));
+    let directory = format!("v{}", layout.to_string().replace('.', "_"));
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata").join(directory)
 }
 

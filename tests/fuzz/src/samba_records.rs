@@ -187,9 +187,7 @@ fn check_placing(image: &OpenImage, locking: LockingRecord) {
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
     let mut seeds = Vec::new();
-    // There are no records of 4.20 and 4.21, whose structures are those of 4.19.
-    let recorded = Layout::ALL.into_iter().filter(|layout| *layout != Layout::V4_21);
-    for (layout, situation, records) in recorded.flat_map(situations) {
+    for (layout, situation, records) in Layout::ALL.into_iter().flat_map(situations) {
         let situation = format!("{layout}-{situation}");
         for (index, (database, _, value)) in records.iter().enumerate() {
             let name = format!("{situation}-{index}-{}", database.file_name().trim_end_matches(".tdb"));

@@ -86,6 +86,7 @@ pub fn seeds() -> Vec<Seed> {
         client: vec![192, 0, 2, 7],
         smb_conf: Vec::new(),
         unbound_hooks: Vec::new(),
+        differences: Vec::new(),
     };
     let requests = [
         ("hello", hello),

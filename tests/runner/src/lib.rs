@@ -26,7 +26,7 @@ use std::{
 #[doc(hidden)]
 pub use inventory::submit;
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
-pub use need::{Need, ROOT_VERSIONS, linux_client_dir};
+pub use need::{Need, linux_client_dir, root_versions};
 use need::{Selection, Verdict};
 use report::LeftOut;
 pub use runner_macros::test;
@@ -83,7 +83,7 @@ impl Test {
         }
         if self.needs.contains(&Need::OtherSambas) || self.needs.contains(&Need::EverySamba) {
             let other = |version| case(format!("{name}::{version}"), Need::SambaVersion(version));
-            cases.extend(ROOT_VERSIONS.map(other));
+            cases.extend(root_versions().map(other));
         }
         cases
     }

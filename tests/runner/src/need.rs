@@ -1,16 +1,27 @@
 //! What a test can need, and whether this machine has it.
 
-use std::{collections::BTreeMap, env, path::PathBuf, process::Command, sync::Mutex};
+use std::{
+    collections::BTreeMap,
+    env,
+    path::PathBuf,
+    process::Command,
+    sync::{LazyLock, Mutex},
+};
 
 use crate::report::LeftOut;
 
-/// The versions of Samba that `tests/roots/make` installs in root directories.
-pub const ROOT_VERSIONS: [&str; 4] = ["4.19", "4.21", "4.22", "4.25"];
+/// The versions of Samba that tests look for in root directories: all known ones but the oldest, which the
+/// gate has installed.
+pub fn root_versions() -> impl Iterator<Item = &'static str> {
+    static VERSIONS: LazyLock<Vec<String>> =
+        LazyLock::new(|| frame::Release::ALL.iter().skip(1).map(ToString::to_string).collect());
+    VERSIONS.iter().map(String::as_str)
+}
 
 /// If this is 1, a test fails if it lacks a privilege or something that `.ci/run` installs.
 const REQUIRE_SAMBA: &str = "HOLDFAST_REQUIRE_SAMBA";
 
-/// If this is 1, a test fails if it lacks one of the [`ROOT_VERSIONS`].
+/// If this is 1, a test fails if it lacks one of the [`root_versions`].
 const REQUIRE_SAMBA_ROOTS: &str = "HOLDFAST_REQUIRE_SAMBA_ROOTS";
 
 /// An argument of `#[test(…)]`. `Long`, `Manual` and the privileged needs keep a test out of a plain `cargo
@@ -25,11 +36,11 @@ pub enum Need {
     Alone,
     /// The installed Samba.
     Samba,
-    /// This one of the [`ROOT_VERSIONS`], with its CTDB, tools and modules. Privileged.
+    /// This one of the [`root_versions`], with its CTDB, tools and modules. Privileged.
     SambaVersion(&'static str),
-    /// One test with the installed Samba, and one with each of the [`ROOT_VERSIONS`].
+    /// One test with the installed Samba, and one with each of the [`root_versions`].
     EverySamba,
-    /// One test with each of the [`ROOT_VERSIONS`].
+    /// One test with each of the [`root_versions`].
     OtherSambas,
     /// `ctdbd`.
     Ctdb,
@@ -110,7 +121,7 @@ impl Need {
             Self::Systemd => (has("dh make systemctl"), &["debhelper", "systemd"]),
             Self::SambaVersion(version) => {
                 let roots = "${HOLDFAST_SAMBA_ROOTS:-/var/cache/holdfast/samba-roots}";
-                let name = "another version of Samba, which `tests/roots/make` installs";
+                let name = "another version of Samba, in a root directory (docs/internals/samba-versions.md)";
                 return scripted(format!(r#"test -d "{roots}/{version}""#), name.to_owned());
             }
             Self::LinuxClient => {

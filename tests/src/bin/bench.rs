@@ -95,8 +95,9 @@ struct Arguments {
     /// Let every commit wait for the disks, as without `[node] memory_dir`.
     #[arg(long)]
     no_memory_dir: bool,
-    /// The version of Samba, such as 4.22, from `tests/roots/make`; by default the installed one.
-    #[arg(long, value_name = "VERSION")]
+    /// Another Samba than the installed one: a version from `tests/roots/make`, such as 4.22, or the absolute
+    /// path of any root directory with Samba.
+    #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
     /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]

@@ -63,8 +63,9 @@ struct Arguments {
     /// The values of holdfast:durability that the shares have in turn.
     #[arg(long, value_name = "MODE", value_delimiter = ',', default_value = "strict,relaxed")]
     durability: Vec<DurabilityMode>,
-    /// The version of Samba, such as 4.22, from `tests/roots/make`; by default the installed one.
-    #[arg(long, value_name = "VERSION")]
+    /// Another Samba than the installed one: a version from `tests/roots/make`, such as 4.22, or the absolute
+    /// path of any root directory with Samba.
+    #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
     /// Run one Samba cluster, with a ctdbd beside each smbd. By default, the smbds are separate.
     #[arg(long)]

@@ -21,8 +21,9 @@ use wildmatch::WildMatch;
 #[derive(Debug, Parser)]
 #[command(name = "conformance")]
 struct Arguments {
-    /// The version of Samba, such as 4.22, from `tests/roots/make`; by default the installed one.
-    #[arg(long, value_name = "VERSION")]
+    /// Another Samba than the installed one: a version from `tests/roots/make`, such as 4.22, or the absolute
+    /// path of any root directory with Samba.
+    #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
     /// Run smbd as if it were linked with -Bsymbolic-functions, like Ubuntu's, on copies of its libraries.
     #[arg(long)]

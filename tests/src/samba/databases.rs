@@ -7,7 +7,7 @@ use ::samba::{
     records::{BrlockEntry, OpenGlobal, file_key},
     tdb::{ChangeCount, RawRecord, Tdb, TdbFile},
 };
-use frame::{Database, RecordKey};
+use frame::{Database, RecordKey, Release};
 
 use super::{SambaTools, Smbd};
 use crate::smb_client::{CreateRequest, LockElement, Tree};
@@ -19,7 +19,7 @@ impl SambaTools {
     /// If Holdfast does not support the version.
     pub fn layout(&self) -> Layout {
         let version = SambaVersion::of_smbd(self.smbd()).expect("smbd says its version");
-        Layout::for_version(&version).expect("the version is supported")
+        Release::named(&version.to_string()).expect("the version is supported").layout
     }
 }
 
@@ -50,7 +50,7 @@ impl Smbd {
                 stored.into_iter().map(|RawRecord { key, value }| (RecordKey { database, key }, value)),
             );
         }
-        // Samba 4.25 keeps its replay cache in the same database, under longer keys.
+        // Since 4.23, Samba keeps its replay cache in the same database, under longer keys.
         let is_open =
             |key: &RecordKey| key.database == Database::OpenGlobal && key.key.len() == size_of::<u32>();
         let opens = records.iter().filter(|(key, _)| is_open(key)).map(|(_, value)| value);

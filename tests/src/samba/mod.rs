@@ -7,7 +7,7 @@
 //! production. As an ordinary user, `smbd` serves only that user.
 
 mod databases;
-mod symbolic;
+mod libraries;
 mod tools;
 
 use std::{
@@ -71,7 +71,7 @@ pub enum SambaError {
         program: &'static str,
     },
     /// There is no root directory with this version.
-    #[error("there is no Samba {version} in {} (tests/roots/make {version} makes it)", root.display())]
+    #[error("there is no Samba {version} in {} (see docs/internals/samba-versions.md)", root.display())]
     NoRoot {
         /// The version.
         version: String,
@@ -438,6 +438,11 @@ impl Smbd {
     /// Replaces its environment variables from the next start on, and returns the previous ones.
     pub fn replace_env(&mut self, env: Vec<(String, String)>) -> Vec<(String, String)> {
         std::mem::replace(&mut self.env, env)
+    }
+
+    /// Replaces its version of Samba from the next start on.
+    pub fn install(&mut self, tools: SambaTools) {
+        self.tools = tools;
     }
 
     /// Starts it unless it is running, and returns when it accepts connections.

@@ -14,12 +14,12 @@ use ::samba::SambaVersion;
 use nix::unistd::Uid;
 use tempfile::TempDir;
 
-use super::{SambaError, prepare, symbolic};
+use super::{SambaError, libraries, prepare};
 
 /// Where distributions install servers. An ordinary user's PATH does not contain these directories.
 const SERVER_DIRS: [&str; 3] = ["/usr/sbin", "/usr/local/sbin", "/usr/local/samba/sbin"];
 
-/// The directory of the root directories made by `tests/roots/make`, one for each version of Samba.
+/// The directory of the root directories, one for each version of Samba.
 pub const SAMBA_ROOTS: &str = "HOLDFAST_SAMBA_ROOTS";
 
 const DEFAULT_ROOTS: &str = "/var/cache/holdfast/samba-roots";
@@ -55,8 +55,8 @@ impl SambaTools {
         Self::at(Home::Machine)
     }
 
-    /// A version of Samba, such as `4.22`, made by `tests/roots/make`. Its processes see the temporary
-    /// directory and the built shim at their ordinary paths. Only root can use it.
+    /// The Samba in a root directory: an absolute path, or a name below [`SAMBA_ROOTS`] such as `4.22`. Its
+    /// processes see the temporary directory and the built shim at their ordinary paths. Only root can use it.
     pub fn in_root(version: &str) -> Result<Self, SambaError> {
         let root = roots().join(version);
         if !root.is_dir() {
@@ -65,7 +65,7 @@ impl SambaTools {
         if !Uid::effective().is_root() {
             return Err(SambaError::RootEntry { version: version.to_owned() });
         }
-        Self::at(Home::Root { commands: Arc::new(commands_of(&root, version)?), root })
+        Self::at(Home::Root { commands: Arc::new(commands_of(&root)?), root })
     }
 
     fn at(home: Home) -> Result<Self, SambaError> {
@@ -82,16 +82,28 @@ impl SambaTools {
     /// The same Samba as if it were linked with `-Bsymbolic-functions`, like Ubuntu's. Its `smbd`s load
     /// patched copies of the libraries from a temporary directory.
     pub fn symbolic(self) -> Result<Self, SambaError> {
-        let copies = tempfile::Builder::new().prefix("holdfast-symbolic-").tempdir();
+        self.with_libraries(libraries::bind)
+    }
+
+    /// The same Samba with another text in its libraries, such as its version or the name of a field.
+    ///
+    /// # Panics
+    /// If the two texts differ in length.
+    pub fn with_text(self, from: &str, to: &str) -> Result<Self, SambaError> {
+        self.with_libraries(|library| libraries::replace(library, from, to))
+    }
+
+    fn with_libraries(self, change: impl Fn(&[u8]) -> libraries::Changed) -> Result<Self, SambaError> {
+        let copies = tempfile::Builder::new().prefix("holdfast-libraries-").tempdir();
         let copies = copies.map_err(prepare(&env::temp_dir()))?;
         match &self.home {
             Home::Machine => {
-                symbolic::copy_libraries(Command::new("ldd").arg(&self.smbd), Path::new("/"), copies.path())?;
+                libraries::copy(Command::new("ldd").arg(&self.smbd), Path::new("/"), copies.path(), change)?;
             }
             Home::Root { root, .. } => {
                 let mut ldd = Command::new("chroot");
                 ldd.arg(root).args(["/usr/bin/ldd", "/usr/sbin/smbd"]);
-                symbolic::copy_libraries(&mut ldd, root, copies.path())?;
+                libraries::copy(&mut ldd, root, copies.path(), change)?;
             }
         }
         Ok(Self { libraries: Some(Arc::new(copies)), ..self })
@@ -166,12 +178,10 @@ fn roots() -> PathBuf {
 }
 
 /// Creates a directory with a command for each program in a root directory.
-fn commands_of(root: &Path, version: &str) -> Result<TempDir, SambaError> {
+fn commands_of(root: &Path) -> Result<TempDir, SambaError> {
     let temporary = env::temp_dir();
-    let commands = tempfile::Builder::new()
-        .prefix(&format!("holdfast-samba-{version}-"))
-        .tempdir()
-        .map_err(prepare(&temporary))?;
+    let commands =
+        tempfile::Builder::new().prefix("holdfast-samba-").tempdir().map_err(prepare(&temporary))?;
     let mut seen_inside = vec![root.to_owned(), temporary];
     // Without the shim there is no protected cluster, but `smbd` alone works.
     let shim = holdfast_tdb::built_library_path().ok();

@@ -12,6 +12,7 @@ mod node_failures;
 mod orphans;
 mod placing;
 mod reclaim;
+mod samba_updates;
 mod samba_versions;
 mod settings;
 mod share_access;

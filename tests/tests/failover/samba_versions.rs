@@ -1,5 +1,4 @@
-//! Every supported version of Samba: the installed one, and those that `tests/roots/make` has installed in
-//! root directories.
+//! Every supported version of Samba: the installed one, and those in root directories.
 
 use std::{
     collections::BTreeSet,
@@ -73,7 +72,7 @@ async fn without_a_sidecar_smbd_works_as_if_the_shim_were_not_there() {
 #[test(EverySamba, Long)]
 async fn open_of_each_version_is_given_back_by_each_version() {
     // A missing version shows in its own test, which is ignored.
-    let in_roots = runner::ROOT_VERSIONS.into_iter().map(SambaTools::in_root);
+    let in_roots = runner::root_versions().map(SambaTools::in_root);
     let from = samba();
     for to in in_roots.chain([SambaTools::find()]).flatten() {
         give_back(&from, &to).await;

@@ -74,7 +74,7 @@ impl LocalOpens {
                     self.close_outdated(&description, request).await?;
                     continue;
                 }
-                let mut image = OpenImage::of(&description, self.smbd.layout)?;
+                let mut image = OpenImage::of(&description, self.smbd.layout()?)?;
                 if break_lease(&mut image, request)? == ImageChange::Changed {
                     changed.replaces.push(ImageDigest::of(&description.image));
                     changed.opens.push(described(&image, &description));
@@ -92,7 +92,7 @@ impl LocalOpens {
         request: OplockBreak,
     ) -> Result<(), Refused> {
         let id = description.durable_file_id;
-        let mut image = OpenImage::of(description, self.smbd.layout)?;
+        let mut image = OpenImage::of(description, self.smbd.layout()?)?;
         if break_lease(&mut image, request)? == ImageChange::Changed {
             info!(durable_file_id = %id, "closing a disconnected open: another client is changing the file");
             self.purge(id).await?;

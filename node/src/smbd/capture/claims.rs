@@ -151,7 +151,7 @@ impl Capture {
             Refusal::NotTried | Refusal::NotTriedReadOnly => {
                 let record = self.opens.share_modes_of(open.file, connection).await?;
                 let opens = record.share_modes().map_or(0, |modes| modes.entries.len());
-                if opens > 1 && !self.opens.smbd.layout.reclaims_beside_other_opens() {
+                if opens > 1 && !self.opens.smbd.layout()?.reclaims_beside_other_opens {
                     CloseReason::SeveralOpens
                 } else if record.has_disconnected(open.durable_file_id) && open.lease_id().is_some() {
                     return Ok(None);

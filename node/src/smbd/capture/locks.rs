@@ -22,7 +22,8 @@ impl LocalOpens {
         taken: &[u8],
         is_first_request: bool,
     ) -> Result<(), Refused> {
-        let decode = |locks| BrlockEntry::decode_all(self.smbd.layout, locks);
+        let layout = self.smbd.layout()?;
+        let decode = |locks| BrlockEntry::decode_all(layout, locks);
         let (released, taken) = (decode(released)?, decode(taken)?);
         let _in_order = self.lock_file(file).await;
         let opens: BTreeSet<_> =
@@ -46,7 +47,7 @@ impl LocalOpens {
         if opens.is_empty() {
             return Ok(());
         }
-        let locks = BrlockEntry::decode_all(self.smbd.layout, value.unwrap_or_default())?;
+        let locks = BrlockEntry::decode_all(self.smbd.layout()?, value.unwrap_or_default())?;
         for local in opens {
             let open = local.description.durable_file_id;
             let now = BrlockEntry::ranges_of(open, &locks);

@@ -41,7 +41,7 @@ impl LocalOpens {
 
     /// Whether a request removes an open, its lease or its locks from a shared record.
     fn is_ended_by(&self, request: &ShimRequest, description: &OpenDescription) -> Result<bool, Refused> {
-        let layout = self.smbd.layout;
+        let layout = self.smbd.layout()?;
         let has_locks = |locks: &[u8]| {
             let locks = BrlockEntry::decode_all(layout, locks)?;
             Ok::<_, Refused>(!BrlockEntry::ranges_of(description.durable_file_id, &locks).is_empty())

@@ -117,11 +117,12 @@ impl LocalOpens {
         // Under CTDB, any node may have removed an entry from the record. `remote_opens` handles that case.
         let is_only_ours = self.smbd.topology.is_only_writer();
         let mut effects = Effects::default();
+        let layout = self.smbd.layout()?;
         // Decoded lazily: an undecodable record is no error if it concerns no protected open.
-        let locking = LazyCell::new(|| LockingRecord::decode(self.smbd.layout, value.unwrap_or_default()));
+        let locking = LazyCell::new(|| LockingRecord::decode(layout, value.unwrap_or_default()));
         let affected = if self.index().sharing(record).next().is_some() {
             let share_modes = locking.as_ref().ok().and_then(LockingRecord::share_modes);
-            self.index().affected(file, share_modes, process, self.smbd.layout)
+            self.index().affected(file, share_modes, process, layout)
         } else {
             Vec::new()
         };
@@ -135,7 +136,7 @@ impl LocalOpens {
         let locking = LazyCell::force(&locking).as_ref().map_err(Clone::clone)?;
         let share_modes = locking.share_modes();
         for local in affected {
-            let before = OpenImage::of(&local.description, self.smbd.layout)?;
+            let before = OpenImage::of(&local.description, self.smbd.layout()?)?;
             let mut image = before.clone();
             let updated = self.update_share_modes(&mut image, share_modes);
             let Some(change) = effects.unless_failed(&local.description, updated) else { continue };
@@ -174,7 +175,7 @@ impl LocalOpens {
         }
         for orphan in orphans {
             // The entry of a placed orphan always differs from its image, so only a missing entry matters.
-            let mut image = OpenImage::of(&orphan.description, self.smbd.layout)?;
+            let mut image = OpenImage::of(&orphan.description, self.smbd.layout()?)?;
             if image.update_share_modes(share_modes)? == ImageChange::Gone {
                 effects.purged.push(orphan.description.durable_file_id);
             }
@@ -193,7 +194,7 @@ impl LocalOpens {
         let mut effects = Effects::default();
         let sharing: Vec<_> = self.index().concerned(SharedRecord::Lease(lease), process).cloned().collect();
         for local in sharing {
-            let mut image = OpenImage::of(&local.description, self.smbd.layout)?;
+            let mut image = OpenImage::of(&local.description, self.smbd.layout()?)?;
             // If the lease is gone, the open is being closed. The delete of its own record follows.
             if image.update_lease(&key, value)? == ImageChange::Changed {
                 effects.changed.push((local.committed, described(&image, &local.description)));

@@ -85,7 +85,7 @@ fn effects(
     value: Option<&[u8]>,
     process: u32,
 ) -> Result<Effects, Refused> {
-    let layout = local.smbd.layout;
+    let layout = local.smbd.layout()?;
     let opens: Vec<_> = local.replica.read(|state| {
         let opens = opens_sharing(state, record).filter(|open| open.arbiter == Arbiter::SmbCluster);
         opens.map(|open| open.description.clone()).collect()
@@ -148,7 +148,7 @@ async fn close_if_contradicted(
 ) -> Result<(), Refused> {
     let id = image.durable_file_id();
     let is_contradicted = if let SharedRecord::Locks(_) = record {
-        let locks = BrlockEntry::decode_all(local.smbd.layout, value)?;
+        let locks = BrlockEntry::decode_all(local.smbd.layout()?, value)?;
         let ended = ended(local, locks.iter().map(|lock| lock.server_id)).await;
         let locks = live_holders(local, &ended).locks_of(&locks);
         // The share modes are not read: another process may hold their lock while it waits for this record.
@@ -174,7 +174,7 @@ async fn is_contradicted(
     value: &[u8],
     connection: &mut SmbdConnection,
 ) -> Result<bool, Refused> {
-    let layout = local.smbd.layout;
+    let layout = local.smbd.layout()?;
     let record = LockingRecord::decode(layout, value)?;
     // The owner of the entry does not matter: this is called only if the entry is missing.
     let traces = Traces::of_orphan(image, None, |_| false);

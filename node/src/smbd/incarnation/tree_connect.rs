@@ -72,7 +72,10 @@ impl Incarnation {
             return Ok(reply_to(&GateDecision::Undecided));
         }
         self.gate.note_entry(&share);
-        self.deletions.finish_in(&share).await;
+        // An unknown Samba has no deleter. The deletions stay pending for a node with a known one.
+        if self.opens.smbd.layout().is_ok() {
+            self.deletions.finish_in(&share).await;
+        }
         self.history.failovers.admitted();
         Ok(Reply::Proceed)
     }

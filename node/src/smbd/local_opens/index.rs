@@ -6,9 +6,9 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use samba::Layout;
 use samba::OpenImage;
 use samba::records::{ShareModeData, ShareModeEntry, ShareModes, SharedRecord};
-use samba::version::Layout;
 use statedb::{DurableFileId, FileKey, ImageDigest, LeaseId, LocksChange, OpenDescription, ShareName};
 
 /// An open of this node's SMB service.

@@ -23,20 +23,21 @@ pub(super) const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// cluster, so this is longer than an election. The wait is on a separate thread, and the work is retried.
 pub(super) const RECORD_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Does `work` on the databases, on a thread that may block. `None` if they cannot be opened yet.
+/// Does `work` on the databases, on a thread that may block. `None` if they cannot be opened yet, or if
+/// their layout is unknown.
 pub(in crate::smbd) async fn with_databases<R: Send + 'static>(
     smbd: &Arc<SmbdSetup>,
     replica: &Replica,
     key_filter: &Arc<KeyFilter>,
     work: impl FnOnce(&mut LocalDatabases) -> R + Send + 'static,
 ) -> Option<R> {
+    let layout = smbd.layout().ok()?;
     let (smbd, replica, key_filter) = (Arc::clone(smbd), replica.clone(), Arc::clone(key_filter));
     let work = move || {
         let _one_at_a_time = smbd.databases.lock().unwrap_or_else(PoisonError::into_inner);
-        let (location, layout) = (&smbd.topology.0, smbd.layout);
         // The databases are closed after each use: while one is open, a new smbd cannot clear the databases
         // of its predecessor.
-        let databases = LocalDatabases::open(&smbd.libtdb, location, layout, RECORD_LOCK_TIMEOUT)?;
+        let databases = LocalDatabases::open(&smbd.libtdb, &smbd.topology.0, layout, RECORD_LOCK_TIMEOUT)?;
         let is_known = move |id| replica.read(|state| state.open(id).is_some());
         let shares = Arc::clone(&smbd.shares);
         // A follower's state may still lack a newly granted open. So this uses the key filter, which has the

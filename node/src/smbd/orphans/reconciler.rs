@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
 use super::super::context::Context;
-use super::super::installation::SmbdSetup;
+use super::super::installation::{self, SmbdSetup, UnknownLayout};
 use super::super::key_filter::KeyFilter;
 use super::crashed_processes::CrashedProcesses;
 use super::databases::{PLACE_TIMEOUT, Placed, RECORD_LOCK_TIMEOUT, place_all, with_databases};
@@ -425,6 +425,18 @@ impl Reconciler {
     /// false if the read must be retried.
     async fn read_databases(&mut self) -> bool {
         let Some(incarnation) = self.current.records.incarnation else { return true };
+        match self.smbd.records() {
+            installation::Records::NotSeen => return false,
+            installation::Records::Unknown => {
+                self.found.send_replace(Some(FoundOpens {
+                    incarnation,
+                    opens: Vec::new(),
+                    missing: Vec::new(),
+                }));
+                return true;
+            }
+            installation::Records::Known(_) => {}
+        }
         let own = self.context.replica.opens_of(incarnation).await.into_iter();
         let own: Vec<_> =
             own.map(|open| (open.description.durable_file_id, open.deadline().is_some())).collect();
@@ -495,13 +507,19 @@ impl Reconciler {
         if !may_start {
             return all;
         }
-        let done = self.with_databases(move |databases| {
-            let remove = remove.into_iter();
-            let removed: Vec<_> =
-                remove.map(|(id, file)| (id, databases.remove(id, file).map(drop))).collect();
-            (removed, place_all(databases, &place))
-        });
-        let Some((removed, placed)) = done.await else { return all };
+        let done = if self.smbd.layout().is_ok() {
+            let edit = move |databases: &mut LocalDatabases| {
+                let removed = remove.into_iter().map(|(id, file)| (id, databases.remove(id, file).map(drop)));
+                (removed.collect::<Vec<_>>(), place_all(databases, &place))
+            };
+            self.with_databases(edit).await
+        } else {
+            // The orphans have to be closed before a client enters, because its changes are not announced.
+            let failed = || Placed::Failed { why: UnknownLayout.to_string(), closed_after: Duration::ZERO };
+            let placed = place.iter().map(|open| (open.durable_file_id, open.file, failed()));
+            Some((remove.into_iter().map(|(id, _)| (id, Ok(()))).collect(), placed.collect()))
+        };
+        let Some((removed, placed)) = done else { return all };
         let mut unfinished = Unfinished::default();
         for (id, result) in removed {
             self.note_removal(id, result, &mut unfinished);
@@ -581,6 +599,9 @@ impl Reconciler {
     /// Removes the byte-range locks of dead processes. Returns whether some may be left.
     async fn remove_stale_locks(&self) -> StaleLocks {
         let before = self.current.stale_locks;
+        if self.smbd.layout().is_err() {
+            return StaleLocks::None;
+        }
         if !self.knows_all_opens().await {
             return before;
         }

@@ -37,7 +37,7 @@ use super::super::local_opens::LocalOpens;
 use super::super::orphans::progress::Reconciled;
 use super::super::problems::Problems;
 use super::mounts::MountTable;
-use super::{TreeConnect, TreeConnects};
+use super::{Journal, TreeConnect, TreeConnects};
 use crate::cluster::proposer::{Proposer, RequestError};
 use crate::cluster::replica::Replica;
 use crate::smbd::hooks::{HookEvent, Hooks};
@@ -88,6 +88,7 @@ pub(crate) struct Gate {
     problems: Arc<Problems>,
     mounts: Arc<MountTable>,
     tree_connects: SyncMutex<TreeConnects>,
+    journal: Option<Journal>,
     /// The processes whose tree connect waits for the storage.
     held: SyncMutex<BTreeSet<u32>>,
     share_gates: SyncMutex<BTreeMap<ShareName, Arc<Mutex<ShareGate>>>>,
@@ -165,6 +166,7 @@ impl Gate {
             replica: opens.replica.clone(),
             proposer: Arc::clone(&opens.proposer),
             reconciled,
+            journal: Journal::of(&opens.smbd),
             smbd: Arc::clone(&opens.smbd),
             opens,
             hooks: Arc::clone(&context.hooks),
@@ -489,6 +491,10 @@ impl Gate {
         if self.keeps_clients_out() {
             return GateDecision::Drained;
         }
+        if let Some(Err(error)) = self.journal.as_ref().map(|journal| journal.add(connect, share)) {
+            warn!(%share, %error, run_dir = %self.smbd.run_dir.display(), "refusing a tree connect: cannot record it in the run directory");
+            return GateDecision::Undecided;
+        }
         tree_connects.insert(connect, share);
         GateDecision::Enter
     }
@@ -496,6 +502,7 @@ impl Gate {
     /// Handles a tree disconnect. While this node is drained, its shares are released when the processes of
     /// their clients have exited (`smbd::drain`).
     pub(crate) async fn leave(&self, connect: &TreeConnect) -> Result<(), RequestError> {
+        self.journal.iter().for_each(|journal| journal.remove(*connect));
         let left = self.tree_connects().remove(connect);
         if self.is_drained() {
             self.has_left_shares.send_replace(true);
@@ -506,6 +513,9 @@ impl Gate {
 
     /// Ends all tree connects of a process that has exited.
     pub(crate) async fn leave_all(&self, process: u32) -> Result<(), RequestError> {
+        if let Some(journal) = &self.journal {
+            self.tree_connects().of_process(process).for_each(|(connect, _)| journal.remove(*connect));
+        }
         let left = self.tree_connects().remove_all(process);
         if self.is_drained() {
             self.has_left_shares.send_replace(true);

@@ -14,6 +14,7 @@ const HOOKS: [(&CStr, &[&CStr]); 2] = [
         &[
             c"_tevent_req_done",
             c"_tevent_req_nterror",
+            c"lp_durable_handles",
             c"lp_vfs_objects",
             c"messaging_send",
             c"ndr_pull_vfs_default_durable_cookie",

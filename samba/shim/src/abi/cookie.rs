@@ -5,7 +5,7 @@ use std::ffi::{CStr, c_char, c_int};
 use std::ptr::NonNull;
 
 use super::smbd::{FileId, Stat, StatEnd};
-use super::version::Version;
+use super::version;
 use super::{Opaque, real};
 
 /// NDR_ERR_VALIDATE: a decoded value is invalid.
@@ -111,7 +111,7 @@ impl Cookie {
     }
 
     fn stat(self) -> *mut CookieStat {
-        self.0.as_ptr().wrapping_byte_add(Version::current().cookie_stat_at).cast()
+        self.0.as_ptr().wrapping_byte_add(version::current().cookie_stat_at).cast()
     }
 }
 

@@ -11,7 +11,7 @@ use std::ptr::{self, NonNull};
 use super::libtdb::Data;
 use super::status::{INTERNAL_ERROR, Status, checked};
 use super::tevent::{self, Events, Frame, Request};
-use super::version::Version;
+use super::version;
 use super::{Opaque, Symbol, real};
 
 /// `struct file_id`. Its bytes are the key of the file in `locking.tdb`.
@@ -72,7 +72,7 @@ impl Stat {
 
     /// The length of the structure in this version.
     fn len() -> usize {
-        size_of::<Self>() - if Version::current().caches_dos_attributes { 0 } else { size_of::<u64>() }
+        size_of::<Self>() - if version::current().caches_dos_attributes { 0 } else { size_of::<u64>() }
     }
 
     pub(crate) fn end(&self) -> StatEnd {
@@ -367,7 +367,7 @@ impl Flag {
     /// The index of the flag's byte, and its mask in that byte.
     fn place(self) -> (usize, u8) {
         const WRITE_TIME_BITS: usize = 2;
-        let is_moved = !matches!(self, Self::Pathref) && !Version::current().delays_write_time;
+        let is_moved = !matches!(self, Self::Pathref) && !version::current().layout.delays_write_time;
         let number = self as usize - if is_moved { WRITE_TIME_BITS } else { 0 };
         (number / 8, 1 << (number % 8))
     }
@@ -450,12 +450,12 @@ impl Fsp {
     /// The file's path, relative to the share's root.
     pub(crate) fn name(self) -> Name {
         // SAFETY: the member is there in this version, and an open file has a name.
-        unsafe { self.0.byte_add(Version::current().fsp_name_at).cast::<Name>().read() }
+        unsafe { self.0.byte_add(version::current().fsp_name_at).cast::<Name>().read() }
     }
 
     /// The handle of the base file, if this is a handle of a named stream.
     pub(crate) fn base(self) -> Option<Self> {
-        let at = Version::current().fsp_name_at + Self::BASE_AFTER_NAME;
+        let at = version::current().fsp_name_at + Self::BASE_AFTER_NAME;
         // SAFETY: the member is there in this version.
         unsafe { self.0.byte_add(at).cast::<Option<Self>>().read() }
     }
@@ -496,6 +496,7 @@ real! {
     fn pidfile_create(directory: *const c_char, name: *const c_char) -> (), else ();
     fn listen(socket: c_int, backlog: c_int) -> c_int, else -1;
     fn lp_vfs_objects(share: c_int) -> *const *const c_char, else ptr::null();
+    fn lp_const_servicename(share: c_int) -> *const c_char, else ptr::null();
     fn lp_autoloaded(share: c_int) -> bool, else false;
     fn lp_durable_handles(share: c_int) -> bool, else true;
     fn lp_kernel_share_modes(share: c_int) -> bool, else false;

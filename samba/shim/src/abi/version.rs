@@ -1,100 +1,143 @@
-//! The differences between Samba versions that matter to this library.
+//! The version of the running Samba, and whether its structures are those of its row in the table.
 
-use std::ffi::{CStr, c_char, c_int};
-use std::mem;
+use std::ffi::{CStr, CString, c_char, c_void};
+use std::fmt::Write as _;
+use std::io::Write as _;
 use std::sync::OnceLock;
 
-/// One minor version of Samba.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Version {
-    /// `SMB_VFS_INTERFACE_VERSION`.
-    pub(crate) vfs_interface: c_int,
-    /// The offset of `stat_info` in a decoded `struct vfs_default_durable_cookie`.
-    pub(crate) cookie_stat_at: usize,
-    /// Whether `struct stat_ex` has the member `cached_dos_attributes`.
-    pub(crate) caches_dos_attributes: bool,
-    /// The offset of `fsp_name` in `struct files_struct`.
-    pub(crate) fsp_name_at: usize,
-    /// Whether `fsp_flags` has the two bits for the delayed update of the write time.
-    pub(crate) delays_write_time: bool,
-    /// Whether Samba fails to close the file when a CREATE cannot store the open's record.
-    pub(crate) leaves_refused_file_open: bool,
-    /// Whether a connection without a client is made by `create_conn_struct_chdir`.
-    pub(crate) wraps_connections: bool,
+use frame::Release;
+
+use super::{Opaque, real};
+
+/// The stored structures, and the message of a break. Samba 4.25 has dropped the suffix `0`.
+const STRUCTURES: [&str; 11] = [
+    "smbXsrv_open_global0",
+    "smbXsrv_open_global",
+    "smbXsrv_tcon_global0",
+    "smbXsrv_tcon_global",
+    "share_mode_data",
+    "share_mode_entry",
+    "delete_token",
+    "vfs_default_durable_cookie",
+    "leases_db_value",
+    "leases_db_file",
+    "oplock_break_message",
+];
+
+/// An upper bound on the length of each of these structures in memory, in words.
+const STRUCTURE_LEN_MAX: usize = 1024;
+
+real! {
+    fn samba_version_string() -> *const c_char, else c"".as_ptr();
+    fn ndr_print_struct_string(
+        parent: Opaque, print: *mut c_void, name: *const c_char, structure: *const u64
+    ) -> *const c_char, else std::ptr::null();
 }
 
-const V4_17: Version = Version {
-    vfs_interface: 47,
-    cookie_stat_at: 88,
-    caches_dos_attributes: false,
-    fsp_name_at: 208,
-    delays_write_time: true,
-    leaves_refused_file_open: true,
-    wraps_connections: false,
-};
-const V4_19: Version =
-    Version { vfs_interface: 49, caches_dos_attributes: true, leaves_refused_file_open: false, ..V4_17 };
-const V4_22: Version = Version { vfs_interface: 50, fsp_name_at: 200, ..V4_19 };
-const V4_25: Version = Version {
-    vfs_interface: 53,
-    cookie_stat_at: 80,
-    fsp_name_at: 192,
-    delays_write_time: false,
-    wraps_connections: true,
-    ..V4_22
-};
+/// The Samba of this process.
+pub(crate) struct Running {
+    /// Its version, such as `4.17.12-Debian`. Empty if Samba does not say.
+    pub(crate) name: String,
+    /// How its structures differ from those of its version. Empty if they do not, or the version is unknown.
+    pub(crate) differences: String,
+    known: Option<&'static Release>,
+    is_unknown: bool,
+}
 
-impl Version {
-    /// The version that runs here, if it is known.
-    pub(crate) fn known() -> Option<&'static Self> {
-        static CURRENT: OnceLock<Option<Version>> = OnceLock::new();
-        CURRENT.get_or_init(|| Self::named(name())).as_ref()
-    }
+pub(crate) fn running() -> &'static Running {
+    static RUNNING: OnceLock<Running> = OnceLock::new();
+    RUNNING.get_or_init(|| {
+        let is_samba = ["samba_version_string", "smb_register_vfs"].map(address_of) != [None; 2];
+        // SAFETY: takes nothing, and returns a C string that is never freed.
+        let name = if is_samba { unsafe { CStr::from_ptr(samba_version_string()) } } else { c"" };
+        let name = name.to_string_lossy().into_owned();
+        let release = Release::named(&name);
+        let differences =
+            release.map(|release| release.differences(&fields()).join("; ")).unwrap_or_default();
+        let known = release.filter(|_| differences.is_empty());
+        Running { name, differences, known, is_unknown: is_samba && known.is_none() }
+    })
+}
 
-    /// The running version, for code that only the VFS module calls. The module needs a known version.
-    pub(crate) fn current() -> &'static Self {
-        Self::known().unwrap_or(&V4_17)
-    }
+/// The row of the running Samba, if its structures are known.
+pub(crate) fn known() -> Option<&'static Release> {
+    running().known
+}
 
-    fn named(name: &CStr) -> Option<Self> {
-        let mut numbers = name.to_str().ok()?.split('.');
-        match (numbers.next()?, numbers.next()?) {
-            ("4", "17") => Some(V4_17),
-            ("4", "19" | "20" | "21") => Some(V4_19),
-            ("4", "22") => Some(V4_22),
-            ("4", "25") => Some(V4_25),
-            _ => None,
+/// Whether this process is a Samba whose structures are unknown. This library must not access any of them.
+pub(crate) fn is_unknown() -> bool {
+    running().is_unknown
+}
+
+/// The row of the running Samba, for code that only the VFS module calls. The module needs a known version.
+pub(crate) fn current() -> &'static Release {
+    known().unwrap_or(&Release::ALL[0])
+}
+
+fn address_of(name: &str) -> Option<*mut c_void> {
+    let name = CString::new(name).ok()?;
+    // SAFETY: takes a C string.
+    Some(unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) }).filter(|address| !address.is_null())
+}
+
+/// Samba's own description of its structures, in the format of [`Release::fields`].
+fn fields() -> String {
+    let (zeros, mut lines) = (vec![0_u64; STRUCTURE_LEN_MAX], String::new());
+    for structure in STRUCTURES {
+        let Some(print) = address_of(&format!("ndr_print_{structure}")) else { continue };
+        // SAFETY: the function only reads the structure, and accepts null pointers in it. The result is a C
+        // string from talloc, or null.
+        unsafe {
+            let text = ndr_print_struct_string(std::ptr::null_mut(), print, c"".as_ptr(), zeros.as_ptr());
+            if !text.is_null() {
+                let printed = CStr::from_ptr(text).to_string_lossy();
+                let fields: Vec<_> = printed.lines().filter_map(field_of).collect();
+                let _ = writeln!(lines, "{structure}: {}", fields.join(" "));
+                super::tevent::_talloc_free(text.cast_mut().cast(), c"holdfast".as_ptr());
+            }
         }
     }
+    lines
 }
 
-/// The version string of the running Samba. Empty if this program is not part of Samba.
-pub(crate) fn name() -> &'static CStr {
-    // SAFETY: takes a C string.
-    let function = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"samba_version_string".as_ptr()) };
-    if function.is_null() {
-        return c"";
-    }
-    // SAFETY: Samba's function of this name takes nothing and returns a C string that is never freed.
-    unsafe {
-        let function: unsafe extern "C" fn() -> *const c_char = mem::transmute(function);
-        CStr::from_ptr(function())
-    }
+/// The field in a line of `ndr_print_*`, with its length if the line shows one. `None` for other lines.
+fn field_of(line: &str) -> Option<String> {
+    let (name, value) = line.split_once(": ")?;
+    let name =
+        Some(name.trim()).filter(|name| name.starts_with(|first: char| first.is_ascii_alphabetic()))?;
+    let bytes = value.strip_prefix("0x").and_then(|digits| digits.find(' ')).map(|digits| digits / 2);
+    let items = || value.strip_prefix("ARRAY(")?.trim_end_matches(')').parse().ok();
+    Some(bytes.or_else(items).map_or_else(|| name.to_owned(), |len| format!("{name}/{len}")))
 }
+
+/// Runs when this library is loaded, so that `smbd -V` can print the fields without becoming a server.
+#[used]
+#[unsafe(link_section = ".init_array")]
+static PRINT_FIELDS: extern "C" fn() = {
+    extern "C" fn print_fields() {
+        if std::env::var_os(frame::PRINT_FIELDS_ENV).is_some() {
+            let _ = std::io::stdout().write_all(fields().as_bytes());
+        }
+    }
+    print_fields
+};
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_told_apart() {
-        assert_eq!(Version::named(c"4.17.12-Debian"), Some(V4_17));
-        assert_eq!(Version::named(c"4.19.5-Ubuntu"), Some(V4_19));
-        assert_eq!(Version::named(c"4.21.3"), Some(V4_19));
-        assert_eq!(Version::named(c"4.22.6-Debian-4.22.6+dfsg"), Some(V4_22));
-        assert_eq!(Version::named(c"4.25.1"), Some(V4_25));
-        for unknown in [c"", c"4", c"4.18.0", c"4.170.1", c"5.17.0"] {
-            assert_eq!(Version::named(unknown), None);
+    fn only_names_and_lengths_are_kept() {
+        for (line, field) in [
+            ("    : struct delete_token", None),
+            ("        name_hash                : 0x00000000 (0)", Some("name_hash/4")),
+            ("        update_write_time_on_close: 0x00 (0)", Some("update_write_time_on_close/1")),
+            ("        lock_sequence_array: ARRAY(64)", Some("lock_sequence_array/64")),
+            ("        time                     : Thu Jan  1 01:00:00 1970 CET.0", Some("time")),
+            ("               0: SMB2_LEASE_READ", None),
+            ("skipping zero buffer bytes", None),
+        ] {
+            assert_eq!(field_of(line).as_deref(), field);
         }
     }
 }

@@ -11,7 +11,6 @@ use std::ptr::{self, NonNull};
 use super::smbd::{Conn, FileTimes, Fsp, Name, Stat};
 use super::status::{INTERNAL_ERROR, SUCCESS, Status};
 use super::tevent::{Events, Frame, Request};
-use super::version::Version;
 use super::{Opaque, real};
 
 /// An argument that is only passed on: a pointer, or a number of at most that width. The C ABI ignores
@@ -126,7 +125,7 @@ impl Table {
     }
 
     /// Registers the module. False if Samba refuses it.
-    pub(crate) fn register(self, name: &CStr, version: &Version) -> bool {
+    pub(crate) fn register(self, name: &CStr, version: &frame::Release) -> bool {
         // SAFETY: Samba keeps the table, so it is never freed.
         unsafe {
             smb_register_vfs(version.vfs_interface, name.as_ptr(), Box::leak(Box::new(self))) == SUCCESS

@@ -20,8 +20,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::{env, mem};
 
 use super::priority;
+use crate::abi::smbd;
 use crate::abi::syslog::Problem;
-use crate::abi::{smbd, version};
 
 /// What all processes of an instance have in common.
 pub(crate) struct Process {
@@ -37,8 +37,6 @@ pub(crate) struct Process {
     pub(crate) socket: libc::sockaddr_un,
     /// The user of the main process. This user has access to the sidecar's private directory.
     user: libc::uid_t,
-    /// The version of the running Samba, which may differ from the installed one. Empty if it is unknown.
-    pub(crate) samba_version: &'static CStr,
     /// The absolute path of its `smb.conf`. Empty if it is unknown.
     pub(crate) smb_conf: Vec<u8>,
     /// The interposed functions that Samba's calls bypass.
@@ -155,7 +153,6 @@ impl Process {
             page_path: file(frame::PAGE_FILE)?,
             socket,
             user,
-            samba_version: version::name(),
         })
     }
 

@@ -13,7 +13,7 @@ use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
 use crate::abi::status::{INTERNAL_ERROR, Status};
 use crate::abi::tevent::{Events, Request};
 use crate::abi::vfs::{self, AioState, Handle, Table, Word};
-use crate::abi::{Opaque, keeping_errno, real};
+use crate::abi::{Opaque, keeping_errno, real, version};
 
 /// Defines the operations that need no special handling. `;` marks the place of the file argument.
 macro_rules! operations {
@@ -50,6 +50,7 @@ operations! {
 }
 
 real! {
+    fn smb_vfs_call_rename_stream(handle: Handle, fsp: Fsp, to: Word, replaces: Word) -> c_int, else -1;
     fn smb_vfs_call_offload_write_send(
         handle: Handle, parent: Word, events: Word, fsctl: Word, token: Word, token_offset: Word, fsp: Fsp,
         offset: Word, len: Word
@@ -65,6 +66,9 @@ pub(super) fn add_to(table: &mut Table) -> Option<()> {
     table.set("renameat", &[renameat as _])?;
     table.set("linkat", &[linkat as _])?;
     table.set("unlinkat", &[unlinkat as _])?;
+    if version::current().renames_streams {
+        table.set("rename_stream", &[rename_stream as _])?;
+    }
     add_simple_ones(table)
 }
 
@@ -128,6 +132,13 @@ unsafe extern "C" fn renameat(
     // SAFETY: passed through.
     change_entry(from_in, from, || unsafe {
         vfs::smb_vfs_call_renameat(handle.next(), from_in, from, to_in, to, how)
+    })
+}
+
+unsafe extern "C" fn rename_stream(handle: Handle, fsp: Fsp, to: Word, replaces: Word) -> c_int {
+    // SAFETY: passed through.
+    change_handle(fsp, Change::Metadata, || unsafe {
+        smb_vfs_call_rename_stream(handle.next(), fsp, to, replaces)
     })
 }
 

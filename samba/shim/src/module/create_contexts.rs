@@ -11,7 +11,7 @@ use std::ffi::{CStr, c_char, c_void};
 use std::slice;
 
 use crate::abi::libtdb::Data;
-use crate::abi::smbd;
+use crate::abi::{smbd, version};
 use crate::fence::{self, instance};
 
 /// SMB2_CREATE_QUERY_ON_DISK_ID (MS-SMB2 2.2.13.2.9).
@@ -53,7 +53,7 @@ unsafe extern "C" fn smb2_create_blob_parse(
 ) -> u32 {
     // SAFETY: passed through.
     let status = unsafe { smbd::smb2_create_blob_parse(mem_ctx, buffer, blobs.cast()) };
-    if status == 0 && instance::current().is_some() {
+    if status == 0 && instance::current().is_some() && !version::is_unknown() {
         // SAFETY: Samba has just decoded the contexts of a CREATE into `blobs`.
         unsafe {
             remove_query(&mut *blobs);

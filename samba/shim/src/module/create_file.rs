@@ -20,7 +20,7 @@ use super::{deletion, durability, files, tree_connect};
 use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{self, Close, Conn, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
-use crate::abi::version::Version;
+use crate::abi::version;
 use crate::abi::vfs::{self, Handle, Word};
 use crate::abi::{Opaque, set_errno};
 
@@ -80,7 +80,7 @@ pub(crate) fn new_open() -> NewOpen {
 
 /// Notes that an open's record could not be stored, so that [`end_create`] closes a leaked file.
 pub(crate) fn open_is_refused() {
-    if Version::current().leaves_refused_file_open {
+    if version::current().leaves_refused_file_open {
         REFUSED.set(NEW_OPEN.get().and_then(|(_, fsp)| fsp));
     }
 }

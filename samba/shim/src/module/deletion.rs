@@ -20,7 +20,7 @@ use super::{sync, tree_connect};
 use crate::abi::smbd::{self, Close, Conn, FileId, Name, Sid};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::{Events, Frame};
-use crate::abi::version::Version;
+use crate::abi::version;
 use crate::abi::{Opaque, vfs};
 use crate::fence::instance;
 use crate::{connection, fence};
@@ -129,7 +129,7 @@ fn as_user_in_share(
             return Err(status::BAD_NETWORK_NAME);
         }
         let (messaging, path) = (smbd::global_messaging_context(), directory.as_ptr());
-        let conn = if Version::current().wraps_connections {
+        let conn = if version::current().wraps_connections {
             let mut wrapped = ptr::null_mut();
             let status = smbd::create_conn_struct_chdir(
                 frame.as_parent(),

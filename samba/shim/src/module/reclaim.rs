@@ -186,7 +186,7 @@ pub(super) unsafe extern "C" fn fget_dos_attributes(
 ) -> Status {
     // SAFETY: passed through.
     let status = unsafe { vfs::smb_vfs_call_fget_dos_attributes(handle.next(), fsp, attributes) };
-    // Before 4.25, Samba forgets that the client has made the file sparse.
+    // Before 4.24, Samba forgets that the client has made the file sparse.
     // SAFETY: `attributes` is set if the call succeeds.
     if update_cookie(fsp) && status == SUCCESS && unsafe { attributes.read() } & SPARSE != 0 {
         fsp.set(Flag::Sparse);

@@ -9,21 +9,21 @@ use std::ffi::{CStr, c_char};
 
 use frame::{HandleState, Request};
 
-use super::{create_file, durability, files, tree_connect};
+use super::{create_file, durability, files, tree_connect, without_module};
 use crate::abi::smbd::{self, Fsp};
 use crate::abi::status::{SUCCESS, Status};
-use crate::abi::tevent;
+use crate::abi::{tevent, version};
 use crate::connection;
 use crate::fence::instance;
 
 const TREE_CONNECT: &CStr = c"struct smbd_smb2_tree_connect_state";
 const PREVIOUS_SESSION: &CStr = c"struct smb2srv_session_close_previous_state";
 const CREATE: &CStr = c"struct smbd_smb2_create_state";
+const IOCTL: &CStr = c"struct smbd_smb2_ioctl_state";
 const SET_INFO: &CStr = c"struct smbd_smb2_setinfo_state";
 
 /// The other requests that change files.
-const CHANGING: [&CStr; 3] =
-    [c"struct smbd_smb2_write_state", c"struct smbd_smb2_ioctl_state", c"struct smbd_smb2_close_state"];
+const CHANGING: [&CStr; 3] = [c"struct smbd_smb2_write_state", IOCTL, c"struct smbd_smb2_close_state"];
 
 thread_local! {
     /// The client handle of Samba's most recent fstat. Samba calls fstat at the start of a SET_INFO.
@@ -49,6 +49,9 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     let kind = if is_protecting { request.kind() } else { c"" };
     if instance::current().is_some() && !tree_connect::any() && request.kind() == PREVIOUS_SESSION {
         tree_connect::client_reconnects();
+    }
+    if instance::current().is_some() && version::is_unknown() {
+        end_without_module(request.kind(), true);
     }
     if kind == CREATE {
         // The open exists, so the CREATE must succeed. A failed sync marks the open as dirty instead.
@@ -83,9 +86,21 @@ unsafe extern "C" fn _tevent_req_nterror(
     if kind == CREATE {
         create_file::end_create();
     }
-    let refusal = if kind == TREE_CONNECT { tree_connect::failed() } else { None };
+    end_without_module(kind, false);
+    let has_shares = || tree_connect::any() || without_module::has_shares();
+    let refusal = if kind == TREE_CONNECT { tree_connect::failed(has_shares()) } else { None };
     // SAFETY: passed through.
     unsafe { tevent::_tevent_req_nterror(request, refusal.unwrap_or(status), location) }
+}
+
+/// Tells the gate of an unknown Samba that a tree connect or an IOCTL, which may be a DFS referral, has ended.
+fn end_without_module(kind: &CStr, has_succeeded: bool) {
+    if kind == IOCTL {
+        tree_connect::forget_refusal();
+    }
+    if kind == IOCTL || kind == TREE_CONNECT {
+        without_module::end_request(has_succeeded && kind == TREE_CONNECT);
+    }
 }
 
 /// Reports the handles whose state differs from what the cluster knows. The position is reported only for the

@@ -33,7 +33,7 @@ use crate::fence;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often an idle process checks whether protection has begun.
-const MODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const MODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A share whose durable opens the cluster protects.
 #[derive(Clone, Copy)]
@@ -150,11 +150,21 @@ pub(super) fn client_reconnects() {
     IS_RECONNECTING.set(true);
 }
 
+/// Notes the sidecar's reply to the tree connect in progress, for [`failed`].
+pub(super) fn note_refusal(reply: Option<&Reply>) {
+    REFUSAL.set(Some(Unavailable::of(reply)));
+}
+
+/// Drops a refusal that was not that of a tree connect.
+pub(super) fn forget_refusal() {
+    REFUSAL.set(None);
+}
+
 /// Called after a tree connect has failed and Samba has freed it. If the sidecar refused the tree connect,
 /// returns the status for the client, and may reset the connection. Samba's own status would say that the
 /// share does not exist.
-pub(super) fn failed() -> Option<Status> {
-    if REFUSAL.take()?.resets(any(), IS_RECONNECTING.get()) {
+pub(super) fn failed(has_other_shares: bool) -> Option<Status> {
+    if REFUSAL.take()?.resets(has_other_shares, IS_RECONNECTING.get()) {
         client::reset();
     }
     Some(SHARE_UNAVAILABLE)

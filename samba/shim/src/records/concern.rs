@@ -152,8 +152,9 @@ mod tests {
             let directory = tempfile::tempdir().expect("temporary directory");
             frame::make_private_dir(directory.path()).expect("private directory");
             let path = directory.path().join(frame::PAGE_FILE);
-            let limits = Limits { fence_tick_ns: 1, open_global_durable_min_len: DURABLE_LEN as u32 };
-            let writer = PageWriter::open(&path, limits).expect("page");
+            let limits = Limits { fence_tick_ns: 1 };
+            let mut writer = PageWriter::open(&path, limits).expect("page");
+            writer.set_open_global_durable_min_len(DURABLE_LEN as u32);
             let path = CString::new(path.as_os_str().as_bytes()).expect("path");
             let reader = PageReader::open(&path).expect("page");
             Self { writer, reader, _directory: directory }

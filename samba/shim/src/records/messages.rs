@@ -44,7 +44,10 @@ unsafe extern "C" fn messaging_send(
     data: *const libtdb::Data,
 ) -> u32 {
     // SAFETY: a message is readable, or null. Talloc's blobs have the same layout as libtdb's.
-    if let Some(data) = unsafe { data.as_ref() }.filter(|_| msg_type == BREAK_REQUEST) {
+    if msg_type == BREAK_REQUEST
+        && !crate::abi::version::is_unknown()
+        && let Some(data) = unsafe { data.as_ref() }
+    {
         // SAFETY: as above.
         report_break(server, unsafe { data.as_slice() });
     }

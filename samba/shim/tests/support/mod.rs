@@ -168,9 +168,10 @@ impl Connection {
 
 impl FakeSidecar {
     fn start(run_dir: &Path) -> Self {
-        let limits = Limits { fence_tick_ns: nanos(FENCE_TICK), open_global_durable_min_len: DURABLE_LEN };
+        let limits = Limits { fence_tick_ns: nanos(FENCE_TICK) };
         frame::make_private_dir(run_dir).expect("private directory");
         let mut page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits).expect("page");
+        page.set_open_global_durable_min_len(DURABLE_LEN);
         (1..=9).for_each(|key| page.set_file(&[0, 0, 0, key]));
         let (sender, asked) = mpsc::channel();
         let socket = run_dir.join(frame::SOCKET_FILE);

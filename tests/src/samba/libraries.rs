@@ -1,6 +1,7 @@
-//! Copies of Samba's libraries that behave as if they were linked with `-Bsymbolic-functions`, as Ubuntu
-//! links them. Such a library calls its own functions, even if a preloaded library defines the same names.
+//! Changed copies of Samba's libraries, which imitate other builds of Samba.
 //!
+//! [`bind`] imitates `-Bsymbolic-functions`, as Ubuntu links them. Such a library calls its own functions, even
+//! if a preloaded library defines the same names.
 //! The linker makes these calls direct. In the copies they still pass through the global offset table, but
 //! the loader no longer looks the names up. Inlining by link-time optimization is not imitated.
 
@@ -29,25 +30,45 @@ const PUBLIC_LIBRARIES: [&str; 10] = [
     "libwbclient",
 ];
 
-/// Writes such copies of Samba's libraries into a directory. `ldd` lists the libraries of an `smbd` by their
+/// The bytes of a changed library.
+pub(super) type Changed = Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>>;
+
+/// Writes changed copies of Samba's libraries into a directory. `ldd` lists the libraries of an `smbd` by their
 /// paths below `root`.
-pub(super) fn copy_libraries(ldd: &mut Command, root: &Path, to: &Path) -> Result<(), SambaError> {
+pub(super) fn copy(
+    ldd: &mut Command,
+    root: &Path,
+    to: &Path,
+    change: impl Fn(&[u8]) -> Changed,
+) -> Result<(), SambaError> {
     let listed = crate::process::stdout_of(ldd).map_err(prepare(to))?;
     // "libsmbconf.so.0 => /lib/x86_64-linux-gnu/libsmbconf.so.0 (0x00007f5e3c000000)"
     for line in listed.lines() {
         let [name, "=>", path, _] = line.split_whitespace().collect::<Vec<_>>()[..] else { continue };
         if path.contains("/samba/") || PUBLIC_LIBRARIES.iter().any(|prefix| name.starts_with(prefix)) {
             let path = root.join(path.trim_start_matches('/'));
-            let bound = fs::read(&path).and_then(|library| bind(&library).map_err(io::Error::other));
-            fs::write(to.join(name), bound.map_err(prepare(&path))?).map_err(prepare(to))?;
+            let changed = fs::read(&path).and_then(|library| change(&library).map_err(io::Error::other));
+            fs::write(to.join(name), changed.map_err(prepare(&path))?).map_err(prepare(to))?;
         }
     }
     Ok(())
 }
 
+/// Replaces each constant C string that ends with `from`. `to` has the same length.
+pub(super) fn replace(library: &[u8], from: &str, to: &str) -> Changed {
+    let constants = ElfFile64::<Endianness>::parse(library)?;
+    let constants = constants.section_by_name(".rodata").and_then(|section| section.file_range());
+    let (start, len) = constants.unwrap_or_default();
+    let (mut changed, start) = (library.to_vec(), usize::try_from(start)?);
+    for at in memchr::memmem::find_iter(&library[start..][..usize::try_from(len)?], &format!("{from}\0")) {
+        changed[start + at..][..from.len()].copy_from_slice(to.as_bytes());
+    }
+    Ok(changed)
+}
+
 /// Replaces each relocation against a function of the library itself by a relative one. The loader accepts
 /// these in the procedure linkage table only if it does not bind lazily.
-fn bind(library: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
+pub(super) fn bind(library: &[u8]) -> Changed {
     let file = ElfFile64::<Endianness>::parse(library)?;
     let (endian, symbols) = (file.endian(), file.dynamic_symbol_table().ok_or("no dynamic symbols")?);
     let relative = match file.architecture() {

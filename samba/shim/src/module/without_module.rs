@@ -1,0 +1,167 @@
+//! The gate in a Samba whose structures are unknown. Such a Samba costs protection, but not the service.
+//!
+//! No VFS module is registered, and no record is read. The fence works as always, and one node at a time
+//! serves the protected shares, without durable handles. All this needs only accessors of `smb.conf`, which
+//! take the number of a share.
+//!
+//! A tree connect asks for the `vfs objects` of its share after its access checks. The directory of the share is unknown
+//! then, so the node claims all files. The end of a tree connect is unknown too, so the node serves until the
+//! client's process exits. A DFS referral into a share asks as well, and enters the share while it lasts.
+
+use std::cell::{Cell, RefCell};
+use std::ffi::{CStr, c_char, c_int};
+use std::mem::ManuallyDrop;
+use std::ptr;
+
+use frame::{Reply, Request};
+
+use super::tree_connect::{self, MODE_POLL_INTERVAL};
+use crate::abi::tevent::Events;
+use crate::abi::{smbd, version};
+use crate::connection::{self, client};
+use crate::fence::{self, instance};
+
+/// A list of `vfs objects` with which a tree connect fails, because no such module exists.
+const REFUSING: &[*const c_char] = &[c"holdfast_refuses_this_tree_connect".as_ptr(), ptr::null()];
+
+/// A share that the client of this process has entered.
+#[derive(Clone)]
+struct Share {
+    name: Vec<u8>,
+    is_home: bool,
+    is_protected: bool,
+    /// The incarnation under which the sidecar has let the client in. `None` if this process was passive.
+    known_to: Option<u64>,
+}
+
+thread_local! {
+    /// The index of a share stands for its TreeId. Never dropped: Samba may read options while it exits.
+    static SHARES: ManuallyDrop<RefCell<Vec<Share>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
+    /// Whether the request in progress has added the last of the shares.
+    static HAS_ADDED: Cell<bool> = const { Cell::new(false) };
+    static IS_POLLING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The `vfs objects` of a share, once the sidecar has let the client in.
+///
+/// # Safety
+///
+/// As for Samba's `lp_vfs_objects`.
+pub(super) unsafe fn vfs_objects(number: c_int) -> *const *const c_char {
+    fence::before_tree_connect();
+    HAS_ADDED.set(false);
+    let Some(name) = name_of(number) else { return REFUSING.as_ptr() };
+    let mut shares = SHARES.with(|shares| shares.borrow().clone());
+    let index = shares.iter().position(|share| share.name == name).unwrap_or(shares.len());
+    let is_new = index == shares.len();
+    if is_new {
+        // SAFETY: the function accepts any share number.
+        let is_home = unsafe { smbd::lp_autoloaded(number) };
+        shares.push(Share { name, is_home, is_protected: false, known_to: None });
+    }
+    if (is_new || shares[index].is_unknown())
+        && let Err(reply) = shares[index].enter(index)
+    {
+        tree_connect::note_refusal(reply.as_ref());
+        return REFUSING.as_ptr();
+    }
+    SHARES.with(|all| all.replace(shares));
+    HAS_ADDED.set(is_new);
+    if !IS_POLLING.replace(true) {
+        poll_mode();
+    }
+    // SAFETY: passed through.
+    unsafe { smbd::lp_vfs_objects(number) }
+}
+
+/// Ends a request that may have entered a share. Leaves that share again, unless the client now uses it.
+pub(super) fn end_request(has_connected: bool) {
+    if HAS_ADDED.take() && !has_connected {
+        let (left, index) = SHARES.with(|shares| {
+            let mut shares = shares.borrow_mut();
+            (shares.pop(), shares.len())
+        });
+        if left.is_some_and(|share| share.is_protected) {
+            connection::ask(&Request::LeaveShare { tree_id: tree_id_of(index) }, Vec::new());
+        }
+    }
+}
+
+/// Whether the client has entered a share other than `IPC$`.
+pub(super) fn has_shares() -> bool {
+    SHARES.with(|shares| shares.borrow().iter().any(|share| !share.name.eq_ignore_ascii_case(b"IPC$")))
+}
+
+/// Turns `durable handles` off for the protected shares of an unknown Samba. While its client is away, such a
+/// handle would not keep another node from serving its file.
+#[unsafe(no_mangle)]
+extern "C" fn lp_durable_handles(number: c_int) -> bool {
+    let is_protected = || {
+        let name = name_of(number);
+        instance::lacks_hook(c"lp_vfs_objects")
+            || SHARES
+                .with(|all| all.borrow().iter().any(|it| it.is_protected && Some(&it.name) == name.as_ref()))
+    };
+    let is_off =
+        instance::current().is_some() && version::is_unknown() && !fence::is_passive() && is_protected();
+    // SAFETY: the function accepts any share number.
+    !is_off && unsafe { smbd::lp_durable_handles(number) }
+}
+
+impl Share {
+    fn is_unknown(&self) -> bool {
+        fence::incarnation().is_some_and(|now| self.known_to != Some(now))
+    }
+
+    /// Asks the sidecar to let the client in. The error is the reply that refuses.
+    fn enter(&mut self, index: usize) -> Result<(), Option<Reply>> {
+        let (tree_id, was_passive) = (tree_id_of(index), fence::is_passive());
+        let ask = |request| connection::ask(&request, Vec::new());
+        let (share, is_home) = (self.name.clone(), self.is_home);
+        self.is_protected = match ask(Request::TreeConnect { tree_id, share, is_home, is_smb1: false }) {
+            Some(Reply::Proceed) => true,
+            Some(Reply::Skip) => false,
+            refusal => return Err(refusal),
+        };
+        if self.is_protected {
+            let reply = ask(Request::EnterShare {
+                tree_id,
+                directory: b"/".into(),
+                device: 0,
+                grants_durable_handles: true,
+                follows_wide_links: true,
+            });
+            if reply != Some(Reply::Proceed) {
+                ask(Request::LeaveShare { tree_id });
+                return Err(reply);
+            }
+        }
+        self.known_to = fence::incarnation().filter(|_| !was_passive);
+        Ok(())
+    }
+}
+
+/// Enters the shares again when protection begins. If another node serves them, the client is reset.
+fn poll_mode() {
+    if SHARES.with(|shares| shares.borrow().iter().any(Share::is_unknown)) {
+        let mut shares = SHARES.with(|shares| shares.borrow().clone());
+        if shares
+            .iter_mut()
+            .enumerate()
+            .any(|(index, share)| share.is_unknown() && share.enter(index).is_err())
+        {
+            client::reset();
+        }
+        SHARES.with(|all| all.replace(shares));
+    }
+    Events::main().map(|events| events.after(MODE_POLL_INTERVAL, poll_mode));
+}
+
+fn tree_id_of(index: usize) -> u32 {
+    u32::try_from(index).unwrap_or(u32::MAX)
+}
+
+fn name_of(number: c_int) -> Option<Vec<u8>> {
+    // SAFETY: the function accepts any share number, and returns a C string or null.
+    unsafe { smbd::lp_const_servicename(number).as_ref().map(|name| CStr::from_ptr(name).to_bytes().into()) }
+}

@@ -1,0 +1,285 @@
+//! Samba is updated beside running sidecars: to a known version, to an unknown one, or to one that a vendor has
+//! patched. The last two are imitated by changing a text in copies of Samba's libraries.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use harness::{
+    cluster::{Cluster, ClusterOptions, node_id},
+    samba::SambaTools,
+    smb_client::{Client, CreateRequest, LockElement, Opened, Session, SmbError, Tree},
+    workload::reclaim,
+};
+use proto::pb::ops::v1::StatusResponse;
+use tokio::time::{sleep, timeout};
+
+use crate::{PROGRAM, samba};
+
+/// Only a test that hangs takes this long.
+const HUNG_AFTER: Duration = Duration::from_secs(300);
+
+/// The same Samba under the version 4.99.
+fn unknown(tools: SambaTools) -> SambaTools {
+    let version = tools.version().unwrap();
+    tools.with_text(&version, &format!("4.99{}", &version[4..])).unwrap()
+}
+
+/// The same Samba with another field in the cookie of its durable opens.
+fn patched(tools: SambaTools) -> SambaTools {
+    tools.with_text("write_time_forced", "field_of_a_vendor").unwrap()
+}
+
+async fn start(tools: SambaTools) -> Cluster {
+    Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap()
+}
+
+async fn install(cluster: &mut Cluster, node: usize, tools: &SambaTools) {
+    cluster.smbd_mut(node).install(tools.clone());
+    cluster.restart_smbd(node).await.unwrap();
+}
+
+/// Waits until the status is not green, and gives this reason.
+async fn until_unprotected(cluster: &mut Cluster, reason: &str) {
+    let says_so = |status: &StatusResponse| !status.is_protected && format!("{status:?}").contains(reason);
+    cluster.wait_until(reason, 2, says_so).await.unwrap();
+}
+
+/// What `holdfast samba check` says about `smbd`.
+fn checked(cluster: &Cluster, tools: &SambaTools) -> String {
+    let mut check = cluster.holdfast(0, &["samba", "check"]);
+    check.arg("--shim").arg(holdfast_tdb::built_library_path().unwrap()).envs(tools.smbd_environment());
+    let output = check.output().unwrap();
+    assert!(!output.status.success());
+    String::from_utf8(output.stdout).unwrap().split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+async fn enters(cluster: &Cluster, node: usize) -> bool {
+    let client = Client::new(cluster.credentials());
+    matches!(timeout(Duration::from_secs(3), cluster.connect(&client, node)).await, Ok(Ok(_)))
+}
+
+async fn until_enters(cluster: &Cluster, node: usize) {
+    let retry = async {
+        while !enters(cluster, node).await {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(HUNG_AFTER, retry).await.unwrap();
+}
+
+#[test(Samba, Long)]
+async fn an_unknown_samba_serves_at_one_node_without_durable_handles_and_is_fenced() {
+    let tools = unknown(samba());
+    // The control: without Holdfast, handles are durable and two nodes serve the share.
+    let plain = ClusterOptions::with_samba(PROGRAM, tools.clone()).unprotected();
+    let plain = Cluster::start(plain).await.unwrap();
+    let (_session, share) = plain.connect(&Client::new(plain.credentials()), 0).await.unwrap();
+    assert!(share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap().is_durable());
+    until_enters(&plain, 1).await;
+    drop(plain);
+
+    let options = ClusterOptions::with_samba(PROGRAM, tools.clone()).patient().with_time_for_sidecars();
+    let mut cluster = Cluster::start(options).await.unwrap();
+    until_unprotected(&mut cluster, "Samba 4.99").await;
+    let found = checked(&cluster, &tools);
+    assert!(found.contains("is unknown") && found.contains("compared with"), "{found}");
+    let client = Client::new(cluster.credentials());
+    // A tree connect that fails behind the gate does not keep the other nodes out.
+    cluster.smbd(1).configure("[missing]\npath = /does/not/exist\n").unwrap();
+    let failed = client.connect(cluster.smb_address(1)).await.unwrap();
+    assert!(failed.tree_connect(&cluster.smbd(1).share_called("missing")).await.is_err());
+    cluster.wait_for_log(1, "released a share").await.unwrap();
+    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    assert!(!open.is_durable());
+    open.write(0, b"first").await.unwrap();
+    assert!(!enters(&cluster, 1).await, "two nodes serve the share");
+
+    cluster.kill_sidecar(0).unwrap();
+    cluster.start_sidecar(0).unwrap();
+    until_enters(&cluster, 0).await;
+    assert!(!enters(&cluster, 1).await, "the restarted sidecar has forgotten the client");
+    open.write(0, b"again").await.unwrap();
+
+    session.drop_connection().await;
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    let open = share.create(CreateRequest::new("file")).await.unwrap();
+    assert_eq!(open.read(0, 5).await.unwrap(), b"again");
+
+    cluster.kill_sidecar(1).unwrap();
+    until_enters(&cluster, 2).await;
+    assert!(open.write(0, b"split").await.is_err(), "the node without a sidecar was not fenced");
+}
+
+/// The patched node cannot announce its changes. So the handle must not come back at a third node either.
+#[test(Samba, Long)]
+async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() {
+    let (tools, mut cluster) = (patched(samba()), start(samba()).await);
+    cluster.wait_for_protection(2).await.unwrap();
+    install(&mut cluster, 1, &tools).await;
+    let difference = "vfs_default_durable_cookie has field_of_a_vendor/1 and lacks write_time_forced/1";
+    until_unprotected(&mut cluster, difference).await;
+    let found = checked(&cluster, &tools);
+    assert!(found.contains(difference), "{found}");
+
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let orphan = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    assert!(orphan.is_durable());
+    cluster.kill_smbd(0).unwrap();
+    let (other, _share) = cluster.connect(&Client::new(cluster.credentials()), 1).await.unwrap();
+    assert!(cluster.opens(1).await.unwrap().is_empty());
+    other.drop_connection().await;
+    let (_session, share) = cluster.connect(&client, 2).await.unwrap();
+    assert!(reclaim(&share, &orphan).await.is_err());
+
+    install(&mut cluster, 1, &samba()).await;
+    cluster.start_smbd(0).await.unwrap();
+    cluster.wait_for_protection(2).await.unwrap();
+}
+
+#[test(Samba, Long)]
+async fn a_client_of_an_unknown_samba_keeps_its_share_when_protection_begins() {
+    let options = ClusterOptions::with_samba(PROGRAM, unknown(samba())).patient();
+    let mut cluster = Cluster::start(ClusterOptions { observe: true, ..options }).await.unwrap();
+    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    assert!(open.is_durable(), "in observe mode, Samba works as without Holdfast");
+
+    crate::quorum::holdfast(&cluster, 0, &["settings", "set", "observe=false"]).await.unwrap();
+    cluster.wait_until("the share served", 0, |status| !status.shares.is_empty()).await.unwrap();
+    assert!(!enters(&cluster, 1).await, "two nodes serve the share");
+    open.write(0, b"data").await.unwrap();
+}
+
+/// Clients that write without a pause, through an address that moves between the nodes.
+struct Load {
+    nodes: Vec<(SocketAddr, String)>,
+    /// The node that has the address.
+    node: AtomicUsize,
+    writes: [AtomicU64; 4],
+    reclaimed: AtomicU64,
+    lost: AtomicU64,
+    is_over: AtomicBool,
+}
+
+impl Load {
+    /// Panics if the node with the address refuses the client.
+    async fn connect(&self, client: &Client) -> (Session, Tree) {
+        loop {
+            let node = self.node.load(SeqCst);
+            let (address, share) = &self.nodes[node];
+            let connect = async {
+                let session = client.connect(*address).await?;
+                let share = session.tree_connect(share).await?;
+                Ok::<_, SmbError>((session, share))
+            };
+            match connect.await {
+                Ok(connected) => return connected,
+                Err(error) => assert_ne!(node, self.node.load(SeqCst), "a client was refused: {error}"),
+            }
+        }
+    }
+
+    /// Writes the number of its writes into a file, under a lock. Returns the last acknowledged one.
+    async fn write(self: Arc<Self>, client: Client, number: usize) -> u64 {
+        let (writes, mut before) = (&self.writes[number], None::<Opened>);
+        while !self.is_over.load(SeqCst) {
+            let (_session, share) = self.connect(&client).await;
+            let open = match before.take().filter(Opened::is_durable) {
+                Some(open) => {
+                    let again = reclaim(&share, &open).await.ok();
+                    if again.is_some() { &self.reclaimed } else { &self.lost }.fetch_add(1, SeqCst);
+                    again
+                }
+                None => None,
+            };
+            let open = match open {
+                Some(open) => open,
+                None => {
+                    let request = CreateRequest::durable_v2_with_lease(format!("file{number}"));
+                    let open = share.create(request).await.unwrap();
+                    open.lock(&[LockElement::exclusive(0, 8)]).await.unwrap();
+                    open
+                }
+            };
+            while !self.is_over.load(SeqCst)
+                && open.write(0, &(writes.load(SeqCst) + 1).to_le_bytes()).await.is_ok()
+            {
+                writes.fetch_add(1, SeqCst);
+                sleep(Duration::from_millis(10)).await;
+            }
+            before = Some(open);
+        }
+        writes.load(SeqCst)
+    }
+
+    /// Waits until each client has written several times more.
+    async fn progress(&self) {
+        for writes in &self.writes {
+            let wanted = writes.load(SeqCst) + 5;
+            while writes.load(SeqCst) < wanted {
+                sleep(Duration::from_millis(20)).await;
+            }
+        }
+    }
+
+    /// Follows the guide: drain, update, restart, undrain. Each node has the clients when its turn comes.
+    async fn update(&self, cluster: &mut Cluster, nodes: &[usize], tools: &SambaTools) {
+        for &node in nodes {
+            self.progress().await;
+            self.node.store((node + 1) % cluster.len(), SeqCst);
+            cluster.drain(node).await.unwrap();
+            let is_left = |status: &StatusResponse| {
+                status
+                    .shares
+                    .iter()
+                    .all(|share| share.owner.is_some_and(|owner| owner.node_id != node_id(node)))
+            };
+            cluster.wait_until("the shares released", node, is_left).await.unwrap();
+            install(cluster, node, tools).await;
+            cluster.undrain(node).await.unwrap();
+        }
+        self.progress().await;
+    }
+}
+
+#[test(EverySamba, Long)]
+async fn under_load_samba_is_updated_node_by_node_to_a_known_and_then_to_an_unknown_version() {
+    let (known, mut cluster) = (samba(), start(SambaTools::find().unwrap()).await);
+    let unknown = unknown(known.clone());
+    let load = Arc::new(Load {
+        nodes: (0..cluster.len()).map(|node| (cluster.smb_address(node), cluster.share(node))).collect(),
+        node: AtomicUsize::new(0),
+        writes: Default::default(),
+        reclaimed: AtomicU64::new(0),
+        lost: AtomicU64::new(0),
+        is_over: AtomicBool::new(false),
+    });
+    let writer = |number| Arc::clone(&load).write(Client::new(cluster.credentials()), number);
+    let writers = futures::future::join_all((0..load.writes.len()).map(writer).collect::<Vec<_>>());
+    let clients = load.writes.len() as u64;
+    let updates = async {
+        load.update(&mut cluster, &[0, 1, 2], &known).await;
+        assert_eq!((load.reclaimed.load(SeqCst), load.lost.load(SeqCst)), (3 * clients, 0));
+        cluster.wait_for_protection(2).await.unwrap();
+
+        // Node 0 comes twice, so that clients also move between two unknown versions.
+        load.update(&mut cluster, &[0, 1, 2, 0], &unknown).await;
+        assert_eq!(load.lost.load(SeqCst), clients, "each handle is lost at the first unknown node");
+        until_unprotected(&mut cluster, "Samba 4.99").await;
+        load.is_over.store(true, SeqCst);
+    };
+    let (written, ()) = timeout(HUNG_AFTER, async { tokio::join!(writers, updates) }).await.unwrap();
+    for (number, last) in written.into_iter().enumerate() {
+        let file = cluster.site().share_dir().join(format!("file{number}"));
+        assert_eq!(fs::read(file).unwrap(), last.to_le_bytes());
+    }
+}
