@@ -11,9 +11,10 @@ use crate::{PROGRAM, samba};
 
 /// In each of these tests, a client loses its connection and reclaims its open on the next one. They pass on
 /// a single `smbd`. If the node is killed in between, they fail without Holdfast and pass with it.
+/// Samba is linked like Ubuntu's here, which is the harder case. The other tests use it as it is installed.
 #[test(Samba, Smbtorture, Long, Alone)]
 async fn every_reclaim_test_of_smbtorture_passes_over_a_kill_and_fails_without_holdfast() {
-    let tools = samba();
+    let tools = samba().symbolic().unwrap();
     let installed = smbtorture::list(&tools, SUITES).unwrap();
     for test in RECLAIM_TESTS {
         assert!(installed.iter().any(|name| name == test), "this smbtorture has no {test}");
