@@ -83,7 +83,8 @@ const CHECKS_IN_A_LEASE: u64 = 4;
 const NICENESS: c_int = -20;
 
 /// The stack size of the fence thread. It needs a few KiB, plus a signal frame with all CPU registers.
-const STACK_LEN: usize = 64 * 1024;
+/// On arm64, glibc accepts no smaller size than this.
+const STACK_LEN: usize = 128 * 1024;
 
 /// The maximum number of pages that a process maps in its life. Usually it is one. Another one is only needed
 /// if the run directory was emptied, or if a new sidecar has another page layout.
