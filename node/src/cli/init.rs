@@ -279,7 +279,10 @@ fn next_steps(init: &Init, here: Option<u64>) -> String {
         "Start the sidecars on all machines. The first start needs all of them:\n\n       systemctl enable --now holdfast\n       holdfast status"
             .to_owned(),
     );
-    steps.push("Restart Samba on one machine after the other:\n\n       systemctl restart smbd".to_owned());
+    steps.push(
+        "Restart Samba on one machine after the other. On RHEL, Fedora and SUSE, the unit is smb:\n\n       systemctl restart smbd"
+            .to_owned(),
+    );
     steps.extend(init.observe.then(|| {
         "Let it observe for some days. Then follow what `holdfast status` says, and switch to protection:\n\n       holdfast settings set observe=false".to_owned()
     }));

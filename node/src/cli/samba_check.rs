@@ -135,7 +135,7 @@ impl Findings {
         }
         match Tdb::load() {
             Ok(_) => self.ok("libtdb", "the sidecar can use it"),
-            Err(error) => self.problem("libtdb", chain(&error), "install libtdb1"),
+            Err(error) => self.problem("libtdb", chain(&error), "install libtdb1 or libtdb"),
         }
     }
 
