@@ -1,6 +1,7 @@
-# What a developer runs. `make check test-long` is the gate, and writes nothing outside target/.
+# What a developer runs. `make check test-long test-packages` is the gate.
+# It writes nothing outside target/.
 
-.PHONY: quick check lint test test-long fix fuzz planted-bugs docs demo deb
+.PHONY: quick check lint test test-long fix fuzz planted-bugs docs demo deb release test-packages
 
 # After each small change: without the simulator, the model checker and the clusters of the Raft adapter.
 quick: lint
@@ -49,3 +50,11 @@ demo:
 # has to run. Rust is not checked for, because it comes from rustup.
 deb:
 	dpkg-buildpackage --build=binary --no-sign --no-check-builddeps
+
+# A .deb, an .rpm, a tarball and their checksums, in target/packages. CONTRIBUTING.md says what it needs.
+release:
+	packaging/release
+
+# Makes a release of the programs that the tests have built, and checks it. Needs root.
+test-packages:
+	tests/packages/run
