@@ -27,3 +27,17 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - run: rustup component add clippy rustfmt
       - run: .ci/run
+
+  # The shim depends on the layout of C structures, so failovers run on arm64 as well.
+  arm64:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 60
+    container:
+      image: rust:1.95-bookworm
+      options: --init
+    steps:
+      - uses: actions/checkout@v5
+      - run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends samba samba-testsuite samba-vfs-modules
+      - run: cargo run --bin conformance -- --short
