@@ -215,6 +215,8 @@ fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
                     machine.output(command).status.success().then_some(())
                 });
             }
+            // There is nobody to answer questions, and no network for recommended packages.
+            ["apt", "install", ..] => drop(machine.run(&format!("{command} --yes --no-install-recommends"))),
             // These machines are virtual, too, and share their processors with other tests.
             ["holdfast", "init", ..] => drop(machine.run(&format!("{command} --profile vm"))),
             // So they have long times already. A change would take as long as these times.
@@ -229,9 +231,8 @@ fn package(dir: &Path) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let source = dir.join("holdfast");
     fs::create_dir(&source).unwrap();
-    let documents = fs::read_to_string(root.join("debian/holdfast.docs")).unwrap();
-    let sources = documents.lines().chain(["debian", "deploy"]).map(|name| root.join(name));
-    assert!(Command::new("cp").arg("-r").args(sources).arg(&source).status().unwrap().success());
+    let copy = r#"cp -r *.md LICENSE-* debian deploy docs packaging "$0""#;
+    assert!(Command::new("sh").args(["-c", copy]).arg(&source).current_dir(root).status().unwrap().success());
 
     let built = dir.join("built");
     fs::create_dir(&built).unwrap();
@@ -361,9 +362,6 @@ async fn install_and_use(samba: SambaTools) {
     let mut options = String::new();
 
     for step in steps("install.md", "Install") {
-        if step.block.contains("make deb") {
-            continue;
-        }
         if step.block.contains("durable handles = yes") {
             options = step.block;
             for machine in [files1, files2] {
@@ -373,7 +371,7 @@ async fn install_and_use(samba: SambaTools) {
         }
         let smbd = files1.main_pid("smbd");
         follow(&step, &machines);
-        if step.block.contains("dpkg") {
+        if step.block.contains("apt install") {
             assert_eq!(files1.main_pid("smbd"), smbd, "installing the package does not restart smbd");
         }
     }
