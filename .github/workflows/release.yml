@@ -29,7 +29,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: micromamba create --yes --prefix /tmp/glibc --channel conda-forge sysroot_${{ matrix.platform }}=2.28
+      - run: micromamba create -y -p /tmp/glibc -c conda-forge sysroot_${{ matrix.platform }}=2.28
       - run: HOLDFAST_SYSROOT="/tmp/glibc/$(uname -m)-conda-linux-gnu/sysroot" make release
       - uses: actions/upload-artifact@v4
         with:
