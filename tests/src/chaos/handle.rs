@@ -277,6 +277,7 @@ impl Handle {
 
     /// Why the open may be gone.
     fn excuse(&self, shared: &SharedState, lost_at: Instant) -> Option<Excuse> {
+        let opened = shared.shared_files_opened.lock().expect("no holder panics").get(&self.path).copied();
         if !self.durable {
             Some(Excuse::NeverDurable)
         } else if matches!(self.doubt, Some(Doubt::Close)) {
@@ -285,6 +286,10 @@ impl Handle {
             Some(Excuse::DeletedOnClose)
         } else if self.kind.shared && !shared.shared_opens_come_back {
             Some(Excuse::OthersHadItOpen)
+        } else if opened.is_some_and(|opened| opened >= lost_at) {
+            // Any new open makes Samba drop the disconnected ones of its file, also without Holdfast
+            // (smbtorture's durable-v2-open.keep-disconnected-rh-with-rh-open fails).
+            Some(Excuse::Intruder)
         } else {
             shared.oracle.excuse_for(&self.changes, (self.node, self.confirmed), lost_at)
         }

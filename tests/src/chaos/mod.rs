@@ -231,7 +231,7 @@ impl Chaos {
         let run_dirs = if fills_run_dirs { gray::mount_run_dirs(&mut cluster).await? } else { Vec::new() };
         let site = cluster.site();
         let nodes = (0..cluster.len()).map(|node| cluster.smb_address(node)).collect();
-        let shared_opens_come_back = site.tools().version().as_deref().is_some_and(reclaims_shared_opens);
+        let shared_opens_come_back = site.tools().layout().reclaims_beside_other_opens;
         let credentials = cluster.credentials();
         let roles = roles(options.clients, options.shares);
         let states = roles.iter().map(|&(share, role)| ClientState {
@@ -717,10 +717,4 @@ async fn claim_again(shared: &SharedState, connected: &Connected, held: &[(u64, 
             .await;
         tree.session().drop_connection().await;
     }
-}
-
-/// Whether this version reclaims a durable open of a file that other clients have open too: 4.20 or later.
-fn reclaims_shared_opens(version: &str) -> bool {
-    let mut numbers = version.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
-    (numbers.next(), numbers.next()) >= (Some(4), Some(20))
 }

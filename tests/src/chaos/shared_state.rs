@@ -2,6 +2,7 @@
 //! promises.
 
 use std::{
+    collections::HashMap,
     net::SocketAddr,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
@@ -58,6 +59,8 @@ pub(super) struct SharedState {
     pub(super) nodes: Vec<SocketAddr>,
     /// Whether this version of Samba reclaims an open of a file that other clients have open too.
     pub(super) shared_opens_come_back: bool,
+    /// When a CREATE of each of these files was last sent or answered.
+    pub(super) shared_files_opened: Mutex<HashMap<String, Instant>>,
     /// Whether the nodes form one Samba cluster (CTDB).
     pub(super) clustered: bool,
     /// The storage of each share.
@@ -126,6 +129,7 @@ impl SharedState {
             credentials,
             nodes,
             shared_opens_come_back,
+            shared_files_opened: Mutex::default(),
             clustered,
             storage,
             mounted: RwLock::default(),

@@ -256,7 +256,19 @@ impl Application {
             (Kind::random(&mut self.rng), self.new_file(shared, path))
         };
         let (path, creation) = (file.paths[0].clone(), connected.storage.change());
-        match answer(connected.tree.create(kind.request(&path)).await) {
+        let note_create = || {
+            if kind.shared {
+                shared
+                    .shared_files_opened
+                    .lock()
+                    .expect("no holder panics")
+                    .insert(path.clone(), Instant::now());
+            }
+        };
+        note_create();
+        let created = connected.tree.create(kind.request(&path)).await;
+        note_create();
+        match answer(created) {
             Err(interrupted) => {
                 file.presence = if kind.delete_on_close { Presence::May } else { file.presence };
                 let (deletes, shared) = (kind.delete_on_close, kind.shared);
