@@ -225,7 +225,7 @@ unsafe extern "C" fn tdb_parse_record(
     if !watched.called
         && result == -1
         // SAFETY: the key is readable during the call.
-        && let Some(record) = concern::in_use_record(fence::page(), unsafe { key.as_slice() }, &mut copy)
+        && let Some(record) = in_use_record(unsafe { key.as_slice() }, &mut copy)
     {
         // SAFETY: the parser gets the same as from libtdb: a key and a value that live during the call.
         return unsafe { parser(key, Data::from_slice(record), private_data) };
@@ -251,7 +251,7 @@ unsafe extern "C" fn tdb_fetch(tdb: *mut Context, key: Data) -> Data {
     }
     let mut copy = [0; IN_USE_RECORD_MAX];
     // SAFETY: the key is readable during the call.
-    let Some(record) = concern::in_use_record(fence::page(), unsafe { key.as_slice() }, &mut copy) else {
+    let Some(record) = in_use_record(unsafe { key.as_slice() }, &mut copy) else {
         return fetched;
     };
     // SAFETY: the caller frees the value with free(), so it comes from malloc. It is written only if the
@@ -264,6 +264,12 @@ unsafe extern "C" fn tdb_fetch(tdb: *mut Context, key: Data) -> Data {
         value.copy_from_nonoverlapping(record.as_ptr(), record.len());
         Data { dptr: value, dsize: record.len() }
     }
+}
+
+/// The fake record for an id that this node must not allocate. A reclaim allocates nothing, and gets none:
+/// newer versions of Samba would check the owner of the fake record, and answer ACCESS_DENIED.
+fn in_use_record<'a>(key: &[u8], copy: &'a mut [u8; IN_USE_RECORD_MAX]) -> Option<&'a [u8]> {
+    concern::in_use_record(fence::page().filter(|_| !module::is_reclaim()), key, copy)
 }
 
 /// A caller's parser, with a flag whether libtdb has called it.

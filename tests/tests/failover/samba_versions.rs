@@ -10,7 +10,7 @@ use frame::page::NODE_SLOTS;
 use harness::{
     cluster::{Cluster, ClusterOptions},
     samba::{SambaSite, SambaTools, Smbd, SmbdOptions},
-    smb_client::{Client, CreateRequest, LeaseState, LockElement, OplockLevel},
+    smb_client::{Client, CreateRequest, LeaseState, LockElement, NtStatus, OplockLevel},
     smbtorture::{self, Verdict},
     workload::reclaim,
 };
@@ -176,6 +176,12 @@ async fn opens_of_each_version_have_ids_of_their_own_node_and_survive_its_death(
     let slots: BTreeSet<_> = opens.iter().map(|open| slot(open.file_id().persistent)).collect();
     assert_eq!(slots.len(), 1, "Samba {version:?}: ids of the slots {slots:?}");
     opens[0].lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+    let closed = CreateRequest::new("closed").with_oplock(OplockLevel::Batch).durable_v1();
+    let closed = share.create(closed).await.unwrap();
+    let claim_of_closed = closed.reconnect_request();
+    closed.close().await.unwrap();
+    // The CLOSE is committed before this CREATE.
+    share.create(CreateRequest::durable_v2_with_lease("last")).await.unwrap();
 
     cluster.kill(0).unwrap();
 
@@ -185,4 +191,6 @@ async fn opens_of_each_version_have_ids_of_their_own_node_and_survive_its_death(
     let reclaimed = reclaimed.unwrap_or_else(|lost| panic!("Samba {version:?}: {lost:?}"));
     // Only a locked range can be unlocked.
     reclaimed.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
+    let refused = share.create(claim_of_closed).await.map(drop).unwrap_err();
+    assert_eq!(refused.status(), Some(NtStatus::OBJECT_NAME_NOT_FOUND), "Samba {version:?}");
 }

@@ -7,6 +7,7 @@
 //! Samba decodes all create contexts with `smb2_create_blob_parse`, which is in a separate library and can
 //! therefore be interposed. Its signature has not changed since 4.0.
 
+use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_void};
 use std::slice;
 
@@ -40,6 +41,15 @@ struct CreateContexts {
     first: *mut CreateContext,
 }
 
+thread_local! {
+    static IS_RECLAIM: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether the most recent CREATE is a reclaim. Samba decodes the contexts again when it retries a CREATE.
+pub(crate) fn is_reclaim() -> bool {
+    IS_RECLAIM.get()
+}
+
 /// Decodes create contexts, and removes `QFid` from those of a reclaim. Every reclaim begins here.
 ///
 /// # Safety
@@ -56,7 +66,7 @@ unsafe extern "C" fn smb2_create_blob_parse(
     if status == 0 && instance::current().is_some() && !version::is_unknown() {
         // SAFETY: Samba has just decoded the contexts of a CREATE into `blobs`.
         unsafe {
-            remove_query(&mut *blobs);
+            note_reclaim(&mut *blobs);
             let has_module = !instance::lacks_hook(c"lp_vfs_objects");
             if !has_module && !fence::is_passive() {
                 DURABLE_REQUESTS.into_iter().for_each(|tag| remove(&mut *blobs, tag));
@@ -67,13 +77,16 @@ unsafe extern "C" fn smb2_create_blob_parse(
     status
 }
 
+/// Notes whether these are the contexts of a reclaim, and if so removes `QFid`.
+///
 /// # Safety
 ///
 /// Samba has decoded `contexts`.
-unsafe fn remove_query(contexts: &mut CreateContexts) {
+unsafe fn note_reclaim(contexts: &mut CreateContexts) {
     // SAFETY: promised by the caller.
     unsafe {
-        if RECONNECTS.iter().any(|tag| position(contexts, tag).is_some()) {
+        IS_RECLAIM.set(RECONNECTS.iter().any(|tag| position(contexts, tag).is_some()));
+        if is_reclaim() {
             remove(contexts, QUERY_ON_DISK_ID);
         }
     }
@@ -113,7 +126,7 @@ mod tests {
         let mut contexts = CreateContexts { count, first: all.as_mut_ptr() };
         // SAFETY: they look like Samba's.
         unsafe {
-            remove_query(&mut contexts);
+            note_reclaim(&mut contexts);
             all.iter().take(contexts.count as usize).map(|left| CStr::from_ptr(left.tag).to_owned()).collect()
         }
     }
