@@ -283,7 +283,8 @@ impl Registrar {
         .ok()
     }
 
-    /// Adopts the version of Samba that a process runs. No process of another instance may be served any more.
+    /// Adopts the version of Samba that a process runs. No process of another instance may be served any
+    /// more.
     pub(super) fn follow_version(&self, hello: &Hello) {
         let release = samba::version::running(&hello.samba_version, &hello.differences);
         let problem = |error| {

@@ -10,7 +10,8 @@ use nix::unistd::mkfifo;
 use crate::sidecar::{Samba, Sidecar, Site, assert_says, holdfast, installed_smbd, wait_until};
 use crate::smbd::Smbd;
 
-/// Starts a sidecar, and waits until its status has a warning with these texts. The sidecar has to keep voting.
+/// Starts a sidecar, and waits until its status has a warning with these texts. The sidecar has to keep
+/// voting.
 fn assert_warns(site: &Site, command: Command, texts: &[&str]) -> Sidecar {
     let mut sidecar = Sidecar::spawn(command);
     let shown = || site.try_status().map_or_else(|error| error, |status| status["warnings"].to_string());

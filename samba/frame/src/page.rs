@@ -467,8 +467,8 @@ impl PageWriter {
         self.mapping.layout().lock_len.store(lock_len, Ordering::SeqCst);
     }
 
-    /// Sets the minimum length of an `open_global` value of a durable open, in bytes. Shorter values are stored
-    /// without a request, unless their id is tracked. In a new page it is 0.
+    /// Sets the minimum length of an `open_global` value of a durable open, in bytes. Shorter values are
+    /// stored without a request, unless their id is tracked. In a new page it is 0.
     pub fn set_open_global_durable_min_len(&mut self, len: u32) {
         self.mapping.layout().open_global_durable_min_len.store(len, Ordering::SeqCst);
     }

@@ -56,8 +56,8 @@ pub struct Layout {
     pub has_version_1: bool,
     /// Whether the flags of the share modes summarise write and handle caching, besides read caching.
     pub summarises_all_caching: bool,
-    /// Whether `smbd` keeps a disconnected open that has byte-range locks but no write caching. Newer versions
-    /// close such an open, as Windows does (smbtorture's durable-open.lock-noW-lease).
+    /// Whether `smbd` keeps a disconnected open that has byte-range locks but no write caching. Newer
+    /// versions close such an open, as Windows does (smbtorture's durable-open.lock-noW-lease).
     pub keeps_locks_without_write_caching: bool,
     /// Whether `smbd` grants a reclaim while the file has other opens.
     pub reclaims_beside_other_opens: bool,

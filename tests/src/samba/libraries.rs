@@ -1,9 +1,9 @@
 //! Changed copies of Samba's libraries, which imitate other builds of Samba.
 //!
-//! [`bind`] imitates `-Bsymbolic-functions`, as Ubuntu links them. Such a library calls its own functions, even
-//! if a preloaded library defines the same names.
-//! The linker makes these calls direct. In the copies they still pass through the global offset table, but
-//! the loader no longer looks the names up. Inlining by link-time optimization is not imitated.
+//! [`bind`] imitates `-Bsymbolic-functions`, as Ubuntu links them. Such a library calls its own functions,
+//! even if a preloaded library defines the same names. The linker makes these calls direct. In the copies
+//! they still pass through the global offset table, but the loader no longer looks the names up. Inlining by
+//! link-time optimization is not imitated.
 
 use std::{fs, io, path::Path, process::Command};
 
@@ -33,8 +33,8 @@ const PUBLIC_LIBRARIES: [&str; 10] = [
 /// The bytes of a changed library.
 pub(super) type Changed = Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Writes changed copies of Samba's libraries into a directory. `ldd` lists the libraries of an `smbd` by their
-/// paths below `root`.
+/// Writes changed copies of Samba's libraries into a directory. `ldd` lists the libraries of an `smbd` by
+/// their paths below `root`.
 pub(super) fn copy(
     ldd: &mut Command,
     root: &Path,

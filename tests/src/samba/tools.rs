@@ -56,7 +56,8 @@ impl SambaTools {
     }
 
     /// The Samba in a root directory: an absolute path, or a name below [`SAMBA_ROOTS`] such as `4.22`. Its
-    /// processes see the temporary directory and the built shim at their ordinary paths. Only root can use it.
+    /// processes see the temporary directory and the built shim at their ordinary paths. Only root can use
+    /// it.
     pub fn in_root(version: &str) -> Result<Self, SambaError> {
         let root = roots().join(version);
         if !root.is_dir() {

@@ -1,5 +1,5 @@
-//! Samba is updated beside running sidecars: to a known version, to an unknown one, or to one that a vendor has
-//! patched. The last two are imitated by changing a text in copies of Samba's libraries.
+//! Samba is updated beside running sidecars: to a known version, to an unknown one, or to one that a vendor
+//! has patched. The last two are imitated by changing a text in copies of Samba's libraries.
 
 use std::{
     fs,

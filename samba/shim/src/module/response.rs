@@ -93,7 +93,8 @@ unsafe extern "C" fn _tevent_req_nterror(
     unsafe { tevent::_tevent_req_nterror(request, refusal.unwrap_or(status), location) }
 }
 
-/// Tells the gate of an unknown Samba that a tree connect or an IOCTL, which may be a DFS referral, has ended.
+/// Tells the gate of an unknown Samba that a tree connect or an IOCTL, which may be a DFS referral, has
+/// ended.
 fn end_without_module(kind: &CStr, has_succeeded: bool) {
     if kind == IOCTL {
         tree_connect::forget_refusal();

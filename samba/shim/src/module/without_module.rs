@@ -4,9 +4,10 @@
 //! serves the protected shares, without durable handles. All this needs only accessors of `smb.conf`, which
 //! take the number of a share.
 //!
-//! A tree connect asks for the `vfs objects` of its share after its access checks. The directory of the share is unknown
-//! then, so the node claims all files. The end of a tree connect is unknown too, so the node serves until the
-//! client's process exits. A DFS referral into a share asks as well, and enters the share while it lasts.
+//! A tree connect asks for the `vfs objects` of its share after its access checks. The directory of the share
+//! is unknown then, so the node claims all files. The end of a tree connect is unknown too, so the node
+//! serves until the client's process exits. A DFS referral into a share asks as well, and enters the share
+//! while it lasts.
 
 use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, c_char, c_int};
