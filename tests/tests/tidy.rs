@@ -138,7 +138,7 @@ fn code_contains_no_words_that_are_forbidden_there() {
 const LAYERS: [(&str, Option<&[&str]>); 11] = [
     ("statedb", Some(&[])),
     ("tests/raft-model", Some(&[])),
-    ("tests/runner", Some(&[])),
+    ("tests/runner", Some(&["frame"])),
     ("tests/runner/macros", Some(&[])),
     ("samba/frame", Some(&[])),
     // Whatever smbd preloads must not surprise it.

@@ -99,7 +99,7 @@ impl Layout {
     /// Samba 4.23 and 4.24.
     pub const V4_23: Self = Self {
         number: 423,
-        open_len: 264,
+        open_len: 256,
         share_mode_entry_len: 124,
         open_has_create_action: true,
         entry_has_private_options: false,
