@@ -271,6 +271,10 @@ async fn every_command_answers_its_question() {
     printed(&operator.run("man", &[pages.path().to_str().expect("UTF-8")]), 0);
     assert!(pages.path().join("holdfast-handles-explain.1").exists());
 
+    assert_says(&printed(&operator.run("samba versions", &[]), 0), &["4.17\n4.19\n"]);
+    let versions = operator.run("samba versions", &["--output", "json"]);
+    assert_eq!(documents(&documented_fields(), "samba versions", &versions)[0]["versions"][0], "4.17");
+
     // Without a Samba there is nothing to check.
     let unchecked = operator.run("samba check", &["--config", &config]);
     assert_says(&text(&unchecked.stderr), &["has no [samba]"]);
