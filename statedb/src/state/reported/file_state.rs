@@ -29,8 +29,9 @@ impl FileState {
 enum Relation {
     /// The process serves the open.
     Own,
-    /// The process serves another open of the same lease, so the client knows of the change.
-    SameLease,
+    /// The change comes from the open's client: the process serves another open of the same lease, or has
+    /// served this one. The last request of a killed process may commit after its opens are disconnected.
+    SameClient,
     /// The open belongs to the process's SMB server, which has decided whether to break the open's caching.
     Known,
     /// The open is an orphan, or belongs to a separate SMB server.
@@ -89,15 +90,14 @@ impl State {
         file: FileKey,
         own: &[DurableFileId],
     ) -> Vec<(DurableFileId, Relation)> {
-        let is_own = |open: &Open| {
-            open.connected_through() == Some(owner) && own.contains(&open.description.durable_file_id)
-        };
-        let own_opens = self.opens.of_file(file).filter(|open| is_own(open));
+        let is_named = |open: &Open| own.contains(&open.description.durable_file_id);
+        let own_opens = self.opens.of_file(file).filter(|open| is_named(open));
         let own_leases: Vec<_> = own_opens.filter_map(|open| open.description.lease_id()).collect();
         let relation = |open: &Open| match open.holder() {
-            _ if is_own(open) => Relation::Own,
+            _ if is_named(open) && open.connected_through() == Some(owner) => Relation::Own,
+            _ if is_named(open) => Relation::SameClient,
             _ if open.description.lease_id().is_some_and(|lease| own_leases.contains(&lease)) => {
-                Relation::SameLease
+                Relation::SameClient
             }
             Some(holder) if holder == owner || self.has_records_of(owner, open) => Relation::Known,
             _ => Relation::Unknown,
