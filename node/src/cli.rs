@@ -14,6 +14,8 @@ mod findings;
 mod handles;
 mod init;
 mod leader;
+mod membership;
+mod names;
 mod nodes;
 mod output;
 mod pki;
@@ -73,8 +75,8 @@ enum Verb {
     /// Says whether every durable handle is protected, and how many more nodes may fail. Then shows the
     /// nodes, the shares and warnings.
     Status(query::Query),
-    /// Lists the nodes, the health of their sidecars and SMB services, and their lag. Drains a node before
-    /// maintenance.
+    /// Lists the nodes, the health of their sidecars and SMB services, and their lag. Adds, drains and
+    /// removes a node.
     #[command(visible_alias = "node")]
     Nodes(nodes::Nodes),
     /// Lists the shares and the nodes that serve them.

@@ -4,7 +4,6 @@
 //! together. The configuration is passed as a value; nothing here is global. Each part defines and checks its
 //! own section, and this module assembles them.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -16,10 +15,6 @@ use crate::smbd::config::SambaConfig;
 use crate::steering::public_addresses::{self, PublicAddressConfig};
 use crate::support::config::{Problems, is_loopback, too_long_for_a_socket};
 use crate::telemetry::{self, LogFormat};
-
-/// Samba's persistent ids are divided into this many slots, so that two nodes never allocate the same id. The
-/// slot of a node is the position of its id among the cluster's ids.
-const NODES_MAX: usize = 8;
 
 /// The configuration file of a node.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -33,15 +28,19 @@ pub struct Config {
     pub samba: Option<SambaConfig>,
 }
 
-/// The part of the configuration that is the same on all nodes. Peers compare [`ClusterConfig::fingerprint`],
-/// and refuse a node whose name or node list differs. Timeouts and limits may differ: they are only the
-/// initial values, which `holdfast settings set` changes later.
+/// The part of the configuration that is the same on all nodes. Peers refuse a node with another name of the
+/// cluster. Nodes, timeouts and limits may differ: they are only the initial values, which `holdfast nodes`
+/// and `holdfast settings set` change later.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterConfig {
     /// The name of the cluster, 1 to 64 bytes.
     pub name: String,
-    /// Every node of the cluster.
+    /// The id of an existing cluster, as `holdfast nodes` shows it. With it, this node joins no other
+    /// cluster, and never forms a new one.
+    pub id: Option<String>,
+    /// The nodes of a new cluster. Later, only this node's own entry has an effect, and the other entries
+    /// help it to find the cluster.
     pub nodes: Vec<Peer>,
     /// The floating IP addresses that Holdfast moves between the nodes. Empty if another tool moves them.
     #[serde(default)]
@@ -150,7 +149,10 @@ impl Config {
         if self.cluster.name.is_empty() || self.cluster.name.len() > 64 {
             problems.push("[cluster] name: must have 1 to 64 bytes".to_owned());
         }
-        Peer::problems(nodes, &mut problems);
+        if self.cluster.id.is_some() && self.cluster.parsed_id().is_none() {
+            problems.push("[cluster] id: must be the hexadecimal id that `holdfast nodes` shows".to_owned());
+        }
+        Peer::problems(nodes, self.cluster.id.is_none(), &mut problems);
         let addresses = &self.cluster.public_addresses;
         problems.extend(public_addresses::config::problems(addresses, nodes, self.samba.is_some()));
         self.cluster.timing.problems(&mut problems);
@@ -191,14 +193,6 @@ impl Config {
         problems
     }
 
-    /// The position of this node among the cluster's ids, for [`frame`]'s partition of persistent ids.
-    #[must_use]
-    pub fn slot(&self) -> u8 {
-        let smaller = self.cluster.nodes.iter().filter(|node| node.id < self.node.id).count();
-        debug_assert!(smaller < NODES_MAX, "problems() admits at most 7 nodes");
-        u8::try_from(smaller).unwrap_or(u8::MAX)
-    }
-
     /// This node's entry in `[cluster] nodes`.
     #[must_use]
     pub fn own_entry(&self) -> Option<&Peer> {
@@ -207,25 +201,10 @@ impl Config {
 }
 
 impl ClusterConfig {
-    /// A checksum of the cluster's name and nodes, by which nodes recognise each other. The order of the
-    /// nodes in the file does not matter.
-    ///
-    /// The checksum must be stable across releases, so its input is fixed: the name, then each node's id and
-    /// address in id order. Numbers are 8 bytes, little-endian. Strings are length-prefixed.
+    /// The value of [`Self::id`]. `None` if it is missing or invalid.
     #[must_use]
-    pub fn fingerprint(&self) -> u64 {
-        fn add_text(bytes: &mut Vec<u8>, text: &str) {
-            bytes.extend((text.len() as u64).to_le_bytes());
-            bytes.extend(text.as_bytes());
-        }
-        let mut bytes = Vec::new();
-        add_text(&mut bytes, &self.name);
-        let nodes: BTreeMap<_, _> = self.nodes.iter().map(|node| (node.id, &node.address)).collect();
-        for (id, address) in nodes {
-            bytes.extend(id.to_le_bytes());
-            add_text(&mut bytes, address);
-        }
-        crc32fast::hash(&bytes).into()
+    pub fn parsed_id(&self) -> Option<u64> {
+        u64::from_str_radix(self.id.as_ref()?, 16).ok().filter(|id| *id != 0)
     }
 }
 
@@ -374,28 +353,15 @@ mod tests {
     }
 
     #[test]
-    fn the_fingerprint_depends_on_the_cluster_but_not_on_the_node() {
-        let load = |text: &str| -> Config { toml::from_str(text).expect("well formed") };
-        let sample = |id: u64, name: &str, nodes: &str| {
-            load(&format!(
-                "[cluster]\nname = \"{name}\"\nnodes = [{nodes}]\n[node]\nid = {id}\ndata_dir = \"/d\""
-            ))
-            .cluster
-            .fingerprint()
-        };
-        let (a, b) = (r#"{ id = 1, address = "a:1" }"#, r#"{ id = 2, address = "b:1" }"#);
-        let (ab, ba) = (format!("{a}, {b}"), format!("{b}, {a}"));
-        assert_eq!(sample(1, "files", &ab), sample(2, "files", &ba));
-        assert_ne!(sample(1, "files", &ab), sample(1, "other", &ab));
-        let mut other =
-            load(&format!("[cluster]\nname = \"files\"\nnodes = [{ab}]\n[node]\nid = 1\ndata_dir = \"/d\""));
-        other.cluster.limits.break_timeout_ms += 1;
-        other.cluster.timing.node_down_after_ms += 1;
-        assert_eq!(
-            sample(1, "files", &ab),
-            other.cluster.fingerprint(),
-            "the cluster agrees on times and limits itself"
-        );
-        assert_eq!(sample(1, "files", &ab), 0x2e66_16d6, "nodes of other releases have another one");
+    fn only_an_existing_cluster_may_have_an_even_number_of_nodes() {
+        for (id, expected) in
+            [(None, "2 given"), (Some("files"), "[cluster] id: must be"), (Some("1f"), "[]")]
+        {
+            let problems = config(|config| {
+                config.cluster.nodes.pop();
+                config.cluster.id = id.map(str::to_owned);
+            });
+            assert!(format!("{problems:?}").contains(expected), "{problems:?}");
+        }
     }
 }

@@ -211,14 +211,15 @@ async fn start_parts(
     let history = Arc::new(History::default());
     let raft = RaftNode::start(RaftNodeConfig {
         id: NodeId(config.node.id),
-        nodes: config.cluster.nodes.iter().map(|node| (NodeId(node.id), node.address.clone())).collect(),
+        nodes: config.cluster.nodes.clone(),
         transport: transport.clone(),
         data_dir: config.node.data_dir.clone(),
         memory_dir: config.node.memory_dir.clone(),
         log_limits: LogLimits::DEFAULT,
         timing: config.cluster.timing,
         lease: Arc::clone(&lease),
-        fingerprint: config.cluster.fingerprint(),
+        cluster_name: config.cluster.name.clone(),
+        cluster_id: config.cluster.parsed_id(),
         limits: config.cluster.limits.into(),
         newest_version,
         observes: config.cluster.observe,
@@ -249,7 +250,6 @@ async fn start_parts(
             waits,
             requests,
             degraded,
-            slot: config.slot(),
         },
         config,
         started_at: Instant::now(),
@@ -361,7 +361,7 @@ fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
     let Config { cluster, node, samba } = &*parts.config;
     let files = |run_dir| ModeFiles { data_dir: node.data_dir.clone(), run_dir };
     let files = samba.as_ref().map(|samba| files(samba.run_dir.clone()));
-    let switch = Arc::new(Switch::new(parts.smbd.clone(), cluster.nodes.len(), files));
+    let switch = Arc::new(Switch::new(parts.smbd.clone(), files));
     // `observe` in the file applies only to a new cluster, not to the empty state after a forced quorum.
     let observes = cluster.observe && parts.raft.is_of_first_generation();
     let (running, context) = (Arc::clone(&switch), parts.smbd.clone());

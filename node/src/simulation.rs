@@ -30,7 +30,7 @@
 //!
 //! Seeds from one million on have lasting *gray* faults instead, which heartbeats do not show: links that
 //! drop large packets, and disks that hang. They check `holdfast status` against the death of a node
-//! (`world/gray.rs`).
+//! (`world/gray.rs`). Seeds from two million on add and remove nodes during the faults (`world/resize.rs`).
 //!
 //! # What is simulated
 //!
@@ -69,7 +69,7 @@ use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 use std::{env, iter, panic, thread};
 
-use self::world::{GRAY_SEEDS, World};
+use self::world::{GRAY_SEEDS, RESIZE_SEEDS, World};
 use crate::telemetry::{self, LogFormat};
 
 /// The seeds that `cargo test` runs. The first one runs twice, and one has faults of more than a minute.
@@ -141,6 +141,11 @@ fn no_promise_is_broken_by_faults_and_every_cluster_recovers() {
 #[test]
 fn a_cluster_goes_on_under_a_gray_fault_and_a_node_may_fail_whenever_status_says_so() {
     assert_all_pass(GRAY_SEEDS.collect());
+}
+
+#[test]
+fn a_cluster_grows_and_shrinks_during_faults() {
+    assert_all_pass(RESIZE_SEEDS.collect());
 }
 
 fn assert_all_pass(seeds: Vec<u64>) {

@@ -176,16 +176,22 @@ fn judge_node(node: &mut NodeStatus, has_quorum: bool, findings: &[&Finding]) {
     let obstacles: Vec<_> = findings.iter().filter(|found| cost(found) >= Cost::Protection).collect();
     let costs = |wanted| obstacles.iter().any(|found| cost(found) == wanted);
     let can_commit = !costs(Cost::Vote);
-    node.votes = can_commit && node.report.as_ref().is_some_and(|report| !report.is_learner);
+    node.votes =
+        can_commit && !node.is_joining && node.report.as_ref().is_some_and(|report| !report.is_learner);
     // Readiness does not depend on spares: a load balancer would take all nodes out of service.
     node.is_ready = has_quorum && can_commit && !costs(Cost::Service);
     node.can_take_over = has_quorum && obstacles.is_empty() && is_file_server(node);
     node.obstacles = obstacles.into_iter().map(|found| found.text.clone()).collect();
 }
 
+/// How many votes a quorum needs.
+pub(crate) fn majority(nodes: &[NodeStatus]) -> usize {
+    nodes.iter().filter(|node| !node.is_joining).count() / 2 + 1
+}
+
 /// How many arbitrary nodes may fail while a quorum and at least one file server remain.
 fn tolerance(nodes: &[NodeStatus], findings: &mut Vec<Finding>) -> u32 {
-    let spare = nodes.iter().filter(|node| node.votes).count().saturating_sub(nodes.len() / 2 + 1);
+    let spare = nodes.iter().filter(|node| node.votes).count().saturating_sub(majority(nodes));
     let servers: Vec<_> = nodes.iter().filter(|node| node.can_take_over).collect();
     let tolerance = match servers[..] {
         // Without any SMB service there is no handle to lose.
@@ -265,6 +271,9 @@ fn why_unreported(node: &NodeStatus) -> String {
             return format!(
                 "the sidecar of node {id} sends heartbeats, but no report: check its load, and that large packets reach it"
             );
+        }
+        _ if node.is_joining => {
+            return format!("node {id} was added, and has not joined: start its sidecar, or remove the node");
         }
         (None, Some(ms)) => format!("has not answered for {}.{} s", ms / 1000, ms % 1000 / 100),
         (None, None) => "has not answered since this one was started".to_owned(),

@@ -5,6 +5,8 @@
 //! The harness counts nodes from 0; their ids in the cluster start at 1. Each sidecar is a process of its
 //! own, so that it can be killed, paused and restarted alone. All processes end with the harness.
 
+mod membership;
+
 use std::{
     fs, io, iter,
     net::SocketAddr,
@@ -142,6 +144,8 @@ impl Disks {
 pub struct ClusterOptions {
     /// Number of nodes.
     pub nodes: usize,
+    /// How many of them, the last ones, are no members until [`Cluster::add_node`].
+    pub spares: usize,
     /// A program that calls [`crate::sidecar_main_if_asked`]: the running one, unless that is an integration
     /// test.
     pub program: PathBuf,
@@ -197,6 +201,7 @@ impl ClusterOptions {
     pub fn without_samba(program: impl Into<PathBuf>) -> Self {
         Self {
             nodes: 3,
+            spares: 0,
             program: program.into(),
             release: Release::Current,
             samba: None,
@@ -352,6 +357,9 @@ pub enum ClusterError {
         /// The error of the connection or of the request.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+    /// A command of an operator has failed with this message.
+    #[error("{0}")]
+    Command(String),
     /// A state was not reached in time.
     #[error("after {timeout:?} there was still not {what}; the ends of the sidecars' logs:\n{logs}")]
     TimedOut {
@@ -407,6 +415,7 @@ struct Node {
     ctdbd: Option<Ctdbd>,
     /// All processes are stopped (SIGSTOP), and none is started.
     is_paused: bool,
+    is_member: bool,
 }
 
 /// The addresses of a cluster's processes.
@@ -684,12 +693,12 @@ impl Cluster {
     pub async fn start_all(&mut self) -> Result<(), ClusterError> {
         self.start_ctdbds().await?;
         if self.protected {
-            for node in 0..self.len() {
+            for node in self.members() {
                 self.start_sidecar(node)?;
             }
             self.leader().await?;
         }
-        for node in 0..self.len() {
+        for node in self.members() {
             self.start_smbd(node).await?;
         }
         Ok(())
@@ -1097,7 +1106,7 @@ impl Cluster {
                     *votes += 1;
                 }
             }
-            if let Some(leader) = votes.iter().position(|&votes| 2 * votes > self.len()) {
+            if let Some(leader) = votes.iter().position(|&votes| 2 * votes > self.members().len()) {
                 return Ok(leader);
             }
             self.look_again(deadline, "a leader").await?;
@@ -1209,7 +1218,8 @@ impl Node {
         let smbd = site.map(|site| site.smbd(&name, smbd_options)).transpose()?;
 
         let mut config = String::from("[cluster]\nname = \"test\"\nnodes = [\n");
-        for (node, address) in addresses.seen.iter().enumerate() {
+        let founders = options.nodes - options.spares;
+        for (node, address) in addresses.seen.iter().enumerate().take(founders) {
             config += &format!("  {{ id = {}, address = \"{address}\" }},\n", node_id(node));
         }
         config += &format!("]\nobserve = {}\n", options.observe);
@@ -1271,6 +1281,7 @@ impl Node {
             smbd,
             ctdbd,
             is_paused: false,
+            is_member: index < founders,
         })
     }
 }

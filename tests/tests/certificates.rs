@@ -160,11 +160,11 @@ async fn each_role_has_its_rights(cluster: &Cluster) {
 async fn a_node_speaks_only_for_itself(cluster: &Cluster) {
     let node_2 = cluster.authority().dir().join("node-2");
     let mut client = RaftClient::new(connect(cluster, &node_2).await);
-    let fingerprint = Config::load(cluster.config_file(0)).unwrap().cluster.fingerprint();
+    let cluster =
+        node::cluster::identity::checksum(&Config::load(cluster.config_file(0)).unwrap().cluster.name).into();
     let mut ask = async |from| {
         let newest_version = ClusterVersion::NEWEST.0;
-        let envelope =
-            raft::Envelope { cluster: fingerprint, from, to: 1, newest_version, ..raft::Envelope::default() };
+        let envelope = raft::Envelope { cluster, from, to: 1, newest_version, ..raft::Envelope::default() };
         client
             .settled(raft::SettledRequest { envelope: Some(envelope), durable_file_id: 1, applied: 0 })
             .await

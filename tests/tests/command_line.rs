@@ -348,6 +348,13 @@ async fn every_command_answers_its_question() {
         assert_eq!(refused.status.code(), Some(1));
     }
 
+    let (dir, config) = (TempDir::new().unwrap(), cluster.config_file(0).to_str().unwrap());
+    let new = ["new=127.0.0.1:1", "--voter", "--dir", dir.path().to_str().unwrap(), "--config", config];
+    let added = operator.run("nodes add", &[&new[..], &json].concat());
+    assert_eq!(documents(&fields, "nodes add", &added)[0]["node_id"], 4);
+    let removed = operator.ask(&cluster, 0, "nodes remove", &["new", "--output", "json"]);
+    assert_eq!(documents(&fields, "nodes remove", &removed)[0]["node_id"], 4);
+
     let mut all = leaves(&node::cli::command(), "");
     assert!(all.remove("run"), "the nodes of this cluster run it");
     // Tested with real connections in certificates.rs.

@@ -393,9 +393,9 @@ async fn install_and_use(samba: SambaTools) {
 
     restart_and_stop(files1);
 
-    // All machines can begin again without data.
-    let again = steps("operating.md", "Add a node");
-    again.iter().for_each(|step| follow(step, &machines));
+    for section in ["Remove a node", "Add a node"] {
+        steps("operating.md", section).iter().for_each(|step| follow(step, &machines));
+    }
 
     // An open file survives its machine, and DFS links lead to it.
     let client = Client::new(site.credentials());

@@ -26,6 +26,7 @@ mod late_storage;
 mod linux_client;
 mod many_clients;
 mod many_opens;
+mod membership;
 mod moved_addresses;
 mod no_harm;
 mod quorum;

@@ -3,7 +3,7 @@
 use std::{fs, process::Stdio, time::Duration};
 
 use harness::{
-    cluster::{Cluster, ClusterError, ClusterOptions, node_id},
+    cluster::{Cluster, ClusterOptions, node_id},
     smb_client::{Client, CreateRequest, NtStatus, Opened, ShareAccess, Tree},
     workload::reclaim,
 };
@@ -250,28 +250,4 @@ async fn of_two_forced_nodes_the_earlier_one_is_fenced_when_they_meet() {
     cluster.wait_until("the later node", 0, |status| status.leader == Some(node_id(1))).await.unwrap();
     connections[0].0.echo().await.unwrap_err();
     open(&connections[1].1, "file").await;
-}
-
-/// Raft would still have three voters. The control is a restart with the list as it was.
-#[test(Samba, Long)]
-async fn a_changed_list_of_nodes_is_refused() {
-    let mut cluster = Cluster::start(options()).await.unwrap();
-    cluster.wait_for_protection(0).await.unwrap();
-    cluster.kill_all().unwrap();
-    for node in 0..cluster.len() {
-        let path = cluster.config_file(node).to_owned();
-        let three = fs::read_to_string(&path).unwrap();
-        let more = r#"nodes = [{ id = 44, address = "127.0.0.1:1" }, { id = 55, address = "127.0.0.1:2" },"#;
-        fs::write(&path, three.replacen("nodes = [", more, 1)).unwrap();
-
-        cluster.start_sidecar(node).unwrap();
-        let ended = cluster.wait_until("its end", node, |_| false).await.unwrap_err();
-        assert!(matches!(ended, ClusterError::SidecarEnded { .. }), "{ended}");
-        assert!(cluster.sidecar_log(node).contains("its nodes cannot be changed"), "{ended}");
-        cluster.kill_sidecar(node).unwrap();
-        fs::write(&path, three).unwrap();
-    }
-
-    cluster.start_all().await.unwrap();
-    assert_eq!(cluster.wait_for_protection(0).await.unwrap().failure_tolerance, 1);
 }

@@ -13,8 +13,8 @@ use tokio::time::sleep;
 
 use super::parts::Parts;
 use super::reports::Received;
-use crate::cluster::config::Peer;
 use crate::cluster::liveness::PeerStatus;
+use crate::cluster::members::{Member, Standing};
 use crate::steering::public_addresses::config::key;
 use crate::verdict::{Evidence, Verdict};
 
@@ -50,18 +50,19 @@ impl Parts {
     pub(super) fn verdict(&self) -> Verdict {
         let (mut reports, differences) = self.reports.current();
         let liveness = self.raft.liveness();
-        let peers = liveness.peers();
+        let (members, peers) = (self.raft.members(), liveness.peers());
         let (mut nodes, free_addresses) = self.raft.read(|state| {
-            let status = |member: &Peer| {
-                let id = NodeId(member.id);
+            let status = |(id, member): (u64, &Member)| {
+                let id = NodeId(id);
                 self.node_status(
                     state,
+                    id,
                     member,
                     peers.iter().find(|peer| peer.node == id),
                     reports.remove(&id),
                 )
             };
-            (self.config.cluster.nodes.iter().map(status).collect::<Vec<_>>(), self.addresses_at(state, None))
+            (members.active().map(status).collect::<Vec<_>>(), self.addresses_at(state, None))
         });
         if let Some(own) = nodes.iter_mut().find(|node| node.node_id == self.config.node.id) {
             own.report = Some(self.report(None));
@@ -80,11 +81,11 @@ impl Parts {
     fn node_status(
         &self,
         state: &State,
-        member: &Peer,
+        id: NodeId,
+        member: &Member,
         peer: Option<&PeerStatus>,
         received: Option<Received>,
     ) -> pb::NodeStatus {
-        let id = NodeId(member.id);
         let node = state.node(id);
         let down_since_ms = match node.map(|node| node.state) {
             Some(NodeState::Down { since }) => Some(since.0),
@@ -93,7 +94,9 @@ impl Parts {
         let sync = peer.map_or(self.raft.sync_time(), |peer| peer.sync);
         let is_reachable = peer.is_none_or(|peer| peer.is_reachable);
         pb::NodeStatus {
-            node_id: member.id,
+            node_id: id.0,
+            name: member.name.clone(),
+            is_joining: member.standing == Standing::Joining,
             address: member.address.clone(),
             incarnation: node.map_or(0, |node| node.incarnation.0),
             up: node.is_some_and(|node| node.state == NodeState::Up),

@@ -138,6 +138,14 @@ impl Connection {
         answer.map(Response::into_inner).map_err(|status| self.failure(&status))
     }
 
+    /// Like [`Self::failure`], but a refusal by the cluster keeps its message unchanged.
+    pub(super) fn refusal(&self, status: &Status) -> anyhow::Error {
+        match status.code() {
+            Code::FailedPrecondition | Code::NotFound => anyhow::anyhow!("{}", status.message()),
+            _ => self.failure(status),
+        }
+    }
+
     /// Describes a failed call: a timeout, a denial, or another error.
     #[must_use]
     pub fn failure(&self, status: &Status) -> anyhow::Error {

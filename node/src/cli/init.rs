@@ -18,6 +18,7 @@ use super::findings::{Findings, Verdict, text};
 use super::output::print;
 use super::pki::VALID_FOR;
 use super::samba_check::RUNNING_SMBD;
+use crate::cluster::config::Peer;
 use crate::cluster::net::access::{CertificateName, Role};
 use crate::cluster::net::pki::Authority;
 use crate::config::Config;
@@ -27,20 +28,20 @@ use crate::support::config::Problems;
 use crate::support::config::is_host_and_port;
 
 /// The sample configuration.
-const SAMPLE: &str = include_str!("../../../deploy/holdfast.toml");
+pub(super) const SAMPLE: &str = include_str!("../../../deploy/holdfast.toml");
 
 /// The port of a node if none is given.
 const PORT: u16 = 7400;
 
 /// The names of a node's files in its configuration directory.
-const CONFIG_FILE: &str = "holdfast.toml";
+pub(super) const CONFIG_FILE: &str = "holdfast.toml";
 const TLS_DIR: &str = "tls";
 
 /// The directory for the files of the other machines.
-const MACHINES_DIR: &str = "machines";
+pub(super) const MACHINES_DIR: &str = "machines";
 
 /// The directory of the certificate authority.
-const PKI_DIR: &str = "pki";
+pub(super) const PKI_DIR: &str = "pki";
 
 /// Printed after the help of this command.
 pub(super) const EXAMPLE: &str = "\
@@ -97,19 +98,15 @@ enum Profile {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Machine {
-    name: String,
+pub(super) struct Machine {
+    pub(super) name: String,
     /// `host:port`
-    address: String,
+    pub(super) address: String,
 }
 
-fn machine(text: &str) -> Result<Machine, String> {
+pub(super) fn machine(text: &str) -> Result<Machine, String> {
     let (name, address) = text.split_once('=').ok_or("write it as NAME=ADDRESS")?;
-    // The name becomes a directory name.
-    let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    if !name.starts_with(|c: char| c.is_ascii_alphanumeric()) || !name.chars().all(is_name) {
-        return Err(format!("{name:?} is not a name; use letters, digits, and the characters - _ ."));
-    }
+    Peer::check_name(name)?;
     let address = match address.parse::<Ipv6Addr>() {
         Ok(address) => format!("[{address}]:{PORT}"),
         Err(_) if is_host_and_port(address) => address.to_owned(),
@@ -122,7 +119,7 @@ fn machine(text: &str) -> Result<Machine, String> {
 }
 
 impl Machine {
-    fn host(&self) -> &str {
+    pub(super) fn host(&self) -> &str {
         self.address.rsplit_once(':').map_or(self.address.as_str(), |(host, _)| host)
     }
 
@@ -162,7 +159,7 @@ impl Init {
             VM_TIMES.iter().for_each(|(name, time)| set(&mut text, name, &time.to_string()));
         }
         let node = |(id, machine): (u64, &Machine)| {
-            format!("    {{ id = {id}, address = \"{}\" }}, # {}\n", machine.address, machine.name)
+            format!("    {{ id = {id}, name = \"{}\", address = \"{}\" }},\n", machine.name, machine.address)
         };
         let nodes: String = self.machines().map(node).collect();
         let (before, rest) = text.split_once("nodes = [\n").unwrap_or((text.as_str(), ""));
@@ -205,7 +202,7 @@ pub(super) fn run(init: &Init) -> anyhow::Result<()> {
     if let Some(existing) = in_dir.iter().find(|path| path.exists()) {
         anyhow::bail!(
             "{} exists, so nothing was written. If no cluster uses it, move it away. \
-             To add a certificate to a cluster, use `holdfast pki issue`",
+             To add to a cluster, use `holdfast nodes add` or `holdfast pki issue`",
             existing.display()
         );
     }
@@ -220,22 +217,27 @@ pub(super) fn run(init: &Init) -> anyhow::Result<()> {
             // `scp` copies this directory's mode to /etc/holdfast on the other machine.
             make_dir(&dir, 0o755)?;
         }
-        let name = CertificateName { role: Role::Node, which: id.to_string() };
-        let certificate = authority.issue(&name, SystemTime::now() + VALID_FOR)?;
-        let tls = dir.join(TLS_DIR);
-        fs::rename(&certificate, &tls).with_context(|| format!("cannot create {}", tls.display()))?;
+        issue(&authority, id, &dir)?;
         write(&dir.join(CONFIG_FILE), &init.config(id))?;
     }
     print(&next_steps(init, here)).map(drop)
 }
 
-fn make_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
+/// Issues the certificate of a node into the directory for its configuration.
+pub(super) fn issue(authority: &Authority, id: u64, dir: &Path) -> anyhow::Result<()> {
+    let name = CertificateName { role: Role::Node, which: id.to_string() };
+    let certificate = authority.issue(&name, SystemTime::now() + VALID_FOR)?;
+    let tls = dir.join(TLS_DIR);
+    fs::rename(&certificate, &tls).with_context(|| format!("cannot create {}", tls.display()))
+}
+
+pub(super) fn make_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
     let made = DirBuilder::new().recursive(true).mode(mode).create(path);
     made.with_context(|| format!("cannot create {}", path.display()))
 }
 
 /// Creates a world-readable file: the group `holdfast` reads the configuration to find the operator socket.
-fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+pub(super) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(path);
     file.and_then(|mut file| file.write_all(text.as_bytes()))
         .with_context(|| format!("cannot write {}", path.display()))

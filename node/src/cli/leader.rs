@@ -3,8 +3,8 @@
 use clap::{Args, Subcommand};
 use proto::pb::ops::v1::{TransferLeadershipRequest, TransferLeadershipResponse};
 use serde_json::json;
-use tonic::Code;
 
+use super::names;
 use super::query::Query;
 
 #[derive(Debug, Subcommand)]
@@ -18,21 +18,17 @@ pub(super) enum Leader {
 pub(super) struct Transfer {
     #[command(flatten)]
     query: Query,
-    /// The id of the next leader. Defaults to any other node.
-    node: Option<u64>,
+    /// The name or the id of the next leader. Defaults to any other node.
+    node: Option<String>,
 }
 
 pub(super) fn run(leader: &Leader) -> anyhow::Result<()> {
     let Leader::Transfer(Transfer { query, node }) = leader;
     let TransferLeadershipResponse { before, leader } = query.ask(async |connection| {
-        let request = TransferLeadershipRequest { node_id: *node };
+        let request = TransferLeadershipRequest { node_id: node.as_deref().map(names::id).transpose()? };
         let answer = connection.ops().transfer_leadership(request).await;
-        let answer = answer.map_err(|status| match status.code() {
-            Code::FailedPrecondition => anyhow::anyhow!("{}", status.message()),
-            _ => connection.failure(&status),
-        });
-        Ok(answer?.into_inner())
+        Ok(answer.map_err(|status| connection.refusal(&status))?.into_inner())
     })?;
-    let text = format!("node {leader} leads now, instead of node {before}");
+    let text = format!("{} leads now, instead of {}", names::of(leader), names::of(before));
     query.print([json!({ "before": before, "leader": leader })], &text)
 }

@@ -1,4 +1,4 @@
-//! `holdfast nodes`: lists the nodes, and drains one before maintenance.
+//! `holdfast nodes`: lists the nodes, and drains one before maintenance or its removal.
 
 use std::time::{Duration, Instant};
 
@@ -8,14 +8,13 @@ use proto::pb::ops::v1::{
     DrainNodeRequest, DrainNodeResponse, Failover, NonDurableOpen, StatusResponse, UndrainNodeRequest,
 };
 use serde_json::json;
-use tonic::{Code, Status};
 
 use super::failovers::{self, HANDLES_MAX, failover_json, timeline};
 use super::findings::NeedsAttention;
 use super::handles::user_names;
 use super::output::{Output, Rows, number_of_handles, print, printable};
 use super::query::Query;
-use super::status;
+use super::{membership, names, status};
 use crate::cli::connect::{Connection, Target};
 
 /// How often the progress of a drain is polled.
@@ -54,6 +53,10 @@ enum Verb {
     Drain(Drain),
     /// Lets a drained node accept clients again. Also aborts a drain in progress.
     Undrain(Undrain),
+    /// Adds a node, and writes its configuration and its certificate. It votes when it has caught up.
+    Add(membership::Add),
+    /// Removes a node that is drained or down, unless that would cost the quorum.
+    Remove(membership::Remove),
 }
 
 #[derive(Debug, Args)]
@@ -69,16 +72,16 @@ struct Drain {
     /// First waits until users have closed all handles that are not durable.
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
-    /// The id of the node.
-    node: u64,
+    /// The name or the id of the node.
+    node: String,
 }
 
 #[derive(Debug, Args)]
 struct Undrain {
     #[command(flatten)]
     query: Query,
-    /// The id of the node.
-    node: u64,
+    /// The name or the id of the node.
+    node: String,
 }
 
 pub(super) fn run(nodes: &Nodes) -> anyhow::Result<()> {
@@ -87,12 +90,15 @@ pub(super) fn run(nodes: &Nodes) -> anyhow::Result<()> {
         Some(Verb::List(query)) => status::nodes(query),
         Some(Verb::Drain(drain)) => self::drain(drain),
         Some(Verb::Undrain(undrain)) => self::undrain(undrain),
+        Some(Verb::Add(add)) => membership::add(add),
+        Some(Verb::Remove(remove)) => membership::remove(remove),
     }
 }
 
 fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Result<()> {
-    let (id, dry_run, force, output) = (*id, *dry_run, *force, query.output);
-    let (checked, moved) = query.ask(async |node| {
+    let (dry_run, force, output) = (*dry_run, *force, query.output);
+    let (id, checked, moved) = query.ask(async |node| {
+        let id = names::id(id)?;
         if *wait {
             all_handles_are_durable(node, id, output).await?;
         }
@@ -115,7 +121,7 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
             Some(drain) => Some(follow(node, id, drain, output).await?),
             None => None,
         };
-        Ok((checked, moved))
+        Ok((id, checked, moved))
     })?;
     let text =
         moved.as_ref().map(|moved| format!("\nNode {id} is drained. {}", timeline(moved, HANDLES_MAX)));
@@ -134,7 +140,7 @@ fn drain(Drain { query, dry_run, force, wait, node: id }: &Drain) -> anyhow::Res
 
 async fn request_drain(node: &Connection, request: DrainNodeRequest) -> anyhow::Result<DrainNodeResponse> {
     let answer = node.ops().drain_node(request).await;
-    Ok(answer.map_err(|status| failure(node, &status))?.into_inner())
+    Ok(answer.map_err(|status| node.refusal(&status))?.into_inner())
 }
 
 /// Waits, without a timeout, until a node has no non-durable handles.
@@ -208,7 +214,7 @@ async fn follow(node: &Connection, id: u64, drain: u64, output: Output) -> anyho
             (true, false) => "has no clients any more, and runs its hooks (see `holdfast events`)",
             (true, true) => "has no clients any more",
         };
-        let progress = format!("node {id} {what}; handles: {}", failovers::result(&moved));
+        let progress = format!("{} {what}; handles: {}", names::of(id), failovers::result(&moved));
         if progress != shown {
             if output == Output::Table {
                 print(&progress)?;
@@ -260,18 +266,12 @@ fn drain_json(id: u64, checked: &DrainNodeResponse, moved: Option<&Failover>) ->
 }
 
 fn undrain(Undrain { query, node: id }: &Undrain) -> anyhow::Result<()> {
-    query.ask(async |node| {
-        let answer = node.ops().undrain_node(UndrainNodeRequest { node_id: *id }).await;
-        answer.map_err(|status| failure(node, &status)).map(drop)
+    let id = query.ask(async |node| {
+        let id = names::id(id)?;
+        let answer = node.ops().undrain_node(UndrainNodeRequest { node_id: id }).await;
+        answer.map_err(|status| node.refusal(&status)).map(|_| id)
     })?;
-    let text = format!("node {id} may have clients again; those that have left it stay where they are");
+    let text =
+        format!("{} may have clients again; those that have left it stay where they are", names::of(id));
     query.print([json!({ "node_id": id, "drained": false })], &text)
-}
-
-/// Converts a failed call to an error. A rejection by the cluster keeps its message unchanged.
-fn failure(node: &Connection, status: &Status) -> anyhow::Error {
-    match status.code() {
-        Code::FailedPrecondition | Code::NotFound => anyhow::anyhow!("{}", status.message()),
-        _ => node.failure(status),
-    }
 }

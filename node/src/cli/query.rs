@@ -1,8 +1,10 @@
 //! The common arguments of the commands that query a node.
 
 use clap::Args;
+use proto::pb::ops::v1::StatusRequest;
 use serde_json::Value;
 
+use super::names;
 use super::output::{Output, json_lines, print};
 use crate::cli::connect::{Connection, Target, ask};
 
@@ -17,12 +19,16 @@ pub(super) struct Query {
 }
 
 impl Query {
-    /// Connects to the node, and runs `question` to completion.
+    /// Connects to the node, learns the names of all nodes, and runs `question` to completion.
     pub(super) fn ask<T>(
         &self,
         question: impl AsyncFnOnce(&Connection) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        ask(async { question(&self.target.connect().await?).await })
+        ask(async {
+            let node = self.target.connect().await?;
+            names::learn(&node.answer(node.ops().status(StatusRequest::default()).await)?);
+            question(&node).await
+        })
     }
 
     /// Prints the result of a command in the chosen format.

@@ -4,6 +4,7 @@ use proto::pb::ops::v1::{NodeStatus, ShareStatus, StatusRequest, StatusResponse}
 use serde_json::{Value, json};
 
 use super::findings::NeedsAttention;
+use super::names;
 use super::output::{Rows, bytes, length, number_of_handles, printable};
 use super::query::Query;
 use crate::cli::connect::Connection;
@@ -26,7 +27,13 @@ pub(super) fn needs_attention(status: &StatusResponse) -> bool {
 /// Lists the nodes.
 pub(super) fn nodes(query: &Query) -> anyhow::Result<()> {
     let status = fetch(query)?;
-    query.print(status.nodes.iter().map(|node| node_json(&status, node)), &nodes_table(&status))
+    let text = format!("{}\ncluster id: {}", nodes_table(&status), cluster_id(&status));
+    query.print(status.nodes.iter().map(|node| node_json(&status, node)), &text)
+}
+
+/// The id of the cluster, as in `[cluster] id`.
+pub(super) fn cluster_id(status: &StatusResponse) -> String {
+    format!("{:016x}", status.cluster_id)
 }
 
 /// Lists the shares that have a serving node.
@@ -37,7 +44,7 @@ pub(super) fn shares(query: &Query) -> anyhow::Result<()> {
 
 /// The cluster's status, including each node's report.
 pub(super) async fn fetch_from(node: &Connection) -> anyhow::Result<StatusResponse> {
-    node.answer(node.ops().status(StatusRequest { with_reports: true }).await)
+    node.answer(node.ops().status(StatusRequest { with_reports: true }).await).inspect(names::learn)
 }
 
 /// Connects to the node given on the command line, and calls [`fetch_from`].
@@ -56,6 +63,7 @@ pub(super) fn status_json(status: &StatusResponse) -> Value {
         "notes": status.notes,
         "node_id": status.node_id,
         "version": status.version,
+        "cluster_id": cluster_id(status),
         "cluster_version": status.cluster_version,
         "role": status.role,
         "term": status.term,
@@ -81,7 +89,9 @@ fn node_json(status: &StatusResponse, node: &NodeStatus) -> Value {
     let report = node.report.as_ref();
     json!({
         "node_id": node.node_id,
+        "name": Some(&node.name).filter(|name| !name.is_empty()),
         "address": node.address,
+        "joining": node.is_joining,
         "role": report.map(|report| &report.role),
         "sidecar": sidecar_state(node),
         "silent_for_ms": node.silent_for_ms,
@@ -160,12 +170,13 @@ pub(super) fn lag(status: &StatusResponse, node: &NodeStatus) -> Option<u64> {
 /// A two-line summary: protection and failure tolerance, then handles and leader.
 pub(super) fn headline(status: &StatusResponse) -> String {
     let verdict = printable(&status.summary);
-    let leader = status.leader.map_or("no leader".to_owned(), |leader| format!("leader node {leader}"));
+    let leader =
+        status.leader.map_or("no leader".to_owned(), |leader| format!("leader {}", names::of(leader)));
     format!(
-        "{verdict}\n{}, {} of them disconnected; {leader}, as node {} sees it\n",
+        "{verdict}\n{}, {} of them disconnected; {leader}, as {} sees it\n",
         number_of_handles(status.opens),
         status.disconnected_opens,
-        status.node_id,
+        names::of(status.node_id),
     )
 }
 
@@ -182,18 +193,18 @@ fn status_text(status: &StatusResponse) -> String {
         text += &format!("\n{}", addresses_table(&status.nodes));
     }
     let lines = |kind, lines: &[String]| -> String {
-        lines.iter().map(|line| format!("\n{kind}: {}\n", printable(line))).collect()
+        lines.iter().map(|line| format!("\n{kind}: {}\n", names::added_to(&printable(line)))).collect()
     };
     text + &lines("note", &status.notes) + &lines("warning", &status.warnings)
 }
 
 fn nodes_table(status: &StatusResponse) -> String {
-    let header = ["ID", "ADDRESS", "SIDECAR", "SMB", "HANDLES", "LAG", "FREE", "VERSION"];
+    let header = ["NODE", "ADDRESS", "SIDECAR", "SMB", "HANDLES", "LAG", "FREE", "VERSION"];
     let row = |node: &NodeStatus| {
         let report = node.report.as_ref();
         let free = report.filter(|report| report.disk_bytes != 0);
         [
-            node.node_id.to_string(),
+            format!("{} {}", node.node_id, printable(&node.name)),
             node.address.clone(),
             sidecar(node),
             smb_service_in_table(status, node),
@@ -209,14 +220,14 @@ fn nodes_table(status: &StatusResponse) -> String {
 
 fn addresses_table(nodes: &[NodeStatus]) -> String {
     let rows = nodes.iter().flat_map(|node| {
-        node.public_addresses.iter().map(|address| [printable(address), format!("node {}", node.node_id)])
+        node.public_addresses.iter().map(|address| [printable(address), names::of(node.node_id)])
     });
     Rows::new(["PUBLIC ADDRESS", "AT"], 0).page(rows)
 }
 
 fn shares_table(shares: &[ShareStatus]) -> String {
     let row = |share: &ShareStatus| {
-        let node = share.owner.map_or("-".to_owned(), |owner| format!("node {}", owner.node_id));
+        let node = share.owner.map_or("-".to_owned(), |owner| names::of(owner.node_id));
         [printable(&share.share), node, share.opens.to_string()]
     };
     Rows::new(["SHARE", "SERVED BY", "HANDLES"], 0).page(shares.iter().map(row))

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use statedb::{Limits, Millis};
 
-use crate::support::config::is_host_and_port;
+use crate::support::config::{is_host, is_host_and_port};
 
 /// The upper limit of a byte budget. An open counts as at least 1 KiB, and a snapshot has at most 16 million
 /// records.
@@ -25,12 +25,23 @@ const BREAK_TIMEOUT_MAX_MS: u64 = 10 * 60 * 1000;
 /// The largest `node_down_after_ms`. No service lease is longer.
 pub(crate) const NODE_DOWN_AFTER_MAX: Duration = Duration::from_secs(60);
 
+/// The most nodes of a cluster. Samba's persistent ids are divided into this many slots, so that two nodes
+/// never allocate the same id.
+pub(crate) const NODES_MAX: u8 = 8;
+
+/// The longest name and the longest address of a node, in bytes.
+const NAME_LEN_MAX: usize = 63;
+const ADDRESS_LEN_MAX: usize = 260;
+
 /// One node of the cluster.
-#[derive(Clone, Debug, Deserialize, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Peer {
     /// Its id, 1 or more.
     pub id: u64,
+    /// The name by which operators know it. Empty if it has none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub name: String,
     /// Where its peers and operators reach it: `host:port`.
     pub address: String,
 }
@@ -79,11 +90,37 @@ pub struct LimitsConfig {
 }
 
 impl Peer {
-    /// Appends one message for each problem of the list of nodes.
-    pub(crate) fn problems(nodes: &[Self], problems: &mut Vec<String>) {
-        if !matches!(nodes.len(), 1 | 3 | 5 | 7) {
+    #[cfg(test)]
+    pub(crate) fn unnamed(id: u64, address: String) -> Self {
+        Self { id, name: String::new(), address }
+    }
+
+    /// Checks the name of a node. It becomes the name of a directory, and must not look like an id.
+    pub(crate) fn check_name(name: &str) -> Result<(), String> {
+        let is_name = is_host(name)
+            && name.len() <= NAME_LEN_MAX
+            && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && name.parse::<u64>().is_err();
+        is_name.then_some(()).ok_or_else(|| {
+            format!("{name:?} is not a name; use up to {NAME_LEN_MAX} letters, digits and the characters - _ . (not only digits)")
+        })
+    }
+
+    /// What is wrong with the address or the name.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let Self { id, name, address } = self;
+        if !is_host_and_port(address) || address.len() > ADDRESS_LEN_MAX {
+            return Some(format!("the address of node {id}, {address:?}, is not host:port"));
+        }
+        Self::check_name(name).err().filter(|_| !name.is_empty())
+    }
+
+    /// Appends one message for each problem of the list of nodes. A list that may form a new cluster must
+    /// have an odd length.
+    pub(crate) fn problems(nodes: &[Self], may_form: bool, problems: &mut Vec<String>) {
+        if nodes.len() > NODES_MAX.into() || (may_form && nodes.len().is_multiple_of(2)) {
             problems.push(format!(
-                "[cluster] nodes: {} given; use 3 or 5, which survive the loss of 1 or 2 nodes (1 and 7 are also allowed; an even number has no advantage)",
+                "[cluster] nodes: {} given; use 3 or 5, which survive the loss of 1 or 2 nodes (1 and 7 are also allowed; an even number has no advantage, and needs [cluster] id)",
                 nodes.len()
             ));
         }
@@ -98,11 +135,11 @@ impl Peer {
                     node.id, node.address
                 ));
             }
-            if !is_host_and_port(&node.address) {
-                problems.push(format!(
-                    "[cluster] nodes: the address of node {}, {:?}, is not host:port",
-                    node.id, node.address
-                ));
+            problems.extend(node.problem().map(|problem| format!("[cluster] nodes: {problem}")));
+            if !node.name.is_empty()
+                && nodes.iter().any(|other| other.id < node.id && other.name == node.name)
+            {
+                problems.push(format!("[cluster] nodes: two nodes have the name {}", node.name));
             }
         }
         let addresses: BTreeSet<_> = nodes.iter().map(|node| &node.address).collect();

@@ -20,7 +20,7 @@ use crate::cluster::config::{LimitsConfig, TimingConfig};
 /// The file in the data directory that names the generation. Missing if no node was ever forced.
 const FILE: &str = "generation";
 
-/// The files that are discarded with a generation. The other files record what hooks have done here.
+/// The files that are discarded with a generation. The others list the nodes, and what hooks have done.
 const OF_A_GENERATION: [&str; 5] = ["log", "applied", "vote", "election", "differs"];
 
 /// One history of the cluster. If two generations meet, the greater one wins. It is the one that was forced
@@ -99,13 +99,18 @@ impl StoredGeneration {
 
     /// Replaces the file atomically, and syncs it.
     pub(crate) fn save(&self, data_dir: &Path) -> io::Result<()> {
-        let new = data_dir.join(FILE).with_extension("new");
-        let mut file = File::create(&new)?;
-        file.write_all(toml::to_string(self).map_err(io::Error::other)?.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(new, data_dir.join(FILE))?;
-        File::open(data_dir)?.sync_all()
+        replace_file(data_dir, FILE, toml::to_string(self).map_err(io::Error::other)?.as_bytes())
     }
+}
+
+/// Replaces a file of the data directory atomically, and syncs it.
+pub(super) fn replace_file(data_dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+    let new = data_dir.join(name).with_extension("new");
+    let mut file = File::create(&new)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(new, data_dir.join(name))?;
+    File::open(data_dir)?.sync_all()
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use proto::pb::raft::v1 as pb;
 use statedb::ClusterVersion;
 
 use crate::cluster::generation::Generation;
+use crate::cluster::known_members::KnownMembers;
 use crate::cluster::net::access::Caller;
 use crate::cluster::net::audit;
 use crate::cluster::settings::CurrentTimeouts;
@@ -17,12 +18,12 @@ use crate::cluster::settings::CurrentTimeouts;
 pub(crate) struct Identity {
     /// This node.
     pub(crate) id: u64,
-    /// The fingerprint of the cluster's configuration.
-    pub(crate) fingerprint: u64,
+    /// The [`checksum`] of the cluster's name. It tells clusters apart that have no id yet.
+    pub(crate) cluster: u32,
     /// The generation of the cluster to which the state of this node belongs.
     pub(crate) generation: Generation,
-    /// The other nodes.
-    pub(crate) peers: BTreeSet<u64>,
+    /// The nodes of the cluster, and its id.
+    pub(crate) members: KnownMembers,
     /// The newest cluster version that this node supports.
     pub(crate) newest_version: ClusterVersion,
     /// The timeouts of the cluster, and its version.
@@ -51,7 +52,7 @@ pub(crate) enum RefusedSender {
     Unnamed(#[from] WireError),
     /// The message comes from another cluster.
     #[error(
-        "node {from} has another cluster configuration than node {here}: compare their [cluster] sections"
+        "node {from} belongs to another cluster than node {here}: compare their [cluster] sections, and the ids in `holdfast nodes`"
     )]
     OfAnotherCluster {
         /// The sender, according to the message.
@@ -59,7 +60,18 @@ pub(crate) enum RefusedSender {
         /// This node.
         here: u64,
     },
-    /// The sender does not belong to this cluster, or the message was meant for another node.
+    /// The sender is not in the membership.
+    #[error("node {0} is not a member of the cluster: it was removed, or not added by `holdfast nodes add`")]
+    NoMember(u64),
+    /// The sender has the id of a node at another address.
+    #[error("node {from} is at {address}, and gets another address only when it is silent there")]
+    OtherAddress {
+        /// The sender, according to the message.
+        from: u64,
+        /// The known address of that node.
+        address: String,
+    },
+    /// The message was meant for another node, or its sender has the id of this node.
     #[error("a message from node {from} to node {to} has reached node {here}: is an id used twice?")]
     Misdirected {
         /// The sender, according to the message.
@@ -96,16 +108,29 @@ pub(crate) enum RefusedSender {
     },
 }
 
+/// What an envelope has in the place of a name or an address.
+#[must_use]
+pub fn checksum(text: &str) -> u32 {
+    crc32fast::hash(text.as_bytes())
+}
+
 impl Identity {
     /// All nodes of the cluster.
     pub(crate) fn nodes(&self) -> BTreeSet<u64> {
-        self.peers.iter().copied().chain([self.id]).collect()
+        self.members.now().active().map(|(id, _)| id).collect()
+    }
+
+    /// The other nodes.
+    pub(crate) fn peers(&self) -> BTreeSet<u64> {
+        self.members.now().active().map(|(id, _)| id).filter(|id| *id != self.id).collect()
     }
 
     /// The envelope of a message from this node to a peer.
     pub(crate) fn envelope(&self, to: u64) -> pb::Envelope {
         pb::Envelope {
-            cluster: self.fingerprint,
+            cluster: self.cluster.into(),
+            cluster_id: self.members.now().cluster_id,
+            address: Some(checksum(&self.members.own().address)),
             from: self.id,
             to,
             cluster_version: self.timeouts.version().0,
@@ -121,20 +146,18 @@ impl Identity {
         if cluster <= newest { Ok(()) } else { Err(TooOld { node, newest, cluster }) }
     }
 
-    /// Returns the sender of a message. Refuses a message that is from another cluster or an unknown node, is
-    /// meant for another node, or has a forged sender. Also fails if either node is too old for the cluster.
-    pub(crate) fn check(
+    /// Refuses a message that is from another cluster, is meant for another node, or has a forged sender.
+    pub(crate) fn check_cluster(
         &self,
         caller: &Caller,
-        envelope: Option<pb::Envelope>,
-    ) -> Result<u64, RefusedSender> {
-        let pb::Envelope { cluster, from, to, cluster_version, newest_version, generation, .. } =
-            required("request", "envelope", envelope)?;
-        let here = self.id;
-        if cluster != self.fingerprint {
+        envelope: &pb::Envelope,
+    ) -> Result<(), RefusedSender> {
+        let pb::Envelope { cluster, cluster_id, from, to, .. } = *envelope;
+        let (here, own_id) = (self.id, self.members.now().cluster_id);
+        if cluster != u64::from(self.cluster) || (cluster_id != own_id && cluster_id != 0 && own_id != 0) {
             return Err(RefusedSender::OfAnotherCluster { from, here });
         }
-        if to != here || !self.peers.contains(&from) {
+        if to != here || from == here {
             return Err(RefusedSender::Misdirected { from, to, here });
         }
         if !caller.may_speak_for(from) {
@@ -142,9 +165,28 @@ impl Identity {
             audit::refused(caller, "a message between nodes", &forged);
             return Err(forged);
         }
-        let (theirs, own) = (Generation::from(generation), self.generation);
-        if theirs != own {
+        Ok(())
+    }
+
+    /// Returns the sender of a message. In addition to [`Self::check_cluster`], refuses a sender that is not
+    /// a member or is of another generation. Also fails if either node is too old for the cluster.
+    pub(crate) fn check(
+        &self,
+        caller: &Caller,
+        envelope: Option<pb::Envelope>,
+    ) -> Result<u64, RefusedSender> {
+        let envelope = required("request", "envelope", envelope)?;
+        self.check_cluster(caller, &envelope)?;
+        let pb::Envelope { from, address, cluster_version, newest_version, generation, .. } = envelope;
+        let (theirs, own, members) = (Generation::from(generation), self.generation, self.members.now());
+        // A node that was added while a forced node was away must learn of the new generation, too. But a
+        // removed node must not end a generation.
+        if theirs != own && !members.is_removed(from) {
             return Err(RefusedSender::OtherGeneration { theirs, own });
+        }
+        let member = members.get(from).ok_or(RefusedSender::NoMember(from))?;
+        if address.is_some_and(|address| address != checksum(&member.address)) {
+            return Err(RefusedSender::OtherAddress { from, address: member.address.clone() });
         }
         self.supports(ClusterVersion(cluster_version))?;
         let (newest, cluster) = (ClusterVersion(newest_version), self.timeouts.version());

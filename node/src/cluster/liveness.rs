@@ -126,6 +126,8 @@ pub(crate) trait Consensus: Send + Sync {
 
     /// The voters, according to the newest membership in the log.
     fn voters(&self) -> Voters;
+    /// The regular nodes of that membership. Empty without a log.
+    fn regular_nodes(&self) -> BTreeSet<u64>;
     /// Whether the membership lets this node campaign.
     fn may_campaign(&self) -> bool;
     /// The newest entry in the log.
@@ -232,7 +234,7 @@ struct Shared {
     /// Makes the peer streams send a heartbeat to every peer.
     beat: watch::Sender<()>,
     /// For each peer, the queue of lease requests that this node forwards to it.
-    forwards: BTreeMap<u64, mpsc::Sender<Forwarded>>,
+    forwards: Mutex<BTreeMap<u64, mpsc::Sender<Forwarded>>>,
     /// When the leader last responded to a lease request of this node's SMB service.
     responded_at: Mutex<Option<LeaseInstant>>,
     /// How long each peer takes to respond to a heartbeat.
@@ -241,8 +243,8 @@ struct Shared {
 }
 
 impl Liveness {
-    /// Starts the thread, which extends the service lease from now on. `addresses` has all nodes by id. The
-    /// thread participates in elections after [`Self::participate`].
+    /// Starts the thread, which extends the service lease from now on. The thread participates in elections
+    /// after [`Self::participate`].
     ///
     /// # Errors
     ///
@@ -250,21 +252,12 @@ impl Liveness {
     pub(crate) fn start(
         identity: Identity,
         transport: &Transport,
-        addresses: &BTreeMap<u64, String>,
         lease: Arc<ServiceLease>,
     ) -> io::Result<Self> {
-        let mut forwards = BTreeMap::new();
-        let mut links = Vec::new();
-        for (peer, address) in addresses.iter().filter(|(id, _)| identity.peers.contains(id)) {
-            let (forward, forwarded) = mpsc::channel(heartbeats::FORWARDS_MAX);
-            forwards.insert(*peer, forward);
-            links.push((transport.clone(), *peer, address.clone(), forwarded));
-        }
-        let peers = identity.peers.iter().copied();
-        let mut table = Table::new(identity.id, peers, identity.timeouts.now());
+        let mut table = Table::new(identity.id, identity.peers(), identity.timeouts.now());
         let is_resumed = lease.owner().borrow().is_some();
         table.listening.is_done = is_resumed;
-        let interim = Interim::new(identity.id, identity.peers.iter().copied(), LeaseInstant::now());
+        let interim = Interim::new(identity.id, LeaseInstant::now());
         let round_trips = Series::<Histogram>::new_with_constructor(latencies);
         let shared = Arc::new(Shared {
             identity,
@@ -283,19 +276,18 @@ impl Liveness {
             aside_until: AtomicU64::new(0),
             wake: Notify::new(),
             beat: watch::Sender::new(()),
-            forwards,
+            forwards: Mutex::default(),
             responded_at: Mutex::new(None),
             round_trips,
             stop: CancellationToken::new(),
         });
-        let thread = Arc::clone(&shared);
+        let (thread, sender, transport) = (Arc::clone(&shared), Arc::clone(&shared), transport.clone());
         let runtime = os::spawn_thread("liveness", raise_priority, async move {
-            for (transport, peer, address, forwarded) in links {
-                tasks::spawn_lasting(
-                    "send-heartbeats",
-                    heartbeats::send(Arc::clone(&thread), transport, peer, address, forwarded),
-                );
-            }
+            tasks::spawn_lasting("send-heartbeats", async move {
+                let send =
+                    |peer, address| heartbeats::send(Arc::clone(&sender), transport.clone(), peer, address);
+                sender.identity.members.for_each_peer(send).await;
+            });
             thread.run().await;
         })?;
         Ok(Self { shared, runtime })
@@ -801,19 +793,28 @@ impl Shared {
         self.raft.get()?.upgrade()
     }
 
-    /// The table, with the newest timeouts and voters.
+    /// The table, with the newest timeouts, peers and voters.
     fn table(&self) -> MutexGuard<'_, Table> {
         let voters = self.raft().map(|raft| raft.voters());
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         table.timeouts = self.identity.timeouts.now();
+        table.set_nodes(self.identity.members.now().active().map(|(id, _)| id));
         if let Some(voters) = voters {
             table.voters = voters;
         }
         table
     }
 
+    /// The endorsements, with the newest endorsers.
     fn interim(&self) -> MutexGuard<'_, Interim> {
-        self.interim.lock().unwrap_or_else(PoisonError::into_inner)
+        let raft = self.raft();
+        let mut interim = self.interim.lock().unwrap_or_else(PoisonError::into_inner);
+        interim.set_endorsers(raft.map(|raft| raft.regular_nodes()).unwrap_or_default(), LeaseInstant::now());
+        interim
+    }
+
+    fn forwards(&self) -> MutexGuard<'_, BTreeMap<u64, mpsc::Sender<Forwarded>>> {
+        self.forwards.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn responded_at(&self) -> MutexGuard<'_, Option<LeaseInstant>> {

@@ -16,10 +16,6 @@
 //! - No SMB server gets a response while a power failure could undo an earlier break (`revocations.rs`).
 //! - Cluster time never runs faster than a leader's monotonic clock, and stands still while no client can be
 //!   served (`clock.rs`).
-//!
-//! # What is left out
-//!
-//! Nodes cannot be added or removed. Only the set of voters can change (`membership.rs`).
 
 // The parts of a node. None of them knows `RaftNode`.
 mod acknowledge;
@@ -45,6 +41,7 @@ mod node;
 
 // What a node does: each module adds methods to `RaftNode`.
 mod canary;
+mod discovery;
 mod disk_space;
 mod hand_over;
 mod health;
@@ -66,7 +63,6 @@ pub use self::hand_over::HandOverError;
 pub use self::health::RaftFailed;
 pub use self::lifecycle::{RaftNodeConfig, StartError};
 pub use self::membership::QuorumError;
-pub use self::network::InvalidAddress;
 pub use self::node::{RaftNode, RaftStatus};
 pub use self::peer_client::{PeerClient, REPORT_ON_OPENS_TIMEOUT};
 pub use self::propose::ProposeError;

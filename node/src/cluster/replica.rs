@@ -7,6 +7,7 @@ use statedb::{Arbiter, Command, Instance, LogId, NodeId, Open, Outcome, Owner, S
 use tokio::sync::broadcast;
 
 use super::events::Subscription;
+use super::members::Members;
 use super::raft::{PeerClient, ProposeError, RaftNode, StateChange};
 use super::registration::{self, Registered};
 use super::service_lease::LeaseInstant;
@@ -32,6 +33,17 @@ impl Replica {
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.0.id()
+    }
+
+    /// The nodes of the cluster.
+    pub(crate) fn members(&self) -> Arc<Members> {
+        self.0.members()
+    }
+
+    /// This node's range of persistent ids. It is final once this node has applied an entry. `None` after
+    /// this node was removed.
+    pub(crate) fn slot(&self) -> Option<u8> {
+        self.members().nodes.get(&self.id().0).map(|own| own.slot)
     }
 
     /// Reads the state as far as this node has applied it. No entry is applied until `read` returns.

@@ -62,7 +62,16 @@ impl Voters {
         Self(self.0.last().cloned().into_iter().chain([to]).collect())
     }
 
-    /// The voters that the leader should commit next. `None` if no change is due. `nodes` has all nodes.
+    /// The first step of a change that removes `node` if it votes, and adds it otherwise. `None` during
+    /// another change, or if the nodes that stay would not be a quorum.
+    pub(crate) fn toggled(&self, node: u64, nodes: &BTreeMap<u64, Presence>) -> Option<Self> {
+        let joint = self.joint_with(&self.ids() ^ &[node].into());
+        let stays = |node| matches!(nodes.get(&node), Some(Presence::Staying { .. }));
+        (!self.is_joint() && joint.is_quorum(stays)).then_some(joint)
+    }
+
+    /// The voters that the leader should commit next. `None` if no change is due. `nodes` has all nodes but
+    /// those that are being added or removed.
     pub(crate) fn next(&self, nodes: &BTreeMap<u64, Presence>) -> Option<Self> {
         if self.is_joint() {
             return self.0.last().cloned().map(Self::of);

@@ -1,10 +1,11 @@
 //! A simulated process: the real sidecar of one node, and the SMB server beside it.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use proto::pb::ops::v1::ChangeNodesRequest;
+use proto::pb::ops::v1::change_nodes_request::Change;
 use statedb::{ClusterVersion, Limits, NodeId};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
@@ -16,7 +17,7 @@ use super::network;
 use super::os::Machine;
 use super::smb_server::{self, ClientRequest, ClientResponse, Serving};
 use crate::api::rpc::listen::{self, Sorted};
-use crate::cluster::config::TimingConfig;
+use crate::cluster::config::{Peer, TimingConfig};
 use crate::cluster::leader_tasks;
 use crate::cluster::net::transport::Transport;
 use crate::cluster::raft::{LogLimits, NoPeerRequests, RaftNode, RaftNodeConfig};
@@ -26,7 +27,7 @@ use crate::support::error_chain::chain;
 /// What is the same on all nodes of a cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setup {
-    /// How many there are.
+    /// How many there are at first. There are never fewer.
     pub(super) nodes: u64,
     /// Without these directories, every entry waits for the disks.
     pub(super) has_memory_dirs: bool,
@@ -67,6 +68,7 @@ impl Process {
     pub(super) fn start(
         machine: Machine,
         setup: Setup,
+        configured: &[u64],
         data_dir: &Path,
         memory_dir: &Path,
         now_ms: u64,
@@ -75,14 +77,18 @@ impl Process {
         let (asks, asked) = mpsc::unbounded_channel();
         let config = RaftNodeConfig {
             id: NodeId(machine.id),
-            nodes: nodes(setup.nodes),
+            nodes: configured
+                .iter()
+                .map(|id| Peer::unnamed(*id, network::address(*id).to_string()))
+                .collect(),
             transport: Transport::PlainText,
             data_dir: data_dir.to_owned(),
             memory_dir: setup.has_memory_dirs.then(|| memory_dir.to_owned()),
             log_limits: setup.log_limits,
             timing: TimingConfig::default(),
             lease: Arc::new(ServiceLease::new()),
-            fingerprint: 7,
+            cluster_name: "simulated".to_owned(),
+            cluster_id: None,
             limits: Limits::DEFAULT,
             newest_version: ClusterVersion::NEWEST,
             observes: false,
@@ -134,6 +140,13 @@ impl Process {
         self.machine.run(self.ran_until_ms, || self.shared.terminate.cancel());
     }
 
+    /// Sends the request of an operator, and ignores the response.
+    pub(super) fn change_nodes(&self, change: Change) {
+        let Some((raft, runtime)) = self.raft().cloned().zip(self.runtime.as_ref()) else { return };
+        let request = async move { raft.change_nodes(ChangeNodesRequest { change: Some(change) }).await };
+        self.machine.run(self.ran_until_ms, || drop(runtime.spawn(request)));
+    }
+
     /// Whether [`Self::terminate`] was called.
     pub(super) fn is_terminated(&self) -> bool {
         self.shared.terminate.is_cancelled()
@@ -169,10 +182,6 @@ impl Drop for Process {
         self.shared = Arc::default();
         self.machine.run(self.ran_until_ms, || drop(runtime));
     }
-}
-
-fn nodes(nodes: u64) -> BTreeMap<NodeId, String> {
-    (1..=nodes).map(|id| (NodeId(id), network::address(id).to_string())).collect()
 }
 
 /// What `holdfast run` does for a node without a Samba.

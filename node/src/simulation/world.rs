@@ -2,6 +2,7 @@
 
 mod faults;
 mod gray;
+mod resize;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,11 +19,12 @@ use tracing::info;
 
 use self::faults::{Fault, Later};
 pub(super) use self::gray::GRAY_SEEDS;
+pub(super) use self::resize::RESIZE_SEEDS;
 use super::clients::{Clients, Opens, Violation};
 use super::network::Network;
 use super::os::{Disk, Machine};
 use super::process::{Process, Setup};
-use crate::cluster::raft::LogLimits;
+use crate::cluster::raft::{LogLimits, StartError};
 use crate::cluster::state_digest::StateDigest;
 
 /// How long a cluster without faults may take until all nodes serve, and all clients have what they want.
@@ -129,6 +131,8 @@ pub(super) struct World {
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) machine: Machine,
+    /// The ids in its configuration.
+    configured: Vec<u64>,
     pub(super) process: Option<Process>,
     /// The process does not run until then, as if it was stopped.
     pub(super) stopped_until_ms: u64,
@@ -177,6 +181,7 @@ impl World {
     ) -> Result<Summary, (Violation, Vec<String>)> {
         let mut world = Self::new(seed, dir);
         let summary = match seed.checked_sub(GRAY_SEEDS.start) {
+            _ if seed >= RESIZE_SEEDS.start => world.run_resize(),
             Some(number) => world.run_gray(number),
             None => world.run_all(faults_for_ms, seed.is_multiple_of(LONG_FAULTS_EVERY)),
         };
@@ -191,7 +196,7 @@ impl World {
         let dir = tempfile::tempdir_in(dir).expect("a directory");
         let network = Network::new(random.random());
         let clock_rates = random.random::<bool>().then_some(CLOCK_RATES);
-        let nodes = if random.random_ratio(1, 4) { 5 } else { 3 };
+        let nodes = if random.random_ratio(1, 4) && seed < RESIZE_SEEDS.start { 5 } else { 3 };
         let sync_max_ms = SYNC_MAX_MS[random.random_range(0..SYNC_MAX_MS.len())];
         let node = |id| {
             let machine = Machine {
@@ -202,19 +207,7 @@ impl World {
                 ms_per_s: clock_rates.clone().map_or(1000, |rates| random.random_range(rates)),
                 wrong_s: Arc::default(),
             };
-            let node = Node {
-                machine,
-                process: None,
-                stopped_until_ms: 0,
-                data_dir: dir.path().join(id.to_string()),
-                memory_dir: dir.path().join(format!("{id}-memory")),
-                has_lost_power: false,
-                copy: None,
-                is_damaged: false,
-                forgot_at_ms: None,
-                seen: None,
-            };
-            (id, node)
+            (id, Node::new(machine, (1..=nodes).collect(), dir.path()))
         };
         let nodes: BTreeMap<_, _> = (1..=nodes).map(node).collect();
         // These are about entries that are acknowledged before they are synced. So they need directories in
@@ -343,6 +336,9 @@ impl World {
             if !raft.all_nodes_vote() {
                 return Some(format!("node {id}: not all nodes vote"));
             }
+            if !node.machine.run(self.now_ms, || raft.members()).nodes.keys().eq(self.nodes.keys()) {
+                return Some(format!("node {id} has other members than the running nodes"));
+            }
             if process.serving(self.now_ms).is_none() {
                 return Some(format!("the SMB service of node {id} has no lease"));
             }
@@ -374,8 +370,13 @@ impl World {
         let processes = self.nodes.iter().filter_map(|(id, node)| Some((*id, node.process.as_ref()?)));
         self.clients.run(&processes.collect(), self.now_ms, is_settling)?;
         self.clients.note_synced(|entry| {
-            let synced = self.nodes.values().filter(|node| node.machine.disk.has_synced(entry));
-            synced.count() > self.nodes.len() / 2
+            let unsynced = self.nodes.values().filter(|node| !node.machine.disk.has_synced(entry));
+            unsynced.count() as u64 <= self.setup.nodes / 2
+        });
+        // A removed node ends for good. If it was not removed, the next change or the end of the run fails.
+        self.nodes.retain(|id, node| {
+            let failure = node.process.as_ref().and_then(Process::failure);
+            failure.is_none_or(|failure| failure != StartError::NoMember(*id).to_string())
         });
         for (id, node) in &mut self.nodes {
             let Some(process) = &node.process else { continue };
@@ -469,8 +470,14 @@ impl World {
         self.network.set_power(id, true);
         if node.process.is_none() {
             node.machine.disk.process_started();
-            node.process =
-                Some(Process::start(node.machine.clone(), setup, &node.data_dir, &node.memory_dir, now_ms));
+            node.process = Some(Process::start(
+                node.machine.clone(),
+                setup,
+                &node.configured,
+                &node.data_dir,
+                &node.memory_dir,
+                now_ms,
+            ));
         }
     }
 
@@ -506,7 +513,7 @@ impl World {
         let memory_counts = self.setup.has_memory_dirs || nodes().any(|node| node.is_damaged);
         let forgetting =
             nodes().filter(|node| (node.has_lost_power && memory_counts) || node.forgot_at_ms.is_some());
-        if forgetting.count() > self.nodes.len() / 2 {
+        if forgetting.count() as u64 > self.setup.nodes / 2 {
             self.note("a majority may have forgotten entries".to_owned());
             self.clients.lose_unsynced_opens();
             // Other entries may get the same indexes.
@@ -572,6 +579,22 @@ impl Node {
     /// How long a node takes at most to notice that its directory is an old copy, while all nodes are
     /// connected.
     const REBUILD_TIMEOUT_MS: u64 = 10_000;
+
+    fn new(machine: Machine, configured: Vec<u64>, dir: &Path) -> Self {
+        Self {
+            data_dir: dir.join(machine.id.to_string()),
+            memory_dir: dir.join(format!("{}-memory", machine.id)),
+            machine,
+            configured,
+            process: None,
+            stopped_until_ms: 0,
+            has_lost_power: false,
+            copy: None,
+            is_damaged: false,
+            forgot_at_ms: None,
+            seen: None,
+        }
+    }
 
     /// Ends its process. Stores that are dropped write everything, unlike those of a killed process. So the
     /// stored state is reset to the moment before, and the log loses a part of what was not synced.

@@ -47,8 +47,6 @@ pub(crate) struct Context {
     pub waits: Histogram,
     /// The requests of `smbd` that have no response yet.
     pub requests: Pending,
-    /// The position of this node among the cluster's node ids. It selects the node's range of persistent ids.
-    pub slot: u8,
 }
 
 impl Context {

@@ -100,8 +100,6 @@ impl ModeFiles {
 #[derive(Debug)]
 pub(crate) struct Switch {
     context: Context,
-    /// The number of nodes in the cluster.
-    nodes: u32,
     /// `None` on a node that only votes.
     files: Option<ModeFiles>,
     /// `None` on a node that only votes, and while this sidecar cannot serve an `smbd`.
@@ -110,9 +108,9 @@ pub(crate) struct Switch {
 }
 
 impl Switch {
-    pub(crate) fn new(context: Context, nodes: usize, files: Option<ModeFiles>) -> Self {
-        let (nodes, (registrar, route)) = (u32::try_from(nodes).unwrap_or(u32::MAX), Default::default());
-        Self { context, nodes, files, registrar, route }
+    pub(crate) fn new(context: Context, files: Option<ModeFiles>) -> Self {
+        let (registrar, route) = Default::default();
+        Self { context, files, registrar, route }
     }
 
     /// Attaches the SMB service, once its shared page exists. Returns the route for its processes.
@@ -174,7 +172,8 @@ impl Switch {
     }
 
     async fn arm(&self, registrar: Option<&Registrar>, armed_at: u64) {
-        let Context { replica, slot, .. } = &self.context;
+        let replica = &self.context.replica;
+        let Some(slot) = replica.slot() else { return };
         let unarmed = || {
             let settings = replica.read(|state| state.settings().copied())?;
             (settings.armed_at == armed_at && settings.armed_nodes >> slot & 1 == 0).then_some(settings)
@@ -202,8 +201,11 @@ impl Switch {
             sleep(POLL_INTERVAL).await;
         }
         sleep(SEEN_WITHIN).await;
-        while let Some(Settings { changed_at, .. }) = unarmed() {
-            let change = SettingsChange::Armed { rank: (*slot).into(), nodes: self.nodes };
+        while let Some(Settings { changed_at, armed_nodes, .. }) = unarmed() {
+            // A node that has armed and was then removed must not count in the place of another one.
+            let slots =
+                replica.members().active().fold(armed_nodes, |slots, (_, node)| slots | 1 << node.slot);
+            let change = SettingsChange::Armed { rank: slot.into(), nodes: slots.count_ones() };
             let change = ChangeSettings { after: Some(changed_at), change };
             replica.propose_until_answered(Command::ChangeSettings(Box::new(change))).await;
             sleep(POLL_INTERVAL).await;

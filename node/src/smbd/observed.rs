@@ -15,6 +15,7 @@ use statedb::{Command, Millis, Mode, Outcome, Settings, State, Timing};
 use tokio::sync::broadcast::error::TryRecvError;
 use tracing::warn;
 
+use crate::cluster::members::Members;
 use crate::cluster::pauses::Found;
 use crate::cluster::raft::StateChange;
 use crate::cluster::replica::Replica;
@@ -145,7 +146,7 @@ impl Observed {
 
     /// The status message that says why no handle is protected. `None` in protect mode. `nodes` has the ids
     /// of all nodes.
-    pub(crate) fn finding(&self, settings: &Settings, nodes: &[u64], has_samba: bool) -> Option<String> {
+    pub(crate) fn finding(&self, settings: &Settings, members: &Members, has_samba: bool) -> Option<String> {
         match settings.mode {
             Mode::Protect => None,
             Mode::Observe if has_samba => {
@@ -153,8 +154,8 @@ impl Observed {
             }
             Mode::Observe => Some("it only observes, until `holdfast settings set observe=false`".to_owned()),
             Mode::Arming => {
-                let unarmed = (0..).zip(nodes).filter(|(rank, _)| settings.armed_nodes >> rank & 1 == 0);
-                let unarmed: Vec<_> = unarmed.map(|(_, id): (u32, _)| id.to_string()).collect();
+                let unarmed = members.active().filter(|(_, node)| settings.armed_nodes >> node.slot & 1 == 0);
+                let unarmed: Vec<_> = unarmed.map(|(id, _)| id.to_string()).collect();
                 Some(format!(
                     "protection begins when node {} has armed its fence, which takes seconds; otherwise start its sidecar, or read its log",
                     unarmed.join(", ")

@@ -298,8 +298,9 @@ impl Registrar {
         {
             info!(version = hello.samba_version, %layout, "this version of smbd is supported");
             self.key_filter.set_layout(layout);
-            if self.smbd.topology.needs_id_ranges() {
-                let slot = NodeSlot::new(self.context.slot).expect("there are no more nodes than slots");
+            if self.smbd.topology.needs_id_ranges()
+                && let Some(slot) = self.context.replica.slot().and_then(NodeSlot::new)
+            {
                 let in_use = samba::allocator::in_use_record(layout);
                 self.key_filter.set_allocator(slot, &in_use).expect("the page has room for every layout");
             }

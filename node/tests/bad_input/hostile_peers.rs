@@ -5,6 +5,7 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use node::cluster::identity::checksum;
 use node::config::Config;
 use prost::Message;
 use proto::pb::raft::v1 as pb;
@@ -22,7 +23,7 @@ const PREFACE: &[u8; 8] = b"HOLDFAST";
 pub(crate) struct Lonely {
     pub(crate) site: Site,
     sidecar: Sidecar,
-    fingerprint: u64,
+    cluster: u64,
 }
 
 impl Lonely {
@@ -31,7 +32,7 @@ impl Lonely {
         let sidecar = Sidecar::spawn(site.run());
         sidecar.wait_for_log("waiting for all nodes of a new cluster");
         let config = Config::load(&site.config()).expect("it is sound");
-        let node = Self { site, sidecar, fingerprint: config.cluster.fingerprint() };
+        let node = Self { site, sidecar, cluster: checksum(&config.cluster.name).into() };
         let form = || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.expect("a runtime").block_on(node.form());
@@ -43,7 +44,8 @@ impl Lonely {
 
     /// Sends the message by which a new cluster is formed.
     async fn form(&self) {
-        let request = pb::FormRequest { envelope: Some(self.envelope()), all_are_new: true };
+        let request =
+            pb::FormRequest { envelope: Some(self.envelope()), all_are_new: true, node_ids: vec![1, 2, 3] };
         assert!(self.peer().await.form(request).await.expect("a peer is answered").into_inner().is_new);
     }
 
@@ -69,7 +71,7 @@ impl Lonely {
 
     /// The envelope of a message from node 2.
     fn envelope(&self) -> pb::Envelope {
-        pb::Envelope { cluster: self.fingerprint, from: 2, to: 1, ..pb::Envelope::default() }
+        pb::Envelope { cluster: self.cluster, from: 2, to: 1, ..pb::Envelope::default() }
     }
 
     #[track_caller]
@@ -157,13 +159,9 @@ async fn messages_from_strangers_are_refused_with_the_reason() {
     assert_refused(
         peer.settled(settled(Some(stranger))).await,
         Code::FailedPrecondition,
-        &["another cluster configuration", "compare their [cluster] sections"],
+        &["belongs to another cluster", "compare their [cluster] sections"],
     );
-    for misled in [
-        pb::Envelope { to: 3, ..sound },
-        pb::Envelope { from: 9, ..sound },
-        pb::Envelope { from: 1, ..sound },
-    ] {
+    for misled in [pb::Envelope { to: 3, ..sound }, pb::Envelope { from: 1, ..sound }] {
         let expected = format!("from node {} to node {} has reached node 1", misled.from, misled.to);
         assert_refused(
             peer.settled(settled(Some(misled))).await,
@@ -324,9 +322,10 @@ async fn invalid_snapshots_are_refused() {
     let mut node = Lonely::start();
     let mut peer = node.peer().await;
     let voters = storage::VoterSet { node_ids: vec![1, 2, 3] };
-    let member = |node_id| storage::Member { node_id, address: "127.0.0.1:1".to_owned() };
+    let member =
+        |node_id| storage::Member { node_id, address: "127.0.0.1:1".to_owned(), ..Default::default() };
     let members = [1, 2, 3].map(member).to_vec();
-    let membership = storage::Membership { configs: vec![voters], members };
+    let membership = storage::Membership { configs: vec![voters], members, ..Default::default() };
     let head = |index| {
         Chunk::Head(pb::SnapshotHead {
             envelope: Some(node.envelope()),
@@ -390,14 +389,10 @@ fn peer_streams_of_strangers_are_refused_with_the_reason() {
         (
             Some(pb::Envelope { cluster: sound.cluster ^ 1, ..sound }),
             entries,
-            &["another cluster configuration"],
+            &["belongs to another cluster"],
         ),
         (Some(pb::Envelope { to: 3, ..sound }), entries, &["from node 2 to node 3 has reached node 1"]),
-        (
-            Some(pb::Envelope { from: 9, ..sound }),
-            entries,
-            &["from node 9 to node 1", "is an id used twice?"],
-        ),
+        (Some(pb::Envelope { from: 9, ..sound }), entries, &["node 9 is not a member", "holdfast nodes add"]),
         (Some(sound), 0, &["peer_stream", "is unknown"]),
         (Some(sound), 77, &["peer_stream", "is unknown"]),
     ] {

@@ -154,8 +154,8 @@ pub struct Settings {
     pub mode: Mode,
     /// The log index at which the mode last became [`Mode::Arming`]; 0 if it never did.
     pub armed_at: u64,
-    /// A bitmap of the nodes that have armed their fence since `armed_at`. The bit number is the rank of the
-    /// node's id.
+    /// A bitmap of the nodes that have armed their fence since `armed_at`. The bit number is the node's
+    /// slot in the membership.
     pub armed_nodes: u32,
 }
 
@@ -203,7 +203,7 @@ pub enum SettingsChange {
     },
     /// A node has armed its fence: each of its `smbd` processes now serves only under a service lease.
     Armed {
-        /// The rank of the node's id, from 0.
+        /// The node's slot in the membership, from 0.
         rank: u32,
         /// The number of nodes.
         nodes: u32,

@@ -42,7 +42,7 @@ const TERMS_AHEAD: u64 = 1000;
 /// peer would need this many starts, which takes half a year at one start a second.
 const STARTS_AWAY: u64 = 1 << 24;
 
-/// The maximum number of peers whose starts are stored. A cluster has at most 7 nodes.
+/// The maximum number of peers whose starts are stored. A cluster has at most 8 nodes.
 const PEERS_MAX: usize = 14;
 
 /// The length of a vote in its file: the term, the node voted for, and the `committed` flag.
@@ -172,8 +172,7 @@ pub fn newest_start(dir: &Path) -> Result<Start, StoreError> {
 impl ElectionStore {
     /// Opens the files in `dir`, and numbers this start, with a random `nonce`. `boot` identifies the boot of
     /// the machine, and `log` is the state of the node's log, which is synced. `log_is_restored` says whether
-    /// the log has everything that the last process has written ([`tail`](super::tail)). Start numbers are
-    /// stored only for `peers`, at most 14 of them.
+    /// the log has everything that the last process has written ([`tail`](super::tail)).
     ///
     /// # Errors
     ///
@@ -184,7 +183,6 @@ impl ElectionStore {
         nonce: u32,
         log: &LogState,
         log_is_restored: bool,
-        peers: impl IntoIterator<Item = u64>,
     ) -> Result<Self, StoreError> {
         let vote_path = dir.join("vote");
         let (mut slots, voted) = SlotFile::open(&vote_path, Kind::Vote)?;
@@ -215,8 +213,6 @@ impl ElectionStore {
             LostState::Nothing if !before.is_stopped && before.boot != boot => LostState::Votes,
             forgotten => forgotten,
         };
-        let peers =
-            peers.into_iter().map(|peer| (peer, before.peers.get(&peer).copied().unwrap_or_default()));
         let record = Record {
             start: Start::new(before.start.count() + u64::from(!before.is_start_untold), nonce),
             is_start_untold: true,
@@ -224,7 +220,7 @@ impl ElectionStore {
             boot,
             is_stopped: false,
             forgotten,
-            peers: peers.take(PEERS_MAX).collect(),
+            peers: before.peers.clone(),
             acknowledges_early: false,
             oldest_log: before.oldest_log,
         };
@@ -326,10 +322,22 @@ impl ElectionStore {
             return Ok(());
         }
         self.change(|record| {
-            if let Some(known) = record.peers.get_mut(&peer).filter(|known| is_newer(**known)) {
+            if let Some(known) = record.start_of(peer).filter(|known| is_newer(**known)) {
                 *known = start;
             }
         })
+    }
+
+    /// Forgets the starts of removed peers. There is room for the starts of 14 peers.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written or synced.
+    pub fn forget_peers(&self, is_removed: impl Fn(u64) -> bool) -> Result<(), StoreError> {
+        if !self.record().peers.keys().any(|peer| is_removed(*peer)) {
+            return Ok(());
+        }
+        self.change(|record| record.peers.retain(|peer, _| !is_removed(*peer)))
     }
 
     /// Records that this data directory is stale: a peer knows the start `known`, or other state of this node
@@ -395,7 +403,7 @@ impl ElectionStore {
     pub fn evict(&self, peer: u64) -> Result<(), StoreError> {
         self.change(|record| {
             let nonce = record.start.nonce();
-            if let Some(known) = record.peers.get_mut(&peer) {
+            if let Some(known) = record.start_of(peer) {
                 *known = Start::new(known.count() + STARTS_AWAY, nonce);
             }
         })
@@ -479,6 +487,12 @@ impl Record {
             acknowledges_early: false,
             oldest_log: None,
         }
+    }
+
+    /// The known start of a peer. `None` if there is no room for another peer.
+    fn start_of(&mut self, peer: u64) -> Option<&mut Start> {
+        let has_room = self.peers.len() < PEERS_MAX || self.peers.contains_key(&peer);
+        has_room.then(|| self.peers.entry(peer).or_default())
     }
 
     fn encode(&self) -> [u8; RECORD_LEN] {

@@ -107,6 +107,8 @@ messages! {
     ops::DrainNodeRequest => drop,
     ops::DrainNodeResponse => drop,
     raft::Probe => drop,
+    raft::DiscoverRequest => drop,
+    raft::ChangeMembersRequest => drop,
 }
 
 /// Decodes the message of the type in the first byte.
@@ -230,6 +232,7 @@ fn add_others(seeds: &mut Seeds) {
         known_start: 0,
         cluster_version: 1,
         newest_version: 2,
+        ..Default::default()
     });
     let vote = Some(raft::Vote { term: 3, voted_for: 1, committed: true });
     let log_id = Some(storage::LogId { term: 3, index: 99 });
@@ -282,7 +285,7 @@ fn add_others(seeds: &mut Seeds) {
         lease_us: 7,
     }));
     seeds.add("sample", &raft::HeartbeatResponse { id: 1, follows: true, service, ..Default::default() });
-    seeds.add("sample", &raft::FormRequest { envelope, all_are_new: true });
+    seeds.add("sample", &raft::FormRequest { envelope, all_are_new: true, ..Default::default() });
     seeds.add("sample", &raft::FormResponse { is_new: true });
     seeds.add("sample", &raft::RecallRequest { envelope });
     seeds.add("sample", &raft::RecallResponse { start: 1 << 32, known_start: 0, acknowledged: Some(99) });

@@ -64,6 +64,8 @@ pub(crate) enum Flaw {
     SkipsJointConsensus,
     /// A node that is shut down has not synced the membership that it has acknowledged.
     ForgetsMembership,
+    /// A recovering node asks only the nodes with which the cluster was formed.
+    AsksFormerMembers,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,6 +88,11 @@ pub(crate) enum Action {
         leader: usize,
         staying: Nodes,
         leaving: Option<usize>,
+    },
+    /// A leader begins to remove a member, or to add another node.
+    Resize {
+        leader: usize,
+        node: usize,
     },
     /// A process is killed, and starts again.
     Kill(usize),
@@ -142,17 +149,39 @@ impl Cluster {
     }
 
     /// A leader appends an entry, which may be a membership.
-    fn extend(&self, state: &mut State, leader: usize, voters: Option<&Voters>) {
+    fn extend(&self, state: &mut State, leader: usize, voters: Option<(&Voters, Nodes)>) {
         let node = &mut state.nodes[leader];
         node.log.push(node.term);
-        voters.into_iter().for_each(|voters| node.log.set_voters(voters));
+        voters.into_iter().for_each(|(voters, outsiders)| node.log.set_voters(voters, outsiders));
         state.sent[usize::from(node.term)] = node.log;
         self.sync_if_required(node);
         self.commit(state, leader);
     }
 
     fn has_fewer_voters(&self, log: &Log) -> bool {
-        log.membership_len() > 0 && log.voters(self.nodes) != Voters::of(0..self.nodes as u64)
+        log.membership_len() > 0
+            && log.voters(self.nodes) != Voters::of(self.members(log).map(|node| node as u64))
+    }
+
+    /// The regular nodes, according to a log.
+    fn members(&self, log: &Log) -> impl Iterator<Item = usize> + Clone + use<> {
+        let outsiders = log.outsiders();
+        (0..self.nodes).filter(move |node| !outsiders.contains(*node))
+    }
+
+    /// The sidecar lets a node vote only when it has caught up. The model tries more.
+    fn resize(&self, state: &mut State, at: usize, node: usize) -> Option<()> {
+        let Node { term, log, .. } = state.nodes[at];
+        if state.committed[usize::from(term)] < log.membership_len() || self.has_fewer_voters(&log) {
+            return None;
+        }
+        state.faults.resizes = state.faults.resizes.checked_sub(1)?;
+        let all =
+            (0..self.nodes as u64).map(|node| (node, Presence::Staying { serves: true, is_steady: true }));
+        let (joint, others) = (log.voters(self.nodes).toggled(node as u64, &all.collect())?, log.outsiders());
+        let outsiders = if others.contains(node) { others.without(node) } else { others.with(node) };
+        self.extend(state, at, Some((&joint, outsiders)));
+        Some(())
     }
 
     /// Syncs what a node must not acknowledge early.
@@ -181,14 +210,15 @@ impl Cluster {
             false => Presence::Absent,
         };
         let voters = log.voters(self.nodes);
-        let mut next = voters.next(&(0..self.nodes).map(|node| (node as u64, presence(node))).collect())?;
+        let mut next =
+            voters.next(&self.members(&log).map(|node| (node as u64, presence(node))).collect())?;
         if !voters.is_joint() {
             state.faults.changes = state.faults.changes.checked_sub(1)?;
         }
         if self.has(Flaw::SkipsJointConsensus) {
             next = Voters::of(next.0.pop()?);
         }
-        self.extend(state, at, Some(&next));
+        self.extend(state, at, Some((&next, log.outsiders())));
         Some(())
     }
 
@@ -326,9 +356,11 @@ impl Cluster {
             }
         }
         // If a quorum has lost, an entry can only survive if a node still has it.
-        if state.nodes.iter().filter(|node| node.is_voting()).count() < self.majority() {
+        let members = self.members(&state.nodes[at].log);
+        let remembering = members.clone().filter(|node| state.nodes[*node].is_voting()).count();
+        if remembering <= members.clone().count() / 2 {
             for (sent, committed) in state.sent.iter().zip(&mut state.committed) {
-                let known = state.nodes.iter().map(|node| node.log.common(sent)).max();
+                let known = members.clone().map(|node| state.nodes[node].log.common(sent)).max();
                 *committed = known.unwrap_or_default().min(*committed);
             }
         }
@@ -349,7 +381,7 @@ impl Cluster {
     fn report(&self, state: &mut State, from: usize, to: usize) -> Option<()> {
         let Role::Recovering { asked, mut reports } = state.nodes[to].role else { return None };
         // Without a power cut, a leader can always help, and reports would only add states.
-        let Faults { crashes, lost_disks, changes } = self.faults;
+        let Faults { crashes, lost_disks, changes, .. } = self.faults;
         let majority_can_forget = usize::from(crashes + lost_disks) > self.nodes - self.majority();
         // During a change of the voters, one node may be needed for every quorum.
         let majority_can_forget = majority_can_forget || (changes > 0 && self.checks_healing);
@@ -358,6 +390,7 @@ impl Cluster {
             from: self.others(to).fold(Nodes::default(), Nodes::with),
             ..reports
         };
+        let majority_can_forget = majority_can_forget || self.faults.resizes > 0;
         let is_needed = majority_can_forget && self.decide(&state.nodes[to], to, &all) != Decision::Wait;
         if !(is_needed || self.recovery == Recovery::ByReports) || reports.from.contains(from) {
             return None;
@@ -415,7 +448,8 @@ impl Cluster {
                 Response::Report { start: 0, last: reports.newest_log, leads: false, needs_leader: false };
             let ignored = self.others(at).find(|peer| !from.contains(*peer));
             let ignored = ignored.filter(|_| self.has(Flaw::ContinuesWithoutOneNode));
-            let peers = self.others(at).filter(|peer| Some(*peer) != ignored);
+            let known = if self.has(Flaw::AsksFormerMembers) { node.log.first(1) } else { node.log };
+            let peers = self.members(&known).filter(|peer| *peer != at && Some(*peer) != ignored);
             let response =
                 |peer| if from.contains(peer) { report } else { Response::Unreachable { by_all: true } };
             let round = peers.map(|peer| (peer as u64, response(peer))).collect();
@@ -507,6 +541,9 @@ impl Model for Cluster {
     fn init_states(&self) -> Vec<State> {
         let mut log = Log::default();
         log.push(1);
+        if self.faults.resizes > 0 {
+            log.set_voters(&Voters::of(0..self.nodes as u64 - 1), Nodes::default().with(self.nodes - 1));
+        }
         let follower =
             Node { term: 1, voted_in: 1, log, synced: 1, oldest_log: log.last(), role: Role::Follower };
         let mut nodes = vec![follower; self.nodes];
@@ -519,7 +556,7 @@ impl Model for Cluster {
     /// Leaves out most actions that are not possible, because each costs a copy of the state.
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         let terms = (1..=self.term_max).filter(|term| state.sent[usize::from(*term)].len() > 0);
-        let Faults { crashes, lost_disks, changes } = state.faults;
+        let Faults { crashes, lost_disks, changes, resizes } = state.faults;
         for (at, node) in state.nodes.iter().enumerate() {
             let others = self.others(at);
             actions.extend(terms.clone().map(|term| Action::Accept { node: at, term }));
@@ -530,6 +567,9 @@ impl Model for Cluster {
                 }
                 Role::Leader { .. } => {
                     actions.push(Action::Append(at));
+                    if resizes > 0 {
+                        actions.extend((0..self.nodes).map(|node| Action::Resize { leader: at, node }));
+                    }
                     let change = |(staying, leaving)| Action::ChangeVoters { leader: at, staying, leaving };
                     if node.log.voters(self.nodes).is_joint() {
                         actions.push(change((Nodes::default(), None)));
@@ -563,6 +603,7 @@ impl Model for Cluster {
             Action::ChangeVoters { leader, staying, leaving } => {
                 self.change_voters(&mut state, leader, staying, leaving)
             }
+            Action::Resize { leader, node } => self.resize(&mut state, leader, node),
             Action::Kill(node) => self.kill(&mut state, node),
             Action::Crash { node, synced } => self.crash(&mut state, node, synced),
             Action::LoseDisk(node) => self.replace_disk(&mut state, node, false),

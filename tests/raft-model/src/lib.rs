@@ -51,6 +51,11 @@
 //! A node syncs its log when it gets a membership, and from then on while not all nodes vote. So the only
 //! voter needs no recovery after a crash of its machine, and must lose nothing in it.
 //!
+//! # Other nodes
+//!
+//! A leader may add or remove any node, by `Voters::toggled`. A recovering node then asks the members in its
+//! own log. Unlike in the sidecar, a removed node still runs, and may be added again.
+//!
 //! # What the model simplifies
 //!
 //! - A message has the whole log of its leader. The requests of clients are entries without content.

@@ -41,6 +41,8 @@ pub(crate) struct Log {
     terms: [Term; ENTRIES_MAX],
     /// The sets of voters in each entry that is a membership. Empty sets do not count.
     memberships: [[Nodes; 2]; ENTRIES_MAX],
+    /// For each entry that is a membership: the nodes that are not added yet, or are removed.
+    outsiders: [Nodes; ENTRIES_MAX],
 }
 
 impl Log {
@@ -63,11 +65,13 @@ impl Log {
         self.terms().iter().take(len).for_each(|term| log.push(*term));
         let len = log.len();
         log.memberships[..len].copy_from_slice(&self.memberships[..len]);
+        log.outsiders[..len].copy_from_slice(&self.outsiders[..len]);
         log
     }
 
     /// Makes the newest entry a membership.
-    pub(crate) fn set_voters(&mut self, voters: &Voters) {
+    pub(crate) fn set_voters(&mut self, voters: &Voters, outsiders: Nodes) {
+        self.outsiders[usize::from(self.len) - 1] = outsiders;
         for (nodes, set) in self.memberships[usize::from(self.len) - 1].iter_mut().zip(&voters.0) {
             *nodes = set.iter().fold(Nodes::default(), |nodes, id| nodes.with(*id as usize));
         }
@@ -83,6 +87,11 @@ impl Log {
         let Some(index) = self.membership_len().checked_sub(1) else { return Voters::of(0..nodes as u64) };
         let ids = |set: Nodes| (0..nodes as u64).filter(|id| set.contains(*id as usize)).collect();
         Voters(self.memberships[index].into_iter().filter(|set| set.len() > 0).map(ids).collect())
+    }
+
+    /// The nodes that are no regular members.
+    pub(crate) fn outsiders(&self) -> Nodes {
+        self.outsiders[self.membership_len().saturating_sub(1)]
     }
 
     pub(crate) fn starts_with(&self, other: &Self) -> bool {
@@ -160,6 +169,8 @@ pub(crate) struct Faults {
     pub(crate) lost_disks: u8,
     /// The voters begin to change, because a node is shut down or nodes have returned.
     pub(crate) changes: u8,
+    /// A node is added or removed. If this may happen, the last node is no member at first.
+    pub(crate) resizes: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

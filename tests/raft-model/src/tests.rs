@@ -11,11 +11,12 @@ const RANDOM_STATES: usize = 1_000_000;
 
 const SAFETY: [&str; 2] = ["no acknowledged entry is lost", "a term has one leader"];
 
-const ONE_CRASH: Faults = Faults { crashes: 1, lost_disks: 0, changes: 0 };
-const TWO_CRASHES: Faults = Faults { crashes: 2, lost_disks: 0, changes: 0 };
-const LOST_DISK: Faults = Faults { crashes: 0, lost_disks: 1, changes: 0 };
+const ONE_CRASH: Faults = Faults { crashes: 1, lost_disks: 0, changes: 0, resizes: 0 };
+const TWO_CRASHES: Faults = Faults { crashes: 2, lost_disks: 0, changes: 0, resizes: 0 };
+const LOST_DISK: Faults = Faults { crashes: 0, lost_disks: 1, changes: 0, resizes: 0 };
 const SHUTDOWN: Faults = Faults { changes: 1, ..ONE_CRASH };
-const MANY: Faults = Faults { crashes: 3, lost_disks: 1, changes: 0 };
+const RESIZE: Faults = Faults { resizes: 1, ..ONE_CRASH };
+const MANY: Faults = Faults { crashes: 3, lost_disks: 1, changes: 0, resizes: 0 };
 
 const THREE_NODES: Cluster = Cluster {
     nodes: 3,
@@ -75,6 +76,11 @@ fn nothing_acknowledged_is_lost_when_nodes_shut_down_and_a_machine_crashes() {
 }
 
 #[test]
+fn nothing_acknowledged_is_lost_when_a_node_is_added_or_removed_and_a_machine_crashes() {
+    check_all(Cluster { faults: RESIZE, entries_max: 4, ..THREE_NODES });
+}
+
+#[test]
 fn every_mistake_is_found() {
     use Recovery::{ByCommit, ByReports};
     for (flaw, recovery, faults) in [
@@ -90,12 +96,15 @@ fn every_mistake_is_found() {
         (Flaw::SoleVoterAcknowledgesEarly, ByCommit, SHUTDOWN),
         (Flaw::SkipsJointConsensus, ByCommit, SHUTDOWN),
         (Flaw::ForgetsMembership, ByCommit, SHUTDOWN),
+        (Flaw::AsksFormerMembers, ByCommit, RESIZE),
     ] {
         // With three nodes, a recovering one needs the report of every candidate.
         let cluster = if flaw == Flaw::AsksDuringElections { FIVE_NODES } else { THREE_NODES };
         // A change of the voters takes two entries.
-        let entries_max = cluster.entries_max + usize::from(faults.changes);
-        let cluster = Cluster { flaw: Some(flaw), recovery, faults, entries_max, ..cluster };
+        let entries_max = cluster.entries_max + usize::from(faults.changes + faults.resizes);
+        // The new node must lead, so that only it has an entry, and then be replaced.
+        let term_max = cluster.term_max + faults.resizes;
+        let cluster = Cluster { term_max, flaw: Some(flaw), recovery, faults, entries_max, ..cluster };
         let harm = HasDiscoveries::AnyOf(BTreeSet::from(SAFETY));
         let checker = cluster.checker().threads(2).symmetry_fn(State::representative).finish_when(harm);
         let checker = checker.spawn_dfs().join();
@@ -126,8 +135,17 @@ fn random_histories_with_many_faults() {
 #[ignore = "takes a minute"]
 fn the_voters_shrink_and_grow_and_the_cluster_heals() {
     check_all(Cluster { faults: SHUTDOWN, entries_max: 2, checks_healing: true, ..THREE_NODES });
-    let faults = Faults { crashes: 2, lost_disks: 0, changes: 3 };
+    let faults = Faults { crashes: 2, lost_disks: 0, changes: 3, resizes: 0 };
     for cluster in [FIVE_NODES, THREE_NODES] {
         check_some(Cluster { faults, term_max: 4, entries_max: 4, ..cluster });
+    }
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn nodes_are_added_and_removed_in_random_histories() {
+    let faults = Faults { crashes: 2, lost_disks: 0, changes: 1, resizes: 3 };
+    for nodes in [4, 5] {
+        check_some(Cluster { nodes, faults, term_max: 4, entries_max: 4, ..THREE_NODES });
     }
 }

@@ -44,6 +44,10 @@ struct Arguments {
     /// says that one may fail. Needs root.
     #[arg(long, conflicts_with_all = ["only", "drain", "unprotected"])]
     gray: bool,
+    /// Add or retire a node before each death. In ten rounds, three nodes become five, five nodes are
+    /// retired, and three remain.
+    #[arg(long, conflicts_with_all = ["only", "drain", "gray", "unprotected", "ctdb", "upgrade", "upgrade_from"])]
+    resize: bool,
     /// Upgrade the nodes one after the other, between the other faults. They begin with this build of
     /// `holdfast`, and end with the one under test.
     #[arg(long, value_name = "PROGRAM", conflicts_with = "unprotected")]
@@ -94,8 +98,8 @@ struct Arguments {
 }
 
 /// Arguments that apply only to random faults.
-const RANDOM_ONLY: [&str; 9] =
-    ["only", "drain", "gray", "upgrade_from", "upgrade", "users", "shares", "durability", "seed"];
+const RANDOM_ONLY: [&str; 10] =
+    ["only", "drain", "gray", "resize", "upgrade_from", "upgrade", "users", "shares", "durability", "seed"];
 
 /// Arguments that need Samba.
 const SAMBA_ONLY: [&str; 8] =
@@ -130,6 +134,9 @@ impl Arguments {
         };
         if self.unprotected {
             cluster = cluster.unprotected();
+        }
+        if self.resize {
+            (cluster.nodes, cluster.spares) = (8, 5);
         }
         if self.patient {
             cluster = cluster.patient();
@@ -203,6 +210,7 @@ async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
         only: match (arguments.drain, arguments.gray) {
             (true, _) => Fault::DRAINS.to_vec(),
             (_, true) => Fault::GRAY.to_vec(),
+            _ if arguments.resize => vec![Fault::Node, Fault::Leader, Fault::PowerCut],
             _ => arguments.only.clone(),
         },
         upgrade_to: match arguments.upgrade {

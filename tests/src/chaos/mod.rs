@@ -37,6 +37,7 @@ use std::{
 };
 
 use futures::{StreamExt, future::join_all, stream};
+use proto::pb::ops::v1::StatusResponse;
 use tokio::{net::TcpStream, task::JoinHandle, time};
 
 pub use excuse::Excuse;
@@ -55,7 +56,7 @@ use self::{
     worker::Worker,
 };
 use crate::{
-    cluster::{Cluster, ClusterError, ClusterOptions, Clustering, Release},
+    cluster::{Cluster, ClusterError, ClusterOptions, Clustering, Release, node_id},
     process::ProcessError,
     samba::{DurabilityMode, SHARE, SambaError},
     smb_client::{Client, CreateRequest},
@@ -127,7 +128,7 @@ pub struct Options {
     pub shares: usize,
     /// The modes that the shares have in turn. Never empty.
     pub durability: Vec<DurabilityMode>,
-    /// The cluster and its Samba.
+    /// The cluster and its Samba. If it has spares, a node is added or retired before each fault.
     pub cluster: ClusterOptions,
     /// Directory for logs and histories, created if a promise is broken.
     pub evidence: PathBuf,
@@ -182,6 +183,7 @@ pub async fn run(options: Options) -> Result<Report, ChaosError> {
             round.fault = Fault::Upgrade;
         }
         chaos.shared.oracle.count(|account| account.round = number + 1);
+        chaos.resize(round).await?;
         chaos.round(number + 1, round).await?;
     }
     let version = chaos.options.upgrade_to.as_ref().and_then(Release::newest_version);
@@ -266,7 +268,7 @@ impl Chaos {
         let opens_each = options.opens.div_ceil(options.clients);
         let clients = roles.into_iter().enumerate().map(|(number, (share, role))| {
             let home = match options.cluster.clustering {
-                Clustering::Separate => share % cluster.len(),
+                Clustering::Separate => share % cluster.members().len(),
                 Clustering::Ctdb => number % cluster.len(),
             };
             let machine = ReconnectingClient::new(&shared, number, &shares[share], home);
@@ -314,6 +316,31 @@ impl Chaos {
         self.repair(round, &victims).await?;
         self.shared.set_phase(Phase::Work);
         Ok(())
+    }
+
+    /// Adds a spare node, up to five nodes. Otherwise retires the oldest node, down to the initial number.
+    /// The clients work meanwhile.
+    async fn resize(&mut self, round: Round) -> Result<(), ChaosError> {
+        let ClusterOptions { nodes, spares, .. } = self.options.cluster;
+        let members = self.cluster.members();
+        let (oldest, next) = (members[0], members[members.len() - 1] + 1);
+        if next < nodes && members.len() < 5 {
+            self.say(format!("node {next} is added to {members:?}"));
+            self.cluster.add_node(next).await?;
+            self.cluster.start_node(next).await?;
+        } else if members.len() > nodes - spares {
+            self.say(format!("node {oldest} is retired from {members:?}"));
+            self.inject_and_wait(Round { fault: Fault::Drain, ..round }, &[oldest]).await?;
+            let is_empty = |status: &StatusResponse| {
+                let mut owners = status.shares.iter().filter_map(|share| share.owner);
+                status.nodes[0].opens == 0 && owners.all(|owner| owner.node_id != node_id(oldest))
+            };
+            self.cluster.wait_until("the end of the drain", members[1], is_empty).await?;
+            self.cluster.remove_node(oldest).await?;
+        } else {
+            return Ok(());
+        }
+        Ok(self.cluster.wait_for_members().await?)
     }
 
     /// Moves all clients of a Samba cluster to one node, and keeps them there. Afterwards the page cache
@@ -445,13 +472,15 @@ impl Chaos {
     /// Sets the node that the clients of the victims try first: one for all, as when an address moves, or
     /// any.
     fn move_addresses(&self, round: Round, victims: &[usize]) {
-        let nodes = self.cluster.len();
+        let (nodes, members) = (self.cluster.len(), self.cluster.members());
         let homes = (0..self.shares.len()).map(|share| {
             let now = self.serving(share);
             if !victims.contains(&now) {
                 return Some(now);
             }
-            (1..nodes).map(|step| (now + step) % nodes).find(|node| !victims.contains(node))
+            (1..nodes)
+                .map(|step| (now + step) % nodes)
+                .find(|node| members.contains(node) && !victims.contains(node))
         });
         let together = !round.scattered && self.options.cluster.clustering == Clustering::Separate;
         self.shared.set_homes(if together { homes.collect() } else { Vec::new() });

@@ -2,6 +2,8 @@
 
 use proto::pb::ops::v1 as pb;
 
+use crate::verdict::majority;
+
 /// The result of the checks before a drain.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Checks {
@@ -17,8 +19,7 @@ impl Checks {
     pub(super) fn of(nodes: &[pb::NodeStatus], drained: u64, non_durable: Option<u64>) -> Self {
         let mut warnings = Vec::new();
         let others: Vec<_> = nodes.iter().filter(|node| node.node_id != drained && node.votes).collect();
-        let majority = nodes.len() / 2 + 1;
-        if others.len() < majority {
+        if others.len() < majority(nodes) {
             warnings.push(format!(
                 "if node {drained} is stopped, no quorum is left: only {} of {} nodes are healthy without it; start the others first",
                 others.len(),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use proto::pb::events::v1 as events;
 use proto::pb::ops::v1 as pb;
+use proto::pb::ops::v1::change_nodes_request::Change;
 use proto::pb::ops::v1::ops_server::{Ops, OpsServer};
 use statedb::{ChangeSettings, Command, DurableFileId, Millis, NodeId, Outcome, Rejection, Settings, State};
 use tokio::time::timeout;
@@ -22,6 +23,7 @@ use crate::cluster::net::audit::Changed;
 use crate::cluster::raft::{HandOverError, QuorumError, REPORT_ON_OPENS_TIMEOUT, RaftNode};
 use crate::cluster::settings::Values;
 use crate::config::Config;
+use crate::support::config::is_loopback;
 
 /// Maximum number of events and of reclaim attempts that `holdfast handles explain` gets. The limit is needed
 /// because any client can cause events and attempts for any open.
@@ -79,7 +81,8 @@ impl OpsService {
             "the timeouts were changed: the earlier ones also apply for a few seconds, until all leases based on them have expired"
                 .to_owned()
         });
-        let drained = state.nodes().filter(|(_, node)| node.drained_at.is_some()).map(|(id, _)| {
+        let members = self.raft.members();
+        let drained = members.active().filter(|(id, _)| state.is_drained(NodeId(*id))).map(|(id, _)| {
             format!("node {id} is drained: it gets no clients until `holdfast nodes undrain {id}`")
         });
         difference.into_iter().chain(earlier).chain(drained).collect()
@@ -121,6 +124,16 @@ impl OpsService {
             ))),
             other => Err(Status::internal(other.to_string())),
         }
+    }
+
+    /// Whether a node has clients, or may get some. In observe mode, clients do not depend on the node.
+    fn may_have_clients(&self, id: u64) -> bool {
+        let has_shares =
+            self.raft.read(|state| state.shares().any(|(_, serving)| serving.owner.node.0 == id));
+        let is_in_use =
+            |node: &pb::NodeStatus| node.up && (node.drain.is_none() || node.opens > 0 || has_shares);
+        self.raft.read(State::protects)
+            && self.parts.verdict().nodes.iter().any(|node| node.node_id == id && is_in_use(node))
     }
 
     fn settings(&self) -> Result<Settings, Status> {
@@ -212,6 +225,7 @@ impl Ops for OpsService {
             next_event: state.next_event(),
             has_quorum,
             notes: self.notes(state).into_iter().chain(upgrade).chain(verdict.notes).collect(),
+            cluster_id: self.raft.members().cluster_id,
             cluster_version: self.raft.timeouts().version().0,
         });
         Ok(Response::new(response))
@@ -323,6 +337,28 @@ impl Ops for OpsService {
         self.propose_drain(Command::DrainNode { node: id }).await?;
         let drain = self.raft.read(|state| state.node(id).and_then(|node| node.drained_at));
         Ok(audited(pb::DrainNodeResponse { drain, ..answer }, format!("node_id={id} drained=true")))
+    }
+
+    async fn change_nodes(
+        &self,
+        request: Request<pb::ChangeNodesRequest>,
+    ) -> Result<Response<pb::ChangeNodesResponse>, Status> {
+        let request = request.into_inner();
+        let changed = match &request.change {
+            None => return Err(Status::invalid_argument("ChangeNodesRequest.change is missing")),
+            Some(Change::Add(node)) if self.config.node.plain_text && !is_loopback(&node.address) => {
+                return Err(Status::failed_precondition("without TLS, a node needs a loopback address"));
+            }
+            Some(Change::Remove(id)) if self.raft.liveness().has_quorum() && self.may_have_clients(*id) => {
+                return Err(Status::failed_precondition(format!(
+                    "node {id} may have clients: run `holdfast nodes drain {id}` first"
+                )));
+            }
+            Some(Change::Add(_)) => "added",
+            Some(Change::Remove(_)) => "removed",
+        };
+        let response = self.raft.change_nodes(request).await?;
+        Ok(audited(response, format!("node_id={} {changed}=true", response.node_id)))
     }
 
     async fn undrain_node(

@@ -115,9 +115,26 @@ impl Parts {
     /// The finding that summarizes observe mode. `None` if the cluster is not in observe mode.
     fn observation(&self) -> Option<String> {
         let settings = self.raft.read(|state| state.settings().copied())?;
-        let mut nodes: Vec<_> = self.config.cluster.nodes.iter().map(|node| node.id).collect();
-        nodes.sort_unstable();
-        self.smbd.observed.finding(&settings, &nodes, self.config.samba.is_some())
+        self.smbd.observed.finding(&settings, &self.raft.members(), self.config.samba.is_some())
+    }
+
+    /// A warning if `[cluster] nodes` has no effect although it was edited, or could do harm.
+    fn wrong_list_of_nodes(&self) -> Option<String> {
+        let (cluster, members) = (&self.config.cluster, self.raft.members());
+        if let Some(unknown) = cluster.nodes.iter().find(|node| node.id > members.last_node_id) {
+            return Some(format!(
+                "its [cluster] nodes has the id {}, which is not a member: only `holdfast nodes add` adds a node",
+                unknown.id
+            ));
+        }
+        // The nodes of the file form a cluster if all of them are empty. Removed ones may be.
+        let listed = cluster.nodes.iter().filter(|node| members.get(node.id).is_some()).count();
+        (cluster.id.is_none() && listed <= members.regular().len() / 2).then(|| {
+            format!(
+                "its [cluster] nodes lists no majority, and could form a second cluster after a loss of data: add id = \"{:016x}\" to [cluster], and restart its sidecar",
+                members.cluster_id
+            )
+        })
     }
 
     fn warnings(&self) -> Vec<String> {
@@ -127,6 +144,7 @@ impl Parts {
         };
         warnings.extend(self.idle_clients.warnings());
         warnings.extend(self.dfs_warning.get());
+        warnings.extend(self.wrong_list_of_nodes());
         warnings.extend(self.own_addresses.warnings());
         let old = self.raft.nodes_to_upgrade();
         let is_new = !old.is_empty() && !old.contains(&NodeId(self.config.node.id));

@@ -69,14 +69,15 @@ impl Sidecar {
         let raft = RaftNode::start(RaftNodeConfig {
             id: NODE,
             // Not used, because there are no peers.
-            nodes: [(NODE, "127.0.0.1:1".to_owned())].into(),
+            nodes: vec![crate::cluster::config::Peer::unnamed(NODE.0, "127.0.0.1:1".to_owned())],
             transport: Transport::PlainText,
             data_dir: dir.path().join("data"),
             memory_dir: None,
             log_limits: LogLimits::DEFAULT,
             timing: TIMING,
             lease: Arc::clone(&lease),
-            fingerprint: 7,
+            cluster_name: "test".to_owned(),
+            cluster_id: None,
             limits,
             newest_version: ClusterVersion::NEWEST,
             observes: false,

@@ -15,7 +15,7 @@ use tracing::{debug, info, warn};
 use super::listening::OPEN_TIMEOUT;
 use super::verdicts::LeaseResponse;
 use super::{Forwarded, Shared};
-use crate::cluster::config::NODE_DOWN_AFTER_MAX;
+use crate::cluster::config::{NODE_DOWN_AFTER_MAX, NODES_MAX};
 use crate::cluster::generation::Entry;
 use crate::cluster::identity::RefusedSender;
 use crate::cluster::net::access::Caller;
@@ -26,7 +26,7 @@ use crate::cluster::settings::Timeouts;
 use crate::support::error_chain::chain;
 
 /// How many lease requests may be queued for forwarding to one peer. Each node has only one SMB service.
-pub(super) const FORWARDS_MAX: usize = 16;
+const FORWARDS_MAX: usize = 16;
 
 /// If the leader has not responded to a lease request for this many heartbeat intervals, this node asks the
 /// other nodes to forward the request.
@@ -52,13 +52,9 @@ struct Sent {
 }
 
 /// Sends heartbeats to one peer. Never returns.
-pub(super) async fn send(
-    shared: Arc<Shared>,
-    transport: Transport,
-    peer: u64,
-    address: String,
-    mut forwarded: mpsc::Receiver<Forwarded>,
-) {
+pub(super) async fn send(shared: Arc<Shared>, transport: Transport, peer: u64, address: String) {
+    let (forward, mut forwarded) = mpsc::channel(FORWARDS_MAX);
+    shared.forwards().insert(peer, forward);
     let mut is_reached = true;
     loop {
         let hello = pb::Hello {
@@ -138,6 +134,7 @@ async fn exchange(
             is_forwarded: sent.forwarded.is_some(),
             state: Some(shared.own_state()),
             endorse_for_us: sent.interim.map(|timeouts| micros(timeouts.node_down_after())),
+            endorsers: sent.interim.map(|_| shared.interim().endorsers()).unwrap_or_default(),
         };
         unanswered.insert(id, sent);
         if unanswered.len() > UNANSWERED_MAX {
@@ -159,7 +156,8 @@ fn responded(shared: &Shared, peer: u64, sent: Sent, response: pb::HeartbeatResp
         }
     }
     if response.follows {
-        let ended = response.unendorsed.iter().map(|it| (it.node_id, Duration::from_micros(it.for_us)));
+        let listed = response.unendorsed.iter().take(NODES_MAX.into());
+        let ended = listed.map(|it| (it.node_id, Duration::from_micros(it.for_us)));
         shared.interim().reported(peer, ended, sent.at, LeaseInstant::now());
     }
     if let (Some(service), Some(timeouts), true) = (sent.service, sent.interim, response.endorses) {
@@ -216,6 +214,10 @@ async fn respond_to_heartbeats(
         let response = tokio::select! {
             beat = incoming.next() => {
                 let Some(beat) = beat.transpose()? else { return Ok(()) };
+                // A node that was removed meanwhile gets no more leases. Its next hello gets the reason.
+                if shared.identity.check(caller, hello.envelope).is_err() {
+                    return Ok(());
+                }
                 let (response, request) = shared.heartbeat_received(from, beat);
                 match request {
                     Some(service) => {
@@ -243,8 +245,10 @@ impl Shared {
 
     /// The report to the leader: for each node, how long ago this node's last endorsement of it expired.
     fn unendorsed(&self) -> Vec<pb::Unendorsed> {
-        let now = LeaseInstant::now();
-        let ended = self.interim().ended(now, &self.identity.timeouts.now()).into_iter();
+        let (now, timeouts) = (LeaseInstant::now(), self.identity.timeouts.now());
+        let (members, interim) = (self.identity.members.now(), self.interim());
+        let ended =
+            members.nodes.keys().filter_map(|node| Some((*node, interim.ended(*node, now, &timeouts)?)));
         ended.map(|(node_id, end)| pb::Unendorsed { node_id, for_us: micros(now.since(end)) }).collect()
     }
 
@@ -270,15 +274,13 @@ impl Shared {
             follows && self.identity.timeouts.are_agreed()
         });
         self.update_peer_state(from, beat.state.unwrap_or_default());
-        let endorse_for = beat.endorse_for_us.and_then(lease);
-        if let Some(length) = endorse_for {
-            self.interim().endorse(from, LeaseInstant::now() + length);
-        }
+        let endorse = |length| self.interim().endorse(from, &beat.endorsers, LeaseInstant::now() + length);
+        let endorses = beat.endorse_for_us.and_then(lease).is_some_and(endorse);
         let mut response = pb::HeartbeatResponse {
             id: beat.id,
             follows,
             service: None,
-            endorses: endorse_for.is_some(),
+            endorses,
             unendorsed: if follows { self.unendorsed() } else { Vec::new() },
         };
         let Some(service) = beat.service.map(Owner::from) else { return (response, None) };
@@ -295,7 +297,7 @@ impl Shared {
         response: pb::HeartbeatResponse,
     ) -> impl Future<Output = pb::HeartbeatResponse> + use<> {
         let leader = self.table().leader(LeaseInstant::now());
-        let queue = leader.and_then(|leader| self.forwards.get(&leader)).cloned();
+        let queue = leader.and_then(|leader| self.forwards().get(&leader).cloned());
         // A later response could not extend the lease.
         let timeout = self.identity.timeouts.now().self_fence_after();
         async move {

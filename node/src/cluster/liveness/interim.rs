@@ -15,14 +15,21 @@
 //! Second, a majority of the nodes had no valid endorsement for the node. Any two majorities intersect, so
 //! the node had no lease at this instant. Later endorsements cannot restore the lease.
 //!
-//! Here, a majority is counted among all configured nodes, including learners.
+//! # Changes of the membership
+//!
+//! Each node counts these majorities among the *endorsers*: the regular nodes in its log, whether or not
+//! they vote now. The endorsers change by one node at a time, so the majorities before and after a change
+//! intersect. A node endorses only requests that name its own endorsers. So once a change is committed, the
+//! earlier endorsers form no new majority. The leader then waits for `node_down_after` before the next
+//! change, until all their endorsements have expired.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::cluster::service_lease::LeaseInstant;
 use crate::cluster::settings::Timeouts;
+use crate::cluster::voters::Voters;
 
 /// How long interim leases can prolong the last lease from a leader. Nothing commits without a leader, so
 /// clients' requests wait meanwhile. Samba's own clients time out after this time.
@@ -43,9 +50,11 @@ pub(super) struct Interim {
     started_at: LeaseInstant,
     /// The end of the newest lease that a leader has granted to this node.
     granted_until: Option<LeaseInstant>,
-    /// For every node, including this one: when this node's newest endorsement for it expires, if there is
-    /// one.
-    given: BTreeMap<u64, Option<LeaseInstant>>,
+    /// The nodes whose endorsements count, and since when.
+    endorsers: Voters,
+    endorsers_since: LeaseInstant,
+    /// For each node, including this one: when this node's newest endorsement for it expires.
+    given: BTreeMap<u64, LeaseInstant>,
     /// For each peer: until when its endorsement allows this node's SMB service to serve.
     got: BTreeMap<u64, LeaseInstant>,
     /// For each peer and each node: a period in which the peer had no endorsement running for the node.
@@ -53,13 +62,30 @@ pub(super) struct Interim {
 }
 
 impl Interim {
-    pub(super) fn new(id: u64, peers: impl IntoIterator<Item = u64>, started_at: LeaseInstant) -> Self {
-        let given = peers.into_iter().chain([id]).map(|node| (node, None)).collect();
-        Self { id, started_at, granted_until: None, given, got: BTreeMap::new(), reports: BTreeMap::new() }
+    pub(super) fn new(id: u64, started_at: LeaseInstant) -> Self {
+        let (endorsers, (given, got, reports)) = (Voters::of([]), Default::default());
+        Self {
+            id,
+            started_at,
+            granted_until: None,
+            endorsers,
+            endorsers_since: started_at,
+            given,
+            got,
+            reports,
+        }
     }
 
-    fn majority(&self) -> usize {
-        self.given.len() / 2 + 1
+    pub(super) fn set_endorsers(&mut self, endorsers: BTreeSet<u64>, now: LeaseInstant) {
+        let endorsers = Voters(vec![endorsers]);
+        if endorsers != self.endorsers {
+            (self.endorsers, self.endorsers_since) = (endorsers, now);
+        }
+    }
+
+    /// The endorsers, ascending.
+    pub(super) fn endorsers(&self) -> Vec<u64> {
+        self.endorsers.ids().into_iter().collect()
     }
 
     /// Notes a lease from a leader.
@@ -75,36 +101,37 @@ impl Interim {
             now + timeouts.self_fence_after() >= until + late_by && now < until + INTERIM_MAX
         });
         if asks {
-            self.endorse(self.id, now + timeouts.node_down_after());
+            self.endorse(self.id, &self.endorsers(), now + timeouts.node_down_after());
         }
         asks
     }
 
-    /// Endorses the lease of a node.
-    pub(super) fn endorse(&mut self, node: u64, until: LeaseInstant) {
-        if let Some(given) = self.given.get_mut(&node) {
-            *given = (*given).max(Some(until));
+    /// Endorses the lease of a node. Returns false instead if that node counts other `endorsers`.
+    pub(super) fn endorse(&mut self, node: u64, endorsers: &[u64], until: LeaseInstant) -> bool {
+        let endorses = !endorsers.is_empty() && endorsers == self.endorsers();
+        if endorses {
+            let given = self.given.entry(node).or_insert(until);
+            *given = until.max(*given);
         }
+        endorses
     }
 
     /// Records that peer `by` endorses this node's lease until `until`. Returns until when a majority
     /// endorses it.
     pub(super) fn endorsed(&mut self, by: u64, until: LeaseInstant) -> Option<LeaseInstant> {
-        let got = self.got.entry(by).or_insert(until);
-        *got = until.max(*got);
-        let mut ends: Vec<_> = self.got.values().copied().collect();
-        ends.sort_unstable();
-        // This node endorses all its own requests, so a majority needs one peer fewer.
-        let end = ends.get(ends.len().checked_sub(self.majority() - 1)?)?;
-        Some((self.granted_until? + INTERIM_MAX).min(*end))
+        // This node endorses all its own requests.
+        for node in [by, self.id] {
+            let got = self.got.entry(node).or_insert(until);
+            *got = until.max(*got);
+        }
+        let end = self.endorsers.reached_by_quorum(|node| self.got.get(&node).copied())?;
+        Some((self.granted_until? + INTERIM_MAX).min(end))
     }
 
-    /// The nodes without a valid endorsement from this node, each with the expiry of its last endorsement.
-    pub(super) fn ended(&self, now: LeaseInstant, timeouts: &Timeouts) -> BTreeMap<u64, LeaseInstant> {
+    /// When this node's last endorsement for `node` expired. `None` while one may be valid.
+    pub(super) fn ended(&self, node: u64, now: LeaseInstant, timeouts: &Timeouts) -> Option<LeaseInstant> {
         let forgotten = self.started_at + timeouts.node_down_after();
-        let ends =
-            self.given.iter().map(|(node, until)| (*node, until.map_or(forgotten, |it| it.max(forgotten))));
-        ends.filter(|(_, end)| *end <= now).collect()
+        Some(self.given.get(&node).map_or(forgotten, |until| forgotten.max(*until))).filter(|end| *end <= now)
     }
 
     /// Records a peer's report of how long ago its endorsements expired. The report is the response to a
@@ -116,21 +143,24 @@ impl Interim {
         asked_at: LeaseInstant,
         now: LeaseInstant,
     ) {
-        let known = ended_ago.into_iter().filter(|(node, _)| self.given.contains_key(node));
-        let periods = known.map(|(node, ago)| (node, now - ago..=asked_at)).collect();
+        let periods = ended_ago.into_iter().map(|(node, ago)| (node, now - ago..=asked_at)).collect();
         self.reports.insert(by, periods);
     }
 
     /// The latest instant at which `node` is known to have had no interim lease. The result holds only if the
     /// node's leases from leaders had expired by then.
     pub(super) fn unendorsed_at(&self, node: u64, now: LeaseInstant, timeouts: &Timeouts) -> LeaseInstant {
-        let own = self.ended(now, timeouts).get(&node).map(|ended| *ended..=now);
-        let periods: Vec<_> =
-            self.reports.values().filter_map(|report| report.get(&node)).chain(&own).collect();
-        let has_majority = |at: &LeaseInstant| {
-            periods.iter().filter(|period| period.contains(at)).count() >= self.majority()
+        let period = |by: u64| match by == self.id {
+            true => Some(self.ended(node, now, timeouts)?..=now),
+            false => self.reports.get(&by)?.get(&node).cloned(),
         };
-        let known = periods.iter().map(|period| *period.end()).filter(has_majority);
+        // At an earlier instant, a majority of other endorsers may have endorsed the node.
+        let has_majority = |at: &LeaseInstant| {
+            *at >= self.endorsers_since
+                && self.endorsers.is_quorum(|by| period(by).is_some_and(|period| period.contains(at)))
+        };
+        let ends = self.endorsers.ids().into_iter().filter_map(period).map(|period| *period.end());
+        let known = ends.filter(has_majority);
         known.fold(now - INTERIM_MAX_ELSEWHERE, Ord::max)
     }
 }
@@ -151,12 +181,15 @@ mod tests {
     }
 
     fn node(id: u64, nodes: u64) -> Interim {
-        Interim::new(id, (1..=nodes).filter(|peer| *peer != id), LeaseInstant::from_ns(0))
+        let mut node = Interim::new(id, LeaseInstant::from_ns(0));
+        node.set_endorsers((1..=nodes).collect(), LeaseInstant::from_ns(0));
+        node
     }
 
     /// A follower responds at once to a heartbeat of its leader.
     fn report(follower: &Interim, leader: &mut Interim, now: LeaseInstant) {
-        let ended = follower.ended(now, &timeouts()).into_iter().map(|(node, end)| (node, now.since(end)));
+        let ended =
+            (1..=3).filter_map(|node| Some((node, now.since(follower.ended(node, now, &timeouts())?))));
         leader.reported(follower.id, ended, now, now);
     }
 
@@ -182,21 +215,33 @@ mod tests {
         report(&follower, &mut leader, at(10));
         assert_eq!(leader.unendorsed_at(3, at(30), &timeouts()), at(10), "it may have endorsed since");
 
-        follower.endorse(3, at(700));
+        follower.endorse(3, &[1, 2, 3], at(700));
         report(&follower, &mut leader, at(699));
         assert_eq!(leader.unendorsed_at(3, at(699), &timeouts()), unknown(699));
         assert_eq!(leader.unendorsed_at(2, at(699), &timeouts()), at(699), "another node");
         report(&follower, &mut leader, at(700));
         assert_eq!(leader.unendorsed_at(3, at(710), &timeouts()), at(700));
 
-        leader.endorse(3, at(705));
+        leader.endorse(3, &[1, 2, 3], at(705));
         assert_eq!(leader.unendorsed_at(3, at(710), &timeouts()), unknown(710), "no common instant");
     }
 
     #[test]
     fn a_restarted_node_may_have_endorsed_every_lease() {
-        let restarted = Interim::new(2, [1, 3], at(0));
-        assert!(restarted.ended(at(599), &timeouts()).is_empty());
-        assert_eq!(restarted.ended(at(600), &timeouts()).len(), 3);
+        let restarted = Interim::new(2, at(0));
+        assert_eq!([599, 600].map(|ms| restarted.ended(3, at(ms), &timeouts())), [None, Some(at(600))]);
+    }
+
+    #[test]
+    fn only_the_current_endorsers_count() {
+        assert!(!node(2, 5).endorse(1, &[1, 2, 3], at(700)), "two of five would be a majority");
+        let mut joining = node(4, 3);
+        joining.granted(at(530));
+        assert_eq!([5, 1, 2].map(|by| joining.endorsed(by, at(700))), [None, None, Some(at(700))]);
+
+        let mut leader = node(1, 4);
+        report(&node(2, 4), &mut leader, at(10));
+        leader.set_endorsers([1, 2, 3].into(), at(20));
+        assert!(leader.unendorsed_at(3, at(30), &timeouts()) < at(0), "the report is from before the change");
     }
 }

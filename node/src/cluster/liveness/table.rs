@@ -181,6 +181,14 @@ impl Table {
         }
     }
 
+    /// Adds and removes peers, so that the cluster has these nodes.
+    pub(super) fn set_nodes(&mut self, nodes: impl Iterator<Item = u64> + Clone) {
+        let peers = nodes.filter(|node| *node != self.id);
+        if !peers.clone().eq(self.peers.keys().copied()) {
+            self.peers = peers.map(|peer| (peer, self.peers.remove(&peer).unwrap_or_default())).collect();
+        }
+    }
+
     /// Whether no quorum is possible without this node. If so, the node must not step down.
     fn is_needed(&self) -> bool {
         !self.voters.is_quorum(|node| node != self.id)
@@ -201,7 +209,8 @@ impl Table {
     pub(super) fn listen(&mut self, now: LeaseInstant) -> bool {
         let silent = self.peers.iter().filter(|(_, peer)| !self.hears(peer, now));
         let silent: Vec<_> = silent.map(|(id, _)| *id).collect();
-        let reaches_quorum = self.voters.is_quorum(|node| !silent.contains(&node));
+        let reaches = |node| self.peers.get(&node).map_or(node == self.id, |peer| self.hears(peer, now));
+        let reaches_quorum = self.voters.is_quorum(reaches);
         self.listening.update(reaches_quorum, &silent, self.timeouts.node_down_after(), now);
         self.listening.is_done
     }

@@ -40,7 +40,7 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for all.
-pub const METHODS: [(&str, &[Role]); 28] = {
+pub const METHODS: [(&str, &[Role]); 31] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // `Node` is allowed, because a starting node requests the status from its own address.
@@ -54,6 +54,7 @@ pub const METHODS: [(&str, &[Role]); 28] = {
         ("/holdfast.ops.v1.Ops/ChangeSettings", &[Operator]),
         ("/holdfast.ops.v1.Ops/DrainNode", &[Operator]),
         ("/holdfast.ops.v1.Ops/UndrainNode", &[Operator]),
+        ("/holdfast.ops.v1.Ops/ChangeNodes", &[Operator]),
         ("/holdfast.ops.v1.Ops/ForceQuorum", &[Operator]),
         ("/holdfast.ops.v1.Ops/RestoreQuorum", &[Operator]),
         ("/holdfast.events.v1.EventService/Watch", &[SmbServer, Operator, Viewer]),
@@ -63,6 +64,8 @@ pub const METHODS: [(&str, &[Role]); 28] = {
         ("/holdfast.raft.v1.Raft/InstallSnapshot", &[Node]),
         ("/holdfast.raft.v1.Raft/Settled", &[Node]),
         ("/holdfast.raft.v1.Raft/Form", &[Node]),
+        ("/holdfast.raft.v1.Raft/Discover", &[Node]),
+        ("/holdfast.raft.v1.Raft/ChangeMembers", &[Node]),
         ("/holdfast.raft.v1.Raft/Recall", &[Node]),
         ("/holdfast.raft.v1.Raft/Confirm", &[Node]),
         ("/holdfast.raft.v1.Raft/CopyState", &[Node]),

@@ -38,8 +38,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 impl RaftNode {
     /// Sends canaries and probes. Never returns.
     pub async fn send_canaries(self: Arc<Self>) {
-        let probes = self.canaries.probes.iter().map(|(peer, pending)| self.probe(*peer, pending));
-        future::join(self.commit_canaries(), future::join_all(probes)).await;
+        let probes = self.identity.members.for_each_peer(|peer, _| self.probe(peer));
+        future::join(self.commit_canaries(), probes).await;
     }
 
     async fn commit_canaries(&self) {
@@ -61,7 +61,9 @@ impl RaftNode {
         }
     }
 
-    async fn probe(&self, peer: u64, pending: &Pending) {
+    async fn probe(&self, peer: u64) {
+        let pending = &Pending::default();
+        self.canaries.probes.lock().unwrap_or_else(PoisonError::into_inner).insert(peer, pending.clone());
         // Declared outside the loop, so that a reconnect does not reset the probe's age.
         let mut unanswered = None;
         loop {
@@ -90,10 +92,11 @@ impl RaftNode {
         }
     }
 
-    /// The checks that are overdue. The liveness thread calls this, so it reads only atomics and timeouts.
+    /// The checks that are overdue. The liveness thread calls this, so it waits for nothing.
     pub(super) fn stalls(&self) -> Stalls {
         let stalled_after = self.timeouts().now().stalled_after();
-        let probes = self.canaries.probes.iter().filter(|(_, probe)| probe.age() >= stalled_after);
+        let probes = self.canaries.probes.lock().unwrap_or_else(PoisonError::into_inner);
+        let probes = probes.iter().filter(|(_, probe)| probe.age() >= stalled_after);
         Stalls {
             commit: self.canaries.commit.age() >= stalled_after,
             sync: self.storage.acknowledgements.syncs.age() >= stalled_after,

@@ -2,10 +2,9 @@
 //!
 //! These are functions instead of `From`, because both types belong to other crates.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use openraft::BasicNode;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
 use prost::Message;
 use proto::WireError;
@@ -16,9 +15,11 @@ use statedb::{Command, Timestamp};
 
 use super::bounds::Known;
 use super::types::{
-    CommittedLeaderId, Entry, LogId, Membership, Payload, Proposed, StoredMembership, TypeConfig, Vote,
+    CommittedLeaderId, Entry, LogId, Membership, Node, Payload, Proposed, StoredMembership, TypeConfig, Vote,
 };
+use crate::cluster::members::Members;
 use crate::cluster::net::peer_stream::padding;
+use crate::cluster::voters::Voters;
 
 /// A log id in the type of the replicated state.
 pub(super) fn state_log_id(log_id: &LogId) -> statedb::LogId {
@@ -108,36 +109,47 @@ pub(super) fn decode_payload(encoded: Arc<[u8]>) -> Result<Payload, WireError> {
     })
 }
 
-fn membership_to_pb(membership: &Membership) -> stored::Membership {
-    let configs = membership
-        .get_joint_config()
-        .iter()
-        .map(|voters| stored::VoterSet { node_ids: voters.iter().copied().collect() })
-        .collect();
-    let members = membership
-        .nodes()
-        .map(|(id, node)| stored::Member { node_id: *id, address: node.addr.clone() })
-        .collect();
-    stored::Membership { configs, members }
+fn members(membership: &Membership) -> Members {
+    let any = membership.nodes().next().map(|(_, node)| node);
+    Members {
+        position: None,
+        cluster_id: any.map_or(0, |node| node.cluster_id),
+        last_node_id: any.map_or(0, |node| node.last_node_id),
+        voters: Voters(membership.get_joint_config().clone()),
+        nodes: membership.nodes().map(|(id, node)| (*id, node.member.clone())).collect(),
+    }
 }
 
-fn membership_from_pb(message: stored::Membership) -> Result<Membership, WireError> {
-    let configs: Vec<BTreeSet<u64>> =
-        message.configs.into_iter().map(|voters| voters.node_ids.into_iter().collect()).collect();
-    let members: BTreeMap<u64, BasicNode> =
-        message.members.into_iter().map(|member| (member.node_id, BasicNode::new(member.address))).collect();
-    if configs.is_empty() && members.is_empty() {
+pub(super) fn stored_members(stored: &StoredMembership) -> Members {
+    let position = stored.log_id().as_ref().map(|log_id| log_id_to_pb(log_id).into());
+    Members { position, ..members(stored.membership()) }
+}
+
+pub(super) fn nodes(members: &Members) -> BTreeMap<u64, Node> {
+    let Members { cluster_id, last_node_id, .. } = *members;
+    let nodes = members.nodes.clone().into_iter();
+    nodes.map(|(id, member)| (id, Node { member, cluster_id, last_node_id })).collect()
+}
+
+/// Fails if a voter is not a node.
+pub(super) fn membership(members: &Members) -> Result<Membership, WireError> {
+    if members.voters.0.is_empty() && members.nodes.is_empty() {
         return Ok(Membership::default());
     }
-    Membership::new(configs, members)
+    Membership::new(members.voters.0.clone(), nodes(members))
         .map_err(|error| WireError::invalid("Membership", "configs", error.to_string()))
 }
 
+fn membership_to_pb(membership: &Membership) -> stored::Membership {
+    (&members(membership)).into()
+}
+
+fn membership_from_pb(message: stored::Membership) -> Result<Membership, WireError> {
+    membership(&message.try_into()?)
+}
+
 pub(super) fn stored_membership_to_pb(membership: &StoredMembership) -> stored::StoredMembership {
-    stored::StoredMembership {
-        log_id: membership.log_id().as_ref().map(log_id_to_pb),
-        membership: Some(membership_to_pb(membership.membership())),
-    }
+    (&stored_members(membership)).into()
 }
 
 pub(super) fn stored_membership_from_pb(

@@ -59,7 +59,7 @@ impl Forwarder {
         timeout: Duration,
     ) -> Self {
         let (queue, proposals) = mpsc::channel(QUEUE_LEN);
-        tasks::spawn_lasting("forward-proposals", forward(transport, address, hello, timeout, proposals));
+        tasks::spawn("forward-proposals", forward(transport, address, hello, timeout, proposals));
         Self { queue }
     }
 

@@ -49,12 +49,13 @@ pub enum HandOverError {
 }
 
 impl RaftNode {
-    /// The best successor of this leader: a peer that is neither drained nor stalled, and has nearly the
+    /// The best successor of this leader: a voter that is neither drained nor stalled, and has nearly the
     /// whole log.
     pub(crate) fn successor(&self) -> Option<NodeId> {
         let newest = self.read(State::applied)?.index;
         let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);
-        let heard = heard.map(|peer| peer.node);
+        let voters = self.voters().ids();
+        let heard = heard.map(|peer| peer.node).filter(|node| voters.contains(&node.0));
         let heard: Vec<_> = self.read(|state| heard.filter(|node| !state.is_drained(*node)).collect());
         best_successor(heard.into_iter().map(|node| (node, self.acknowledged_by(node.0))), newest)
     }

@@ -7,7 +7,7 @@ use prometheus_client::registry::Registry;
 use proto::pb::ops::v1::{Cost, Finding};
 use statedb::{ClusterVersion, NodeId};
 
-use super::RaftNode;
+use super::{RaftNode, StartError};
 use crate::cluster::state_digest::{self, Comparison, StateDigest};
 use crate::support::error_chain::chain;
 use crate::support::health_warning::finding;
@@ -41,13 +41,16 @@ impl RaftNode {
         RaftFailed(store_failure.or_else(|| failure.clone()).unwrap_or_default())
     }
 
-    /// Waits until a store has failed, or the state of this node differs from that of a quorum.
+    /// Waits until a store has failed, this node is removed, or its state differs from that of a quorum.
     async fn found_faulty(&self) -> RaftFailed {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             // Raft notices a failed store only when it writes, and it writes nothing during recovery.
             if let Some(failure) = self.storage.status.failure() {
                 return RaftFailed(chain(failure).to_string());
+            }
+            if self.members().is_removed(self.identity.id) {
+                return RaftFailed(StartError::NoMember(self.identity.id).to_string());
             }
             let Some((digest, Comparison::Outvoted)) = self.compare_states() else { continue };
             let data_dir = self.storage.data_dir.clone();
@@ -80,7 +83,7 @@ impl RaftNode {
         let digest = self.applied.digests().digest()?;
         let peers = self.liveness.peers().into_iter();
         let peers = peers.filter_map(|peer| Some((peer.node, peer.state_digest?))).collect();
-        Some((digest, digest.compare(&peers, self.nodes())))
+        Some((digest, digest.compare(&peers, self.identity.nodes().len())))
     }
 
     /// A one-sentence warning if the states of the nodes differ and no quorum has the same state.
@@ -142,6 +145,7 @@ impl RaftNode {
         );
         let help = "Whether the disk of this node has too little space for new opens";
         registry.register("disk_full", help, gauge(self.lacks_space()));
+        let members = self.members();
         self.read(|state| {
             let help = "What the opens of the cluster count against their budget";
             registry.register("state_bytes", help, gauge(state.held_bytes()));
@@ -153,7 +157,8 @@ impl RaftNode {
                 "The newest entry that this node has applied",
                 gauge(applied),
             );
-            let up = state.nodes().map(|(id, node)| (id, node.state == statedb::NodeState::Up));
+            let nodes = state.nodes().filter(|(id, _)| !members.is_removed(id.0));
+            let up = nodes.map(|(id, node)| (id, node.state == statedb::NodeState::Up));
             let help = "Whether the SMB service of a node is up, as the cluster has decided";
             registry.register("smb_service_up", help, gauges("node", up));
             let help = "Requests that wait for an oplock or lease break";

@@ -1,15 +1,15 @@
 //! Starts and stops a node: its stores, openraft, the liveness thread, and its tasks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use openraft::SnapshotPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
-use openraft::{BasicNode, SnapshotPolicy};
 use prometheus_client::metrics::counter::Counter;
 use statedb::store::StoreError;
 use statedb::store::applied::AppliedStore;
@@ -23,20 +23,22 @@ use tracing::{debug, warn};
 
 use super::applied_writer::AppliedWriter;
 use super::bounds::Known;
-use super::convert::encode_payload;
+use super::convert::{self, encode_payload};
 use super::log_storage::LogStorage;
-use super::membership::list;
-use super::network::{InvalidAddress, Peers};
+use super::membership::adopt_committed;
+use super::network::Peers;
 use super::node::{Canaries, Proposals, RaftNode, Storage, Watched};
 use super::purge::LogLimits;
 use super::recovery;
 use super::state_machine::{LoadError, Observer, Raft, StateMachine};
-use super::types::{Membership, Payload};
+use super::types::Payload;
 use super::voting::Voting;
-use crate::cluster::config::TimingConfig;
+use crate::cluster::config::{Peer, TimingConfig};
 use crate::cluster::generation::{Entry, Generation, StoredGeneration};
-use crate::cluster::identity::{Identity, TooOld};
+use crate::cluster::identity::{Identity, TooOld, checksum};
+use crate::cluster::known_members::{self, KnownMembers};
 use crate::cluster::liveness::{Consensus, Leading, Liveness, Stalls};
+use crate::cluster::members::{Members, Standing};
 use crate::cluster::net::transport::Transport;
 use crate::cluster::service_lease::ServiceLease;
 use crate::cluster::settings::{CurrentTimeouts, Timeouts};
@@ -65,8 +67,8 @@ const REPLICATE_ENTRIES_MAX: u64 = 512;
 pub struct RaftNodeConfig {
     /// The id of this node, one of `nodes`.
     pub id: NodeId,
-    /// All nodes and their addresses, `host:port`.
-    pub nodes: BTreeMap<NodeId, String>,
+    /// The nodes until the cluster has a membership.
+    pub nodes: Vec<Peer>,
     /// How the connections to the other nodes are protected.
     pub transport: Transport,
     /// The directory for the log and the stored state.
@@ -80,8 +82,10 @@ pub struct RaftNodeConfig {
     pub timing: TimingConfig,
     /// The lease of this node's SMB service. The node begins to renew it during startup.
     pub lease: Arc<ServiceLease>,
-    /// The fingerprint of the cluster's configuration, the same on all nodes.
-    pub fingerprint: u64,
+    /// The name of the cluster, the same on all nodes.
+    pub cluster_name: String,
+    /// The id of the cluster. With it, this node forms no new cluster.
+    pub cluster_id: Option<u64>,
     /// The limits of the state until the cluster has settings.
     pub limits: Limits,
     /// Whether a new cluster starts in observe mode.
@@ -114,19 +118,16 @@ pub enum StartError {
     /// The release of this node is too old for its cluster.
     #[error(transparent)]
     TooOld(#[from] TooOld),
-    /// The configuration has other nodes than the cluster.
+    /// The membership does not have this node.
     #[error(
-        "[cluster] nodes has the ids {configured}, but the cluster was formed with {stored}, and its nodes cannot be changed: restore the list, or form a new cluster (\"Add a node\" in operating.md)"
+        "node {0} was removed from the cluster, or [node] id is wrong: disable this service; to use the machine again, empty its data directory and run `holdfast nodes add` on a node of the cluster"
     )]
-    OtherNodes {
-        /// The ids in the configuration.
-        configured: String,
-        /// The ids in Raft's membership.
-        stored: String,
-    },
-    /// The address of a peer is invalid.
-    #[error(transparent)]
-    Address(#[from] InvalidAddress),
+    NoMember(u64),
+    /// The data directory belongs to the cluster with this id, which the configuration does not name.
+    #[error(
+        "the data directory belongs to the cluster {0:016x}: correct [cluster] id, or move the directory away"
+    )]
+    OtherCluster(u64),
     /// The liveness thread cannot be started.
     #[error("cannot start the liveness thread")]
     Liveness(#[source] io::Error),
@@ -136,19 +137,28 @@ pub enum StartError {
 }
 
 impl RaftNodeConfig {
-    fn identity(&self, generation: Generation) -> Identity {
-        Identity {
-            id: self.id.0,
-            fingerprint: self.fingerprint,
+    async fn identity(&self, generation: Generation) -> Result<Identity, StartError> {
+        let (id, data_dir) = (self.id.0, self.data_dir.clone());
+        let own = self.nodes.iter().find(|node| node.id == id).ok_or(StartError::NoMember(id))?;
+        let stored = os::run_blocking(move || known_members::load(&data_dir, generation)).await;
+        let members = stored.unwrap_or_else(|| Members::of_file(self.cluster_id.unwrap_or(0), &self.nodes));
+        self.check(&members)?;
+        Ok(Identity {
+            id,
+            cluster: checksum(&self.cluster_name),
             generation,
-            peers: self.nodes.keys().filter(|node| **node != self.id).map(|peer| peer.0).collect(),
+            members: KnownMembers::new(own.clone(), members),
             newest_version: self.newest_version,
             timeouts: CurrentTimeouts::of_file(self.timing.into()),
-        }
+        })
     }
 
-    fn addresses(&self) -> BTreeMap<u64, String> {
-        self.nodes.iter().map(|(id, address)| (id.0, address.clone())).collect()
+    /// Checks that a stored membership is of the configured cluster, and has this node.
+    fn check(&self, members: &Members) -> Result<(), StartError> {
+        if members.cluster_id != 0 && self.cluster_id.is_some_and(|id| id != members.cluster_id) {
+            return Err(StartError::OtherCluster(members.cluster_id));
+        }
+        members.get(self.id.0).map(drop).ok_or(StartError::NoMember(self.id.0))
     }
 
     /// Reads the generation from the data directory, and adopts the initial settings stored with it.
@@ -167,14 +177,15 @@ impl RaftNodeConfig {
     async fn enter(
         &self,
         stored: StoredGeneration,
+        known: &Members,
         log: &LogStore,
         voting: &Voting,
     ) -> Result<(), StartError> {
         let Some(entry) = stored.pending else { return Ok(()) };
         if entry == Entry::Forced {
-            let nodes: BTreeMap<_, _> =
-                self.nodes.iter().map(|(id, address)| (id.0, BasicNode::new(address))).collect();
-            let membership = Membership::new(vec![[self.id.0].into()], nodes).expect("the voter is a node");
+            let mut members = Members { voters: Voters::of([self.id.0]), ..known.clone() };
+            members.nodes.entry(self.id.0).and_modify(|own| own.standing = Standing::Regular);
+            let membership = convert::membership(&members).expect("the voter is a node");
             let payload = encode_payload(&Payload::Membership(membership));
             let (done, synced) = oneshot::channel();
             let first = log::Entry { position: Position { term: 0, index: 0 }, payload };
@@ -202,27 +213,19 @@ impl RaftNode {
     /// If the data directory is in use, damaged, or cannot be written.
     pub async fn start(mut config: RaftNodeConfig) -> Result<Arc<Self>, StartError> {
         let stored = config.open_generation().await?;
-        let (identity, addresses) = (config.identity(stored.generation), config.addresses());
+        let identity = config.identity(stored.generation).await?;
         // The liveness thread starts first, because loading the state may take as long as a service lease. So
         // an SMB service that has survived a restart of the sidecar keeps its lease.
-        let liveness =
-            Liveness::start(identity.clone(), &config.transport, &addresses, Arc::clone(&config.lease));
+        let liveness = Liveness::start(identity.clone(), &config.transport, Arc::clone(&config.lease));
         let liveness = Arc::new(liveness.map_err(StartError::Liveness)?);
         let (log, state_machine, voting, tail) = {
             let (RaftNodeConfig { data_dir, memory_dir, limits, observers, .. }, identity) =
                 (config.clone(), identity.clone());
             os::run_blocking(move || open(data_dir, memory_dir, limits, &identity, observers)).await?
         };
-        config.enter(stored, &log, &voting).await?;
+        config.enter(stored, &identity.members.now(), &log, &voting).await?;
         let election = || Arc::clone(voting.store());
-        let peers = Peers::new(
-            &identity,
-            &config.transport,
-            &addresses,
-            PEER_TIMEOUT,
-            election(),
-            Arc::clone(&liveness),
-        )?;
+        let peers = Peers::new(&identity, &config.transport, PEER_TIMEOUT, election(), Arc::clone(&liveness));
         recovery::settle_votes(identity.id, &voting, &peers).await?;
 
         let (applied, writer, log) = (state_machine.shared(), state_machine.writer(), Arc::new(log));
@@ -237,13 +240,14 @@ impl RaftNode {
             sync_times: log_storage.sync_times(),
             acknowledgements: log_storage.acknowledgements(),
         };
-        let raft = start_openraft(&identity, peers.clone(), log_storage, state_machine).await?;
+        let raft = start_openraft(&config, &identity, peers.clone(), log_storage, state_machine).await?;
 
-        let watched = watch_metrics(&raft, Arc::clone(&liveness));
+        let watched = watch_metrics(&raft, identity.members.clone(), Arc::clone(&liveness));
         let proposals = Proposals { clock: Mutex::default(), newest_barrier: 0.into(), commits: latencies() };
         let stop = CancellationToken::new();
         let node = Arc::new(Self {
-            canaries: Canaries::new(&identity),
+            canaries: Canaries::default(),
+            unchanged: Mutex::default(),
             identity,
             raft,
             watched,
@@ -280,11 +284,13 @@ impl RaftNode {
         self.spawn_lasting("early-acknowledgement", node().acknowledge_early());
         self.spawn_lasting("stalled-elections", node().end_stalled_elections());
         self.spawn_lasting("purge-log", node().keep_log_short(config.log_limits, writer));
-        self.spawn_lasting("voters", node().adjust_voters());
+        self.spawn_lasting("membership", node().advance_membership());
+        self.spawn_lasting("discovery", node().discover(config.nodes.clone()));
+        self.spawn_lasting("store-members", node().store_members());
         // Only the first generation is formed here. A forced node begins each later generation.
         let is_first = self.is_of_first_generation();
-        if is_first && config.nodes.keys().next() == Some(&config.id) && self.is_new() {
-            let form = node().form_cluster(config.addresses());
+        if is_first && self.identity.nodes().first() == Some(&config.id.0) && self.may_form() {
+            let form = node().form_cluster();
             tasks::spawn("form-cluster", self.stop.clone().run_until_cancelled_owned(form));
         }
     }
@@ -338,6 +344,10 @@ impl Consensus for RaftNode {
         Self::voters(self)
     }
 
+    fn regular_nodes(&self) -> BTreeSet<u64> {
+        self.logged_members().regular()
+    }
+
     fn may_campaign(&self) -> bool {
         Self::may_campaign(self)
     }
@@ -377,8 +387,9 @@ impl Consensus for RaftNode {
     }
 }
 
-/// Starts openraft. Fails if the configured nodes differ from the log's membership, which defines quorums.
+/// Starts openraft. Fails if the committed membership in the log does not fit the configuration.
 async fn start_openraft(
+    node: &RaftNodeConfig,
     identity: &Identity,
     peers: Peers,
     log_storage: LogStorage,
@@ -389,19 +400,21 @@ async fn start_openraft(
     let failed = |error: Fatal<_>| StartError::Raft(error.to_string());
     let raft =
         Raft::new(identity.id, Arc::new(config), peers, log_storage, state_machine).await.map_err(failed)?;
-    let stored =
-        raft.with_raft_state(|state| state.membership_state.effective().nodes().map(|(id, _)| *id).collect());
-    let stored: BTreeSet<u64> = stored.await.map_err(failed)?;
-    if stored.is_empty() || stored == identity.nodes() {
-        return Ok(raft);
+    let stored = raft.with_raft_state(|state| convert::stored_members(state.membership_state.committed()));
+    let stored = stored.await.map_err(failed)?;
+    if stored.position.is_some()
+        && let Err(error) = node.check(&stored)
+    {
+        let _ = raft.shutdown().await;
+        return Err(error);
     }
-    let _ = raft.shutdown().await;
-    Err(StartError::OtherNodes { configured: list(identity.nodes()), stored: list(stored) })
+    identity.members.adopt(stored);
+    Ok(raft)
 }
 
-/// Starts a task that publishes the leader, and the reason if Raft fails. The metrics change several times
-/// for each entry, so this is the only task that watches every change.
-fn watch_metrics(raft: &Raft, liveness: Arc<Liveness>) -> Watched {
+/// Starts a task that publishes the leader, the membership, and the reason if Raft fails. The metrics change
+/// several times for each entry, so this is the only task that watches every change.
+fn watch_metrics(raft: &Raft, members: KnownMembers, liveness: Arc<Liveness>) -> Watched {
     let (leader, failure) = (watch::Sender::new(None), watch::Sender::new(None));
     let (mut metrics, leader_changes) = (raft.metrics(), Counter::default());
     let watched = Watched {
@@ -414,6 +427,7 @@ fn watch_metrics(raft: &Raft, liveness: Arc<Liveness>) -> Watched {
         loop {
             let (newest, fatal) = {
                 let metrics = metrics.borrow_watched();
+                adopt_committed(&members, &metrics.committed_membership_config);
                 let fatal = match &metrics.running_state {
                     Err(Fatal::Stopped) | Ok(()) => None,
                     Err(fatal) => Some(fatal.to_string()),
@@ -473,10 +487,8 @@ pub(super) fn open(
     let log_state = log.state()?;
     let state_machine = StateMachine::load(applied, limits, identity, &log_state, observers)?;
     identity.supports(identity.timeouts.version())?;
-    let peers = identity.peers.clone();
-    let election =
-        ElectionStore::open(&data_dir, boot, rand::random(), &log_state, log_is_restored, peers.clone())?;
-    let voting = recovery::voting_at_start(election, peers);
+    let election = ElectionStore::open(&data_dir, boot, rand::random(), &log_state, log_is_restored)?;
+    let voting = recovery::voting_at_start(election, identity.peers());
     let writer = Writer { boot, nonce: voting.store().start().nonce() };
     let tail = unless_full(left.map(|left| left.replace(writer)))?;
     Ok((log, state_machine, voting, tail))

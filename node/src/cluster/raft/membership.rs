@@ -1,21 +1,29 @@
-//! Changes the voters: when a node is stopped, when nodes return, and when an administrator forces a node to
-//! serve alone. [`Voters::next`] decides, and [`generation`](crate::cluster::generation) explains forced
-//! quorums.
+//! Changes the membership: when a node is added, removed or stopped, when nodes return, and when an
+//! administrator forces a node to serve alone. [`Members`] decides, and
+//! [`generation`](crate::cluster::generation) explains forced quorums.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use openraft::Precondition;
 use openraft::async_runtime::watch::WatchReceiver;
+use proto::convert::required;
+use proto::pb::ops::v1::change_nodes_request::Change;
+use proto::pb::ops::v1::{ChangeNodesRequest, ChangeNodesResponse};
+use proto::pb::raft::v1 as pb;
 use statedb::{Mode, NodeId, NodeState, State};
 use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
 use tracing::{debug, info, warn};
 
-use super::RaftNode;
-use super::types::{CommittedLeaderId, Membership, Payload, StoredMembership};
+use super::log_storage::{log_id, position};
+use super::types::{CommittedLeaderId, Payload, StoredMembership};
+use super::{RaftNode, convert, network};
 use crate::cluster::generation::{Entry, StoredGeneration};
+use crate::cluster::known_members::{self, KnownMembers};
+use crate::cluster::members::{Members, RefusedChange};
 use crate::cluster::service_lease::LeaseInstant;
 use crate::cluster::settings::Values;
 use crate::cluster::voters::{Presence, Voters};
@@ -27,7 +35,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the commit of a membership may take before the leader decides again.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long learners must participate before they vote again.
+/// How long learners must participate before they vote.
 const STEADY_AFTER: Duration = Duration::from_secs(2);
 
 /// How many applied entries a learner may lag behind and still count as caught up. The limit is small,
@@ -55,12 +63,30 @@ pub enum QuorumError {
 }
 
 /// Formats node ids as a comma-separated list.
-pub(super) fn list(nodes: impl IntoIterator<Item = u64>) -> String {
+fn list(nodes: impl IntoIterator<Item = u64>) -> String {
     nodes.into_iter().map(|node| node.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// Publishes the committed membership of this node's log. Cheap if it is not new.
+pub(super) fn adopt_committed(members: &KnownMembers, committed: &StoredMembership) {
+    if committed.log_id().as_ref().map(position) > members.now().position {
+        members.adopt(convert::stored_members(committed));
+    }
 }
 
 /// Queries of the membership.
 impl RaftNode {
+    /// The newest committed membership that this node knows.
+    pub(crate) fn members(&self) -> Arc<Members> {
+        adopt_committed(&self.identity.members, &self.committed_membership());
+        self.identity.members.now()
+    }
+
+    /// The content of [`Self::membership`].
+    pub(super) fn logged_members(&self) -> Members {
+        convert::stored_members(&self.membership())
+    }
+
     /// The newest membership in the log, which is in effect even before it is committed.
     fn membership(&self) -> Arc<StoredMembership> {
         Arc::clone(&self.watched.metrics.borrow_watched().membership_config)
@@ -71,18 +97,14 @@ impl RaftNode {
         Arc::clone(&self.watched.metrics.borrow_watched().committed_membership_config)
     }
 
-    fn voters_of(&self, membership: &StoredMembership) -> Voters {
-        match membership.membership().get_joint_config() {
-            // This node has no log yet.
-            sets if sets.iter().all(BTreeSet::is_empty) => Voters::of(self.identity.nodes()),
-            sets => Voters(sets.clone()),
-        }
-    }
-
     /// The voters of the newest membership in the log. The result may lag by one step of a membership change.
     /// That is safe, because the quorums of two consecutive steps intersect.
     pub(super) fn voters(&self) -> Voters {
-        self.voters_of(&self.membership())
+        match self.membership().membership().get_joint_config() {
+            // This node has no log yet.
+            sets if sets.iter().all(BTreeSet::is_empty) => Voters::of(self.identity.members.now().regular()),
+            sets => Voters(sets.clone()),
+        }
     }
 
     /// Whether all nodes are voters, and no change is in progress.
@@ -104,16 +126,24 @@ impl RaftNode {
 
     /// Whether a node was forced to serve alone: the log's first membership has one voter, and still applies.
     pub(crate) fn is_forced(&self) -> bool {
-        self.membership().log_id().is_some_and(|log_id| log_id.index == 0) && !self.all_nodes_vote()
+        self.membership().log_id().is_some_and(|log_id| log_id.index == 0)
+            && !self.logged_members().has_regular_voters()
     }
 
-    /// A warning for operators if not all nodes vote. A learner reports it only while there is no quorum.
+    /// A warning for operators if not all regular nodes vote. A learner reports it only without a quorum.
     #[must_use]
     pub fn reduced_quorum(&self) -> Option<String> {
-        if self.all_nodes_vote() {
+        let members = self.logged_members();
+        if members.has_regular_voters() {
             return None;
         }
-        let voters = list(self.voters().0.into_iter().min_by_key(BTreeSet::len)?);
+        if let [old, new] = &members.voters.0[..] {
+            let (old, new) = (list(old.iter().copied()), list(new.iter().copied()));
+            return Some(format!(
+                "the voters are changing from {old} to {new}, which needs a majority of both: if this lasts, start the nodes that are down"
+            ));
+        }
+        let voters = list(members.voters.0.into_iter().next()?);
         match (self.is_forced(), self.is_learner(), self.liveness.has_quorum()) {
             (_, true, true) => None,
             (true, false, _) => Some(
@@ -170,7 +200,7 @@ impl RaftNode {
                 sleep(self.timeouts().now().heartbeat_interval()).await;
                 let (voters, nodes) = (self.voters(), self.presences());
                 let is_changing = self.membership().log_id() != self.committed_membership().log_id()
-                    || (!self.is_forced() && voters.next(&nodes).is_some());
+                    || (!self.is_forced() && self.logged_members().next_voters(&nodes).is_some());
                 if !is_changing
                     || !voters
                         .is_quorum(|node| nodes.get(&node).is_some_and(|node| *node != Presence::Absent))
@@ -184,8 +214,8 @@ impl RaftNode {
         }
     }
 
-    /// While this node leads, commits the membership changes that [`Voters::next`] returns. Never returns.
-    pub(super) async fn adjust_voters(self: Arc<Self>) {
+    /// While this node leads, commits the membership changes that need no operator. Never returns.
+    pub(super) async fn advance_membership(self: Arc<Self>) {
         let mut staying_since = BTreeMap::new();
         loop {
             if self.leading().is_none() {
@@ -203,15 +233,99 @@ impl RaftNode {
                     Presence::Absent | Presence::Leaving => _ = staying_since.remove(node),
                 }
             }
-            let from = self.membership();
-            if let Some(next) = self.voters_of(&from).next(&nodes).filter(|_| !self.is_forced()) {
-                let _ = timeout(CHANGE_TIMEOUT, self.change_voters(&from, next)).await;
+            let from = self.logged_members();
+            let (mut next, is_settled) = (self.updated(&from), self.is_settled(&from));
+            let is_up =
+                |id| self.read(|state| state.node(NodeId(id)).is_some_and(|it| it.state == NodeState::Up));
+            next.advance(&nodes, is_settled, is_up);
+            if next != from && !self.is_forced() {
+                let _ = timeout(CHANGE_TIMEOUT, self.commit_members(&next)).await;
             }
         }
     }
 
-    /// Commits one step of a membership change, if `from` is still the newest membership. `None` on failure.
-    async fn change_voters(&self, from: &StoredMembership, to: Voters) -> Option<()> {
+    /// `members` with an id of the cluster, and with the names and addresses that the nodes have announced.
+    fn updated(&self, members: &Members) -> Members {
+        let mut members = members.clone();
+        self.members().entries().for_each(|node| members.update(&node));
+        // The first entry has no id: an interrupted formation is repeated, and must write the same entry.
+        if members.cluster_id == 0 {
+            members.cluster_id = rand::random();
+        }
+        members
+    }
+
+    /// Whether the regular nodes may change: all of them have been the committed voters in this leader's term
+    /// for so long that no interim lease counts on earlier ones (`interim.rs`).
+    fn is_settled(&self, members: &Members) -> bool {
+        let leading = self.leading().filter(|leading| leading.caught_up);
+        let are_committed = *self.committed_membership().membership().get_joint_config() == members.voters.0;
+        let leading = leading.filter(|_| are_committed && members.has_regular_voters());
+        let now = leading.map(|leading| (leading.term, members.voters.clone()));
+        let mut unchanged = self.unchanged.lock().unwrap_or_else(PoisonError::into_inner);
+        if unchanged.as_ref().map(|(before, _)| before) != now.as_ref() {
+            *unchanged = now.map(|now| (now, std::time::Instant::now()));
+        }
+        unchanged
+            .as_ref()
+            .is_some_and(|(_, since)| since.elapsed() >= self.timeouts().now().node_down_after())
+    }
+
+    /// Has the leader commit the first step of adding or removing a node. See `Ops.ChangeNodes`.
+    pub(crate) async fn change_nodes(
+        &self,
+        request: ChangeNodesRequest,
+    ) -> Result<ChangeNodesResponse, Status> {
+        let Some(mut leader) = self.leader().and_then(|leader| self.peers.control(leader.0)) else {
+            return self.change_nodes_here(request).await;
+        };
+        let request = pb::ChangeMembersRequest { envelope: Some(leader.envelope), request: Some(request) };
+        match network::within(2 * CHANGE_TIMEOUT, leader.client.change_members(request)).await {
+            Ok(response) => Ok(response.into_inner()),
+            Err(refusal) if refusal.code() == tonic::Code::FailedPrecondition => Err(refusal),
+            Err(status) => {
+                Err(Status::unavailable(format!("the leader has not made the change: {}", status.message())))
+            }
+        }
+    }
+
+    /// The leader's part of [`Self::change_nodes`].
+    pub(super) async fn change_nodes_here(
+        &self,
+        request: ChangeNodesRequest,
+    ) -> Result<ChangeNodesResponse, Status> {
+        let change = required("ChangeNodesRequest", "change", request.change).map_err(network::invalid)?;
+        if self.leading().is_none() || !self.liveness.has_quorum() {
+            return Err(Status::unavailable("no leader with a quorum is reachable: see `holdfast status`"));
+        }
+        if self.is_forced() {
+            return Err(Status::failed_precondition(
+                "a node serves alone: run `holdfast quorum restore` first",
+            ));
+        }
+        if self.read(State::mode) == Mode::Arming {
+            return Err(Status::failed_precondition(
+                "the nodes are arming their fences: wait for that, or run `holdfast settings set observe=true`",
+            ));
+        }
+        let mut members = self.updated(&self.logged_members());
+        let is_settled = self.is_settled(&members);
+        let changed = match change {
+            Change::Add(node) => members.add(&node.name, &node.address),
+            Change::Remove(id) => members.remove(id, &self.presences(), is_settled).map(|()| id),
+        };
+        let node_id = changed.map_err(|refused| match refused {
+            RefusedChange::Unsettled => Status::unavailable(refused.to_string()),
+            _ => Status::failed_precondition(refused.to_string()),
+        })?;
+        let committed = timeout(CHANGE_TIMEOUT, self.commit_members(&members)).await.ok().flatten();
+        committed.ok_or_else(|| Status::unavailable(QuorumError::NotCommitted.to_string()))?;
+        Ok(ChangeNodesResponse { node_id })
+    }
+
+    /// Commits one step of a membership change, if the newest membership is still the one at `to.position`,
+    /// from which `to` was derived. `None` on failure.
+    async fn commit_members(&self, to: &Members) -> Option<()> {
         let leading = self.leading().filter(|leading| leading.caught_up && !self.liveness.is_aside())?;
         // Wait until a quorum of the current membership confirms this leader anew. A service lease counts
         // from such a confirmation, and a new leader relies on a member of that quorum having delayed its
@@ -222,16 +336,19 @@ impl RaftNode {
         while self.liveness.quorum_followed_at(leading.term) < Some(asked_at) {
             sleep(Duration::from_millis(2)).await;
         }
-        let nodes: BTreeMap<_, _> = from.nodes().map(|(id, node)| (*id, node.clone())).collect();
-        let membership = Membership::new(to.0.clone(), nodes).ok()?;
+        let membership = convert::membership(to).ok()?;
         let unchanged = [
-            Precondition::LastMembershipLogId { last_membership_log_id: *from.log_id() },
+            Precondition::LastMembershipLogId { last_membership_log_id: to.position.map(log_id) },
             Precondition::CommittedLeaderId { committed_leader_id: CommittedLeaderId::from(leading.term) },
         ];
         let appended = self.raft.append_membership(membership, Payload::Blank, unchanged).await;
-        appended.inspect_err(|error| debug!(%error, "failed to change the voters")).ok()?;
-        if !to.is_joint() {
-            info!(voters = list(to.ids()), "changed the voters");
+        appended.inspect_err(|error| debug!(%error, "failed to change the membership")).ok()?;
+        if !to.voters.is_joint() {
+            info!(
+                voters = list(to.voters.ids()),
+                nodes = list(to.nodes.keys().copied()),
+                "committed a membership"
+            );
         }
         Some(())
     }
@@ -246,11 +363,11 @@ impl RaftNode {
             return Err(QuorumError::NotForced);
         }
         // A node that has just been rebuilt needs a moment to get the newer entries.
-        let deadline = Instant::now() + STEADY_AFTER;
+        let (deadline, from) = (Instant::now() + STEADY_AFTER, self.logged_members());
         loop {
             let mut missing = self.presences();
             missing.retain(|_, presence| !matches!(presence, Presence::Staying { .. }));
-            if Voters::of(self.identity.nodes()).is_quorum(|node| !missing.contains_key(&node)) {
+            if Voters::of(from.regular()).is_quorum(|node| !missing.contains_key(&node)) {
                 break;
             }
             if Instant::now() >= deadline {
@@ -259,9 +376,10 @@ impl RaftNode {
             sleep(self.timeouts().now().heartbeat_interval()).await;
         }
         let restored = async {
-            self.change_voters(&self.membership(), self.voters().joint_with(self.identity.nodes())).await?;
-            // `adjust_voters` commits the second step.
-            while !self.all_nodes_vote() {
+            let voters = from.voters.joint_with(from.regular());
+            self.commit_members(&Members { voters, ..self.updated(&from) }).await?;
+            // `advance_membership` commits the second step.
+            while !self.logged_members().has_regular_voters() {
                 sleep(self.timeouts().now().heartbeat_interval()).await;
             }
             Some(())
@@ -315,6 +433,11 @@ impl RaftNode {
         let observes = self.read(|state| state.settings().map(|settings| settings.mode != Mode::Protect));
         let stored = StoredGeneration { pending: Some(entry), generation, timing, limits, observes };
         let data_dir = self.storage.data_dir.clone();
-        os::run_blocking(move || stored.save(&data_dir)).await
+        let (members, old) = (self.members(), self.identity.generation);
+        // Only the copy of the membership outlives the log.
+        os::run_blocking(move || {
+            known_members::save(&data_dir, &members, old).and_then(|()| stored.save(&data_dir))
+        })
+        .await
     }
 }

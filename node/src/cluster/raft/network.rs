@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -19,7 +19,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
-use openraft::{BasicNode, OptionalSend, RaftNetworkFactory};
+use openraft::{OptionalSend, RaftNetworkFactory};
 use prost::Message;
 use proto::pb::raft::v1 as pb;
 use proto::pb::raft::v1::raft_client::RaftClient;
@@ -27,6 +27,7 @@ use proto::pb::raft::v1::snapshot_chunk::Chunk;
 use proto::pb::storage::v1 as stored;
 use statedb::Record;
 use statedb::store::election::ElectionStore;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
@@ -39,7 +40,7 @@ use super::forwarder::Forwarder;
 use super::replication_stream::ReplicationStream;
 use super::retention::Retention;
 use super::state_machine::SnapshotState;
-use super::types::{LogId, TypeConfig, Vote};
+use super::types::{LogId, Node, TypeConfig, Vote};
 use crate::cluster::identity::Identity;
 use crate::cluster::liveness::Liveness;
 use crate::cluster::net::peer_stream::{self, MESSAGE_LEN_MAX, PeerStream, PeerStreamError};
@@ -58,15 +59,6 @@ const SNAPSHOT_CHUNKS_AHEAD: usize = 2;
 /// The pause between two attempts to reach a peer that needs a snapshot.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The configured address of a peer is invalid.
-#[derive(Debug, thiserror::Error)]
-#[error("the address of node {node}, {address:?}, is not host:port")]
-pub struct InvalidAddress {
-    node: u64,
-    address: String,
-    source: tonic::transport::Error,
-}
-
 /// The peers of this node and the connections to them.
 #[derive(Clone, Debug)]
 pub(super) struct Peers {
@@ -77,7 +69,10 @@ pub(super) struct Peers {
 struct Shared {
     transport: Transport,
     envelopes: Envelopes,
-    connections: BTreeMap<u64, Connections>,
+    connections: Mutex<BTreeMap<u64, Arc<Connections>>>,
+    acknowledged: Mutex<BTreeMap<u64, Acknowledged>>,
+    /// Runs the tasks of the connections.
+    runtime: Handle,
     /// A connection counts as broken after this time without a response.
     silence_max: Duration,
     liveness: Arc<Liveness>,
@@ -90,7 +85,6 @@ struct Connections {
     bulk: Channel,
     control: Channel,
     forwarder: Forwarder,
-    acknowledged: Acknowledged,
 }
 
 /// Builds the envelopes of requests. An envelope names the sender and the receiver, with the start numbers
@@ -163,32 +157,48 @@ impl Peers {
     pub(super) fn new(
         identity: &Identity,
         transport: &Transport,
-        voters: &BTreeMap<u64, String>,
         silence_max: Duration,
         election: Arc<ElectionStore>,
         liveness: Arc<Liveness>,
-    ) -> Result<Self, InvalidAddress> {
-        let envelopes = Envelopes { identity: identity.clone(), election };
-        let mut connections = BTreeMap::new();
-        for (peer, address) in voters.iter().filter(|(peer, _)| identity.peers.contains(peer)) {
-            let endpoint = endpoint(address, silence_max).map_err(|source| InvalidAddress {
-                node: *peer,
-                address: address.clone(),
-                source,
-            })?;
-            let channel = || transport.channel(&endpoint, address, Some(*peer));
-            let (bulk, control) = (channel(), channel());
-            let hello = {
-                let (envelopes, peer) = (envelopes.clone(), *peer);
-                move || hello(envelopes.to(peer), pb::PeerStream::Proposals)
-            };
-            let forwarder = Forwarder::start(transport.clone(), address.clone(), hello, silence_max);
-            let (address, acknowledged) = (address.clone(), Acknowledged::default());
-            connections.insert(*peer, Connections { address, bulk, control, forwarder, acknowledged });
+    ) -> Self {
+        let shared = Shared {
+            transport: transport.clone(),
+            envelopes: Envelopes { identity: identity.clone(), election },
+            connections: Mutex::default(),
+            acknowledged: Mutex::default(),
+            runtime: Handle::current(),
+            silence_max,
+            liveness,
+            retention: Retention::default(),
+        };
+        Self { shared: Arc::new(shared) }
+    }
+
+    /// The connections to the current address of a peer. `None` for a node that is not a peer.
+    fn connections(&self, peer: u64) -> Option<Arc<Connections>> {
+        let Shared { transport, envelopes, connections, runtime, silence_max, .. } = &*self.shared;
+        let members = envelopes.identity.members.now();
+        let mut connections = connections.lock().unwrap_or_else(PoisonError::into_inner);
+        connections.retain(|id, known| members.get(*id).is_some_and(|node| node.address == known.address));
+        if !connections.contains_key(&peer) && peer != envelopes.identity.id {
+            let _runtime = runtime.enter();
+            let (address, envelopes) = (members.get(peer)?.address.clone(), envelopes.clone());
+            let (bulk, control) = (self.channel(peer, &address)?, self.channel(peer, &address)?);
+            let hello = move || hello(envelopes.to(peer), pb::PeerStream::Proposals);
+            let forwarder = Forwarder::start(transport.clone(), address.clone(), hello, *silence_max);
+            connections.insert(peer, Arc::new(Connections { address, bulk, control, forwarder }));
         }
-        let (transport, retention) = (transport.clone(), Retention::default());
-        let shared = Shared { transport, envelopes, connections, silence_max, liveness, retention };
-        Ok(Self { shared: Arc::new(shared) })
+        connections.get(&peer).cloned()
+    }
+
+    /// `None` if the address is invalid.
+    fn channel(&self, peer: u64, address: &str) -> Option<Channel> {
+        let endpoint = endpoint(address, self.shared.silence_max).ok()?;
+        Some(self.shared.transport.channel(&endpoint, address, Some(peer)))
+    }
+
+    fn acknowledged(&self) -> MutexGuard<'_, BTreeMap<u64, Acknowledged>> {
+        self.shared.acknowledged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Which entries the peers still need.
@@ -198,59 +208,68 @@ impl Peers {
 
     /// Every peer.
     pub(super) fn ids(&self) -> impl Iterator<Item = u64> {
-        self.shared.connections.keys().copied()
+        self.shared.envelopes.identity.peers().into_iter()
     }
 
-    /// A client for small, urgent messages. `None` for a node that is not in the configuration.
+    /// A client for small, urgent messages. `None` for a node that is not a peer.
     pub(super) fn control(&self, peer: u64) -> Option<Peer> {
-        self.peer(peer, |connections| &connections.control)
+        Some(self.peer(peer, self.connections(peer)?.control.clone()))
     }
 
-    /// The forwarder for proposals to a peer. `None` for a node that is not in the configuration.
-    pub(super) fn forwarder(&self, peer: u64) -> Option<&Forwarder> {
-        self.shared.connections.get(&peer).map(|connections| &connections.forwarder)
+    /// A client with a connection of its own, to another address than the known one.
+    pub(super) fn at(&self, peer: u64, address: &str) -> Option<Peer> {
+        Some(self.peer(peer, self.channel(peer, address)?))
+    }
+
+    /// The forwarder for proposals to a peer. `None` for a node that is not a peer.
+    pub(super) fn forwarder(&self, peer: u64) -> Option<Forwarder> {
+        Some(self.connections(peer)?.forwarder.clone())
     }
 
     /// Opens a separate peer stream for probes, because a lost probe delays all later messages on its stream.
     pub(super) async fn open_probes(&self, peer: u64) -> Result<PeerStream<pb::Probe>, PeerStreamError> {
-        let Shared { transport, envelopes, connections, silence_max, .. } = &*self.shared;
-        let address = &connections.get(&peer).ok_or(PeerStreamError::Closed)?.address;
-        peer_stream::open(transport, address, hello(envelopes.to(peer), pb::PeerStream::Probes), *silence_max)
-            .await
+        self.open(peer, pb::PeerStream::Probes).await
     }
 
-    /// A client for large messages. `None` for a node that is not in the configuration.
+    async fn open<In: Message + Default>(
+        &self,
+        peer: u64,
+        purpose: pb::PeerStream,
+    ) -> Result<PeerStream<In>, PeerStreamError> {
+        let Shared { transport, envelopes, silence_max, .. } = &*self.shared;
+        let known = self.connections(peer).ok_or(PeerStreamError::Closed)?;
+        peer_stream::open(transport, &known.address, hello(envelopes.to(peer), purpose), *silence_max).await
+    }
+
+    /// A client for large messages. `None` for a node that is not a peer.
     pub(super) fn bulk(&self, peer: u64) -> Option<Peer> {
-        self.peer(peer, |connections| &connections.bulk)
+        Some(self.peer(peer, self.connections(peer)?.bulk.clone()))
     }
 
     /// The newest entry that a peer has acknowledged to this node, as far as this process remembers.
     pub(super) fn acknowledged_by(&self, peer: u64) -> Option<u64> {
-        self.shared.connections.get(&peer)?.acknowledged.newest().1.map(|newest| newest.index)
+        self.acknowledged().get(&peer)?.newest().1.map(|newest| newest.index)
     }
 
     /// Discards what all peers have acknowledged, because this node has to be rebuilt. The cluster may have
     /// replaced these entries.
     pub(super) fn forget_acknowledged(&self) {
-        self.shared.connections.values().for_each(|connections| connections.acknowledged.forget());
+        self.acknowledged().values().for_each(Acknowledged::forget);
     }
 
-    fn peer(&self, peer: u64, choose: impl FnOnce(&Connections) -> &Channel) -> Option<Peer> {
-        let channel = choose(self.shared.connections.get(&peer)?).clone();
+    fn peer(&self, peer: u64, channel: Channel) -> Peer {
         let client = RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_LEN_MAX)
             .max_encoding_message_size(MESSAGE_LEN_MAX);
-        Some(Peer { client, envelope: self.shared.envelopes.to(peer) })
+        Peer { client, envelope: self.shared.envelopes.to(peer) }
     }
 
     fn connection(&self, target: u64) -> PeerConnection {
-        let known = self.shared.connections.get(&target);
         PeerConnection {
             target,
-            address: known.map(|known| known.address.clone()).unwrap_or_default(),
             peers: self.clone(),
             peer_stream: ReplicationStream::default(),
-            acknowledged: known.map(|known| known.acknowledged.clone()).unwrap_or_default(),
+            acknowledged: self.acknowledged().entry(target).or_default().clone(),
             silence_max: self.shared.silence_max,
             is_reached: true,
         }
@@ -279,7 +298,7 @@ pub(super) struct Peer {
 impl RaftNetworkFactory<TypeConfig> for Peers {
     type Network = PeerConnection;
 
-    async fn new_client(&mut self, target: u64, _: &BasicNode) -> PeerConnection {
+    async fn new_client(&mut self, target: u64, _: &Node) -> PeerConnection {
         self.connection(target)
     }
 }
@@ -288,7 +307,6 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 #[derive(Debug)]
 pub(super) struct PeerConnection {
     target: u64,
-    address: String,
     peers: Peers,
     peer_stream: ReplicationStream,
     acknowledged: Acknowledged,
@@ -301,19 +319,12 @@ pub(super) struct PeerConnection {
 
 impl PeerConnection {
     fn peer(&self) -> Result<Peer, RPCError<TypeConfig>> {
-        self.peers.bulk(self.target).ok_or_else(|| {
-            let unknown = format!("node {} is not in the configuration of this cluster", self.target);
-            RPCError::Unreachable(Unreachable::from_string(unknown))
-        })
+        self.peers.bulk(self.target).ok_or_else(no_peer)
     }
 
     /// Whether the peer is reachable and accepts entries. A peer refuses entries while it is being rebuilt.
     async fn takes_entries(&self) -> bool {
-        let hello = hello(self.peers.shared.envelopes.to(self.target), pb::PeerStream::Entries);
-        let transport = &self.peers.shared.transport;
-        peer_stream::open::<pb::AppendResponse>(transport, &self.address, hello, self.silence_max)
-            .await
-            .is_ok()
+        self.peers.open::<pb::AppendResponse>(self.target, pb::PeerStream::Entries).await.is_ok()
     }
 
     fn vote_request(peer: &Peer, rpc: &VoteRequest<TypeConfig>) -> pb::VoteRequest {
@@ -344,6 +355,11 @@ fn note<T>(node_id: u64, is_reached: &mut bool, attempt: &Result<T, PeerStreamEr
         _ => {}
     }
     *is_reached = attempt.is_ok();
+}
+
+/// The error for a learner whose addition is not committed yet, or whose removal is.
+fn no_peer() -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::from_string("the node is not a member of the cluster"))
 }
 
 /// The error for an invalid response. `Unreachable`, because an immediate retry would get the same response.
@@ -424,7 +440,6 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            let hello = hello(self.peer()?.envelope, pb::PeerStream::Entries);
             // After a failure, openraft backs off by delaying the first request of the next stream. So
             // connect only when that request arrives. The stream may also be empty, and must not be polled
             // after its end.
@@ -432,9 +447,10 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
             let (target, term) = (self.target, first.vote.leader_id.term);
             let input = futures::stream::iter([first]).chain(input);
+            let hello = hello(self.peers.shared.envelopes.to(target), pb::PeerStream::Entries);
+            let address = self.peers.connections(target).ok_or_else(no_peer)?.address.clone();
             let transport = &self.peers.shared.transport;
-            let results =
-                self.peer_stream.append(transport, &self.address, hello, self.silence_max, input).await;
+            let results = self.peer_stream.append(transport, address, hello, self.silence_max, input).await;
             note(target, &mut self.is_reached, &results);
             let results = results.map_err(|error| peer_stream_failed(&error))?;
             let (acknowledged, retention) = (&self.acknowledged, self.peers.retention());
@@ -474,7 +490,6 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let mut peer = self.peer()?;
         let cancel = std::pin::pin!(cancel);
         let keeps_entries = self.peers.retention().sends_snapshot();
         if !self.takes_entries().await {
@@ -493,6 +508,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
                 "the peer could not be reached",
             )));
         }
+        let mut peer = self.peer()?;
         let chunks =
             send_snapshot(peer.envelope, &vote, snapshot).map_err(|error| NetworkError::new(&error))?;
         // There is no timeout: the peer responds when it has stored all opens. If the peer dies, the
@@ -574,37 +590,22 @@ mod tests {
     use proto::pb::smb::v1 as smb;
     use statedb::store::election::Start;
     use statedb::store::log::LogState;
-    use statedb::{ClusterVersion, Command, Limits, LogId, Timestamp};
+    use statedb::{Command, Limits, LogId, Timestamp};
 
     use super::super::RaftNode;
-    use super::super::tests::{Cluster, TIMING};
+    use super::super::tests::{Cluster, TIMING, identity_among};
     use super::super::types::StoredMembership;
     use super::*;
     use crate::cluster::service_lease::ServiceLease;
-    use crate::cluster::settings::CurrentTimeouts;
 
     /// The connections of node 1 to others.
     fn peers(others: impl IntoIterator<Item = (u64, String)>) -> (tempfile::TempDir, Peers) {
         let dir = tempfile::tempdir().unwrap();
-        let election = ElectionStore::open(dir.path(), 0, 0, &LogState::default(), false, []).unwrap();
-        let voters: BTreeMap<_, _> = others.into_iter().collect();
-        let (lease, timeouts) = (Arc::new(ServiceLease::new()), CurrentTimeouts::of_file(TIMING.into()));
-        let identity = Identity {
-            id: 1,
-            fingerprint: 0,
-            generation: <_>::default(),
-            peers: voters.keys().copied().collect(),
-            newest_version: ClusterVersion::NEWEST,
-            timeouts,
-        };
+        let election = ElectionStore::open(dir.path(), 0, 0, &LogState::default(), false).unwrap();
+        let (identity, lease) = (identity_among(others), Arc::new(ServiceLease::new()));
         let silence_max = identity.timeouts.now().leader_lease();
-        let liveness =
-            Arc::new(Liveness::start(identity.clone(), &Transport::PlainText, &voters, lease).unwrap());
-        (
-            dir,
-            Peers::new(&identity, &Transport::PlainText, &voters, silence_max, Arc::new(election), liveness)
-                .unwrap(),
-        )
+        let liveness = Arc::new(Liveness::start(identity.clone(), &Transport::PlainText, lease).unwrap());
+        (dir, Peers::new(&identity, &Transport::PlainText, silence_max, Arc::new(election), liveness))
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -36,6 +36,7 @@ use crate::cluster::liveness::{Leading, Liveness};
 use crate::cluster::net::access::Caller;
 use crate::cluster::service_lease::LeaseInstant;
 use crate::cluster::settings::CurrentTimeouts;
+use crate::cluster::voters::Voters;
 use crate::support::os::LogStore;
 use crate::support::pending::Pending;
 
@@ -64,6 +65,8 @@ pub struct RaftNode {
     pub(super) peers: Peers,
     pub(super) voting: Voting,
     pub(super) liveness: Arc<Liveness>,
+    /// On a leader: its term and the regular voters, and since when these are committed.
+    pub(super) unchanged: Mutex<Option<((u64, Voters), Instant)>>,
     /// Ends the tasks of this node.
     pub(super) stop: CancellationToken,
 }
@@ -103,20 +106,14 @@ pub(super) struct Proposals {
 }
 
 /// The health checks in progress, which show whether this node makes progress.
+#[derive(Default)]
 pub(super) struct Canaries {
     /// The canary that this node has not applied yet.
     pub(super) commit: Pending,
     /// When this node has last applied a canary of its own.
     pub(super) applied_at: Mutex<Option<Instant>>,
     /// The unanswered probe to each peer.
-    pub(super) probes: BTreeMap<u64, Pending>,
-}
-
-impl Canaries {
-    pub(super) fn new(identity: &Identity) -> Self {
-        let probes = identity.peers.iter().map(|peer| (*peer, Pending::default())).collect();
-        Self { commit: Pending::default(), applied_at: Mutex::default(), probes }
-    }
+    pub(super) probes: Mutex<BTreeMap<u64, Pending>>,
 }
 
 impl fmt::Debug for RaftNode {
@@ -283,11 +280,6 @@ impl RaftNode {
         self.clock().stamp(leading, newest_applied, Instant::now())
     }
 
-    /// The number of nodes in the cluster.
-    pub(super) fn nodes(&self) -> usize {
-        self.identity.peers.len() + 1
-    }
-
     /// Waits until this node knows a leader for which `is_wanted` returns true, and returns it.
     pub(super) async fn until_leader(&self, is_wanted: impl Fn(NodeId) -> bool) -> NodeId {
         let mut leader = self.watched.leader.clone();
@@ -309,9 +301,10 @@ impl RaftNode {
         self.watched.metrics.borrow_watched().vote
     }
 
-    /// Whether this node has never participated in a cluster.
-    pub(super) fn is_new(&self) -> bool {
-        voting::is_new(self.watched.metrics.borrow_watched().last_log_index)
+    /// Whether this node has never participated in a cluster, and knows of none.
+    pub(super) fn may_form(&self) -> bool {
+        self.identity.members.now().cluster_id == 0
+            && voting::is_new(self.watched.metrics.borrow_watched().last_log_index)
     }
 
     /// The index of the newest committed entry that a peer has acknowledged while this node was the leader.

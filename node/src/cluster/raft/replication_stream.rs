@@ -62,7 +62,7 @@ impl ReplicationStream {
     pub(super) async fn append<S>(
         &mut self,
         transport: &Transport,
-        address: &str,
+        address: String,
         hello: pb::Hello,
         timeout: Duration,
         input: S,
@@ -71,7 +71,7 @@ impl ReplicationStream {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     {
         if let Self::Closed = self {
-            let opening = OpenPeerStream::open(transport.clone(), address.to_owned(), hello, timeout);
+            let opening = OpenPeerStream::open(transport.clone(), address, hello, timeout);
             *self = Self::Opening(tasks::spawn("open-replication-stream", opening));
         }
         if let Self::Opening(opening) = self {

@@ -8,7 +8,7 @@ use futures::stream::BoxStream;
 use openraft::raft::{VoteRequest, VoteResponse};
 use proto::WireError;
 use proto::convert::required;
-use proto::pb::ops::v1::NodeReport;
+use proto::pb::ops::v1::{ChangeNodesResponse, NodeReport};
 use proto::pb::raft::v1 as pb;
 use proto::pb::raft::v1::raft_server::{Raft, RaftServer};
 use statedb::{DurableFileId, NodeId};
@@ -98,6 +98,8 @@ impl From<RefusedSender> for Status {
         match refused {
             RefusedSender::Unnamed(error) => invalid(error),
             RefusedSender::OfAnotherCluster { .. }
+            | RefusedSender::NoMember(_)
+            | RefusedSender::OtherAddress { .. }
             | RefusedSender::Misdirected { .. }
             | RefusedSender::OtherGeneration { .. }
             | RefusedSender::TooOld(_)
@@ -182,6 +184,23 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
         Ok(Response::new(pb::ReportResponse { report: Some(report) }))
     }
 
+    async fn discover(
+        &self,
+        request: Request<pb::DiscoverRequest>,
+    ) -> Result<Response<pb::KnownMembership>, Status> {
+        let (caller, request) = of(request)?;
+        self.node.respond_to_discover(&caller, request).map(Response::new)
+    }
+
+    async fn change_members(
+        &self,
+        request: Request<pb::ChangeMembersRequest>,
+    ) -> Result<Response<ChangeNodesResponse>, Status> {
+        let (caller, request) = of(request)?;
+        self.check(&caller, request.envelope)?;
+        self.node.change_nodes_here(request.request.unwrap_or_default()).await.map(Response::new)
+    }
+
     async fn hand_over(
         &self,
         request: Request<pb::HandOverRequest>,
@@ -207,7 +226,10 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
     async fn form(&self, request: Request<pb::FormRequest>) -> Result<Response<pb::FormResponse>, Status> {
         let (caller, request) = of(request)?;
         self.check(&caller, request.envelope)?;
-        let is_new = self.node.is_new();
+        let is_new = self.node.may_form();
+        if is_new && request.node_ids != Vec::from_iter(self.node.identity.nodes()) {
+            return Err(Status::failed_precondition("its [cluster] nodes has other ids"));
+        }
         if request.all_are_new && is_new {
             self.node.voting.remember().await.map_err(|error| Status::internal(error.to_string()))?;
         }

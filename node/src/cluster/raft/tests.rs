@@ -1,7 +1,7 @@
 //! openraft's storage suite with Holdfast's stores, and clusters of nodes in one process, connected by
 //! loopback.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -39,9 +39,11 @@ use super::state_machine::StateMachine;
 use super::types::TypeConfig;
 use super::*;
 use crate::api::rpc::listen::{self, Sorted};
-use crate::cluster::config::TimingConfig;
+use crate::cluster::config::{Peer, TimingConfig};
 use crate::cluster::identity::Identity;
+use crate::cluster::known_members::KnownMembers;
 use crate::cluster::liveness::Consensus;
+use crate::cluster::members::Members;
 use crate::cluster::net::peer_stream::{self, PeerStreamError};
 use crate::cluster::net::transport::Transport;
 use crate::cluster::proposer::Proposer;
@@ -65,6 +67,11 @@ pub(super) const TIMING: TimingConfig = TimingConfig {
 
 /// For the simulator.
 impl RaftNode {
+    /// Whether the voters in this node's log are changing.
+    pub(crate) fn has_joint_voters(&self) -> bool {
+        self.voters().is_joint()
+    }
+
     /// The newest start of a peer that this node knows.
     pub(crate) fn newest_start_of(&self, peer: u64) -> Start {
         self.voting.store().start_of(peer)
@@ -82,11 +89,19 @@ impl StoreBuilder<TypeConfig, LogStorage, StateMachine, TempDir> for Stores {
 }
 
 fn identity() -> Identity {
+    identity_among([2, 3].map(|id| (id, format!("node{id}:7400"))))
+}
+
+/// Node 1, with peers at these addresses.
+pub(super) fn identity_among(peers: impl IntoIterator<Item = (u64, String)>) -> Identity {
+    let own = Peer::unnamed(1, "node1:7400".to_owned());
+    let peers = peers.into_iter().map(|(id, address)| Peer::unnamed(id, address));
+    let members = Members::of_file(0, &Vec::from_iter(peers.chain([own.clone()])));
     Identity {
         id: 1,
-        fingerprint: 7,
+        cluster: 7,
         generation: <_>::default(),
-        peers: BTreeSet::from([2, 3]),
+        members: KnownMembers::new(own, members),
         newest_version: ClusterVersion::NEWEST,
         timeouts: CurrentTimeouts::of_file(TIMING.into()),
     }
@@ -188,14 +203,15 @@ impl Cluster {
     fn config(&self, id: u64, data_dir: &Path) -> RaftNodeConfig {
         RaftNodeConfig {
             id: NodeId(id),
-            nodes: self.nodes.clone(),
+            nodes: self.nodes.iter().map(|(id, address)| Peer::unnamed(id.0, address.clone())).collect(),
             transport: Transport::PlainText,
             data_dir: data_dir.to_owned(),
             memory_dir: Some(data_dir.join("memory")),
             log_limits: self.log_limits,
             timing: TIMING,
             lease: Arc::new(ServiceLease::new()),
-            fingerprint: 7,
+            cluster_name: "test".to_owned(),
+            cluster_id: None,
             limits: Limits::DEFAULT,
             newest_version: self.newest_version,
             observes: false,
@@ -291,8 +307,10 @@ impl Cluster {
     pub(super) async fn leader(&self) -> u64 {
         within(async || {
             loop {
-                let leading =
-                    |running: &Running| running.node.leading().is_some_and(|leading| leading.caught_up);
+                let leading = |running: &Running| {
+                    running.node.leading().is_some_and(|leading| leading.caught_up)
+                        && running.node.members().cluster_id != 0
+                };
                 if let Some((id, _)) = self.running.iter().find(|(_, running)| leading(running)) {
                     return *id;
                 }
@@ -665,7 +683,7 @@ async fn lose_newest_entries(
     std::fs::copy(cluster.dirs[&node].path().join("election"), copy.path().join("election")).expect("copied");
     let log = LogStore::open(&copy.path().join("log")).expect("opens").state().expect("readable");
     let boot = os::boot_id().expect("Linux");
-    let store = ElectionStore::open(copy.path(), boot, 0, &log, true, [leader, other]).expect("opens");
+    let store = ElectionStore::open(copy.path(), boot, 0, &log, true).expect("opens");
     assert!(cluster.node(leader).acknowledged_by(node) > log.last.map(|last| last.index));
     recover(&store, leader, cluster.node(leader).last_position());
     cluster.dirs.insert(node, copy);
@@ -757,7 +775,7 @@ async fn after_a_crash_of_the_machine_a_node_does_not_vote_twice_in_a_term() {
     let log = LogStore::open(&data_dir.join("log")).expect("opens").state().expect("readable");
     assert!(log.vote.is_some_and(|vote| vote.term < 50), "{log:?}");
     let another_boot = os::boot_id().expect("Linux") ^ 1;
-    drop(ElectionStore::open(&data_dir, another_boot, 0, &log, false, others.clone()).expect("opens"));
+    drop(ElectionStore::open(&data_dir, another_boot, 0, &log, false).expect("opens"));
 
     cluster.restart(voter).await;
     let refused = vote(&cluster, 50, others[1]).await;
@@ -997,8 +1015,10 @@ async fn strangers_are_refused() {
     let good = peer.envelope;
     let peer_streams = [pb::PeerStream::Entries, pb::PeerStream::Proposals, pb::PeerStream::Heartbeats];
     for (envelope, why) in [
-        (pb::Envelope { cluster: 8, ..good }, "another cluster configuration"),
-        (pb::Envelope { from: 9, ..good }, "is an id used twice"),
+        (pb::Envelope { cluster: 8, ..good }, "belongs to another cluster"),
+        (pb::Envelope { cluster_id: 8, ..good }, "belongs to another cluster"),
+        (pb::Envelope { address: Some(8), ..good }, "gets another address only when"),
+        (pb::Envelope { from: 9, ..good }, "is not a member"),
         (pb::Envelope { to: 9, ..good }, "is an id used twice"),
     ] {
         let mut client = peer.client.clone();

@@ -186,14 +186,8 @@ mod tests {
     async fn a_restarted_node_votes_after_a_lease_and_an_empty_node_after_it_is_rebuilt() {
         let dir = tempfile::tempdir().expect("a directory");
         let start = |log: &LogState| {
-            let store = ElectionStore::open(
-                dir.path(),
-                os::boot_id().expect("Linux"),
-                rand::random(),
-                log,
-                true,
-                [2, 3],
-            );
+            let store =
+                ElectionStore::open(dir.path(), os::boot_id().expect("Linux"), rand::random(), log, true);
             super::super::recovery::voting_at_start(store.expect("opens"), [2, 3].into())
         };
         let voting = start(&LogState::default());

@@ -265,6 +265,13 @@ impl Later {
                 let cut = Link { is_cut: true, ..Link::SOUND };
                 links.iter().for_each(|(from, to)| world.network.set_link(*from, *to, cut));
             }
+            // The node was removed, and has ended.
+            Self::Start(node)
+            | Self::ShutDown(node)
+            | Self::Reset(node)
+            | Self::StartEmpty(node)
+            | Self::Disk(node)
+                if !world.nodes.contains_key(&node) => {}
             Self::Start(node) => world.start(node),
             Self::ShutDown(node) => world.nodes[&node].process.iter().for_each(Process::terminate),
             Self::Reset(node) => {

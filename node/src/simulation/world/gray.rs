@@ -179,7 +179,7 @@ impl World {
     }
 
     /// Reads a running node, by the clocks of its machine.
-    fn read_raft<T>(&self, node: &Node, read: impl FnOnce(&RaftNode) -> T) -> Option<T> {
+    pub(super) fn read_raft<T>(&self, node: &Node, read: impl FnOnce(&RaftNode) -> T) -> Option<T> {
         let raft = node.process.as_ref()?.raft()?;
         Some(node.machine.run(self.now_ms, || read(raft)))
     }

@@ -226,7 +226,7 @@ mod tests {
     }
 
     fn members() -> Vec<Peer> {
-        (1..=3).map(|id| Peer { id, address: format!("node{id}:7400") }).collect()
+        (1..=3).map(|id| Peer::unnamed(id, format!("node{id}:7400"))).collect()
     }
 
     #[test]

@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     fn members() -> Vec<Peer> {
-        (1..=3).map(|id| Peer { id, address: format!("192.0.2.{id}:7400") }).collect()
+        (1..=3).map(|id| Peer::unnamed(id, format!("192.0.2.{id}:7400"))).collect()
     }
 
     #[test]

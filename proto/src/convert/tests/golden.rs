@@ -655,9 +655,16 @@ fn data_of_earlier_releases_can_still_be_read() {
     check::<crate::pb::smb::v1::Outcome, _>("Outcome", outcomes());
     check::<pb::Record, _>("Record", records());
 
-    let members = [1, 2, 3].map(|node_id| pb::Member { node_id, address: format!("10.0.0.{node_id}:7400") });
-    let membership =
-        pb::Membership { configs: vec![pb::VoterSet { node_ids: vec![1, 2, 3] }], members: members.into() };
+    let members = [1, 2, 3].map(|node_id| pb::Member {
+        node_id,
+        address: format!("10.0.0.{node_id}:7400"),
+        ..Default::default()
+    });
+    let membership = pb::Membership {
+        configs: vec![pb::VoterSet { node_ids: vec![1, 2, 3] }],
+        members: members.into(),
+        ..Default::default()
+    };
     let command = pb::ProposedCommand {
         proposed_at_ms: 12_345,
         command: Some((&Command::ExpireOpens).into()),

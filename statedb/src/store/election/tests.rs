@@ -21,7 +21,7 @@ fn log(term: u64) -> LogState {
 
 /// A start of which a peer is told.
 fn open(dir: &Path, boot: u128, log: &LogState) -> Result<ElectionStore, StoreError> {
-    let store = ElectionStore::open(dir, boot, NONCE, log, true, [2, 3])?;
+    let store = ElectionStore::open(dir, boot, NONCE, log, true)?;
     store.tell_start().map(|()| store)
 }
 
@@ -131,7 +131,7 @@ fn an_old_copy_is_noticed_however_often_it_is_started_alone() {
     let known = open(dir.path(), BOOT, &log(4)).expect("opens").start();
     std::fs::write(dir.path().join(ELECTION_FILE), copy).expect("writable");
     for nonce in 0..3 {
-        let alone = ElectionStore::open(dir.path(), BOOT, nonce, &log(4), true, [2, 3]).expect("opens");
+        let alone = ElectionStore::open(dir.path(), BOOT, nonce, &log(4), true).expect("opens");
         assert!(alone.start().is_superseded_by(known), "start {}", alone.start());
     }
 }
@@ -150,7 +150,7 @@ fn a_start_is_superseded_by_another_one_with_its_number_or_a_later_one() {
 #[test]
 fn entries_may_be_forgotten_if_the_log_lacks_what_was_acknowledged_early() {
     let dir = tempfile::tempdir().expect("a directory");
-    let open = |is_restored| ElectionStore::open(dir.path(), BOOT, NONCE, &log(4), is_restored, [2, 3]);
+    let open = |is_restored| ElectionStore::open(dir.path(), BOOT, NONCE, &log(4), is_restored);
     open(false).expect("opens").acknowledge_early(true).expect("written");
     let store = open(true).expect("opens");
     assert_eq!(store.forgotten(), LostState::Nothing);
@@ -183,5 +183,16 @@ fn a_node_that_was_left_behind_has_an_old_start() {
     store.evict(2).expect("written");
     for of_peer in [start(5), Start::new(6, 1)] {
         assert!(of_peer.is_superseded_by(store.start_of(2)), "also after its next start");
+    }
+}
+
+#[test]
+fn the_starts_of_removed_peers_make_room_for_new_ones() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for peer in 2..20 {
+        let store = open(dir.path(), BOOT, &log(4)).expect("opens");
+        store.forget_peers(|other| other > 2).expect("written");
+        store.peer_started(peer, start(5)).expect("written");
+        assert_eq!([2, peer].map(|peer| store.start_of(peer)), [start(5); 2]);
     }
 }

@@ -5,16 +5,14 @@
 //! asking node has lost its disk and must be rebuilt. If a node does not respond, the cluster is not complete
 //! yet.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::BasicNode;
 use openraft::errors::{InitializeError, RaftError};
 use proto::pb::raft::v1 as pb;
 use tracing::info;
 
-use crate::cluster::raft::{RaftNode, network};
+use crate::cluster::raft::{RaftNode, convert, network};
 
 /// The pause between two attempts to form a new cluster.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -26,18 +24,18 @@ const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const FORM_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl RaftNode {
-    /// Forms a new cluster of `voters` when all of them are new. Only runs on the node with the lowest id.
-    pub(in super::super) async fn form_cluster(self: Arc<Self>, voters: BTreeMap<u64, String>) {
+    /// Forms a new cluster when all nodes are new. Only runs on the node with the lowest id.
+    pub(in super::super) async fn form_cluster(self: Arc<Self>) {
         let mut logged = String::new();
-        while self.is_new() && self.leader().is_none() {
+        while self.may_form() && self.leader().is_none() {
             let formed = async {
                 self.all_are_new(false).await?;
                 self.all_are_new(true).await?;
-                self.initialize(&voters).await
+                self.initialize().await
             };
             match formed.await {
                 Ok(()) => {
-                    info!(nodes = voters.len(), "a new cluster is formed");
+                    info!(nodes = self.identity.nodes().len(), "a new cluster is formed");
                     // Repeat if no leader appears: a peer that restarts before the election must be told
                     // again.
                     let _ = tokio::time::timeout(FIRST_LEADER_TIMEOUT, self.until_leader(|_| true)).await;
@@ -59,7 +57,8 @@ impl RaftNode {
     async fn all_are_new(&self, tell_them: bool) -> Result<(), String> {
         let responses = self.peers.ids().filter_map(|id| self.peers.control(id)).map(|mut peer| async move {
             let to = peer.envelope.to;
-            let request = pb::FormRequest { envelope: Some(peer.envelope), all_are_new: tell_them };
+            let node_ids = self.identity.nodes().into_iter().collect();
+            let request = pb::FormRequest { envelope: Some(peer.envelope), all_are_new: tell_them, node_ids };
             match network::within(FORM_TIMEOUT, peer.client.form(request)).await {
                 Ok(response) if response.get_ref().is_new => Ok(()),
                 Ok(_) => Err(format!("this node is new, but node {to} is not")),
@@ -69,11 +68,9 @@ impl RaftNode {
         futures::future::join_all(responses).await.into_iter().collect()
     }
 
-    async fn initialize(&self, voters: &BTreeMap<u64, String>) -> Result<(), String> {
+    async fn initialize(&self) -> Result<(), String> {
         self.voting.remember().await.map_err(|error| error.to_string())?;
-        let members: BTreeMap<_, _> =
-            voters.iter().map(|(id, address)| (*id, BasicNode::new(address))).collect();
-        match self.raft.initialize(members).await {
+        match self.raft.initialize(convert::nodes(&self.members())).await {
             // Already initialized: this node was restarted before the first election.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(error.to_string()),

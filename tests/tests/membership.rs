@@ -1,0 +1,139 @@
+//! Nodes are added, removed and moved while the cluster runs. `chaos --resize` does so under load.
+
+use std::fs;
+
+use harness::{
+    cluster::{Cluster, ClusterError, ClusterOptions, node_id},
+    net,
+    smb_client::{Client, CreateRequest},
+    workload::reclaim,
+};
+use proto::pb::ops::v1::StatusResponse;
+
+use crate::{PROGRAM, samba};
+
+async fn start(options: ClusterOptions, nodes: usize, spares: usize) -> Cluster {
+    let mut cluster = Cluster::start(ClusterOptions { nodes, spares, ..options.patient() }).await.unwrap();
+    cluster.wait_for_members().await.unwrap();
+    cluster
+}
+
+fn edit(cluster: &Cluster, node: usize, from: &str, to: &str) {
+    let text = fs::read_to_string(cluster.config_file(node)).unwrap();
+    assert!(text.contains(from), "{text}");
+    fs::write(cluster.config_file(node), text.replace(from, to)).unwrap();
+}
+
+async fn until_warned(cluster: &mut Cluster, node: usize, text: &str) -> StatusResponse {
+    let warns = |status: &StatusResponse| status.warnings.iter().any(|warning| warning.contains(text));
+    cluster.wait_until(text, node, warns).await.unwrap()
+}
+
+async fn join(cluster: &mut Cluster, node: usize) {
+    cluster.add_node(node).await.unwrap();
+    cluster.start_node(node).await.unwrap();
+    let votes =
+        |status: &StatusResponse| status.nodes.iter().any(|it| it.node_id == node_id(node) && it.votes);
+    cluster.wait_until("its vote", node, votes).await.unwrap();
+}
+
+/// The new node first only votes, and then becomes a file server.
+#[test(Samba, Long)]
+async fn a_handle_moves_to_a_node_that_was_added_after_it_was_opened() {
+    let mut cluster = start(ClusterOptions::with_samba(PROGRAM, samba()).with_tls(), 4, 1).await;
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    open.write(0, b"data").await.unwrap();
+    let refused = cluster.remove_node(0).await.unwrap_err().to_string();
+    assert!(refused.contains("holdfast nodes drain 1"), "{refused}");
+
+    cluster.add_node(3).await.unwrap();
+    until_warned(&mut cluster, 0, "node 4 was added, and has not joined").await;
+    cluster.wait_for_protection(0).await.unwrap();
+    let whole = fs::read_to_string(cluster.config_file(3)).unwrap();
+    fs::write(cluster.config_file(3), whole.split_once("[samba]").unwrap().0).unwrap();
+    cluster.start_sidecar(3).unwrap();
+    cluster.wait_for_members().await.unwrap();
+    cluster.stop_sidecar(3).await.unwrap();
+    fs::write(cluster.config_file(3), whole).unwrap();
+    cluster.start_node(3).await.unwrap();
+    cluster.wait_for_members().await.unwrap();
+
+    cluster.kill(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 3).await.unwrap();
+    assert_eq!(reclaim(&share, &open).await.unwrap().read(0, 4).await.unwrap(), b"data");
+    let new = share.create(CreateRequest::durable_v2_with_lease("new")).await.unwrap();
+    assert!(new.is_durable());
+    let opens = cluster.opens(3).await.unwrap();
+    let mut slots: Vec<_> = opens.iter().map(|open| open.description.durable_file_id.0 % 8).collect();
+    slots.sort_unstable();
+    assert_eq!(slots, [0, 3]);
+    let shares = String::from_utf8(cluster.holdfast(3, &["shares"]).output().unwrap().stdout).unwrap();
+    assert!(shares.contains("files4"), "{shares}");
+    cluster.remove_node(0).await.unwrap();
+    cluster.wait_for_members().await.unwrap();
+}
+
+#[test(Long)]
+async fn a_node_that_was_away_finds_its_new_peers_or_learns_of_its_removal() {
+    let mut cluster = start(ClusterOptions::without_samba(PROGRAM), 5, 2).await;
+    cluster.kill(0).unwrap();
+    cluster.wait_until("its silence", 1, |status| !status.nodes[0].is_reachable).await.unwrap();
+    let refused = cluster.remove_node(1).await.unwrap_err().to_string();
+    assert!(refused.contains("too few healthy nodes"), "{refused}");
+    join(&mut cluster, 3).await;
+    join(&mut cluster, 4).await;
+    cluster.wait_for_protection(4).await.unwrap();
+    cluster.kill(1).unwrap();
+    cluster.remove_node(1).await.unwrap();
+    cluster.remove_node(2).await.unwrap();
+
+    // These two are a majority of the nodes that they know, and neither knows the leader.
+    cluster.start_sidecar(1).unwrap();
+    cluster.start_sidecar(0).unwrap();
+    let ended = cluster.wait_until("its end", 1, |_| false).await.unwrap_err();
+    assert!(matches!(ended, ClusterError::SidecarEnded { node: 1, .. }), "{ended}");
+    assert!(cluster.sidecar_log(1).contains("was removed from the cluster"), "{ended}");
+    cluster.kill(1).unwrap();
+    cluster.wait_for_members().await.unwrap();
+    until_warned(&mut cluster, 0, "could form a second cluster").await;
+}
+
+#[test(Long)]
+async fn one_node_and_then_all_nodes_get_other_addresses() {
+    let mut cluster = start(ClusterOptions::without_samba(PROGRAM), 3, 0).await;
+    let mut listed = [(); 3].map(|()| [0, 1, 2].map(|node| cluster.address(node).to_string()));
+    for moved in [&[2][..], &[0, 1, 2]] {
+        for &node in moved {
+            cluster.kill(node).unwrap();
+            let new = net::free_endpoint().to_string();
+            for &file in moved {
+                let old = std::mem::replace(&mut listed[file][node], new.clone());
+                edit(&cluster, file, &format!("{old:?}"), &format!("{new:?}"));
+            }
+        }
+        cluster.start_all().await.unwrap();
+        let has_moved =
+            |status: &StatusResponse| status.nodes.iter().map(|node| &node.address).eq(&listed[2]);
+        cluster.wait_until("the new addresses", 0, has_moved).await.unwrap();
+        cluster.wait_for_members().await.unwrap();
+    }
+}
+
+#[test(Long)]
+async fn an_edited_list_adds_no_node_and_status_says_so() {
+    let mut cluster = start(ClusterOptions::without_samba(PROGRAM), 3, 0).await;
+    cluster.kill(0).unwrap();
+    let more = r#"nodes = [{ id = 44, address = "127.0.0.1:1" }, { id = 55, address = "127.0.0.1:2" },"#;
+    edit(&cluster, 0, "nodes = [", more);
+    cluster.start_sidecar(0).unwrap();
+    until_warned(&mut cluster, 1, "only `holdfast nodes add` adds a node").await;
+    cluster.wait_for_members().await.unwrap();
+
+    cluster.kill(0).unwrap();
+    edit(&cluster, 0, "[cluster]", "[cluster]\nid = \"abc\"");
+    cluster.start_sidecar(0).unwrap();
+    let ended = cluster.wait_until("its end", 0, |_| false).await.unwrap_err().to_string();
+    assert!(ended.contains("correct [cluster] id"), "{ended}");
+}
