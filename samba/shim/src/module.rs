@@ -32,6 +32,7 @@ mod moved_file;
 mod reclaim;
 mod response;
 mod stamp;
+mod sticky_time;
 mod sync;
 mod tree_connect;
 mod unsynced;

@@ -214,12 +214,46 @@ fn endless_write(delay: Duration) -> Preload {
 async fn open_with_write_in_flight(scene: &Scene, client: &Visitor) -> Opened {
     client.write("file", OLD).await;
     let open = client.open("file").await;
-    let is_written = async || fs::read(scene.path("file")).unwrap() == NEW;
+    begin_write(scene, &open).await;
+    open
+}
+
+async fn begin_write(scene: &Scene, open: &Opened) {
+    let is_written = async || fs::read(scene.path(open.path())).unwrap() == NEW;
     tokio::select! {
         answer = open.write(0, NEW) => panic!("the write has ended: {answer:?}"),
         () = eventually("the write", is_written) => {}
     }
-    open
+}
+
+/// Since 4.23, Samba sets a sticky write time again only when the write has ended.
+#[test(EverySamba, Long)]
+async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
+    let endless = endless_write(Duration::ZERO);
+    let mut scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
+        options.smbd.env.push(endless.variable());
+        options
+    })
+    .await;
+    for (path, node_dies) in [("disconnected", false), ("orphaned", true)] {
+        let client = scene.client().await;
+        let open = client.open(path).await;
+        open.set_last_write_time(LONG_AGO).await.unwrap();
+        begin_write(&scene, &open).await;
+        let write_time = |scene: &Scene| scene.path(path).metadata().unwrap().mtime();
+        assert_ne!(write_time(&scene), i64::from(LONG_AGO), "{path}");
+
+        if node_dies {
+            scene.fail([&client]).await;
+        } else {
+            scene.cluster.drain(scene.node).await.unwrap();
+            scene.node += 1;
+        }
+
+        let client = scene.again(&client).await;
+        client.reclaim(&open).await.expect(path).close().await.unwrap();
+        assert_eq!(write_time(&scene), i64::from(LONG_AGO), "{path}");
+    }
 }
 
 /// The write takes longer than one announcement reaches.

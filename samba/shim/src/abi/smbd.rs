@@ -133,6 +133,12 @@ impl Name {
         stat
     }
 
+    /// Changes the write time in [`Self::stat`].
+    pub(crate) fn set_write_time(self, time: libc::timespec) {
+        // SAFETY: the member is at the same place in all versions, and only this thread uses the name.
+        unsafe { (&raw mut (*self.stat_at().cast_mut().cast::<Stat>()).mtime).write(time) };
+    }
+
     /// The handle that Samba has opened for the metadata of the file (a *pathref*).
     pub(crate) fn handle(self) -> Option<Fsp> {
         // SAFETY: the member `fsp` follows the metadata and `twrp`.

@@ -8,7 +8,7 @@ use std::ffi::c_int;
 
 use super::durability::{self, Change};
 use super::sync::{Outcome, Waiter};
-use super::{files, tree_connect};
+use super::{files, sticky_time, tree_connect};
 use crate::abi::smbd::{FileId, FileTimes, Flag, Fsp, Name, TIME_OMITTED};
 use crate::abi::status::{INTERNAL_ERROR, Status};
 use crate::abi::tevent::{Events, Request};
@@ -78,7 +78,12 @@ fn subject(fsp: Fsp, change: Change) -> Option<(FileId, Change)> {
     if !tree_connect::serves_files(fsp.conn()) {
         return None;
     }
-    let Some(base) = fsp.base() else { return Some((fsp.file_id(), change)) };
+    let Some(base) = fsp.base() else {
+        if change == Change::Data {
+            sticky_time::before_write(fsp);
+        }
+        return Some((fsp.file_id(), change));
+    };
     durability::stream_changes(base.file_id(), fsp);
     Some((base.file_id(), if change == Change::Data { Change::Metadata } else { change }))
 }

@@ -16,7 +16,7 @@ use std::ptr;
 use frame::FileState;
 
 use super::unsynced::{self, Part};
-use super::{deletion, durability, files, tree_connect};
+use super::{deletion, durability, files, sticky_time, tree_connect};
 use crate::abi::cookie::DurableFlag;
 use crate::abi::smbd::{self, Close, Conn, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
@@ -226,6 +226,9 @@ pub(super) unsafe extern "C" fn durable_disconnect(
         });
     };
     set_disconnecting(true);
+    let reported =
+        files::with(fsp.file_id(), |known| known.write_time_ns.filter(|_| known.announced.until_ns != 0));
+    reported.flatten().into_iter().for_each(|time_ns| sticky_time::restore(fsp, time_ns));
     // SAFETY: passed through.
     let status = unsafe {
         vfs::smb_vfs_call_durable_disconnect(handle.next(), fsp, cookie, cookie_len, parent, new_cookie)

@@ -466,7 +466,7 @@ fn report(file: FileId, changes: u64, synced: FileStamp) {
     let request = files::with(file, |known| {
         known.note_clock(synced);
         (known.of_clients <= changes && !known.has_failed).then(|| {
-            known.announced.is_dirty = false;
+            (known.announced.is_dirty, known.write_time_ns) = (false, Some(synced.write_time_ns));
             // Keep the announcement if a write is in flight, or if Samba has updated the write time
             // meanwhile.
             let is_at_rest = known.changes == changes && !known.is_writing();
@@ -491,7 +491,7 @@ fn unreported(fsp: Fsp) -> Option<(u64, FileStamp, bool)> {
 }
 
 /// Syncs the file of a handle and reports its state. Blocks until both are done.
-fn settle_now(fsp: Fsp) {
+pub(super) fn settle_now(fsp: Fsp) {
     let file = fsp.file_id();
     if let Some((changes, stamp, is_unsynced)) = unreported(fsp)
         && (!is_unsynced || sync_now(file).is_ok())

@@ -45,6 +45,8 @@ pub(super) struct File {
     pub(super) announced: Announced,
     /// The largest observed lead of the storage's clock over this machine's clock.
     pub(super) clock_ahead_ns: i64,
+    /// The write time that was last reported to the cluster.
+    pub(super) write_time_ns: Option<i64>,
     /// The number of changes so far.
     pub(super) changes: u64,
     /// The value of `changes` after the last change by a client. Samba's write time updates do not count.

@@ -21,7 +21,7 @@ use std::ffi::{CString, c_int};
 use frame::{FileState, Refusal, Reply, Request, time_of_day_ns};
 
 use super::stamp::Found;
-use super::{create_file, durability, moved_file, response, tree_connect};
+use super::{create_file, durability, moved_file, response, sticky_time, tree_connect};
 use crate::abi::cookie::{self, Cookie, NDR_INVALID};
 use crate::abi::smbd::{self, Conn, FileId, Flag, Fsp, Stat};
 use crate::abi::status::{INVALID_PARAMETER, OBJECT_NAME_NOT_FOUND, SUCCESS, Status};
@@ -94,6 +94,7 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     if status == SUCCESS {
         let Some((share, fsp)) = share.zip(ended.fsp) else { fence::end_process() };
         durability::protect_reclaimed(fsp, id, share, &known);
+        sticky_time::restore(fsp, known.synced.write_time_ns);
     } else {
         let now = UNIX_EPOCH_NT + time_of_day_ns().cast_unsigned() / 100;
         // SAFETY: the open has no file. Samba would make the same call when this process exits, and a second

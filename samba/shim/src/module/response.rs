@@ -9,7 +9,7 @@ use std::ffi::{CStr, c_char};
 
 use frame::{HandleState, Request};
 
-use super::{create_file, durability, files, tree_connect, without_module};
+use super::{create_file, durability, files, sticky_time, tree_connect, without_module};
 use crate::abi::smbd::{self, Fsp};
 use crate::abi::status::{SUCCESS, Status};
 use crate::abi::{tevent, version};
@@ -115,11 +115,12 @@ fn report_handles() {
             let position = if examined == Some(open.fsp) { now.position } else { open.reported.position };
             let state = HandleState { position, ..now };
             (std::mem::replace(&mut open.reported, state) != state)
-                .then_some(Request::Handle { open: open.id, state })
+                .then_some((open.fsp, Request::Handle { open: open.id, state }))
         });
         changed.collect()
     });
-    for request in changed {
+    for (fsp, request) in changed {
+        sticky_time::after_set_info(fsp);
         connection::ask(&request, Vec::new());
     }
 }
