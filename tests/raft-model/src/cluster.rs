@@ -66,6 +66,8 @@ pub(crate) enum Flaw {
     ForgetsMembership,
     /// A recovering node asks only the nodes with which the cluster was formed.
     AsksFormerMembers,
+    /// A leader that is removed still gets early acknowledgements.
+    TrustsRemovedLeader,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -186,7 +188,9 @@ impl Cluster {
 
     /// Syncs what a node must not acknowledge early.
     fn sync_if_required(&self, node: &mut Node) {
-        let syncs_all = self.has_fewer_voters(&node.log) && !self.has(Flaw::SoleVoterAcknowledgesEarly);
+        let has_no_peers = self.members(&node.log).count() == 1;
+        let syncs_all =
+            (self.has_fewer_voters(&node.log) || has_no_peers) && !self.has(Flaw::SoleVoterAcknowledgesEarly);
         if !self.has(Flaw::ForgetsMembership) || node.leads() {
             node.synced = node.synced.max(if syncs_all { node.log.len() } else { node.log.membership_len() });
         }
@@ -267,6 +271,9 @@ impl Cluster {
             && let Role::Leader { acknowledged } = &mut state.nodes[leader].role
         {
             acknowledged[at] = sent.len();
+            if sent.outsiders().contains(leader) && !self.has(Flaw::TrustsRemovedLeader) {
+                state.nodes[at].synced = sent.len();
+            }
             self.commit(state, leader);
         }
         Some(())

@@ -54,7 +54,8 @@
 //! # Other nodes
 //!
 //! A leader may add or remove any node, by `Voters::toggled`. A recovering node then asks the members in its
-//! own log. Unlike in the sidecar, a removed node still runs, and may be added again.
+//! own log. Unlike in the sidecar, a removed node still runs, and may be added again. As in the sidecar,
+//! it gets no early acknowledgement.
 //!
 //! # What the model simplifies
 //!

@@ -3,8 +3,8 @@ use std::time::Instant;
 
 use stateright::{Checker, HasDiscoveries, Model, UniformChooser};
 
-use crate::cluster::{Cluster, Flaw, Recovery};
-use crate::state::{Faults, State};
+use crate::cluster::{Action, Cluster, Flaw, Recovery};
+use crate::state::{Faults, Nodes, State};
 
 /// How many states [`check_some`] tries.
 const RANDOM_STATES: usize = 1_000_000;
@@ -76,8 +76,42 @@ fn nothing_acknowledged_is_lost_when_nodes_shut_down_and_a_machine_crashes() {
 }
 
 #[test]
+#[ignore = "takes a minute"]
 fn nothing_acknowledged_is_lost_when_a_node_is_added_or_removed_and_a_machine_crashes() {
     check_all(Cluster { faults: RESIZE, entries_max: 4, ..THREE_NODES });
+}
+
+/// A search for these histories would take minutes. Node 1 acknowledges an entry, loses it, and is elected.
+#[test]
+fn a_recovery_that_does_not_ask_the_leader_loses_an_entry() {
+    use Action::*;
+    let (accept, report) = (|node| Accept { node, term: 1 }, |from| Report { from, to: 1 });
+    let resize = |node| {
+        let finish = ChangeVoters { leader: 0, staying: Nodes::default(), leaving: None };
+        [Resize { leader: 0, node }, accept(1), accept(2), finish, accept(1), accept(2)]
+    };
+    let crash = Crash { node: 1, synced: 3 };
+    let new_leads = [Campaign(2), Vote { voter: 0, candidate: 2 }, Accept { node: 1, term: 2 }, crash];
+    let removed_leads = [Append(0), accept(1), crash];
+    for (flaw, nodes, voter, history) in [
+        (Flaw::AsksFormerMembers, 3, 0, [&resize(2)[..], &new_leads, &[0, 0].map(report)].concat()),
+        (
+            Flaw::TrustsRemovedLeader,
+            5,
+            3,
+            [&resize(0)[..], &removed_leads, &[2, 3, 2, 3].map(report)].concat(),
+        ),
+    ] {
+        for flaw in [None, Some(flaw)] {
+            let cluster = Cluster { nodes, flaw, faults: RESIZE, term_max: 3, entries_max: 4, ..THREE_NODES };
+            let mut state = cluster.init_states().remove(0);
+            for action in history.iter().chain(&[accept(2), Campaign(1), Vote { voter, candidate: 1 }]) {
+                let step = cluster.next_steps(&state).into_iter().find(|(possible, _)| possible == action);
+                state = step.map_or(state, |(_, next)| next);
+            }
+            assert_eq!((cluster.property(SAFETY[0]).condition)(&cluster, &state), flaw.is_none(), "{flaw:?}");
+        }
+    }
 }
 
 #[test]
@@ -96,15 +130,12 @@ fn every_mistake_is_found() {
         (Flaw::SoleVoterAcknowledgesEarly, ByCommit, SHUTDOWN),
         (Flaw::SkipsJointConsensus, ByCommit, SHUTDOWN),
         (Flaw::ForgetsMembership, ByCommit, SHUTDOWN),
-        (Flaw::AsksFormerMembers, ByCommit, RESIZE),
     ] {
         // With three nodes, a recovering one needs the report of every candidate.
         let cluster = if flaw == Flaw::AsksDuringElections { FIVE_NODES } else { THREE_NODES };
         // A change of the voters takes two entries.
-        let entries_max = cluster.entries_max + usize::from(faults.changes + faults.resizes);
-        // The new node must lead, so that only it has an entry, and then be replaced.
-        let term_max = cluster.term_max + faults.resizes;
-        let cluster = Cluster { term_max, flaw: Some(flaw), recovery, faults, entries_max, ..cluster };
+        let entries_max = cluster.entries_max + usize::from(faults.changes);
+        let cluster = Cluster { flaw: Some(flaw), recovery, faults, entries_max, ..cluster };
         let harm = HasDiscoveries::AnyOf(BTreeSet::from(SAFETY));
         let checker = cluster.checker().threads(2).symmetry_fn(State::representative).finish_when(harm);
         let checker = checker.spawn_dfs().join();

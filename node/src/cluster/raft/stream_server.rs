@@ -128,8 +128,9 @@ async fn take_entries(
         if let Some(upto) = upto {
             node.storage.acknowledgements.reach(upto.index).await;
         }
-        // Check again: this node may just have learnt that its data directory is stale.
-        if !node.voting.state_is_intact() {
+        // Check again: this node may just have learnt that its data directory is stale. And a removed
+        // leader must get no early acknowledgement, because no recovery would ask that leader for its log.
+        if !node.voting.state_is_intact() || node.identity.members.now().is_removed(from) {
             return None;
         }
         // The first request after new entries only announces their commit. Its response repeats the previous
