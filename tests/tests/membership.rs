@@ -119,6 +119,13 @@ async fn one_node_and_then_all_nodes_get_other_addresses() {
         cluster.wait_until("the new addresses", 0, has_moved).await.unwrap();
         cluster.wait_for_members().await.unwrap();
     }
+
+    // Another spelling of the same address: the node is never silent at the old one.
+    let spelling = listed[2][2].replace(':', ":0");
+    edit(&cluster, 2, &format!("address = {:?}", listed[2][2]), &format!("address = {spelling:?}"));
+    cluster.kill(2).unwrap();
+    cluster.start_sidecar(2).unwrap();
+    cluster.wait_until("the spelling", 0, |status| status.nodes[2].address == spelling).await.unwrap();
 }
 
 #[test(Long)]

@@ -57,6 +57,7 @@ impl KnownMembers {
         members.update(&self.own);
         self.change(|known| {
             if members.position > known.position && members.last_node_id >= self.own.id {
+                members.inherit_id(known);
                 *known = members;
             }
         });

@@ -601,7 +601,8 @@ impl Shared {
     }
 
     fn end_generation(&self, next: Generation, entry: Entry) {
-        if next <= self.identity.generation {
+        // A removed node may have been forced, and members may have followed it.
+        if next <= self.identity.generation || self.identity.members.now().is_removed(next.forced_node) {
             return;
         }
         self.next_generation.send_if_modified(|known| {

@@ -58,6 +58,10 @@ pub(crate) enum RefusedChange {
         "without node {0}, too few healthy nodes would be left for a quorum: first start or remove the nodes that are down, or add a node"
     )]
     CostsQuorum(u64),
+    #[error(
+        "most nodes are stopped, and do not vote: first start them, or replace their machines (see operating.md)"
+    )]
+    FewerVoters,
     #[error("the previous change of the voters or of the leader is not complete: see `holdfast status`")]
     Unsettled,
 }
@@ -118,6 +122,13 @@ impl Members {
         }
     }
 
+    /// Takes the cluster's id from another membership, unless this one has an id.
+    pub(crate) fn inherit_id(&mut self, other: &Self) {
+        if self.cluster_id == 0 {
+            self.cluster_id = other.cluster_id;
+        }
+    }
+
     /// The active nodes as entries of `[cluster] nodes`.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Peer> {
         self.active().map(|(id, node)| Peer { id, name: node.name.clone(), address: node.address.clone() })
@@ -151,10 +162,15 @@ impl Members {
         if self.is_removed(id) {
             return Ok(());
         }
+        let has_fewer_voters = !self.voters.is_joint() && !self.has_regular_voters();
         let member = self.nodes.get_mut(&id).ok_or(RefusedChange::NotFound(id))?;
         if member.standing == Standing::Regular {
             if !is_settled {
-                return Err(RefusedChange::Unsettled);
+                return Err(if has_fewer_voters {
+                    RefusedChange::FewerVoters
+                } else {
+                    RefusedChange::Unsettled
+                });
             }
             self.voters = self.voters.toggled(id, presences).ok_or(RefusedChange::CostsQuorum(id))?;
         }
@@ -293,6 +309,8 @@ mod tests {
         assert_eq!(three().remove(2, &healthy(&[1, 2]), true), Err(RefusedChange::CostsQuorum(2)));
         assert_eq!(three().remove(3, &healthy(&[1, 2]), false), Err(RefusedChange::Unsettled));
         assert_eq!(three().remove(3, &healthy(&[1, 2]), true), Ok(()));
+        let mut alone = Members { voters: Voters::of([1]), ..three() };
+        assert_eq!(alone.remove(3, &healthy(&[1]), false), Err(RefusedChange::FewerVoters));
     }
 
     #[test]

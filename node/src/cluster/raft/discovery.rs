@@ -39,21 +39,21 @@ impl RaftNode {
     async fn exchange_with(&self, peer: u64, other_address: Option<String>) {
         let mut members = self.identity.members.subscribe();
         loop {
-            if self.exchange(self.peers.control(peer)).await.is_none()
+            if self.exchange(self.peers.control(peer), true).await.is_none()
                 && let Some(address) = &other_address
             {
-                self.exchange(self.peers.at(peer, address)).await;
+                self.exchange(self.peers.at(peer, address), false).await;
             }
             let _ = timeout(INTERVAL, members.changed()).await;
         }
     }
 
     /// `None` if the peer sends no valid response.
-    async fn exchange(&self, peer: Option<network::Peer>) -> Option<()> {
+    async fn exchange(&self, peer: Option<network::Peer>, is_at_known_address: bool) -> Option<()> {
         let network::Peer { mut client, envelope } = peer?;
         let request = pb::DiscoverRequest { envelope: Some(envelope), known: Some(self.known_membership()) };
         let response = network::within(INTERVAL, client.discover(request)).await.ok()?;
-        let learnt = self.learn(envelope.to, response.into_inner());
+        let learnt = self.learn(envelope.to, response.into_inner(), is_at_known_address);
         learnt.inspect_err(|error| debug!(%error, node_id = envelope.to, "invalid membership")).ok()
     }
 
@@ -66,7 +66,7 @@ impl RaftNode {
         let envelope = required("DiscoverRequest", "envelope", request.envelope).map_err(invalid)?;
         self.identity.check_cluster(caller, &envelope)?;
         let known = required("DiscoverRequest", "known", request.known);
-        known.and_then(|known| self.learn(envelope.from, known)).map_err(invalid)?;
+        known.and_then(|known| self.learn(envelope.from, known, false)).map_err(invalid)?;
         Ok(self.known_membership())
     }
 
@@ -74,7 +74,12 @@ impl RaftNode {
         known_members::to_pb(&self.members(), self.identity.generation)
     }
 
-    fn learn(&self, from: u64, known: pb::KnownMembership) -> Result<(), WireError> {
+    fn learn(
+        &self,
+        from: u64,
+        known: pb::KnownMembership,
+        is_at_known_address: bool,
+    ) -> Result<(), WireError> {
         const MESSAGE: &str = "KnownMembership";
         let theirs = Members::try_from(required(MESSAGE, "membership", known.membership)?)?;
         if let Some(problem) = theirs.entries().find_map(|node| node.problem()) {
@@ -88,6 +93,13 @@ impl RaftNode {
             return Ok(());
         }
         let (members, sender) = (&self.identity.members, theirs.entries().find(|node| node.id == from));
+        // A forced node may have had an old membership, or none. Nodes that it has missed count as removed.
+        if self.is_forced() && !self.is_learner() && theirs.cluster_id != 0 {
+            members.change(|known| {
+                known.inherit_id(&theirs);
+                known.last_node_id = known.last_node_id.max(theirs.last_node_id);
+            });
+        }
         if Generation::from(known.generation) == self.identity.generation {
             members.adopt(theirs);
         } else if theirs.is_removed(self.identity.id) {
@@ -95,11 +107,11 @@ impl RaftNode {
             members.change(|known| *known = theirs);
         }
         // While a node is reachable at its known address, a sender at another address is a copy of it.
-        let is_reachable = self.peer_client().reachable().any(|peer| peer.0 == from);
+        let may_be_copy = !is_at_known_address && self.peer_client().reachable().any(|peer| peer.0 == from);
         members.change(|known| {
             let has_moved =
                 |sender: &Peer| known.get(from).is_some_and(|node| node.address != sender.address);
-            if let Some(sender) = sender.filter(|sender| !(is_reachable && has_moved(sender))) {
+            if let Some(sender) = sender.filter(|sender| !(may_be_copy && has_moved(sender))) {
                 known.update(&sender);
             }
         });

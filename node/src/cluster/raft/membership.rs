@@ -246,8 +246,10 @@ impl RaftNode {
 
     /// `members` with an id of the cluster, and with the names and addresses that the nodes have announced.
     fn updated(&self, members: &Members) -> Members {
-        let mut members = members.clone();
-        self.members().entries().for_each(|node| members.update(&node));
+        let (mut members, known) = (members.clone(), self.members());
+        known.entries().for_each(|node| members.update(&node));
+        members.inherit_id(&known);
+        members.last_node_id = members.last_node_id.max(known.last_node_id);
         // The first entry has no id: an interrupted formation is repeated, and must write the same entry.
         if members.cluster_id == 0 {
             members.cluster_id = rand::random();
