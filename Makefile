@@ -1,7 +1,7 @@
 # What a developer runs. `make check test-long test-packages` is the gate.
 # It writes nothing outside target/.
 
-.PHONY: quick check lint test test-long fix fuzz planted-bugs docs demo deb release test-packages
+.PHONY: quick check lint test test-long test-production fix fuzz planted-bugs docs demo deb release test-packages
 
 # After each small change: without the simulator, the model checker and the clusters of the Raft adapter.
 quick: lint
@@ -25,6 +25,12 @@ test-long:
 	@if [ "$$(id -u)" = 0 ]; then cargo test --workspace --lib -- --ignored ::as_root_; \
 	else echo "Left out: the unit tests that need root."; fi
 	cargo test --workspace --no-fail-fast --test acceptance --test bad_input --test shim -- --ignored
+
+# With the real programs that surround Holdfast in production. Installs them, and needs root.
+test-production:
+	tests/production/install
+	cargo test --workspace --no-run
+	HOLDFAST_REQUIRE_SAMBA=1 cargo test --workspace --test acceptance production:: -- --ignored --test-threads 1
 
 # How long each fuzz target runs.
 FUZZ_SECONDS ?= 60

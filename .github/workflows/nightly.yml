@@ -43,6 +43,16 @@ jobs:
           name: conformance-${{ matrix.version }}
           path: /tmp/conformance
 
+  production:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --volume /dev:/dev
+    steps:
+      - uses: actions/checkout@v5
+      - run: make test-production
+
   seeds:
     runs-on: ubuntu-latest
     timeout-minutes: 120
@@ -86,6 +96,7 @@ jobs:
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends samba samba-testsuite samba-vfs-modules smbclient ctdb \
             tdb-tools e2fsprogs xfsprogs btrfs-progs iproute2
+      - run: tests/production/install
       - run: make planted-bugs
 
   deny:

@@ -6,6 +6,7 @@
 #[macro_use]
 extern crate runner;
 
+mod booted;
 mod busy_files;
 mod certificates;
 mod chaos;
@@ -29,6 +30,7 @@ mod many_opens;
 mod membership;
 mod moved_addresses;
 mod no_harm;
+mod production;
 mod quorum;
 mod rebuilt_node;
 mod slow_disks_and_cut_links;

@@ -54,6 +54,8 @@ pub enum Need {
     Libtdb,
     /// `git`.
     Git,
+    /// These packages of Debian. `tests/production/install` installs them.
+    Packages(&'static [&'static str]),
     /// The user root. This and all that follow are privileged.
     Root,
     /// Mount namespaces, bind mounts and tmpfs.
@@ -114,6 +116,10 @@ impl Need {
                 ("LD_PRELOAD=libtdb.so.1 grep libtdb.so /proc/self/maps".to_owned(), &["libtdb1"])
             }
             Self::Git => (has("git"), &["git"]),
+            Self::Packages(packages) => {
+                let is_installed = |name| format!("dpkg-query --status {name} | grep 'ok installed'\n");
+                (packages.iter().map(is_installed).collect(), packages)
+            }
             Self::Ext4 => (has("mkfs.ext4"), &["e2fsprogs"]),
             Self::Xfs => (has("mkfs.xfs"), &["xfsprogs"]),
             Self::Btrfs => (has("mkfs.btrfs"), &["btrfs-progs"]),

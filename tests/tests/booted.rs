@@ -1,0 +1,310 @@
+//! Copies of this machine with a systemd of their own (`tests/machine/boot`), on which a test installs the
+//! package and follows the guides in `docs/operating`.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, Output, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use harness::{
+    process::ProcessGroup,
+    samba::SambaSite,
+    smb_client::{Client, Session, Tree},
+};
+use nix::sched::{CloneFlags, unshare};
+use pulldown_cmark::{Event, Parser, Tag, TagEnd};
+
+/// The machines of the guide and their addresses.
+pub(crate) const MACHINES: [(&str, &str); 3] =
+    [("files1", "192.0.2.1"), ("files2", "192.0.2.2"), ("vote", "192.0.2.3")];
+
+/// The share of the guides.
+pub(crate) const SHARE: &str = "projects";
+
+/// The files to which the guides add sections.
+const CONFIGURATIONS: [&str; 2] = ["/etc/samba/smb.conf", "/etc/holdfast/holdfast.toml"];
+
+/// Means "it hangs".
+const TIMEOUT: Duration = Duration::from_secs(180);
+
+/// A copy of this machine. It ends with this value.
+pub(crate) struct Machine {
+    pub(crate) name: &'static str,
+    pub(crate) address: &'static str,
+    /// Its first process, as this machine sees it.
+    pid: String,
+    /// The directory that it shares with this machine.
+    shared: PathBuf,
+    pub(crate) copy: ProcessGroup,
+}
+
+impl Machine {
+    /// Boots a machine that shares the network interfaces of the test. It starts no services.
+    pub(crate) fn boot(machine: (&'static str, &'static str), shared: &Path) -> Self {
+        Self::boot_with(&[], machine, shared)
+    }
+
+    /// Boots a machine with an `eth0` of its own, in the network of [`in_own_network`].
+    pub(crate) fn boot_connected(machine: (&'static str, &'static str), shared: &Path) -> Self {
+        let machine = Self::boot_with(&["--net"], machine, shared);
+        let Self { name, address, pid, .. } = &machine;
+        shell(&format!("ip link add name {name} master bridge up type veth peer name eth0 netns {pid}"));
+        machine.run(&format!("ip link set eth0 up && ip address add {address}/24 dev eth0"));
+        machine
+    }
+
+    /// Switches a connected machine off. Its peers and clients get no reset.
+    pub(crate) fn cut_power(&mut self) {
+        shell(&format!("ip link delete dev {}", self.name));
+        self.copy.kill().unwrap();
+    }
+
+    fn boot_with(namespaces: &[&str], (name, address): (&'static str, &'static str), shared: &Path) -> Self {
+        let pid_file = shared.join(format!("{name}.pid"));
+        // There may have been another machine with this name.
+        let _ = fs::remove_file(&pid_file);
+        let log = fs::File::create(shared.join(format!("{name}.log"))).unwrap();
+        let mut boot = Command::new("unshare");
+        boot.args(namespaces).arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("machine/boot"));
+        boot.arg(name).arg(shared).stdout(log.try_clone().unwrap()).stderr(log);
+        let copy = ProcessGroup::spawn(boot).unwrap();
+        let pid = until(&format!("{name} is there"), || {
+            fs::read_to_string(&pid_file).ok().map(|pid| pid.trim().to_owned()).filter(|pid| !pid.is_empty())
+        });
+        let machine = Self { name, address, pid, shared: shared.to_owned(), copy };
+        let names = MACHINES.map(|(name, address)| format!("{address} {name}\n")).concat();
+        fs::write(machine.path("/etc/hosts"), format!("127.0.0.1 localhost\n{names}")).unwrap();
+        until(&format!("{name} has booted"), || {
+            machine.output("systemctl is-system-running").status.success().then_some(())
+        });
+        machine
+    }
+
+    /// Runs a command in the shared directory, as an administrator does.
+    pub(crate) fn output(&self, command: &str) -> Output {
+        let mut enter = Command::new("nsenter");
+        enter.current_dir(self.path("/"));
+        enter.args(["--all", "--root", "--target", &self.pid, "--", "sh", "-c"]);
+        enter.arg(format!("cd {} && {command}", self.shared.display()));
+        enter.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+        enter.stdin(Stdio::null()).output().unwrap()
+    }
+
+    /// Its standard output. It must succeed.
+    #[track_caller]
+    pub(crate) fn run(&self, command: &str) -> String {
+        let output = self.output(command);
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let (out, error) = (text(&output.stdout), text(&output.stderr));
+        assert!(output.status.success(), "{}: {command}: {}\n{out}{error}", self.name, output.status);
+        out
+    }
+
+    /// A path in its file system, as this machine sees it.
+    pub(crate) fn path(&self, path: &str) -> String {
+        format!("/proc/{}/root{path}", self.pid)
+    }
+
+    /// The main process of a service: 0 if it does not run.
+    pub(crate) fn main_pid(&self, service: &str) -> String {
+        self.run(&format!("systemctl show --property MainPID --value {service}"))
+    }
+
+    /// Writes its smb.conf, with these further global options.
+    pub(crate) fn configure_samba(&self, site: &SambaSite, options: &str) {
+        let conf = format!(
+            "[global]\nnetbios name = HOLDFAST\nserver role = standalone server\ninterfaces = {}/24\n\
+             bind interfaces only = yes\ndisable netbios = yes\nload printers = no\n{options}\n\
+             [{SHARE}]\npath = {}\nread only = no\n",
+            self.address,
+            site.share_dir().display()
+        );
+        fs::write(self.path("/etc/samba/smb.conf"), conf).unwrap();
+    }
+
+    /// Adds a section to the end of a configuration file. If the file has it already, it is replaced with
+    /// everything after it.
+    pub(crate) fn configure(&self, file: &str, section: &str) {
+        let (file, header) = (self.path(file), section.lines().next().unwrap());
+        let text = fs::read_to_string(&file).unwrap();
+        let before = text.split_once(&format!("\n{header}\n")).map_or(&*text, |(before, _)| before);
+        fs::write(file, format!("{before}\n{section}")).unwrap();
+    }
+
+    /// Makes a file server of it. All file servers have the same share and users.
+    pub(crate) fn serve(&self, site: &SambaSite, options: &str) {
+        self.configure_samba(site, options);
+        self.run(&format!("cp {}/users/private/*.tdb /var/lib/samba/private/", site.dir().display()));
+        self.run("systemctl restart smbd");
+    }
+}
+
+/// Waits for a value.
+#[track_caller]
+pub(crate) fn until<T>(what: &str, mut value: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        if let Some(value) = value() {
+            return value;
+        }
+        assert!(Instant::now() < deadline, "after {TIMEOUT:?} it is still not so that {what}");
+        thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// A block of commands in a guide, and the text before it since the last block.
+pub(crate) struct Step {
+    pub(crate) text: String,
+    pub(crate) block: String,
+}
+
+/// The steps of one section of a guide.
+pub(crate) fn steps(guide: &str, section: &str) -> Vec<Step> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operating").join(guide);
+    let guide = fs::read_to_string(path).unwrap();
+    let (mut steps, mut heading, mut is_heading) = (Vec::new(), String::new(), false);
+    let (mut text, mut block, mut is_block) = (String::new(), String::new(), false);
+    for event in Parser::new(&guide) {
+        match event {
+            Event::Start(Tag::Heading { .. }) => (heading, is_heading) = (String::new(), true),
+            Event::End(TagEnd::Heading(_)) => (text, is_heading) = (String::new(), false),
+            Event::Start(Tag::CodeBlock(_)) => is_block = true,
+            Event::End(TagEnd::CodeBlock) => {
+                is_block = false;
+                let step = Step { text: std::mem::take(&mut text), block: std::mem::take(&mut block) };
+                steps.extend((heading == section).then_some(step));
+            }
+            Event::Text(part) | Event::Code(part) if is_heading => heading += &part,
+            Event::Text(part) if is_block => block += &part,
+            Event::Text(part) => text += &part,
+            Event::Code(part) => text += &format!("`{part}`"),
+            Event::SoftBreak => text.push(' '),
+            _ => {}
+        }
+    }
+    assert!(!steps.is_empty(), "{section}");
+    steps
+}
+
+/// Does a step on the machines that its text names, one after the other. The last sentence with a name
+/// counts.
+pub(crate) fn follow(step: &Step, machines: &[Machine]) {
+    let named_in = |sentence: &str| {
+        machines
+            .iter()
+            .filter(|machine| sentence.contains(&format!("`{}`", machine.name)))
+            .collect::<Vec<_>>()
+    };
+    let named = step.text.rsplit(". ").map(named_in).find(|named| !named.is_empty());
+    named
+        .expect("a step names its machines")
+        .into_iter()
+        .for_each(|machine| follow_on(machine, step, machines));
+}
+
+/// Does a step on one of the machines: runs its commands, or adds a section to the file that the text names.
+pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
+    if step.text.contains("to the section `[global]`") {
+        let file = machine.path(CONFIGURATIONS[0]);
+        let conf = fs::read_to_string(&file).unwrap();
+        return fs::write(file, format!("{conf}\n[global]\n{}", step.block)).unwrap();
+    }
+    if step.block.starts_with('[') {
+        let file = CONFIGURATIONS.into_iter().find(|file| step.text.contains(&format!("`{file}`")));
+        return machine.configure(file.expect("a step names the file of a section"), &step.block);
+    }
+    for command in step.block.replace("\\\n", " ").lines() {
+        match command.split_whitespace().collect::<Vec<_>>()[..] {
+            // Between these machines there is no SSH.
+            ["scp", .., from, to] => {
+                let (address, to) = to.strip_prefix("root@").and_then(|to| to.split_once(':')).unwrap();
+                let number = MACHINES.iter().position(|(_, known)| *known == address).unwrap();
+                let paths = [machine.path(from), machines[number].path(to)];
+                assert!(Command::new("cp").arg("-r").args(paths).status().unwrap().success(), "{command}");
+            }
+            ["holdfast", "status"] if step.text.contains("only observes") => {
+                until("it observes", || {
+                    let printed = String::from_utf8_lossy(&machine.output(command).stdout).into_owned();
+                    (printed.matches("would have fenced").count() >= 2).then_some(())
+                });
+            }
+            // The cluster needs a moment to form, and a sidecar to write the links.
+            ["holdfast", "status"] | ["holdfast", "dfs", "show"] => {
+                until(&format!("`{command}` reports no problem"), || {
+                    machine.output(command).status.success().then_some(())
+                });
+            }
+            // There is nobody to answer questions, and no network for recommended packages.
+            ["apt", "install", ..] => drop(machine.run(&format!("{command} --yes --no-install-recommends"))),
+            // These machines are virtual, too, and share their processors with other tests.
+            ["holdfast", "init", ..] => drop(machine.run(&format!("{command} --profile vm"))),
+            // So they have long times already. A change would take as long as these times.
+            ["holdfast", "settings", ..] if !command.contains("observe") => {}
+            _ => drop(machine.run(command)),
+        }
+    }
+}
+
+/// Makes the package in this directory, from the programs that the tests have built already.
+pub(crate) fn package(dir: &Path) {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let source = dir.join("holdfast");
+    fs::create_dir(&source).unwrap();
+    let copy = r#"cp -r *.md LICENSE-* debian deploy docs packaging "$0""#;
+    assert!(Command::new("sh").args(["-c", copy]).arg(&source).current_dir(root).status().unwrap().success());
+
+    let built = dir.join("built");
+    fs::create_dir(&built).unwrap();
+    let holdfast = Path::new(env!("CARGO_BIN_EXE_demo")).with_file_name("holdfast");
+    assert!(holdfast.exists(), "{} is missing: cargo build -p holdfast-node", holdfast.display());
+    std::os::unix::fs::symlink(holdfast, built.join("holdfast")).unwrap();
+    let shim = holdfast_tdb::built_library_path().unwrap();
+    std::os::unix::fs::symlink(shim, built.join("libholdfast_tdb.so")).unwrap();
+
+    // `make deb` also writes checksums for an archive, which takes as long as the rest.
+    let made = Command::new("debian/rules")
+        .args(["clean", "binary"])
+        .current_dir(&source)
+        .env("HOLDFAST_BUILT", built)
+        .env("DEB_BUILD_OPTIONS", "nostrip")
+        .env("DPKG_DEB_COMPRESSOR_TYPE", "none")
+        .output()
+        .unwrap();
+    assert!(made.status.success(), "{}", String::from_utf8_lossy(&[made.stdout, made.stderr].concat()));
+}
+
+/// Connects to the share of the guides, as soon as that is possible.
+pub(crate) async fn connect(client: &Client, address: &str) -> (Session, Tree) {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let connected = async {
+            let session = client.connect(format!("{address}:445").parse().unwrap()).await?;
+            let share = session.tree_connect(&format!(r"\\{address}\{SHARE}")).await?;
+            Ok::<_, harness::smb_client::SmbError>((session, share))
+        };
+        match connected.await {
+            Ok(connected) => return connected,
+            Err(error) => assert!(Instant::now() < deadline, "{address}: {error}"),
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Runs a test in a network of its own, to which [`Machine::boot_connected`] adds machines. The test and its
+/// clients have the address 192.0.2.254.
+pub(crate) fn in_own_network(test: impl Future<Output = ()>) {
+    unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
+    shell("ip link set lo up; ip link add bridge address 02:00:00:00:00:fe up type bridge");
+    shell("ip address add 192.0.2.254/24 dev bridge");
+    // Only threads that this thread starts are in the new network.
+    runner::block_on(test);
+}
+
+/// Runs commands outside the copies. They must succeed.
+#[track_caller]
+fn shell(commands: &str) {
+    assert!(Command::new("sh").args(["-ec", commands]).status().unwrap().success(), "{commands}");
+}
