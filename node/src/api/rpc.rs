@@ -29,7 +29,9 @@ pub(crate) const REQUEST_LEN_MAX: usize = 16 * 1024;
 /// Never: the descriptors are compiled in.
 #[must_use]
 pub fn reflection() -> ServerReflectionServer<impl ServerReflection> {
-    let described = Builder::configure().register_encoded_file_descriptor_set(proto::FILE_DESCRIPTOR_SET);
+    let described = Builder::configure()
+        .register_encoded_file_descriptor_set(proto::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
     let server = described.build_v1().expect("the compiled-in descriptors are valid");
     server.max_decoding_message_size(REQUEST_LEN_MAX)
 }

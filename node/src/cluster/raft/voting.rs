@@ -59,7 +59,7 @@ impl Default for RecoveryStatus {
 impl fmt::Display for RecoveryStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(
-            "this node is non-voting until it has recovered from data loss or a crash of its machine: ",
+            "this node is non-voting until it is in sync with its peers (normal at a first start, otherwise after data loss or a crash): ",
         )?;
         match self {
             Self::Waiting { silent, recovering } if silent.is_empty() && recovering.is_empty() => {
