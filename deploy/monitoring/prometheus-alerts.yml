@@ -2,28 +2,31 @@
 # has an entry for each alert, with the next command to run.
 #
 # Each node knows the whole cluster. Most rules take the maximum over the nodes, because a partitioned node
-# may report stale values.
+# may report stale values. Every rule keeps the label `cluster`, so that one cluster cannot mask another.
 groups:
   - name: holdfast
     rules:
       - alert: HoldfastNoQuorum
-        expr: max(holdfast_has_quorum) == 0
+        expr: max by (cluster) (holdfast_has_quorum) == 0
         for: 10s
         labels: { severity: critical }
         annotations:
-          summary: The Holdfast cluster has no quorum. Clients cannot open files durably.
+          summary: The cluster {{ $labels.cluster }} has no quorum. Unless it only observes, it serves no client.
           runbook: docs/operating/runbook.md#holdfastnoquorum
 
       - alert: HoldfastNotMeasured
-        expr: absent(holdfast_build_info)
+        expr: >-
+          group by (cluster) (last_over_time(holdfast_build_info[1d]))
+          unless group by (cluster) (holdfast_build_info)
+          or absent_over_time(holdfast_build_info[1d])
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: Prometheus gets no metrics from any Holdfast node.
+          summary: Prometheus gets no metrics from any node of the Holdfast cluster {{ $labels.cluster }}.
           runbook: docs/operating/runbook.md#holdfastnotmeasured
 
       - alert: HoldfastNodeUnreachable
-        expr: max by (node) (holdfast_peer_up) == 0
+        expr: max by (cluster, node) (holdfast_peer_up) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -31,7 +34,7 @@ groups:
           runbook: docs/operating/runbook.md#holdfastnodeunreachable
 
       - alert: HoldfastUnprotected
-        expr: min(holdfast_failure_tolerance) == 0 and max(holdfast_observing) == 0
+        expr: min by (cluster) (holdfast_failure_tolerance) == 0 unless max by (cluster) (holdfast_observing) == 1
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -46,16 +49,16 @@ groups:
           summary: The node {{ $labels.instance }} cannot serve clients.
           runbook: docs/operating/runbook.md#holdfastnodenotready
 
-      - alert: HoldfastNoSmbService
-        expr: max(holdfast_smb_service_up) == 0
+      - alert: HoldfastNoNodeServes
+        expr: max by (cluster) (holdfast_serving) == 0 unless max by (cluster) (holdfast_observing) == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: No node has a running SMB service.
-          runbook: docs/operating/runbook.md#holdfastnosmbservice
+          summary: No node of the cluster {{ $labels.cluster }} serves clients.
+          runbook: docs/operating/runbook.md#holdfastnonodeserves
 
       - alert: HoldfastNeedsAttention
-        expr: max(holdfast_warnings) > 0
+        expr: max by (cluster) (holdfast_warnings) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -63,49 +66,54 @@ groups:
           runbook: docs/operating/runbook.md#holdfastneedsattention
 
       - alert: HoldfastFailover
-        expr: max by (cause) (increase(holdfast_failovers_total{cause!="drained"}[5m])) > 0
+        expr: max by (cluster, cause) (increase(holdfast_failovers_total{cause!="drained"}[5m])) > 0
         labels: { severity: info }
         annotations:
           summary: An SMB service was declared down ({{ $labels.cause }}). Its handles moved to others.
           runbook: docs/operating/runbook.md#holdfastfailover
 
       - alert: HoldfastHandlesLost
-        expr: max by (result) (increase(holdfast_failover_opens_total{result=~"expired|purged|refused"}[10m])) > 0
+        expr: max by (cluster, result) (increase(holdfast_failover_opens_total{result=~"expired|purged|refused"}[10m])) > 0
         labels: { severity: warning }
         annotations:
           summary: Handles were lost in a failover ({{ $labels.result }}).
           runbook: docs/operating/runbook.md#holdfasthandleslost
 
       - alert: HoldfastFenced
-        expr: increase(holdfast_fenced_total[10m]) > 0
+        # The second part is for a sidecar that was down for so long that the range lacks the earlier count.
+        expr: >-
+          increase(holdfast_fenced_total[10m]) > 0
+          or holdfast_fenced_total > last_over_time(holdfast_fenced_total[7d] offset 10m)
         labels: { severity: warning }
         annotations:
           summary: The smbd of {{ $labels.instance }} was fenced.
           runbook: docs/operating/runbook.md#holdfastfenced
 
       - alert: HoldfastContradiction
-        expr: max(increase(holdfast_contradictions_total[10m])) > 0
+        expr: max by (cluster) (increase(holdfast_contradictions_total[10m])) > 0
         labels: { severity: critical }
         annotations:
           summary: SMB servers have granted conflicting opens (split brain). Two clients may change one file.
           runbook: docs/operating/runbook.md#holdfastcontradiction
 
       - alert: HoldfastConflictsRefused
-        expr: max(increase(holdfast_conflicts_refused_total[10m])) > 0
+        expr: max by (cluster) (increase(holdfast_conflicts_refused_total[10m])) > 0
         labels: { severity: warning }
         annotations:
           summary: Opens were refused because another node has the same file open.
           runbook: docs/operating/runbook.md#holdfastconflictsrefused
 
       - alert: HoldfastLeaderUnstable
-        expr: max(increase(holdfast_leader_changes_total[15m])) > 3
+        expr: max by (cluster) (increase(holdfast_leader_changes_total[15m])) > 3
         labels: { severity: warning }
         annotations:
           summary: The cluster has changed its leader {{ $value | printf "%.0f" }} times within 15 minutes.
           runbook: docs/operating/runbook.md#holdfastleaderunstable
 
       - alert: HoldfastNodeBehind
-        expr: scalar(max(holdfast_log_applied_index)) - holdfast_log_applied_index > 10000
+        expr: >-
+          max by (cluster) (holdfast_log_applied_index)
+          - on (cluster) group_right () holdfast_log_applied_index > 10000
         for: 5m
         labels: { severity: warning }
         annotations:

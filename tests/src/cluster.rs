@@ -594,7 +594,12 @@ impl Cluster {
     pub async fn metric(&self, node: usize, series: &str) -> f64 {
         let address = self.http_address(node);
         let (_, metrics) = net::http(address, "GET", "/metrics", &address.to_string()).await.unwrap();
-        let line = metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        // Every series begins with the label `cluster`, which callers omit.
+        let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
+        let line = metrics.lines().find_map(|line| {
+            let (_cluster, rest) = line.strip_prefix(name)?.strip_prefix("{cluster=\"")?.split_once('"')?;
+            rest.trim_start_matches(',').strip_prefix(labels)?.strip_prefix(' ')
+        });
         line.unwrap_or_else(|| panic!("no {series} in:\n{metrics}")).parse().unwrap()
     }
 

@@ -22,7 +22,7 @@ use crate::steering::idle_clients::IdleClients;
 use crate::steering::public_addresses::OwnAddresses;
 use crate::support::health_warning::HealthWarning;
 use crate::support::log_queue::LOG;
-use crate::support::metrics::{gauge, gauges};
+use crate::support::metrics::{self, gauge, gauges};
 use crate::support::os;
 
 /// The components of the sidecar whose state the API reports.
@@ -49,7 +49,9 @@ impl Parts {
         let opens = self.raft.read(State::copy_opens);
         // There may be a million opens, so count them on a blocking thread.
         let opens = os::run_blocking(move || count(&opens)).await;
-        let registry = &mut Registry::with_prefix("holdfast");
+        let mut all = metrics::registry(&self.config.cluster.name);
+        metrics::register_process(all.sub_registry_with_prefix("process"), self.started_at).await;
+        let registry = all.sub_registry_with_prefix("holdfast");
         let version = gauges("version", [(env!("CARGO_PKG_VERSION"), true)]);
         registry.register("build_info", "The version of this sidecar", version);
         registry.register("opens", "Opens in the cluster. An orphan is an open whose node is dead", opens);
@@ -69,7 +71,7 @@ impl Parts {
         self.smbd.register_metrics(registry);
         self.idle_clients.register_metrics(registry);
         self.own_addresses.register_metrics(registry);
-        text_of(registry)
+        text_of(&all)
     }
 
     fn register_verdict(&self, registry: &mut Registry) {
@@ -83,6 +85,10 @@ impl Parts {
         registry.register("warnings", help, gauge(verdict.warnings.len()));
         let is_ready = verdict.not_ready_because(self.config.node.id).is_none();
         registry.register("ready", "Whether this node can serve clients, as /readyz says", gauge(is_ready));
+        let own = verdict.nodes.iter().find(|node| node.node_id == self.config.node.id);
+        let serves = is_ready && self.smbd.lease.runs() && own.is_some_and(|own| own.drain.is_none());
+        let help = "Whether this node is ready, is not drained, and has an SMB service with a lease";
+        registry.register("serving", help, gauge(serves));
         let nodes = verdict.nodes.iter().map(|node| (node.node_id, node.can_take_over));
         let help = "Whether a node can take over the clients of another one, with their handles";
         registry.register("can_take_over", help, gauges("node", nodes));

@@ -5,14 +5,58 @@
 //! and the suffix `_total` for counters.
 
 use std::fmt::Display;
+use std::fs;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
-use prometheus_client::metrics::counter::Counter;
+use nix::sys::resource::{Resource, getrlimit};
+use nix::time::ClockId;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::registry::Registry;
+
+use super::os;
 
 /// Series that differ in one label.
 pub(crate) type Series<M> = Family<[(&'static str, String); 1], M>;
+
+/// A registry that labels every series with the name of the cluster.
+pub(crate) fn registry(cluster: &str) -> Registry {
+    Registry::with_labels([("cluster".into(), cluster.to_owned().into())].into_iter())
+}
+
+/// Adds Prometheus's standard metrics of a process. Omits those that cannot be read.
+pub(crate) async fn register_process(registry: &mut Registry, started_at: Instant) {
+    // Computed once, because a change of this value means a restart.
+    static START_TIME: OnceLock<Duration> = OnceLock::new();
+    let start =
+        START_TIME.get_or_init(|| Duration::from_millis(os::unix_ms()).saturating_sub(started_at.elapsed()));
+    registry.register("start_time_seconds", "When the sidecar started, in Unix time", gauge(start.as_secs()));
+    if let Ok(time) = ClockId::CLOCK_PROCESS_CPUTIME_ID.now() {
+        let seconds = ConstCounter::new(Duration::from(time).as_secs_f64());
+        registry.register("cpu_seconds", "User and system CPU time", seconds);
+    }
+    if let Ok((limit, _)) = getrlimit(Resource::RLIMIT_NOFILE) {
+        registry.register("max_fds", "The limit of open file descriptors", gauge(limit));
+    }
+    // There are two descriptors for each client, so count them on a blocking thread.
+    let read = || (fs::read_dir("/proc/self/fd").map(Iterator::count), resident_bytes());
+    let (descriptors, resident) = os::run_blocking(read).await;
+    if let Ok(descriptors) = descriptors {
+        registry.register("open_fds", "Open file descriptors", gauge(descriptors));
+    }
+    if let Some(bytes) = resident {
+        registry.register("resident_memory_bytes", "Resident memory", gauge(bytes));
+    }
+}
+
+fn resident_bytes() -> Option<u64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
+    Some(kib.trim().parse::<u64>().ok()? * 1024)
+}
 
 /// A histogram in seconds, with buckets from a tenth of a millisecond to five seconds.
 pub(crate) fn latencies() -> Histogram {

@@ -116,7 +116,16 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     ];
     assert_eq!(steps, expected);
     assert!(failover.steps.is_sorted_by_key(|step| step.unix_ms) && failover.smallest_margin_ms.is_some());
-    for series in ["holdfast_commit_seconds_count", "holdfast_log_sync_seconds_count"] {
+    for series in [
+        "holdfast_commit_seconds_count",
+        "holdfast_log_sync_seconds_count",
+        "holdfast_serving",
+        "process_cpu_seconds_total",
+        "process_resident_memory_bytes",
+        "process_open_fds",
+        "process_max_fds",
+        "process_start_time_seconds",
+    ] {
         assert!(cluster.metric(leader, series).await > 0.0, "{series}");
     }
 
