@@ -21,6 +21,7 @@ mod output;
 mod pki;
 mod query;
 mod quorum;
+mod ready;
 mod samba_check;
 mod settings;
 mod status;
@@ -116,6 +117,8 @@ enum Verb {
     Pki(pki::Pki),
     /// Runs all checks on this node, and names the next command.
     Doctor(doctor::Doctor),
+    /// Says by its exit code whether this node should have clients. For Pacemaker and keepalived.
+    Ready(ready::Ready),
     /// Prints a shell completion script.
     Completions {
         /// The shell.
@@ -167,6 +170,7 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
         Verb::Samba(command) => samba_check::run(&command),
         Verb::Pki(pki) => pki::run(&pki),
         Verb::Doctor(doctor) => doctor::run(&doctor),
+        Verb::Ready(ready) => ready::run(&ready),
         Verb::Completions { shell } => {
             clap_complete::generate(shell, &mut command(), "holdfast", &mut io::stdout());
             Ok(())

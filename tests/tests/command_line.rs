@@ -245,6 +245,11 @@ async fn every_command_answers_its_question() {
     let drained = operator.ask(&cluster, 0, "nodes drain", &drain);
     assert_eq!(documents(&fields, "nodes drain", &drained)[0]["failover"]["cause"], "drained");
     assert_says(&printed(&operator.ask(&cluster, 0, "nodes", &[]), 0), &["up, drained"]);
+    let mut ready = |node, code| {
+        let socket = node::config::Config::load(cluster.config_file(node)).unwrap().node.operator_socket;
+        printed(&operator.run("ready", &["--socket", socket.to_str().expect("UTF-8")]), code)
+    };
+    assert_eq!([ready(0, 0), ready(2, 3)], ["ready\n", "not ready: this node is drained\n"]);
     let undrained = operator.ask(&cluster, 0, "nodes undrain", &drain);
     assert_eq!(documents(&fields, "nodes undrain", &undrained)[0]["drained"], false);
     let unknown = operator.ask(&cluster, 0, "nodes drain", &["9"]);

@@ -69,7 +69,7 @@ impl Target {
     }
 }
 
-async fn connect_to_socket(path: &Path) -> anyhow::Result<Connection> {
+pub(super) async fn connect_to_socket(path: &Path) -> anyhow::Result<Connection> {
     let address = path.display().to_string();
     let endpoint = endpoint(format!("unix:{address}"))?;
     let asked_at = Instant::now();

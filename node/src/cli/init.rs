@@ -282,7 +282,7 @@ fn next_steps(init: &Init, here: Option<u64>) -> String {
             .to_owned(),
     );
     steps.push(
-        "Restart Samba on one machine after the other. On RHEL, Fedora and SUSE, the unit is smb:\n\n       systemctl restart smbd"
+        "Restart Samba on one machine after the other. On RHEL, Fedora and SUSE, the unit is smb:\n\n       systemctl restart smbd\n\n   If Pacemaker manages Samba, run `pcs resource restart smbd` once instead."
             .to_owned(),
     );
     steps.extend(init.observe.then(|| {

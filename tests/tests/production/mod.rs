@@ -3,4 +3,5 @@
 //! Each test is `Manual`, and declares its `Packages`, which `tests/production/install` installs. Servers run
 //! on the machines of [`crate::booted`].
 
+mod cluster_managers;
 mod prometheus;

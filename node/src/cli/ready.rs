@@ -1,0 +1,124 @@
+//! `holdfast ready`: tells Pacemaker or keepalived whether this node should have clients.
+//!
+//! The command does not read `holdfast.toml`. Otherwise a typo there would stop the service of a sidecar that
+//! still works, and on all nodes at once if a tool distributes the file.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use proto::pb::ops::v1::{NodeStatus, StatusResponse};
+
+use super::connect::{ask, connect_to_socket};
+use super::findings::NeedsAttention;
+use super::output::{print, printable};
+use super::status;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Args)]
+pub(super) struct Ready {
+    /// How long to wait for the node to become ready, as after an election or a restart of the sidecar.
+    #[arg(long, value_name = "SECONDS", default_value_t = 10)]
+    wait: u64,
+    /// The `operator_socket` of the sidecar.
+    #[arg(long, value_name = "FILE", default_value = "/run/holdfast/operator.sock")]
+    socket: PathBuf,
+    /// The `data_dir` of the sidecar.
+    #[arg(long, value_name = "DIR", env = "HOLDFAST_DATA_DIR", default_value = "/var/lib/holdfast")]
+    data_dir: PathBuf,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Answer {
+    Ready,
+    /// `smbd` needs no sidecar.
+    Observing,
+    /// The node is not ready, but its `smbd` has a lease, and its clients have no other node to go to.
+    LastServer,
+    Drained,
+    NotReady(String),
+}
+
+pub(super) fn run(ready: &Ready) -> anyhow::Result<()> {
+    let started_at = Instant::now();
+    let (is_ready, text) = loop {
+        match ready.answer() {
+            Answer::Ready => break (true, "ready".to_owned()),
+            Answer::Observing => break (true, "ready: Holdfast only observes".to_owned()),
+            Answer::LastServer => break (true, "impaired, but no other file server is ready".to_owned()),
+            Answer::Drained => break (false, "not ready: this node is drained".to_owned()),
+            Answer::NotReady(why) if started_at.elapsed().as_secs() >= ready.wait => {
+                break (false, format!("not ready: {}", printable(&why)));
+            }
+            Answer::NotReady(_) => std::thread::sleep(POLL_INTERVAL),
+        }
+    };
+    print(&text)?;
+    if is_ready { Ok(()) } else { Err(NeedsAttention::as_printed().into()) }
+}
+
+impl Ready {
+    fn answer(&self) -> Answer {
+        if self.data_dir.join(frame::OBSERVE_LINK).is_symlink() {
+            return Answer::Observing;
+        }
+        match ask(async { status::fetch_from(&connect_to_socket(&self.socket).await?).await }) {
+            Ok(status) => answer_from(&status),
+            Err(error) => Answer::NotReady(error.to_string()),
+        }
+    }
+}
+
+fn answer_from(status: &StatusResponse) -> Answer {
+    let could_serve = |node: &NodeStatus| {
+        let is_file_server = node.up || node.report.as_ref().is_some_and(|report| report.has_samba);
+        is_file_server && node.is_ready && node.drain.is_none()
+    };
+    // A peer without a report may be well: the fault can be in this node's network.
+    let is_unknown = |node: &NodeStatus| node.is_reachable && node.report.is_none();
+    let has_alternative = status.nodes.iter().any(|node| could_serve(node) || is_unknown(node));
+    match status.nodes.iter().find(|node| node.node_id == status.node_id) {
+        None => Answer::NotReady("this node is not a member of the cluster".to_owned()),
+        Some(own) if own.drain.is_some() => Answer::Drained,
+        Some(own) if own.is_ready => Answer::Ready,
+        Some(_) if !status.has_quorum => Answer::NotReady("no leader with a quorum is reachable".to_owned()),
+        Some(own) if own.up && !has_alternative => Answer::LastServer,
+        Some(own) => Answer::NotReady(own.obstacles.join("; ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::pb::ops::v1::NodeReport;
+
+    use super::*;
+
+    #[test]
+    fn an_impaired_node_keeps_its_clients_only_if_they_have_no_other_node() {
+        let report = |has_samba| Some(NodeReport { has_samba, ..NodeReport::default() });
+        let dead = NodeStatus::default();
+        let unknown = NodeStatus { is_reachable: true, ..dead.clone() };
+        let standby = NodeStatus { is_ready: true, report: report(true), ..unknown.clone() };
+        let voter = NodeStatus { report: report(false), ..standby.clone() };
+        let drained = NodeStatus { drain: Some(1), ..standby.clone() };
+        let impaired_standby = NodeStatus { is_ready: false, ..standby.clone() };
+        let impaired = NodeStatus { up: true, ..impaired_standby.clone() };
+        for (own, other, has_quorum, expected) in [
+            (&standby, &dead, true, "Ready"),
+            (&drained, &standby, true, "Drained"),
+            (&impaired, &standby, true, "NotReady"),
+            (&impaired, &unknown, true, "NotReady"),
+            (&impaired, &dead, false, "NotReady"),
+            (&impaired_standby, &dead, true, "NotReady"),
+            (&impaired, &dead, true, "LastServer"),
+            (&impaired, &drained, true, "LastServer"),
+            (&impaired, &impaired, true, "LastServer"),
+        ] {
+            let nodes = vec![NodeStatus { node_id: 1, ..own.clone() }, other.clone(), voter.clone()];
+            let status = StatusResponse { node_id: 1, has_quorum, nodes, ..StatusResponse::default() };
+            let answer = format!("{:?}", answer_from(&status));
+            assert!(answer.starts_with(expected), "{answer}: {status:#?}");
+        }
+    }
+}
