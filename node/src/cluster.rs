@@ -13,6 +13,7 @@ pub(crate) mod pauses;
 pub mod proposer;
 pub mod raft;
 pub mod registration;
+pub(crate) mod renewal;
 pub mod replica;
 pub mod service_lease;
 pub mod settings;

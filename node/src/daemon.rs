@@ -33,6 +33,7 @@ use crate::cluster::net::access::{CertificateName, Role};
 use crate::cluster::net::tls::Tls;
 use crate::cluster::net::transport::Transport;
 use crate::cluster::raft::{LogLimits, PeerRequestHandler, RaftNode, RaftNodeConfig};
+use crate::cluster::renewal;
 use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
 use crate::config::Config;
@@ -347,6 +348,8 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_lasting("canaries", stop.clone().run_until_cancelled_owned(raft().send_canaries()));
     spawn_lasting("drained-leader", leader_tasks::hand_over_while_drained(raft(), stop.clone()));
     spawn_lasting("reports", stop.clone().run_until_cancelled_owned(exchange::run(Arc::clone(parts))));
+    let renew = renewal::run(parts.transport.clone(), raft());
+    spawn_lasting("certificate-renewal", stop.clone().run_until_cancelled_owned(renew));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     spawn_lasting("public-addresses", Arc::clone(&parts.own_addresses).run(stop.clone()));
     spawn_lasting("failure-detector", leader_tasks::declare_nodes_down(raft(), stop.clone()));
@@ -434,6 +437,10 @@ impl PeerRequestHandler for Arc<Parts> {
     async fn is_settled(&self, open: DurableFileId, applied: u64) -> bool {
         let Some(service) = self.smb_service.get() else { return false };
         service.is_settled(open, applied).await
+    }
+
+    async fn renew_certificate(&self, of: NodeId, serial: Vec<u8>) -> anyhow::Result<Option<String>> {
+        renewal::sign(&self.transport, of, serial).await
     }
 
     async fn remember_clients(&self, of: NodeId, clients: Vec<ConnectedClients>) -> Result<(), WireError> {

@@ -20,7 +20,7 @@ use super::pki::VALID_FOR;
 use super::samba_check::RUNNING_SMBD;
 use crate::cluster::config::Peer;
 use crate::cluster::net::access::{CertificateName, Role};
-use crate::cluster::net::pki::Authority;
+use crate::cluster::net::pki::{Authority, PKI_DIR};
 use crate::config::Config;
 use crate::smbd::installation::SHIM;
 use crate::steering::idle_clients::own_addresses;
@@ -39,9 +39,6 @@ const TLS_DIR: &str = "tls";
 
 /// The directory for the files of the other machines.
 pub(super) const MACHINES_DIR: &str = "machines";
-
-/// The directory of the certificate authority.
-pub(super) const PKI_DIR: &str = "pki";
 
 /// Printed after the help of this command.
 pub(super) const EXAMPLE: &str = "\

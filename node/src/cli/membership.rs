@@ -15,11 +15,11 @@ use toml::{Table, Value};
 use tonic::Code;
 
 use super::connect::Connection;
-use super::init::{self, CONFIG_FILE, MACHINES_DIR, Machine, PKI_DIR, SAMPLE};
+use super::init::{self, CONFIG_FILE, MACHINES_DIR, Machine, SAMPLE};
 use super::query::Query;
 use super::{names, status};
 use crate::cluster::config::{NODE_DOWN_AFTER_MAX, Peer};
-use crate::cluster::net::pki::Authority;
+use crate::cluster::net::pki::{Authority, PKI_DIR};
 use crate::config::Config;
 
 /// How long a change may wait for an election. Without a quorum, the command fails after this time.

@@ -161,7 +161,7 @@ fn missing_certificates_are_reported_with_a_remedy() {
     let site = Site::alone();
     let text = with_tls().replace("127.0.0.1:7400", &site.address().to_string());
     let error = refused_file(&site.write_config(&text));
-    assert_says(&error, &["certificates of this node", "/nonexistent/tls/ca.pem", "`holdfast pki issue`"]);
+    assert_says(&error, &["certificates of this node", "/nonexistent/tls/cert.pem", "`holdfast pki issue`"]);
 }
 
 #[test]

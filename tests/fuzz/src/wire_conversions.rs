@@ -109,6 +109,8 @@ messages! {
     raft::Probe => drop,
     raft::DiscoverRequest => drop,
     raft::ChangeMembersRequest => drop,
+    raft::RenewCertificateRequest => drop,
+    raft::RenewCertificateResponse => drop,
 }
 
 /// Decodes the message of the type in the first byte.

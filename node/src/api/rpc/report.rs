@@ -107,6 +107,9 @@ impl Parts {
         add(Cost::Protection, Vec::from_iter(self.raft.space_problem()));
         add(Cost::Attention, self.smbd.degraded.warnings());
         add(Cost::Attention, self.warnings());
+        if let Transport::Tls(tls) = &self.transport {
+            findings.extend(tls.findings());
+        }
         findings.extend(self.smbd.survey.findings());
         findings.extend(self.smbd.problems.recent_refusals());
         findings
@@ -138,11 +141,7 @@ impl Parts {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let mut warnings = match &self.transport {
-            Transport::Tls(tls) => tls.warnings(),
-            Transport::PlainText => Vec::new(),
-        };
-        warnings.extend(self.idle_clients.warnings());
+        let mut warnings = self.idle_clients.warnings();
         warnings.extend(self.dfs_warning.get());
         warnings.extend(self.wrong_list_of_nodes());
         warnings.extend(self.own_addresses.warnings());

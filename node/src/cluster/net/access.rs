@@ -40,7 +40,7 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for all.
-pub const METHODS: [(&str, &[Role]); 31] = {
+pub const METHODS: [(&str, &[Role]); 32] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // `Node` is allowed, because a starting node requests the status from its own address.
@@ -72,6 +72,7 @@ pub const METHODS: [(&str, &[Role]); 31] = {
         ("/holdfast.raft.v1.Raft/Report", &[Node]),
         ("/holdfast.raft.v1.Raft/HandOver", &[Node]),
         ("/holdfast.raft.v1.Raft/ListClients", &[Node]),
+        ("/holdfast.raft.v1.Raft/RenewCertificate", &[Node]),
         ("/grpc.health.v1.Health/Check", &Role::ALL),
         ("/grpc.health.v1.Health/Watch", &Role::ALL),
         ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", &[SmbServer, Operator, Viewer]),

@@ -1,7 +1,7 @@
 //! The certificate authority (CA) of a cluster, which is a directory. `holdfast pki` uses it.
 //!
 //! ```text
-//!  ca.pem, ca.key       the CA. The key is only needed for this command.
+//!  ca.pem, ca.key       the CA. The key is only needed to issue, renew and revoke.
 //!  revoked.pem          the revoked certificates, signed by the CA
 //!  node-2/              the files for one owner (see crate::cluster::net::tls), to be copied to its machine
 //!  issued/, revoked/    every certificate that the CA has signed, without its key
@@ -9,23 +9,27 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::ops::Range;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams,
-    SerialNumber,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    PublicKeyData, RevokedCertParams, SerialNumber, SignatureAlgorithm,
 };
 use time::OffsetDateTime;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use crate::cluster::net::access::{CertificateName, Role};
-use crate::cluster::net::tls::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, REVOKED_FILE};
+use crate::cluster::net::tls::{
+    self, CA_FILE, CERTIFICATE_FILE, CLOCKS_DIFFER_BY, KEY_FILE, PRIVATE, PUBLIC, REVOKED_FILE, serial, write,
+};
 
+/// The name of the CA's directory, beside that of a node's certificates.
+pub(crate) const PKI_DIR: &str = "pki";
 /// The private key of the CA.
 const CA_KEY_FILE: &str = "ca.key";
 /// The directory with all valid certificates.
@@ -37,9 +41,6 @@ pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How long the CA and its revocation list are valid. Nodes do not check this, but other programs may.
 const CA_VALID_FOR: Duration = Duration::from_secs(20 * 365 * 24 * 60 * 60);
-
-/// New certificates are backdated by this much, in case the clock of another machine is behind.
-const CLOCKS_DIFFER_BY: Duration = DAY;
 
 /// The certificate authority of a cluster.
 #[derive(Debug)]
@@ -63,6 +64,16 @@ impl Authority {
     #[must_use]
     pub fn at(dir: &Path) -> Self {
         Self { dir: dir.to_owned() }
+    }
+
+    /// The authority with which a node signs, if its certificates are in `tls`.
+    pub(crate) fn beside(tls: &Path) -> Self {
+        Self { dir: tls.with_file_name(PKI_DIR) }
+    }
+
+    /// Whether its key is here, and not kept offline.
+    pub(crate) fn has_key(&self) -> bool {
+        self.dir.join(CA_KEY_FILE).exists()
     }
 
     /// Its directory.
@@ -108,30 +119,60 @@ impl Authority {
     ///
     /// If the authority cannot be read, or the directory cannot be written.
     pub fn issue(&self, name: &CertificateName, valid_until: SystemTime) -> anyhow::Result<PathBuf> {
-        let (issuer, key) = (self.issuer()?, KeyPair::generate()?);
+        let key = KeyPair::generate()?;
+        let certificate = self.sign(name, &key, valid_until.min(SystemTime::now())..valid_until)?;
+        let dir = self.dir.join(name.to_string());
+        make_private_dir(&dir)?;
+        write(&dir.join(KEY_FILE), &key.serialize_pem(), PRIVATE)?;
+        write(&dir.join(CERTIFICATE_FILE), &certificate, PUBLIC)?;
+        for file in [CA_FILE, REVOKED_FILE] {
+            write(&dir.join(file), &read(&self.dir.join(file))?, PUBLIC)?;
+        }
+        Ok(dir)
+    }
+
+    /// Signs an unrevoked certificate of `name` again, with the same lifetime from now on. Returns it in PEM.
+    ///
+    /// The key stays, and so does the serial number, which rcgen derives from the key. So every copy of the
+    /// CA can revoke the result, even a backup from before this call.
+    pub(crate) fn extend(&self, name: &CertificateName, serial: &[u8]) -> anyhow::Result<String> {
+        let [record, revoked] = [ISSUED_DIR, REVOKED_DIR].map(|dir| self.record(dir, name, serial));
+        ensure!(!revoked.exists(), "this certificate of {name} is revoked");
+        ensure!(record.exists(), "{} has not issued this certificate to {name}", self.dir.display());
+        let chain = tls::read::<CertificateDer<'_>>(&record)?;
+        let verifier = tls::verifier(tls::read_roots(&self.dir.join(CA_FILE))?, Vec::new())?;
+        let key =
+            PublicKey::of(&chain[0]).with_context(|| format!("{} has no P-256 key", record.display()))?;
+        let now = SystemTime::now();
+        self.sign(name, &key, now..now + tls::validity(&*verifier, &chain)?.lifetime)
+    }
+
+    /// Signs and records a certificate, and returns it in PEM.
+    fn sign(
+        &self,
+        name: &CertificateName,
+        key: &impl PublicKeyData,
+        valid: Range<SystemTime>,
+    ) -> anyhow::Result<String> {
         let mut params = CertificateParams::new(tls::dns_names(name))?;
         params.distinguished_name = common_name(name.to_string());
-        params.not_before = (valid_until.min(SystemTime::now()) - CLOCKS_DIFFER_BY).into();
-        params.not_after = valid_until.into();
+        params.not_before = (valid.start - CLOCKS_DIFFER_BY).into();
+        params.not_after = valid.end.into();
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if name.role == Role::Node {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let certificate = params.signed_by(&key, &issuer)?;
-        let dir = self.dir.join(name.to_string());
-        make_private_dir(&dir)?;
+        let certificate = params.signed_by(key, &self.issuer()?)?;
         // The CA records the certificate first, so that every certificate can be revoked.
-        let serial = SerialNumber::from(serial(certificate.der())?);
-        let record =
-            self.dir.join(ISSUED_DIR).join(format!("{name}.{}.pem", serial.to_string().replace(':', "")));
-        write(&record, &certificate.pem(), PUBLIC)?;
-        write(&dir.join(KEY_FILE), &key.serialize_pem(), PRIVATE)?;
-        write(&dir.join(CERTIFICATE_FILE), &certificate.pem(), PUBLIC)?;
-        for file in [CA_FILE, REVOKED_FILE] {
-            write(&dir.join(file), &read(&self.dir.join(file))?, PUBLIC)?;
-        }
-        Ok(dir)
+        write(&self.record(ISSUED_DIR, name, &serial(certificate.der())?), &certificate.pem(), PUBLIC)?;
+        Ok(certificate.pem())
+    }
+
+    /// The file of a certificate in one of the two directories.
+    fn record(&self, dir: &str, name: &CertificateName, serial: &[u8]) -> PathBuf {
+        let serial = SerialNumber::from_slice(serial).to_string().replace(':', "");
+        self.dir.join(dir).join(format!("{name}.{serial}.pem"))
     }
 
     /// Revokes all certificates with these names. After a partial failure, a retry completes the work.
@@ -168,7 +209,7 @@ impl Authority {
         let mut list = Vec::new();
         for (dir, is_revoked) in [(ISSUED_DIR, false), (REVOKED_DIR, true)] {
             for (name, path) in self.certificates(dir, None)? {
-                let ends = tls::end_of(&*verifier, &tls::read::<CertificateDer<'_>>(&path)?)?;
+                let ends = tls::validity(&*verifier, &tls::read::<CertificateDer<'_>>(&path)?)?.ends;
                 list.push(Issued { name, ends, is_revoked });
             }
         }
@@ -188,7 +229,9 @@ impl Authority {
         let mut certificates = Vec::new();
         for file in files {
             let path = file?.path();
-            let name = path.file_name().and_then(|name| name.to_str()?.split('.').next()?.parse().ok());
+            let name = path
+                .file_name()
+                .and_then(|name| name.to_str()?.strip_suffix(".pem")?.split('.').next()?.parse().ok());
             certificates.extend(name.map(|name: CertificateName| (name, path)));
         }
         certificates.retain(|(name, _)| of.is_none_or(|of| of == name));
@@ -229,6 +272,27 @@ impl Authority {
     }
 }
 
+/// The public key of a certificate that [`Authority::issue`] has made: an uncompressed point of P-256.
+struct PublicKey([u8; 65]);
+
+impl PublicKey {
+    fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+        let info = webpki::EndEntityCert::try_from(certificate).ok()?.subject_public_key_info();
+        let key = Self(*info.last_chunk()?);
+        (key.subject_public_key_info() == *info).then_some(key)
+    }
+}
+
+impl PublicKeyData for PublicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
 /// The parameters of the CA certificate. Its name is derived from its key, so two CAs have different names.
 fn ca_params(key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
@@ -247,15 +311,6 @@ fn common_name(name: String) -> DistinguishedName {
     distinguished
 }
 
-fn serial(certificate: &CertificateDer<'_>) -> anyhow::Result<Vec<u8>> {
-    Ok(webpki::EndEntityCert::try_from(certificate)?.serial().to_vec())
-}
-
-/// File mode of certificates.
-const PUBLIC: u32 = 0o644;
-/// File mode of private keys.
-const PRIVATE: u32 = 0o600;
-
 fn make_private_dir(path: &Path) -> anyhow::Result<()> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
     made.with_context(|| format!("cannot create {}", path.display()))
@@ -265,24 +320,11 @@ fn read(path: &Path) -> anyhow::Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
-/// Replaces a file atomically.
-fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
-    let new = path.with_extension("new");
-    let written = || {
-        if new.exists() {
-            fs::remove_file(&new)?;
-        }
-        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, path)
-    };
-    written().with_context(|| format!("cannot write {}", path.display()))
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
+
+    use proto::pb::ops::v1::{Cost, Finding};
 
     use super::*;
     use crate::cluster::net::tls::Tls;
@@ -325,6 +367,61 @@ mod tests {
         assert_eq!(list.iter().map(|issued| issued.is_revoked).collect::<Vec<_>>(), [false, true, true]);
         let left = list[0].ends.duration_since(SystemTime::now()).expect("it is valid");
         assert!((29 * DAY..=30 * DAY).contains(&left), "{left:?}");
+    }
+
+    /// A new authority, and the files of node 2 with a certificate for 730 days, of which `left` remain.
+    fn aged(dir: &Path, left: u32) -> (Authority, Tls) {
+        let (authority, name) = (Authority::at(dir), "node-2".parse().expect("a name"));
+        authority.init().expect("a new one");
+        let ends = SystemTime::now() + left * DAY;
+        let files = authority.issue(&name, ends).expect("a certificate");
+        let key = KeyPair::from_pem(&read(&files.join(KEY_FILE)).expect("a file")).expect("a key");
+        let old = authority.sign(&name, &key, ends - 730 * DAY..ends).expect("a certificate");
+        fs::write(files.join(CERTIFICATE_FILE), old).expect("a file");
+        (authority, Tls::load(&files).expect("it is valid"))
+    }
+
+    #[test]
+    fn a_failing_renewal_is_a_note_for_months_and_then_a_warning() {
+        for (left, expected) in
+            [(245, None), (242, Some(Cost::Nothing)), (46, Some(Cost::Nothing)), (44, Some(Cost::Attention))]
+        {
+            let dir = tempfile::tempdir().expect("a directory");
+            let (_, tls) = aged(dir.path(), left);
+            tls.renewal_failure.set(tls.serial_to_renew().map(|_| "why".to_owned()));
+            let found = tls.findings().pop();
+            assert_eq!(found.as_ref().map(Finding::cost), expected, "{left}");
+            let end = format!("expires in {} days; why; renew it with `holdfast pki renew`", left - 1);
+            assert!(found.iter().all(|found| found.text.ends_with(&end)), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_is_extended_only_for_its_owner_and_stays_revocable() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (authority, tls) = aged(dir.path(), 100);
+        let (name, number) = (tls.name(), tls.serial_to_renew().expect("it is due"));
+        let file = tls.dir().join(CERTIFICATE_FILE);
+        let old = read(&file).expect("a file");
+        authority.extend(&"node-3".parse().expect("a name"), &number).expect_err("it is of another node");
+
+        let key = KeyPair::generate().expect("a key");
+        let for_other_key = authority.sign(&name, &key, SystemTime::now()..SystemTime::now() + 730 * DAY);
+        for unusable in ["", &old, &for_other_key.expect("a certificate")] {
+            tls.install(unusable).expect_err("it is no renewal");
+            assert_eq!(read(&file).expect("a file"), old);
+        }
+        tls.install(&authority.extend(&name, &number).expect("its own")).expect("it fits the key");
+        assert!((729 * DAY..=730 * DAY).contains(&tls.valid_for()), "{:?}", tls.valid_for());
+
+        // A backup of the CA knows only the old certificate.
+        fs::write(authority.record(ISSUED_DIR, &name, &number), old).expect("a file");
+        assert_eq!(authority.list().expect("an authority").len(), 2, "one record for each key");
+        authority.revoke(std::slice::from_ref(&name)).expect("it has one");
+        let error = authority.extend(&name, &number).expect_err("it is revoked").to_string();
+        assert!(error.contains("is revoked"), "{error}");
+        fs::copy(dir.path().join(REVOKED_FILE), tls.dir().join(REVOKED_FILE)).expect("a file");
+        Tls::load(tls.dir()).expect_err("the extended certificate is revoked, too");
     }
 
     #[test]

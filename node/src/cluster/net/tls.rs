@@ -21,11 +21,14 @@
 //!   connections of a cluster at the same moment.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use anyhow::{Context, ensure};
+use proto::pb::ops::v1::{Cost, Finding};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -47,6 +50,7 @@ use tracing::{info, warn};
 
 use crate::cluster::net::access::CertificateName;
 use crate::support::error_chain::chain;
+use crate::support::health_warning::{HealthWarning, finding};
 use crate::support::tasks;
 
 /// The file with the certificates of the CA.
@@ -79,6 +83,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long before a certificate expires `holdfast status` begins to warn.
 const WARN_BEFORE: Duration = Duration::from_secs(45 * 24 * 60 * 60);
+
+/// New certificates are backdated by this much, in case the clock of another machine is behind.
+pub(super) const CLOCKS_DIFFER_BY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// File mode of certificates.
+pub(super) const PUBLIC: u32 = 0o644;
+/// File mode of private keys.
+pub(super) const PRIVATE: u32 = 0o600;
 
 /// Why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -124,6 +136,8 @@ pub struct Tls {
     current: watch::Sender<Arc<Credentials>>,
     /// Why the newest files could not be loaded. `None` if they are in use.
     problem: Mutex<Option<String>>,
+    /// Why the last attempt to renew the certificate has failed.
+    pub(crate) renewal_failure: HealthWarning,
 }
 
 /// The modification time and size of each file, to detect that a file was replaced.
@@ -142,7 +156,8 @@ fn stamp(dir: &Path) -> Stamp {
 #[derive(Debug)]
 struct Credentials {
     name: CertificateName,
-    ends: SystemTime,
+    certificate: CertificateDer<'static>,
+    validity: Validity,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
@@ -178,6 +193,7 @@ impl Tls {
             stamp,
             current: watch::Sender::new(Arc::new(credentials)),
             problem: Mutex::default(),
+            renewal_failure: HealthWarning::default(),
         })
     }
 
@@ -190,26 +206,56 @@ impl Tls {
     /// How long this process's certificate is still valid. Zero if it has expired.
     #[must_use]
     pub fn valid_for(&self) -> Duration {
-        self.current().ends.duration_since(SystemTime::now()).unwrap_or_default()
+        self.current().validity.ends.duration_since(SystemTime::now()).unwrap_or_default()
     }
 
-    /// Problems that need attention.
-    #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The serial number of the certificate, if it is in the last third of its lifetime.
+    pub(crate) fn serial_to_renew(&self) -> Option<Vec<u8>> {
+        let current = self.current();
+        let is_due = self.valid_for() <= current.validity.lifetime / 3;
+        serial(&current.certificate).ok().filter(|_| is_due)
+    }
+
+    /// Stores and uses a renewed certificate, if it fits the other files. Blocks.
+    pub(crate) fn install(&self, certificate: &str) -> anyhow::Result<()> {
+        let parsed = CertificateDer::from_pem_slice(certificate.as_bytes())?;
+        let new = Credentials::with(&self.dir, vec![parsed]).context("the renewed certificate is refused")?;
+        ensure!(new.name == self.name(), "the renewed certificate is for {}", new.name);
+        ensure!(
+            new.validity.ends > self.current().validity.ends,
+            "the renewed certificate expires no later than the old one: check the clocks"
+        );
+        write(&self.dir.join(CERTIFICATE_FILE), certificate, PUBLIC)?;
+        self.load_again();
+        Ok(())
+    }
+
+    /// Problems with the files, and an expiry that no renewal has prevented.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
         let problem = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let left = self.valid_for();
-        let ending = (left < WARN_BEFORE).then(|| {
+        let failure = self.serial_to_renew().and(self.renewal_failure.get().pop());
+        // A short-lived certificate must get its chance to be renewed first.
+        let is_urgent = left <= WARN_BEFORE.min(self.current().validity.lifetime / 4);
+        let ending = (is_urgent || failure.is_some()).then(|| {
             let when = match left.as_secs() / (24 * 60 * 60) {
                 _ if left.is_zero() => "has expired: no new connection is possible".to_owned(),
                 days => format!("expires in {days} days"),
             };
-            format!(
-                "the certificate {} in {} {when}; renew it with `holdfast pki renew`",
+            let text = format!(
+                "the certificate {} in {} {when}; {}renew it with `holdfast pki renew`",
                 self.name(),
-                self.dir.display()
-            )
+                self.dir.display(),
+                failure.map(|failure| failure + "; ").unwrap_or_default()
+            );
+            // The CA may be offline on purpose, so a failure is at first only a note.
+            finding(if is_urgent { Cost::Attention } else { Cost::Nothing }, text)
         });
-        problem.into_iter().chain(ending).collect()
+        problem.map(|text| finding(Cost::Attention, text)).into_iter().chain(ending).collect()
     }
 
     /// Starts a thread that reads the files again whenever they have changed, until `self` is dropped. New
@@ -344,20 +390,31 @@ pub(crate) fn name_in(certificate: &CertificateDer<'_>) -> Option<CertificateNam
     names.find_map(|name| name.strip_suffix(DOMAIN)?.strip_suffix('.')?.parse().ok())
 }
 
-/// When a certificate expires. `verifier` must accept the certificate.
-pub(crate) fn end_of(
+/// When a certificate is valid.
+#[derive(Debug)]
+pub(super) struct Validity {
+    pub(super) ends: SystemTime,
+    /// For how long it was issued, without the time by which it was backdated.
+    pub(super) lifetime: Duration,
+}
+
+/// Reads the dates of a certificate. `verifier` must accept the certificate.
+pub(super) fn validity(
     verifier: &dyn ClientCertVerifier,
     chain: &[CertificateDer<'_>],
-) -> Result<SystemTime, rustls::Error> {
-    // Verifying at the latest possible time fails with an error that contains the expiry date.
-    let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
-    match verify(verifier, chain, end_of_time) {
-        Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
-            Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(not_after.as_secs()))
-        }
+) -> Result<Validity, rustls::Error> {
+    // Verifying at the earliest or the latest possible time fails with an error that contains the date.
+    let bound = |at| match verify(verifier, chain, UnixTime::since_unix_epoch(at)) {
+        Err(rustls::Error::InvalidCertificate(
+            CertificateError::ExpiredContext { not_after: date, .. }
+            | CertificateError::NotValidYetContext { not_before: date, .. },
+        )) => Ok(Duration::from_secs(date.as_secs())),
         Err(error) => Err(error),
         Ok(()) => Err(CertificateError::BadEncoding.into()),
-    }
+    };
+    let (begins, ends) = (bound(Duration::ZERO).unwrap_or_default(), bound(Duration::MAX)?);
+    let lifetime = ends.saturating_sub(begins + CLOCKS_DIFFER_BY);
+    Ok(Validity { ends: SystemTime::UNIX_EPOCH + ends, lifetime })
 }
 
 /// The crypto provider for all connections. See `docs/internals/decisions.md` for the choice.
@@ -372,6 +429,25 @@ pub(crate) fn read<T: PemObject>(path: &Path) -> Result<Vec<T>, TlsError> {
     let content = |source| TlsError::Content { path: path.to_owned(), source };
     let objects = T::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>().map_err(content)?;
     if objects.is_empty() { Err(content(pem::Error::NoItemsFound)) } else { Ok(objects) }
+}
+
+pub(super) fn serial(certificate: &CertificateDer<'_>) -> anyhow::Result<Vec<u8>> {
+    Ok(webpki::EndEntityCert::try_from(certificate)?.serial().to_vec())
+}
+
+/// Replaces a file atomically.
+pub(super) fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+    let new = path.with_extension("new");
+    let written = || {
+        if new.exists() {
+            fs::remove_file(&new)?;
+        }
+        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&new)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&new, path)
+    };
+    written().with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Reads the certificates of a CA.
@@ -487,9 +563,14 @@ impl ServerCertVerifier for ShortChains<WebPkiServerVerifier> {
 
 impl Credentials {
     fn load(dir: &Path) -> Result<Self, TlsError> {
+        Self::with(dir, read(&dir.join(CERTIFICATE_FILE))?)
+    }
+
+    /// Loads the other files of `dir` for a chain of certificates, which must not be empty.
+    fn with(dir: &Path, certificates: Vec<CertificateDer<'static>>) -> Result<Self, TlsError> {
         let roots = read_roots(&dir.join(CA_FILE))?;
         let path = dir.join(CERTIFICATE_FILE);
-        let certificates: Vec<CertificateDer<'static>> = read(&path)?;
+        let certificate = certificates[0].clone();
         let key = read::<PrivateKeyDer<'static>>(&dir.join(KEY_FILE))?.remove(0);
         let revoked_file = dir.join(REVOKED_FILE);
         let revoked = if revoked_file.exists() { read(&revoked_file)? } else { Vec::new() };
@@ -506,10 +587,10 @@ impl Credentials {
             .build()
             .map_err(of_revoked)?;
 
-        let name = name_in(&certificates[0]).ok_or_else(|| TlsError::Nameless { path: path.clone() })?;
+        let name = name_in(&certificate).ok_or_else(|| TlsError::Nameless { path: path.clone() })?;
         let failed = |source| TlsError::Certificate { path: path.clone(), source };
         verify(&*verifier, &certificates, UnixTime::now()).map_err(failed)?;
-        let ends = end_of(&*verifier, &certificates).map_err(failed)?;
+        let validity = validity(&*verifier, &certificates).map_err(failed)?;
 
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(VERSIONS)
@@ -529,7 +610,7 @@ impl Credentials {
             .with_client_auth_cert(certificates, key)
             .map_err(failed)?;
         client.resumption = Resumption::disabled();
-        Ok(Self { name, ends, server: Arc::new(server), client: Arc::new(client), verifier })
+        Ok(Self { name, certificate, validity, server: Arc::new(server), client: Arc::new(client), verifier })
     }
 }
 
@@ -537,23 +618,6 @@ impl Credentials {
 mod tests {
     use super::*;
     use crate::cluster::net::pki::Authority;
-
-    #[test]
-    fn the_end_of_a_certificate_is_announced_weeks_before() {
-        const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-        let dir = tempfile::tempdir().expect("a directory");
-        let authority = Authority::at(dir.path());
-        authority.init().expect("a new one");
-        let warnings = |days: u32| {
-            let name = "node-2".parse().expect("a name");
-            let files = authority.issue(&name, SystemTime::now() + days * DAY).expect("a certificate");
-            Tls::load(&files).expect("it is valid").warnings()
-        };
-        assert_eq!(warnings(46), Vec::<String>::new());
-        let soon = warnings(44);
-        assert!(soon.len() == 1 && soon[0].contains("node-2"), "{soon:?}");
-        assert!(soon[0].contains("expires in 43 days; renew it with `holdfast pki renew`"), "{soon:?}");
-    }
 
     #[test]
     fn a_certificate_may_come_with_few_others() {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use proto::pb::ops::v1::{NodeReport, NonDurableOpens};
 use proto::pb::raft::v1 as pb;
 use statedb::{DurableFileId, NodeId};
+use tonic::Status;
 
 use super::network::{self, Peers};
 use crate::cluster::liveness::Liveness;
@@ -17,6 +18,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a report that lists non-durable opens, which are read from the databases of a busy `smbd`.
 /// The operator's command waits for 5 s.
 pub const REPORT_ON_OPENS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a node may take to sign a certificate, and to sync its record.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends requests that do not concern Raft.
 #[derive(Clone, Copy)]
@@ -53,6 +57,18 @@ impl PeerClient<'_> {
         let Some(mut peer) = self.peers.bulk(peer.0) else { return false };
         let request = pb::ListClientsRequest { envelope: Some(peer.envelope), clients };
         network::within(REPORT_TIMEOUT, peer.client.list_clients(request)).await.is_ok()
+    }
+
+    /// Asks a peer to extend this node's certificate. `None` if the peer lacks the key of the CA.
+    pub(crate) async fn renew_certificate(
+        self,
+        peer: NodeId,
+        serial: Vec<u8>,
+    ) -> Result<Option<String>, Status> {
+        let Some(mut peer) = self.peers.control(peer.0) else { return Ok(None) };
+        let request = pb::RenewCertificateRequest { envelope: Some(peer.envelope), serial };
+        let response = network::within(RENEWAL_TIMEOUT, peer.client.renew_certificate(request)).await?;
+        Ok(response.into_inner().certificate)
     }
 
     /// Asks all peers that are reachable about themselves. A peer that does not respond in time is left out.

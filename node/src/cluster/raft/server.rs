@@ -33,6 +33,13 @@ pub trait PeerRequestHandler: Send + Sync + 'static {
     /// This node's status report.
     fn report(&self, request: pb::ReportRequest) -> impl Future<Output = NodeReport> + Send;
 
+    /// Extends a certificate of the node `of`. See `RenewCertificateResponse`.
+    fn renew_certificate(
+        &self,
+        of: NodeId,
+        serial: Vec<u8>,
+    ) -> impl Future<Output = anyhow::Result<Option<String>>> + Send;
+
     /// Remembers which clients are connected to the SMB service of another node.
     fn remember_clients(
         &self,
@@ -53,6 +60,10 @@ impl PeerRequestHandler for NoPeerRequests {
 
     async fn is_settled(&self, _: DurableFileId, _: u64) -> bool {
         false
+    }
+
+    async fn renew_certificate(&self, _: NodeId, _: Vec<u8>) -> anyhow::Result<Option<String>> {
+        Ok(None)
     }
 
     async fn remember_clients(&self, _: NodeId, _: Vec<pb::ConnectedClients>) -> Result<(), WireError> {
@@ -211,6 +222,17 @@ impl<A: PeerRequestHandler> Raft for RaftService<A> {
             .hand_over(request.to.map(NodeId))
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(pb::HandOverResponse {}))
+    }
+
+    async fn renew_certificate(
+        &self,
+        request: Request<pb::RenewCertificateRequest>,
+    ) -> Result<Response<pb::RenewCertificateResponse>, Status> {
+        let (caller, request) = of(request)?;
+        let from = self.check(&caller, request.envelope)?;
+        let signed = self.handler.renew_certificate(NodeId(from), request.serial).await;
+        let certificate = signed.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
+        Ok(Response::new(pb::RenewCertificateResponse { certificate }))
     }
 
     async fn list_clients(
