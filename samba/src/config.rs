@@ -31,14 +31,26 @@ const NEEDED: [(&str, bool); 4] = [
 const NEEDED_FOR_OPLOCKS: [(&str, bool); 2] = [("oplocks", true), ("fake oplocks", false)];
 
 /// The global options that must be equal on all file servers. Samba derives its ServerGuid from `netbios
-/// name`, and a client gives up on a server whose ServerGuid, dialect or capabilities change (MS-SMB2
-/// 3.2.5.2).
-const OF_SERVER: [&str; 7] =
-    ["netbios name", "workgroup", "server role", "security", "clustering", MAX_PROTOCOL, "smb2 leases"];
+/// name`, and a client gives up on a server whose ServerGuid, dialect, security mode or capabilities change
+/// (MS-SMB2 3.2.5.2).
+const OF_SERVER: [&str; 12] = [
+    "netbios name",
+    "workgroup",
+    "server role",
+    "security",
+    "clustering",
+    MAX_PROTOCOL,
+    "smb2 leases",
+    "realm",
+    "kerberos method",
+    "server signing",
+    ENCRYPTION,
+    "server multi channel support",
+];
 
 /// The share options that must be equal on all file servers. They determine the ids and names of the share's
 /// files, and who may reclaim a handle.
-const OF_SHARE: [&str; 14] = [
+const OF_SHARE: [&str; 15] = [
     "path",
     "available",
     "vfs objects",
@@ -53,8 +65,10 @@ const OF_SHARE: [&str; 14] = [
     "write list",
     "force user",
     "force group",
+    ENCRYPTION,
 ];
 
+const ENCRYPTION: &str = "server smb encrypt";
 const MAX_PROTOCOL: &str = "server max protocol";
 
 /// The options that a share needs so that clients try the targets of its DFS links in the given order.
@@ -87,8 +101,8 @@ pub struct SambaConfig {
     pub pid_directory: PathBuf,
     /// The directory of `secrets.tdb` and `passdb.tdb`.
     pub private_dir: PathBuf,
-    /// Whether the server is a member of a domain, and so needs winbindd.
-    pub is_domain_member: bool,
+    /// Set if the server is a member of a domain, and so needs winbindd.
+    pub domain: Option<Domain>,
     /// Whether the server's local users are in `passdb.tdb`.
     pub has_own_passdb: bool,
     /// The global options that must be equal on all file servers, with their values in upper case.
@@ -102,6 +116,21 @@ pub struct SambaConfig {
     pub shares: Vec<ShareSection>,
     /// `None` if users may not create shares.
     usershares: Option<Usershares>,
+}
+
+/// The options of a domain member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Domain {
+    /// The domain's short name (`workgroup`), in upper case.
+    pub name: String,
+    /// The name of the machine account (`netbios name`), in upper case.
+    pub account: String,
+    /// All `idmap config` options, one per line.
+    pub idmap: String,
+    /// Whether the domain's users get their uids in the order in which this server first sees them.
+    pub allocates_ids: bool,
+    /// Whether winbindd changes the machine password periodically.
+    pub changes_password: bool,
 }
 
 /// The shares that users create with `net usershare`.
@@ -220,8 +249,7 @@ impl SambaConfig {
             lock_directory: global("lock directory").into(),
             pid_directory: global("pid directory").into(),
             private_dir: global("private dir").into(),
-            is_domain_member: ["ADS", "DOMAIN"].contains(&global("security"))
-                || global("server role") == "member server",
+            domain: dump.domain(),
             has_own_passdb: global("passdb backend") == "tdbsam",
             server_options: OF_SERVER.map(|option| (option, global(option).to_uppercase())).into(),
             clustering: dump.is_set(GLOBAL, "clustering").then(clustering),
@@ -304,6 +332,29 @@ impl TestparmOutput {
         }
         let indices = sections.iter().enumerate().map(|(index, (name, _))| (name.clone(), index)).collect();
         Self { sections, indices }
+    }
+
+    fn domain(&self) -> Option<Domain> {
+        let global = |parameter: &str| self.parameter(GLOBAL, parameter);
+        if !["ADS", "DOMAIN"].contains(&global("security")) && global("server role") != "member server" {
+            return None;
+        }
+        let (_, options) = &self.sections[*self.indices.get(GLOBAL)?];
+        let idmap = options.iter().filter(|(option, _)| option.starts_with("idmap config"));
+        // A range may be written with spaces.
+        let line =
+            |(option, value): (_, &String)| format!("{option} = {}\n", value.to_lowercase().replace(' ', ""));
+        let backend = match global(&format!("idmap config {}:backend", global("workgroup").to_lowercase())) {
+            "" => global("idmap config *:backend"),
+            own => own,
+        };
+        Some(Domain {
+            name: global("workgroup").to_uppercase(),
+            account: global("netbios name").to_uppercase(),
+            idmap: idmap.map(line).collect(),
+            allocates_ids: backend.eq_ignore_ascii_case("tdb"),
+            changes_password: global("machine password timeout") != "0",
+        })
     }
 
     /// The sections of file shares.
@@ -530,6 +581,18 @@ mod tests {
         assert_eq!(dump.wrong_options("data").count(), 0);
         let wrong: Vec<_> = dump.wrong_options("scratch").map(|problem| problem.to_string()).collect();
         assert_eq!(wrong, ["[scratch] has \"posix locking = Yes\"; set \"posix locking = no\""]);
+    }
+
+    #[test]
+    fn the_idmap_backend_of_the_own_domain_counts() {
+        let member = "[global]\nsecurity = ADS\nworkgroup = Ours\nidmap config * : backend = tdb\n";
+        let domain = |line| TestparmOutput::parse(&format!("{member}{line}")).domain().expect("a member");
+        assert!(domain("").allocates_ids);
+        assert!(domain("idmap config OTHER : backend = rid").allocates_ids);
+        assert!(!domain("idmap config OURS : backend = rid").allocates_ids);
+        assert_eq!(domain("idmap config OURS : range = 1 - 9"), domain("idmap config ours:range = 1-9"));
+        assert_ne!(domain("idmap config ours:range = 2-9"), domain("idmap config ours:range = 1-9"));
+        assert_eq!(TestparmOutput::parse(PRINTED).domain(), None);
     }
 
     #[test]

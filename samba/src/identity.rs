@@ -6,7 +6,9 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::config::Domain;
 use crate::process::{self, CommandError};
+use crate::tdb::{LibtdbError, Tdb, TdbFile};
 
 /// The timeout for each tool. They take some 10 ms, or seconds if there are many users.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,20 +74,52 @@ impl Tools {
     /// Checks whether winbindd responds, and whether it reaches a domain controller.
     #[must_use]
     pub fn logon(&self) -> Logon {
-        let wbinfo = self.directory.join("wbinfo");
-        let ask = |argument| process::output(wbinfo.as_os_str(), &[OsStr::new(argument)], TIMEOUT);
-        match ask("--ping") {
+        match self.wbinfo("--ping") {
             Err(error @ CommandError::Spawn { .. }) => Logon::Unknown(error),
             Err(_) => Logon::NoWinbindd,
-            Ok(_) if ask("--ping-dc").is_ok() => Logon::Works,
+            Ok(_) if self.wbinfo("--ping-dc").is_ok() => Logon::Works,
             Ok(_) => Logon::NoDomainController,
         }
+    }
+
+    /// The gid to which winbindd maps a group. `None` if the group has none, or winbindd does not answer.
+    #[must_use]
+    pub fn gid(&self, sid: &str) -> Option<u32> {
+        self.wbinfo(&format!("--sid-to-gid={sid}")).ok()?.trim().parse().ok()
+    }
+
+    fn wbinfo(&self, argument: &str) -> Result<String, CommandError> {
+        process::output(self.directory.join("wbinfo").as_os_str(), &[OsStr::new(argument)], TIMEOUT)
     }
 
     fn ask(&self, tool: &str, arguments: &[&str]) -> Result<String, CommandError> {
         let configfile = [OsStr::new("--configfile"), self.smb_conf.as_os_str()];
         let arguments: Vec<_> = arguments.iter().map(OsStr::new).chain(configfile).collect();
         process::output(self.directory.join(tool).as_os_str(), &arguments, TIMEOUT)
+    }
+}
+
+/// Tells machine passwords apart. Nothing in it is derived from the password.
+#[derive(Debug)]
+pub struct PasswordOrigin {
+    /// When the password was set, in seconds since 1970.
+    pub set_at: u32,
+    /// The random SID of the `secrets.tdb`. It differs if two machines have joined in the same second.
+    pub machine_sid: Vec<u8>,
+}
+
+impl PasswordOrigin {
+    /// Reads `secrets.tdb`. `None` if the machine has not joined the domain.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read.
+    pub fn read(private_dir: &Path, domain: &Domain) -> Result<Option<Self>, LibtdbError> {
+        let read =
+            |key: String| TdbFile::peek_at(&Tdb::load()?, &private_dir.join("secrets.tdb"), key.as_bytes());
+        let set_at = read(format!("SECRETS/MACHINE_LAST_CHANGE_TIME/{}", domain.name))?.unwrap_or_default();
+        let machine_sid = read(format!("SECRETS/SID/{}", domain.account))?.unwrap_or_default();
+        Ok(set_at.first_chunk().map(|set_at| Self { set_at: u32::from_le_bytes(*set_at), machine_sid }))
     }
 }
 

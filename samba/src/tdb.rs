@@ -48,6 +48,9 @@ const TDB_DISALLOW_NESTING: c_int = 1024;
 const TDB_INCOMPATIBLE_HASH: c_int = 2048;
 const TDB_MUTEX_LOCKING: c_int = 4096;
 
+/// The flag of `tdb_open` with which the file is read, not mapped.
+const TDB_NOMMAP: c_int = 8;
+
 /// The flag of `tdb_store` that overwrites an existing record.
 const TDB_REPLACE: c_int = 1;
 
@@ -261,6 +264,12 @@ impl TdbFile {
     pub fn peek(libtdb: &Tdb, path: &Path) -> Result<Vec<RawRecord>, LibtdbError> {
         // libtdb takes no locks in a database that is open for reading only.
         Self::open_as(libtdb, path, 0, libc::O_RDONLY)?.records()
+    }
+
+    /// One record of a database, read without any lock.
+    pub(crate) fn peek_at(libtdb: &Tdb, path: &Path, key: &[u8]) -> Result<Option<Vec<u8>>, LibtdbError> {
+        // An administrator may copy another file over this one. With a mapping, that would raise SIGBUS.
+        Self::open_as(libtdb, path, TDB_NOMMAP, libc::O_RDONLY)?.fetch(key)
     }
 
     fn open_as(libtdb: &Tdb, path: &Path, flags: c_int, access: c_int) -> Result<Self, LibtdbError> {

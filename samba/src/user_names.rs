@@ -31,6 +31,8 @@ pub struct UserNames {
     smb_conf: Option<PathBuf>,
     /// Names by SID. A SID that was not looked up has no entry. A SID without a name has an empty string.
     names: BTreeMap<String, String>,
+    /// The names of domains, by their SIDs. `None` if the lookup has failed.
+    domains: BTreeMap<String, Option<String>>,
     winbind_answers: bool,
     has_read_local: bool,
 }
@@ -43,6 +45,7 @@ impl UserNames {
             tools: tools.to_owned(),
             smb_conf: smb_conf.map(Path::to_owned),
             names: BTreeMap::new(),
+            domains: BTreeMap::new(),
             winbind_answers: true,
             has_read_local: false,
         }
@@ -80,10 +83,9 @@ impl UserNames {
         if user.starts_with("S-1-") {
             return Some(user.to_owned());
         }
-        let argument = format!("--name-to-sid={user}");
-        let asked = process::output(self.tools.join("wbinfo").as_os_str(), &[OsStr::new(&argument)], TIMEOUT);
+        let asked = self.wbinfo(&format!("--name-to-sid={user}"));
         // It prints the SID and the type: S-1-5-21-… SID_USER (1).
-        let sid = asked.ok().and_then(|printed| printed.split_whitespace().next().map(str::to_owned));
+        let sid = asked.and_then(|printed| printed.split_whitespace().next().map(str::to_owned));
         sid.filter(|sid| sid.starts_with("S-1-")).or_else(|| {
             self.read_local();
             let is_meant = |name: &String| name.eq_ignore_ascii_case(user);
@@ -100,12 +102,34 @@ impl UserNames {
         if !self.winbind_answers || sids.is_empty() {
             return;
         }
-        let argument = format!("--lookup-sids={}", sids.join(","));
-        match process::output(self.tools.join("wbinfo").as_os_str(), &[OsStr::new(&argument)], TIMEOUT) {
-            Ok(printed) => self.names.extend(names_in(&printed)),
+        let Some(printed) = self.wbinfo(&format!("--lookup-sids={}", sids.join(","))) else {
             // `wbinfo` is not installed, winbindd is not running, or the call has timed out.
-            Err(_) => self.winbind_answers = false,
+            self.winbind_answers = false;
+            return;
+        };
+        for (sid, name) in names_in(&printed) {
+            // `--lookup-sids` may print this in place of the domain, before the separator and the user.
+            let name = match name.strip_prefix("<none>") {
+                Some(rest) => self.domain_of(&sid, rest).map(|domain| domain + rest).unwrap_or_default(),
+                None => name,
+            };
+            self.names.insert(sid, name);
         }
+    }
+
+    /// The name of a user's domain, looked up once for each domain. `rest` follows it in the user's name.
+    fn domain_of(&mut self, sid: &str, rest: &str) -> Option<String> {
+        let (domain, _rid) = sid.rsplit_once('-')?;
+        if !self.domains.contains_key(domain) {
+            let printed = self.wbinfo(&format!("--sid-to-name={sid}")).unwrap_or_default();
+            let name = printed.split_once(rest.chars().next()?).map(|(name, _)| name.to_owned());
+            self.domains.insert(domain.to_owned(), name);
+        }
+        self.domains[domain].clone()
+    }
+
+    fn wbinfo(&self, argument: &str) -> Option<String> {
+        process::output(self.tools.join("wbinfo").as_os_str(), &[OsStr::new(argument)], TIMEOUT).ok()
     }
 
     /// Reads the user database of this machine, once.

@@ -3,6 +3,7 @@
 //! To compare a new fact between nodes, add a [`Kind`] and report its values from one of these probes. To
 //! compare a new option of `smb.conf`, add its name to one of the lists in `samba::config`.
 
+mod domain;
 mod storage;
 
 use std::fs;
@@ -14,11 +15,12 @@ use std::time::{Duration, Instant, SystemTime};
 use nix::sys::statvfs::statvfs;
 use proto::pb::ops::v1::{Cost, Facts, Finding};
 use samba::config::Overlap;
-use samba::identity::{Logon, Tools};
+use samba::identity::Tools;
 use samba::{CommandError, VersionError};
 use statedb::State;
 use tokio_util::sync::CancellationToken;
 
+use self::domain::Member;
 use self::storage::Storage;
 use super::config::SambaConfig;
 use super::context::Context;
@@ -105,15 +107,14 @@ pub(super) fn start(
         directories.iter().find_map(|directory| lack_of_space(directory, needed)).into()
     });
 
-    if shares.config().is_domain_member {
+    if shares.config().domain.is_some() {
         addresses.set_fitness(Fitness::Unknown);
     }
-    let shares = Arc::clone(shares);
+    let (shares, mut member) = (Arc::clone(shares), Member::new(tools, has_dfs));
     survey.start("winbindd", LOGON_INTERVAL, stop, move || {
-        let (fitness, finding) =
-            if shares.config().is_domain_member { logon(&tools) } else { (Fitness::Fit, None) };
+        let (fitness, found) = member.probe(&shares.config());
         addresses.set_fitness(fitness);
-        finding.into()
+        found
     });
 }
 
@@ -146,30 +147,6 @@ fn lack_of_space(directory: &Path, needed: u64) -> Option<Finding> {
         );
         finding(Cost::Protection, text)
     })
-}
-
-/// Whether a member of a domain can log users on.
-fn logon(tools: &Tools) -> (Fitness, Option<Finding>) {
-    let (fitness, cost, text) = match tools.logon() {
-        Logon::Works => return (Fitness::Fit, None),
-        Logon::NoWinbindd => (
-            Fitness::Unfit,
-            Cost::Service,
-            "winbindd does not answer, so no user of the domain can log on, and the node takes no public address: start winbindd".to_owned(),
-        ),
-        // All nodes may be in this state, and clients with a Kerberos ticket can still log on.
-        Logon::NoDomainController => (
-            Fitness::LastResort,
-            Cost::Protection,
-            "winbindd reaches no domain controller, so logons fail, and the node takes a public address only if no other node does: see `wbinfo --ping-dc`".to_owned(),
-        ),
-        Logon::Unknown(error) => (
-            Fitness::Fit,
-            Cost::Protection,
-            format!("it is unknown whether users of the domain can log on ({}): install wbinfo", chain(&error)),
-        ),
-    };
-    (fitness, Some(finding(cost, text)))
 }
 
 /// The installed `smbd`, which may be newer than the running one. On a standby, none runs before a failover.
@@ -237,7 +214,7 @@ impl Sids {
 
     fn facts(&self, config: &samba::config::SambaConfig) -> Result<Vec<Facts>, CommandError> {
         // On a domain member, the machine SID is not compared: it matters only as the prefix of local users.
-        let mut facts = vec![match config.is_domain_member {
+        let mut facts = vec![match config.domain.is_some() {
             true => DOMAIN_SID.facts([("", self.tools.domain_sid()?)]),
             false => MACHINE_SID.facts([("", self.tools.machine_sid()?)]),
         }];

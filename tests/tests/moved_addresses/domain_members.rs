@@ -26,7 +26,8 @@ async fn join(cluster: &mut Cluster, node: usize) -> PathBuf {
     let (site, config) = (cluster.site(), cluster.config_file(node).to_owned());
     let tool = |name: &str| config.with_file_name(name);
     let (testparm, is_down) = (site.tools().testparm().display().to_string(), tool("winbindd-is-down"));
-    write_program(&tool("testparm"), &format!("{testparm} \"$@\" | sed 's/security = .*/security = ADS/'"));
+    let changes = "s/security = .*/security = ADS/; s/: backend = tdb/: backend = autorid/";
+    write_program(&tool("testparm"), &format!("{testparm} \"$@\" | sed '{changes}'"));
     write_program(&tool("wbinfo"), &format!("test ! -e {}", is_down.display()));
     write_program(&tool("net"), "echo SID for domain EXAMPLE is: S-1-5-21-1-2-3");
     symlink(site.tools().pdbedit(), tool("pdbedit")).unwrap();

@@ -1,0 +1,115 @@
+//! The probe of a domain member: whether users can log on here, and are the same users as on other nodes.
+
+use chrono::DateTime;
+use proto::pb::ops::v1::{Cost, Finding};
+use samba::config::{Domain, SambaConfig};
+use samba::identity::{Logon, PasswordOrigin, Tools};
+
+use crate::steering::public_addresses::Fitness;
+use crate::support::error_chain::chain;
+use crate::support::health_warning::{Kind, finding};
+use crate::support::survey::Found;
+
+/// The value says when and where the password was set. Unlike a hash, it allows no guessing of the password,
+/// and shows which node has the newer one.
+const MACHINE_PASSWORD: Kind = Kind {
+    what: "the machine password of",
+    advice: "copy secrets.tdb from the node with the newer one, as docs/operating/active-directory.md says",
+    cost: Cost::Protection,
+    is_complete: false,
+};
+const ID_MAPPING: Kind = Kind {
+    what: "the id mapping",
+    advice: "give all file servers the same \"idmap config\", restart winbindd, and run `net cache flush`",
+    ..MACHINE_PASSWORD
+};
+
+/// The RID of the group Domain Users, which every domain has (MS-DTYP 2.4.2.4).
+const DOMAIN_USERS: u32 = 513;
+
+pub(super) struct Member {
+    tools: Tools,
+    /// With DFS, each server may have a name and a machine account of its own.
+    has_dfs: bool,
+    /// Read again after a failure of winbindd, because the machine may have joined another domain.
+    domain_sid: Option<String>,
+}
+
+impl Member {
+    pub(super) fn new(tools: Tools, has_dfs: bool) -> Self {
+        Self { tools, has_dfs, domain_sid: None }
+    }
+
+    pub(super) fn probe(&mut self, config: &SambaConfig) -> (Fitness, Found) {
+        let Some(domain) = &config.domain else { return (Fitness::Fit, Found::default()) };
+        let (fitness, failure) = logon(&self.tools);
+        let known_sid = self.domain_sid.take();
+        if failure.is_none() {
+            self.domain_sid = known_sid.or_else(|| self.tools.domain_sid().ok());
+        }
+        let mut found = Found::from(failure);
+        // Equal options can still give different ids: `autorid` allocates ranges, and old ids stay cached.
+        let gid = self.domain_sid.as_ref().and_then(|sid| self.tools.gid(&format!("{sid}-{DOMAIN_USERS}")));
+        let gid = gid.map(|gid| ("of the group Domain Users", gid.to_string()));
+        found.facts.push(ID_MAPPING.facts([("in smb.conf", domain.idmap.clone())].into_iter().chain(gid)));
+        // Under CTDB, all nodes share the machine password and the allocated ids.
+        if config.clustering.is_none() {
+            self.own_databases(config, domain, &mut found);
+        }
+        (fitness, found)
+    }
+
+    fn own_databases(&self, config: &SambaConfig, domain: &Domain, found: &mut Found) {
+        let Domain { name, account, .. } = domain;
+        if domain.allocates_ids {
+            let text = format!(
+                "the users of {name} get their uids from the idmap backend tdb, so each node gives a user another uid: set \"idmap config {name} : backend\" to rid or ad, as docs/operating/active-directory.md says"
+            );
+            found.findings.push(finding(Cost::Protection, text));
+        }
+        if domain.changes_password && !self.has_dfs {
+            let text = "winbindd will change the machine password, after which logons fail on the other nodes: set \"machine password timeout = 0\", and restart winbindd";
+            found.findings.push(finding(Cost::Attention, text));
+        }
+        match PasswordOrigin::read(&config.private_dir, domain) {
+            Ok(origin) => {
+                let value = origin.map_or_else(String::new, |PasswordOrigin { set_at, machine_sid }| {
+                    let set_at = DateTime::from_timestamp(set_at.into(), 0).unwrap_or_default();
+                    format!("set at {set_at}\nsecrets.tdb of origin {:08x}", crc32fast::hash(&machine_sid))
+                });
+                found.facts.push(MACHINE_PASSWORD.facts([(account, value)]));
+            }
+            Err(error) => {
+                let text = format!(
+                    "its machine password cannot be compared with that of other nodes: {}",
+                    chain(&error)
+                );
+                found.findings.push(finding(Cost::Protection, text));
+            }
+        }
+    }
+}
+
+/// Whether a member of a domain can log users on.
+fn logon(tools: &Tools) -> (Fitness, Option<Finding>) {
+    let (fitness, cost, text) = match tools.logon() {
+        Logon::Works => return (Fitness::Fit, None),
+        Logon::NoWinbindd => (
+            Fitness::Unfit,
+            Cost::Service,
+            "winbindd does not answer, so no user of the domain can log on, and the node takes no public address: start winbindd".to_owned(),
+        ),
+        // All nodes may be in this state, and clients with a Kerberos ticket can still log on.
+        Logon::NoDomainController => (
+            Fitness::LastResort,
+            Cost::Protection,
+            "winbindd reaches no domain controller, so logons fail, and the node takes a public address only if no other node does: see `wbinfo --ping-dc`".to_owned(),
+        ),
+        Logon::Unknown(error) => (
+            Fitness::Fit,
+            Cost::Protection,
+            format!("it is unknown whether users of the domain can log on ({}): install wbinfo", chain(&error)),
+        ),
+    };
+    (fitness, Some(finding(cost, text)))
+}
