@@ -108,6 +108,32 @@ impl Machine {
         format!("/proc/{}/root{path}", self.pid)
     }
 
+    /// Waits until `holdfast status` reports no problem.
+    #[track_caller]
+    pub(crate) fn until_healthy(&self) {
+        self.until_status_is(0, &[]);
+    }
+
+    /// Waits until `holdfast status` reports a problem, and prints all these texts. Returns its output.
+    #[track_caller]
+    pub(crate) fn until_status_warns(&self, texts: &[&str]) -> String {
+        self.until_status_is(3, texts)
+    }
+
+    #[track_caller]
+    fn until_status_is(&self, code: i32, texts: &[&str]) -> String {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let ended = self.output("holdfast status 2>&1");
+            let printed = String::from_utf8_lossy(&ended.stdout).into_owned();
+            if ended.status.code() == Some(code) && texts.iter().all(|text| printed.contains(text)) {
+                return printed;
+            }
+            assert!(Instant::now() < deadline, "{}: expected {code} and {texts:?}:\n{printed}", self.name);
+            thread::sleep(Duration::from_millis(500));
+        }
+    }
+
     /// The main process of a service: 0 if it does not run.
     pub(crate) fn main_pid(&self, service: &str) -> String {
         self.run(&format!("systemctl show --property MainPID --value {service}"))

@@ -3,5 +3,8 @@
 //! Each test is `Manual`, and declares its `Packages`, which `tests/production/install` installs. Servers run
 //! on the machines of [`crate::booted`].
 
+mod active_directory;
+mod check_script;
 mod cluster_managers;
 mod prometheus;
+mod renewal;

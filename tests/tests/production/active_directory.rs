@@ -1,0 +1,222 @@
+//! Two file servers join a real domain by its guide, and serve the clients of `tests/production/client.py`.
+
+use std::{fs, path::Path, thread};
+
+use crate::booted::{MACHINES, Machine, follow, in_own_network, package, steps, until};
+
+/// The password of all users, as Samba's programs take it.
+const PASSWORD: &str = "PASSWD=Test-1234";
+
+/// The address of `files.example.test`.
+const ADDRESS: &str = "192.0.2.10";
+
+/// Where `tests/production/install` puts the packages from PyPI.
+const PYTHON_PACKAGES: &str = "/opt/holdfast-tests/python";
+
+/// One domain for all steps, because it takes a minute to make.
+#[test(Manual, Samba, Smbclient, Networks, Systemd, Packages(&[
+    "samba-ad-dc", "samba-ad-provision", "winbind", "libnss-winbind", "krb5-user", "python3-gssapi",
+    "python3-cryptography", "curl",
+]))]
+fn wrong_members_are_named_and_kerberos_clients_survive_a_power_cut() {
+    assert!(Path::new(PYTHON_PACKAGES).exists(), "run tests/production/install");
+    in_own_network(async {
+        let dir = tempfile::tempdir().unwrap();
+        let mut domain = Domain::boot(dir.path());
+        domain.follow("Join");
+        domain.follow("Copy the machine password");
+        domain.plain_samba_loses_the_handles();
+        domain.install_holdfast(dir.path());
+        domain.a_join_under_another_name_is_named();
+        domain.a_changed_password_is_named();
+        domain.other_ids_are_named();
+        domain.other_options_are_named();
+        domain.a_stopped_winbindd_is_named();
+        domain.handles_survive_a_power_cut();
+    });
+}
+
+struct Domain {
+    /// The domain controller. It also runs the clients.
+    dc: Machine,
+    machines: [Machine; 3],
+}
+
+impl Domain {
+    fn boot(dir: &Path) -> Self {
+        for script in ["domain-controller", "client.py"] {
+            fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("production").join(script), dir.join(script))
+                .unwrap();
+        }
+        let boot = |machine| {
+            let machine = Machine::boot_connected(machine, dir);
+            machine.run("rm -f /etc/resolv.conf /var/lib/samba/private/*.tdb; echo nameserver 192.0.2.5 >/etc/resolv.conf");
+            fs::write(
+                machine.path("/etc/krb5.conf"),
+                "[libdefaults]\ndefault_realm = EXAMPLE.TEST\nrdns = false\n",
+            )
+            .unwrap();
+            machine
+        };
+        let dc = boot(("dc", "192.0.2.5"));
+        dc.run(&format!("{PASSWORD} ./domain-controller && chmod 755 . && mkdir -m 777 projects encrypted"));
+        let machines = MACHINES.map(boot);
+        let conf = format!(
+            "[global]\ndisable netbios = yes\nload printers = no\nposix locking = no\nserver signing = mandatory\n\
+             read only = no\n[projects]\npath = {0}/projects\n\
+             [encrypted]\npath = {0}/encrypted\nserver smb encrypt = required\n",
+            dir.display()
+        );
+        machines.iter().for_each(|machine| fs::write(machine.path("/etc/samba/smb.conf"), &conf).unwrap());
+        let ask = format!("{PASSWORD} samba-tool user list --URL ldap://dc.example.test --username alice");
+        until("the domain works", || dc.output(&ask).status.success().then_some(()));
+        Self { dc, machines }
+    }
+
+    fn follow(&self, section: &str) {
+        for mut step in steps("active-directory.md", section) {
+            step.block = step.block.replace("net ads join", &format!("{PASSWORD} net ads join"));
+            follow(&step, &self.machines);
+        }
+    }
+
+    /// Whether `smbclient` can log on at `files2`, with a new ticket for the common name.
+    fn standby_accepts_a_ticket(&self) -> bool {
+        self.dc.run(&format!("{PASSWORD}; echo $PASSWD | kinit alice"));
+        let logon = "smbclient -s /dev/null -N --use-kerberos=required -I 192.0.2.2 //files.example.test/IPC$ -c exit";
+        self.dc.output(logon).status.success()
+    }
+
+    /// Asserts what becomes of the handles of all clients, which write at `files1` during the `fault`.
+    fn assert_clients(&mut self, expected: &str, fault: impl FnOnce(&mut [Machine; 3])) {
+        assert!(self.standby_accepts_a_ticket());
+        let run =
+            format!("PYTHONPATH={PYTHON_PACKAGES} timeout 400 python3 client.py {expected} 192.0.2.1 2>&1");
+        let printed = thread::scope(|scope| {
+            let clients = scope.spawn(|| self.dc.run(&run));
+            let are_ready = || self.dc.output(&format!("test -e {expected}.ready")).status.success();
+            until("the clients write", || (are_ready() || clients.is_finished()).then_some(()));
+            assert!(!clients.is_finished(), "{}", clients.join().unwrap());
+            fault(&mut self.machines);
+            clients.join().unwrap()
+        });
+        assert_eq!(printed.matches(&format!(": {expected}\n")).count(), 4, "{printed}");
+    }
+
+    /// The control.
+    fn plain_samba_loses_the_handles(&mut self) {
+        let [add, delete] = ["add", "delete"].map(|verb| format!("ip address {verb} {ADDRESS}/24 dev eth0"));
+        self.machines[0].run(&add);
+        self.assert_clients("ObjectNameNotFound", |[files1, files2, _]| {
+            files2.run(&add);
+            files1.run(&format!("{delete} && systemctl restart smbd"));
+            // This ARP request tells the clients where the address is now.
+            files2.output(&format!("ip neighbour flush all; curl --interface {ADDRESS} 192.0.2.5:1"));
+        });
+        self.machines[1].run(&delete);
+    }
+
+    fn install_holdfast(&self, dir: &Path) {
+        package(dir);
+        let configure = format!(
+            r#"sed -i -e '/^\[cluster\]/a public_addresses = [{{ address = "{ADDRESS}", preferred_node = 1 }}]' -e '/^\[node\]/a http = "127.0.0.1:7480"' /etc/holdfast/holdfast.toml"#
+        );
+        for step in ["Install", "Protect"].iter().flat_map(|section| steps("install.md", section)) {
+            if step.block.contains("enable --now holdfast") {
+                self.machines.iter().for_each(|machine| drop(machine.run(&configure)));
+            }
+            follow(&step, &self.machines);
+        }
+    }
+
+    /// Gives `files2` further global options, runs `check`, and restores the set-up of the guide.
+    fn with_options(&self, options: &str, check: impl FnOnce(&Machine)) {
+        let file = self.machines[1].path("/etc/samba/smb.conf");
+        let right = fs::read_to_string(&file).unwrap();
+        fs::write(&file, format!("{right}\n[global]\n{options}\n")).unwrap();
+        check(&self.machines[1]);
+        fs::write(&file, right).unwrap();
+        self.repair();
+    }
+
+    fn repair(&self) {
+        self.follow("Copy the machine password");
+        self.machines[0].until_healthy();
+        until("the standby accepts a ticket", || self.standby_accepts_a_ticket().then_some(()));
+    }
+
+    #[track_caller]
+    fn assert_unprotected(&self, because: &[&str]) {
+        let status = self.machines[0].until_status_warns(because);
+        assert!(status.contains("NOT EVERY DURABLE HANDLE IS PROTECTED"), "{status}");
+    }
+
+    fn a_join_under_another_name_is_named(&self) {
+        self.with_options("netbios name = FILES2", |files2| {
+            files2.run("systemctl stop winbind smbd && rm /var/lib/samba/private/secrets.tdb");
+            files2.run(&format!(
+                "{PASSWORD} net ads join -U Administrator --no-dns-updates && systemctl start winbind smbd"
+            ));
+            self.assert_unprotected(&[r#""netbios name" differs"#]);
+            assert!(!self.standby_accepts_a_ticket());
+        });
+    }
+
+    fn a_changed_password_is_named(&self) {
+        self.follow("Change the machine password");
+        self.assert_unprotected(&["the machine password of FILES differs"]);
+        assert!(!self.standby_accepts_a_ticket());
+        self.repair();
+    }
+
+    fn other_ids_are_named(&self) {
+        let uids = || [0, 1].map(|node| self.machines[node].run(r"id --user 'EXAMPLE\alice'"));
+        self.with_options("idmap config * : backend = tdb", |files2| {
+            files2.run("sed -i '/idmap config EXAMPLE/d' /etc/samba/smb.conf");
+            files2.run("systemctl stop winbind && net cache flush && systemctl start winbind");
+            self.assert_unprotected(&[
+                "gives a user another uid",
+                "in smb.conf differs",
+                "Domain Users differs",
+            ]);
+            let [first, second] = uids();
+            assert_ne!(first, second);
+        });
+        let [first, second] = uids();
+        assert_eq!(first, second);
+    }
+
+    fn other_options_are_named(&self) {
+        let options = "realm = OTHER.TEST\nserver signing = auto\nserver smb encrypt = off\nmachine password timeout = 604800";
+        self.with_options(options, |_| {
+            self.assert_unprotected(&[
+                r#""realm" differs"#,
+                r#""server signing" differs"#,
+                r#""server smb encrypt" differs"#,
+                "winbindd will change the machine password",
+            ]);
+        });
+    }
+
+    fn a_stopped_winbindd_is_named(&self) {
+        let files2 = &self.machines[1];
+        let readiness = || {
+            files2.run("curl --silent --output /dev/null --write-out '%{http_code}' 127.0.0.1:7480/readyz")
+        };
+        assert_eq!(readiness(), "200");
+        files2.run("systemctl stop winbind");
+        self.assert_unprotected(&["winbindd does not answer"]);
+        assert_eq!(readiness(), "503");
+        assert!(!self.standby_accepts_a_ticket());
+        self.repair();
+    }
+
+    fn handles_survive_a_power_cut(&mut self) {
+        self.machines[0].run(&format!("ip address | grep {ADDRESS}/"));
+        self.assert_clients("reclaimed", |[files1, files2, _]| {
+            let handles = files2.run("holdfast handles");
+            files1.cut_power();
+            assert_eq!(handles.matches(r"EXAMPLE\alice").count(), 4, "{handles}");
+        });
+    }
+}

@@ -1,0 +1,28 @@
+//! The shell script with which users check a failover reports damaged data.
+
+use std::{
+    fs,
+    os::unix::fs::FileExt,
+    process::{Command, Stdio},
+};
+
+use crate::booted::until;
+
+#[test(Manual, Packages(&["perl"]))]
+fn the_check_script_finds_a_lost_write() {
+    for (is_lost, expected) in [(false, "result: no error"), (true, "the file differs")] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut script =
+            Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/clients/check-failover.sh"));
+        let script = script.arg(dir.path()).arg("5").stdout(Stdio::piped()).spawn().unwrap();
+        let file = until("it writes", || {
+            fs::read_dir(&dir).unwrap().flatten().find(|file| file.metadata().unwrap().len() > 0)
+        });
+        if is_lost {
+            fs::File::options().write(true).open(file.path()).unwrap().write_all_at(&[0], 0).unwrap();
+        }
+        let ended = script.wait_with_output().unwrap();
+        let printed = String::from_utf8_lossy(&ended.stdout);
+        assert!(printed.contains(expected) && ended.status.success() != is_lost, "{printed}");
+    }
+}

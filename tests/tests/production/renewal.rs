@@ -1,0 +1,58 @@
+//! Certificates renew themselves under the packaged unit, unless the key of the CA is offline.
+
+use std::{
+    path::Path,
+    thread,
+    time::{Duration, SystemTime},
+};
+
+use node::cluster::net::{pki::Authority, tls::Tls};
+
+use crate::booted::{MACHINES, Machine, follow, in_own_network, package, steps, until};
+
+const LIFETIME: Duration = Duration::from_secs(45);
+
+#[test(Manual, Samba, Networks, Systemd)]
+fn certificates_are_renewed_while_a_node_has_the_key_of_the_authority() {
+    in_own_network(async { outlive_the_certificates() });
+}
+
+fn outlive_the_certificates() {
+    let dir = tempfile::tempdir().unwrap();
+    package(dir.path());
+    let machines = MACHINES.map(|machine| Machine::boot_connected(machine, dir.path()));
+    for mut step in steps("install.md", "Install").into_iter().take_while(|step| !step.block.contains("smbd"))
+    {
+        step.block = step.block.replace("--observe", "").replace("--node", "--voter");
+        follow(&step, &machines);
+    }
+    let files1 = &machines[0];
+    files1.until_healthy();
+
+    let authority = Authority::at(Path::new(&files1.path("/etc/holdfast/pki")));
+    for (id, machine) in (1..).zip(&machines) {
+        authority.issue(&format!("node-{id}").parse().unwrap(), SystemTime::now() + LIFETIME).unwrap();
+        files1.run(&format!("mv /etc/holdfast/pki/node-{id} ."));
+        machine.run(&format!("mv node-{id}/* /etc/holdfast/tls && systemctl restart holdfast"));
+    }
+    thread::sleep(LIFETIME);
+    // A sidecar does not start with an expired certificate.
+    for machine in &machines {
+        machine.run("systemctl restart holdfast");
+        machine.until_healthy();
+    }
+    files1.run("journalctl --unit holdfast | grep 'who=node-3.*renewal'");
+
+    // The control.
+    let are_valid =
+        || machines.each_ref().map(|it| Tls::load(Path::new(&it.path("/etc/holdfast/tls"))).is_ok());
+    files1.run("mv /etc/holdfast/pki/ca.key .");
+    files1.until_status_warns(&["no reachable node has the key of the certificate authority"]);
+    until("all have expired", || (are_valid() == [false; 3]).then_some(()));
+
+    // The connections have outlived the certificates. The CA refuses one that it has revoked.
+    files1.run("mv /etc/holdfast/pki . && mv ca.key pki && holdfast pki revoke --dir pki node-3");
+    machines[1].run("mv pki /etc/holdfast");
+    files1.until_status_warns(&["node 2 does not sign: this certificate of node-3 is revoked"]);
+    until("the others are renewed", || (are_valid() == [true, true, false]).then_some(()));
+}
