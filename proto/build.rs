@@ -6,9 +6,10 @@ use protox::prost::Message;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 /// All `.proto` files of this crate.
-const PROTO_FILES: [&str; 6] = [
+const PROTO_FILES: [&str; 7] = [
     "proto/smb.proto",
     "proto/storage.proto",
+    "proto/history.proto",
     "proto/raft.proto",
     "proto/ops.proto",
     "proto/handles.proto",

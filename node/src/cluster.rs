@@ -3,6 +3,7 @@
 pub mod config;
 pub mod events;
 pub(crate) mod generation;
+pub mod history;
 pub mod identity;
 pub(crate) mod known_members;
 pub mod leader_tasks;

@@ -1,5 +1,5 @@
-//! The in-memory history of opens and nodes, for operators. It observes applied entries, and affects no
-//! decision of the cluster.
+//! What only this node knows of the history: its counters, its own steps in failovers, and recent closes. It
+//! observes applied entries, and affects no decision. The lasting history is [`ReplicatedHistory`].
 
 pub mod failovers;
 pub mod opens;
@@ -12,9 +12,10 @@ use prometheus_client::registry::Registry;
 use statedb::{NodeId, Outcome, Rejection};
 use tokio::sync::watch;
 
-use self::failovers::FailoverHistory;
+use self::failovers::FailoverReports;
 use self::opens::OpenHistory;
 use self::reclaims::Reclaims;
+use crate::cluster::history::ReplicatedHistory;
 use crate::cluster::raft::{AppliedEntry, Observer};
 
 /// This node's history of opens, failovers and reclaims.
@@ -22,8 +23,8 @@ use crate::cluster::raft::{AppliedEntry, Observer};
 pub struct History {
     /// Closed opens, and reclaim attempts at this node: what `holdfast handles explain` prints.
     pub opens: OpenHistory,
-    /// What `holdfast failovers` prints.
-    pub failovers: FailoverHistory,
+    /// Counts of failovers, and this node's steps in them.
+    pub failovers: FailoverReports,
     /// Counts of reclaims.
     pub reclaims: Reclaims,
     /// For each serving node: when another node last requested one of its shares, and was refused.
@@ -31,26 +32,22 @@ pub struct History {
 }
 
 impl History {
-    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
+    pub(crate) fn register_metrics(&self, registry: &mut Registry, replicated: &ReplicatedHistory) {
         self.reclaims.register_metrics(registry);
-        self.failovers.register_metrics(registry);
+        self.failovers.register_metrics(registry, replicated);
     }
 }
 
 impl Observer for History {
     fn applied(&self, entries: &[AppliedEntry], are_new: bool) {
         self.opens.apply(entries);
-        self.failovers.apply(entries, are_new);
         for entry in entries.iter().filter(|_| are_new) {
+            self.failovers.add(entry);
             entry.transitions.iter().for_each(|transition| self.reclaims.add(transition));
             self.reclaims.add_refused(entry.command(), &entry.outcome);
             if let Outcome::Rejected(Rejection::ShareServedElsewhere { owner, .. }) = &entry.outcome {
                 self.wanted_from.send_modify(|wanted| _ = wanted.insert(owner.node, Instant::now()));
             }
         }
-    }
-
-    fn replaced(&self) {
-        self.failovers.replaced();
     }
 }

@@ -37,7 +37,7 @@ pub mod pb {
             tonic::include_proto!("holdfast.smb.v1");
         }
     }
-    /// Stored data (`storage.proto`).
+    /// Stored data (`storage.proto`, `history.proto`).
     pub mod storage {
         /// The first format.
         pub mod v1 {

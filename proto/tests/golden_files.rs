@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use protox::prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor, Value};
 
 /// The messages in golden files, by directory. Every stored message is one of these or part of one.
-const STORED: [(&str, &str); 5] = [
+const STORED: [(&str, &str); 6] = [
     ("appliedmeta", "holdfast.storage.v1.AppliedMeta"),
     ("command", "holdfast.storage.v1.Command"),
+    ("historyrecord", "holdfast.storage.v1.HistoryRecord"),
     ("logentry", "holdfast.storage.v1.LogEntry"),
     ("outcome", "holdfast.smb.v1.Outcome"),
     ("record", "holdfast.storage.v1.Record"),
@@ -21,7 +22,9 @@ fn below_the_crate(path: &str) -> PathBuf {
 /// Collects the full names of all fields of a message and its inner messages.
 fn reachable(message: &MessageDescriptor, fields: &mut BTreeSet<String>) {
     for field in message.fields() {
-        if let (true, Kind::Message(inner)) = (fields.insert(field.full_name().to_owned()), field.kind()) {
+        if let (true, Kind::Message(inner)) = (fields.insert(field.full_name().to_owned()), field.kind())
+            && !field.is_map()
+        {
             reachable(&inner, fields);
         }
     }
@@ -43,7 +46,8 @@ fn set(message: &DynamicMessage, fields: &mut BTreeSet<String>) {
 
 #[test]
 fn every_stored_field_is_set_in_a_golden_file() {
-    let descriptors = protox::compile(["storage.proto"], [below_the_crate("proto")]).expect("the build has");
+    let descriptors = protox::compile(["storage.proto", "history.proto"], [below_the_crate("proto")])
+        .expect("the build has");
     let pool = DescriptorPool::from_file_descriptor_set(descriptors).expect("they come from a compiler");
     let (mut stored, mut covered) = (BTreeSet::new(), BTreeSet::new());
     for (directory, message) in STORED {

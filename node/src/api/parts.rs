@@ -67,7 +67,7 @@ impl Parts {
         self.register_verdict(registry);
         self.raft.register_metrics(registry);
         self.smbd.lease.register_metrics(registry);
-        self.smbd.history.register_metrics(registry);
+        self.smbd.history.register_metrics(registry, &self.raft.history());
         self.smbd.register_metrics(registry);
         self.idle_clients.register_metrics(registry);
         self.own_addresses.register_metrics(registry);

@@ -6,7 +6,6 @@ mod authorize;
 mod delayed_reclaim;
 mod drain;
 pub mod events;
-mod failovers;
 pub mod handles;
 pub mod listen;
 mod listing;

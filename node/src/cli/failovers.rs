@@ -8,10 +8,11 @@ use proto::pb::ops::v1::{
 use serde_json::{Value, json};
 use statedb::{DurableFileId, Subject};
 
-use super::close_reasons::close_reason;
+use super::close_reasons::{close_reason, explained};
 use super::output::{Rows, local_time, number_of_handles, printable, rfc3339};
 use super::query::Query;
 use crate::cli::connect::Connection;
+use crate::cluster::history::opens_of;
 
 /// How many handles are shown without `--all`. Lost handles come first, then the handles that were reclaimed
 /// with the least time left.
@@ -58,7 +59,7 @@ pub(super) fn run(failovers: &Failovers) -> anyhow::Result<()> {
 fn list(query: &Query) -> anyhow::Result<()> {
     let failovers = query.ask(async |node| fetch(node, None).await)?;
     let text =
-        if failovers.is_empty() { "this node knows of no failover".to_owned() } else { table(&failovers) };
+        if failovers.is_empty() { "the history has no failover".to_owned() } else { table(&failovers) };
     query.print(failovers.iter().map(failover_json), &text)
 }
 
@@ -68,11 +69,11 @@ fn show(Show { query, all, id }: &Show) -> anyhow::Result<()> {
             Some(id) => *id,
             None => {
                 let newest = fetch(node, None).await?.into_iter().next();
-                newest.context("this node knows of no failover")?.id
+                newest.context("the history has no failover")?.id
             }
         };
         let found = fetch(node, Some(id)).await?.into_iter().next();
-        found.with_context(|| format!("this node knows of no failover {id}; see `holdfast failovers`"))
+        found.with_context(|| format!("the history has no failover {id}; see `holdfast failovers`"))
     })?;
     query.print([failover_json(&failover)], &timeline(&failover, if *all { usize::MAX } else { HANDLES_MAX }))
 }
@@ -108,6 +109,7 @@ pub(super) fn failover_json(failover: &Failover) -> Value {
             "reclaimed_at": open.node_id,
             "margin_ms": open.margin_ms,
             "close_reason": close_reason(open.reason()).map(|reason| reason.to_string()),
+            "explanation": close_reason(open.reason()).map(explained),
         })
     };
     json!({
@@ -117,7 +119,7 @@ pub(super) fn failover_json(failover: &Failover) -> Value {
         "cause": cause_name(failover),
         "time": rfc3339(began(failover)),
         "steps": failover.steps.iter().map(step).collect::<Vec<_>>(),
-        "opens": opens(failover),
+        "opens": opens_of(failover),
         "waiting": failover.waiting,
         "reclaimed": failover.reclaimed,
         "expired": failover.expired,
@@ -125,7 +127,7 @@ pub(super) fn failover_json(failover: &Failover) -> Value {
         "refused": failover.refused,
         "not_durable": failover.not_durable,
         "smallest_margin_ms": failover.smallest_margin_ms,
-        "complete": !failover.is_incomplete,
+        "outage_ms": outage(failover).map(|(ms, _)| ms),
         "handles": failover.opens.iter().map(handle).collect::<Vec<_>>(),
     })
 }
@@ -137,10 +139,11 @@ fn table(failovers: &[Failover]) -> String {
             local_time(began(failover)),
             failover.died.unwrap_or_default().node_id.to_string(),
             cause_name(failover),
+            outage(failover).map_or("-".to_owned(), |(ms, _)| seconds(ms)),
             result(failover),
         ]
     };
-    Rows::whole(["ID", "TIME", "NODE", "CAUSE", "HANDLES"]).page(failovers.iter().map(row))
+    Rows::whole(["ID", "TIME", "NODE", "CAUSE", "OUTAGE", "HANDLES"]).page(failovers.iter().map(row))
 }
 
 /// A failover on one line.
@@ -172,8 +175,8 @@ pub(super) fn timeline(failover: &Failover, handles_max: usize) -> String {
         text += &format!("{:>11}  {}\n", seconds(after(failover, step.unix_ms)), sentence(failover, step));
     }
     text += &format!("\nHandles: {}.\n", result(failover));
-    if failover.is_incomplete {
-        text += "This node has missed a part of the log. Another node may know more.\n";
+    if let Some((ms, until)) = outage(failover) {
+        text += &format!("Outage: {}, until {until}.\n", seconds(ms));
     }
     if failover.opens.is_empty() {
         return text;
@@ -212,6 +215,8 @@ fn sentence(failover: &Failover, step: &FailoverStep) -> String {
         FailoverStepKind::LastHeartbeat => format!("last heartbeat from node {died}"),
         FailoverStepKind::QuorumLost => "last commit before the cluster has no quorum".to_owned(),
         FailoverStepKind::QuorumRestored => "the cluster commits again".to_owned(),
+        FailoverStepKind::NoService => "no SMB service is left".to_owned(),
+        FailoverStepKind::ServiceRestored => "an SMB service is up again".to_owned(),
         FailoverStepKind::NewLeader => format!("{node} becomes the leader"),
         FailoverStepKind::DeclaredDown => format!("the SMB service of node {died} is declared down"),
         FailoverStepKind::Drained => format!("node {died} is drained: it gets no new clients"),
@@ -254,10 +259,20 @@ fn subject(open: &FailoverOpen) -> Option<Subject> {
     open.subject.clone().and_then(|subject| subject.try_into().ok())
 }
 
-/// The total number of handles that the SMB service had.
-fn opens(failover: &Failover) -> u64 {
-    let Failover { waiting, reclaimed, expired, purged, refused, not_durable, .. } = failover;
-    waiting + reclaimed + expired + purged + refused + not_durable
+/// How long clients had no service in ms, and what has ended that. `None` if the end is not known, or if no
+/// client is known to be affected.
+fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
+    let step = |kind| failover.steps.iter().find(|step| step.kind() == kind);
+    let (end, until) = if failover.reclaimed > 0 {
+        (FailoverStepKind::FirstReclaimed, "the first handle was back")
+    } else if step(FailoverStepKind::NoService).is_some() {
+        (FailoverStepKind::ServiceRestored, "an SMB service was up again")
+    } else if step(FailoverStepKind::QuorumLost).is_some() && failover.waiting == 0 {
+        (FailoverStepKind::DeclaredDown, "another SMB service was allowed to take over")
+    } else {
+        return None;
+    };
+    Some((after(failover, step(end)?.unix_ms), until))
 }
 
 /// The time since the first step, in ms.

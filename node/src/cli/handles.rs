@@ -379,7 +379,7 @@ impl Explanation {
         }
         let Some(closed) = &self.closed else {
             return format!(
-                "Handle {} is not known. This node only records handles that were closed recently, since its start; another node may know more.",
+                "Handle {} is not known. The cluster remembers the newest lost handles, and each node the handles that clients have closed recently.",
                 self.id
             );
         };

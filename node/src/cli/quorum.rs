@@ -28,7 +28,7 @@ Before this node serves alone, make sure of this. Otherwise two nodes may write 
   - No other node is forced.
 This is lost, because this node may have missed changes:
   - Every handle of the cluster. Clients get errors for their open files, and must open them again.
-  - Pending deletions of files, drains, and the history of events.
+  - Pending deletions of files, drains, and the history of failovers and events.
 Until `holdfast quorum restore`, no other node serves, and none can take over from this one.";
 
 #[derive(Debug, Subcommand)]

@@ -7,6 +7,7 @@ use statedb::{Arbiter, Command, Instance, LogId, NodeId, Open, Outcome, Owner, S
 use tokio::sync::broadcast;
 
 use super::events::Subscription;
+use super::history::ReplicatedHistory;
 use super::members::Members;
 use super::raft::{PeerClient, ProposeError, RaftNode, StateChange};
 use super::registration::{self, Registered};
@@ -49,6 +50,12 @@ impl Replica {
     /// Reads the state as far as this node has applied it. No entry is applied until `read` returns.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         self.0.read(read)
+    }
+
+    /// A copy of the history, as far as this node has applied the log.
+    #[must_use]
+    pub fn history(&self) -> ReplicatedHistory {
+        self.0.history()
     }
 
     /// The opens that an SMB server owns or keeps, ordered by id. This works on a copy of the opens, so it

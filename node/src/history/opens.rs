@@ -1,9 +1,10 @@
 //! What happened to individual opens, where no event records it. Used to explain why a handle is gone.
 //!
-//! - Closed opens. Most closes emit no event, because a busy cluster has thousands per second.
+//! - Opens that their clients have closed, which are thousands per second, and opens that were never
+//!   replicated.
 //! - Reclaim attempts at this node. `smbd` refuses most claims itself, before they reach the cluster.
 //!
-//! Both are kept in memory, and lost at a restart.
+//! Both are kept in memory, and lost at a restart. Lost opens are in [`crate::cluster::history`].
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -68,17 +69,18 @@ struct Kept {
 }
 
 impl OpenHistory {
-    /// Adds the opens that these entries have closed.
+    /// Adds the opens that these entries have closed without a reason.
     pub(crate) fn apply(&self, entries: &[AppliedEntry]) {
         let closed = entries.iter().flat_map(|entry| {
             entry.transitions.iter().filter_map(|transition| match transition.kind {
-                TransitionKind::Closed { reason, .. } => Some(Closed {
+                TransitionKind::Closed { reason: None, .. } => Some(Closed {
                     open: transition.open,
-                    reason,
+                    reason: None,
                     subject: transition.subject.clone(),
                     unix_ms: entry.unix_ms,
                 }),
-                TransitionKind::Orphaned { .. }
+                TransitionKind::Closed { .. }
+                | TransitionKind::Orphaned { .. }
                 | TransitionKind::Disconnected { .. }
                 | TransitionKind::Claimed
                 | TransitionKind::Reclaimed { .. } => None,

@@ -320,6 +320,11 @@ impl World {
         if digests.len() != 1 {
             return Err(format!("{when}, the nodes have different states"));
         }
+        let rafts = self.nodes.values().filter_map(|node| node.process.as_ref()?.raft());
+        let histories: Vec<_> = rafts.map(|raft| raft.history()).collect();
+        if histories.iter().any(|history| *history != histories[0]) {
+            return Err(format!("{when}, the nodes have different histories"));
+        }
         self.note(format!("settled {when}"));
         Ok(())
     }

@@ -111,6 +111,8 @@ messages! {
     raft::ChangeMembersRequest => drop,
     raft::RenewCertificateRequest => drop,
     raft::RenewCertificateResponse => drop,
+    storage::HistoryRecord => drop,
+    ops::ActivityResponse => drop,
 }
 
 /// Decodes the message of the type in the first byte.

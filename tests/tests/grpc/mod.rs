@@ -3,4 +3,5 @@
 
 mod all_nodes_lost;
 mod arbitration;
+mod history;
 mod monitoring;

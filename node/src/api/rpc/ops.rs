@@ -15,15 +15,16 @@ use tonic::{Request, Response, Status};
 
 use super::REQUEST_LEN_MAX;
 use super::drain::Checks;
-use super::failovers::with_opens;
 use super::listing::{Listings, READ_TIMEOUT, without_image};
 use crate::api::parts::Parts;
+use crate::cluster::history::SAMPLE_MS;
 use crate::cluster::net::access::Caller;
 use crate::cluster::net::audit::Changed;
 use crate::cluster::raft::{HandOverError, QuorumError, REPORT_ON_OPENS_TIMEOUT, RaftNode};
 use crate::cluster::settings::Values;
 use crate::config::Config;
 use crate::support::config::is_loopback;
+use crate::support::os::unix_ms;
 
 /// Maximum number of events and of reclaim attempts that `holdfast handles explain` gets. The limit is needed
 /// because any client can cause events and attempts for any open.
@@ -385,18 +386,24 @@ impl Ops for OpsService {
             client_address: asked.client_address.to_string(),
             found: asked.found.into(),
         });
-        let closed = self.parts.smbd.history.opens.close_of(id).filter(|_| open.is_none());
+        let closed = self.parts.smbd.history.opens.close_of(id).map(|closed| pb::ClosedHandle {
+            reason: closed.reason.map_or(0, |reason| events::CloseReason::from(reason).into()),
+            unix_ms: closed.unix_ms,
+            subject: Some((&closed.subject).into()),
+        });
+        let lost = self.raft.history().loss_of(id).map(|lost| pb::ClosedHandle {
+            reason: lost.reason,
+            unix_ms: lost.unix_ms,
+            subject: lost.subject.clone(),
+        });
+        let is_closed = open.is_none();
         Ok(Response::new(pb::ExplainHandleResponse {
             open: open.map(Into::into),
             now_ms: now.0,
             unix_origin_ms: self.raft.unix_origin_ms(),
             events: events.map(|dated| (&*dated).into()).collect(),
             attempts: attempts.collect(),
-            closed: closed.map(|closed| pb::ClosedHandle {
-                reason: closed.reason.map_or(0, |reason| events::CloseReason::from(reason).into()),
-                unix_ms: closed.unix_ms,
-                subject: Some((&closed.subject).into()),
-            }),
+            closed: closed.into_iter().chain(lost).max_by_key(|closed| closed.unix_ms).filter(|_| is_closed),
         }))
     }
 
@@ -421,12 +428,20 @@ impl Ops for OpsService {
         &self,
         request: Request<pb::FailoversRequest>,
     ) -> Result<Response<pb::FailoversResponse>, Status> {
-        let history = &self.parts.smbd.history.failovers;
+        let history = self.raft.history();
         let failovers = match request.into_inner().id {
-            Some(id) => history.get(id).iter().map(with_opens).collect(),
-            None => history.list(usize::MAX).iter().map(Into::into).collect(),
+            Some(id) => history.failover(id).into_iter().collect(),
+            None => history.failovers().collect(),
         };
         Ok(Response::new(pb::FailoversResponse { failovers }))
+    }
+
+    async fn activity(
+        &self,
+        _: Request<pb::ActivityRequest>,
+    ) -> Result<Response<pb::ActivityResponse>, Status> {
+        let samples = self.raft.history().samples();
+        Ok(Response::new(pb::ActivityResponse { samples, sample_ms: SAMPLE_MS, unix_ms: unix_ms() }))
     }
 
     type HandlesStream = ReceiverStream<Result<pb::HandlesResponse, Status>>;

@@ -40,13 +40,14 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for all.
-pub const METHODS: [(&str, &[Role]); 32] = {
+pub const METHODS: [(&str, &[Role]); 33] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // `Node` is allowed, because a starting node requests the status from its own address.
         ("/holdfast.ops.v1.Ops/Status", &[Node, Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Settings", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Failovers", &[Operator, Viewer]),
+        ("/holdfast.ops.v1.Ops/Activity", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/Handles", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/ExplainHandle", &[Operator, Viewer]),
         ("/holdfast.ops.v1.Ops/CloseHandle", &[Operator]),

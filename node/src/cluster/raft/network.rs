@@ -41,6 +41,7 @@ use super::replication_stream::ReplicationStream;
 use super::retention::Retention;
 use super::state_machine::SnapshotState;
 use super::types::{LogId, Node, TypeConfig, Vote};
+use crate::cluster::history::ReplicatedHistory;
 use crate::cluster::identity::Identity;
 use crate::cluster::liveness::Liveness;
 use crate::cluster::net::peer_stream::{self, MESSAGE_LEN_MAX, PeerStream, PeerStreamError};
@@ -539,10 +540,11 @@ pub(super) fn send_snapshot(
         last_log_id: snapshot.meta.last_log_id.as_ref().map(convert::log_id_to_pb),
         membership: Some(convert::stored_membership_to_pb(&snapshot.meta.last_membership)),
     };
-    let snapshot = snapshot.snapshot.into_snapshot()?;
+    let (snapshot, history) = snapshot.snapshot.into_snapshot()?;
     let (chunks, receiver) = mpsc::channel(SNAPSHOT_CHUNKS_AHEAD);
     tasks::spawn("send-snapshot", async move {
-        let mut rest = os::run_blocking(move || snapshot_chunks(head, snapshot.into_records())).await;
+        let mut rest =
+            os::run_blocking(move || snapshot_chunks(head, history, snapshot.into_records())).await;
         while let Some((chunk, more)) = os::run_blocking(move || rest.next().map(|chunk| (chunk, rest))).await
         {
             rest = more;
@@ -559,8 +561,11 @@ pub(super) fn send_snapshot(
 /// The messages of a snapshot, with as many records in each as fit.
 fn snapshot_chunks(
     head: pb::SnapshotHead,
-    mut records: impl Iterator<Item = Record>,
+    history: ReplicatedHistory,
+    records: impl Iterator<Item = Record>,
 ) -> impl Iterator<Item = Chunk> {
+    let mut history = history.records().map(|(_, record)| record);
+    let mut records = records.map(|record| stored::Record::from(&record));
     let mut head = Some(head);
     let mut sent = Some(0);
     std::iter::from_fn(move || {
@@ -568,20 +573,29 @@ fn snapshot_chunks(
             return Some(Chunk::Head(head));
         }
         let count = sent.as_mut()?;
-        let (mut chunk, mut len) = (Vec::new(), 0);
-        while len < SNAPSHOT_CHUNK_LEN
-            && let Some(record) = records.next()
-        {
-            let record = stored::Record::from(&record);
-            len += record.encoded_len();
-            chunk.push(record);
+        let rows = next_chunk(&mut history);
+        if !rows.is_empty() {
+            return Some(Chunk::History(pb::SnapshotHistory { records: rows }));
         }
+        let chunk = next_chunk(&mut records);
         *count += chunk.len() as u64;
         Some(match chunk.is_empty() {
             true => Chunk::End(pb::SnapshotEnd { records: sent.take()? }),
             false => Chunk::Records(pb::SnapshotRecords { records: chunk }),
         })
     })
+}
+
+/// As many records as fit into one message of a snapshot.
+fn next_chunk<M: Message>(records: &mut impl Iterator<Item = M>) -> Vec<M> {
+    let (mut chunk, mut len) = (Vec::new(), 0);
+    while len < SNAPSHOT_CHUNK_LEN
+        && let Some(record) = records.next()
+    {
+        len += record.encoded_len();
+        chunk.push(record);
+    }
+    chunk
 }
 
 #[cfg(test)]
@@ -692,7 +706,7 @@ mod tests {
         let (_dir, peers) = peers([(2, address.to_string())]);
         let snapshot = || SnapshotOf::<TypeConfig, _> {
             meta: openraft::SnapshotMeta { last_log_id: None, last_membership: StoredMembership::default() },
-            snapshot: SnapshotState::Whole(Box::new(statedb::State::new(Limits::DEFAULT))),
+            snapshot: SnapshotState::Whole(Box::new(statedb::State::new(Limits::DEFAULT)), <_>::default()),
         };
         let option = || RPCOption::new(Duration::from_secs(60));
 
@@ -755,7 +769,8 @@ mod tests {
         };
         let meta = Record::Meta { applied: Some(LogId::default()), now: Timestamp(0), next_event: 0 };
         let records: Vec<Record> = (0..40).map(record).chain([meta]).collect();
-        let chunks = snapshot_chunks(pb::SnapshotHead::default(), records.clone().into_iter());
+        let chunks =
+            snapshot_chunks(pb::SnapshotHead::default(), <_>::default(), records.clone().into_iter());
         let chunks: Vec<_> = chunks.map(|chunk| pb::SnapshotChunk { chunk: Some(chunk) }).collect();
         assert!(chunks.len() > 3);
         assert!(chunks.iter().all(|chunk| chunk.encoded_len() < MESSAGE_LEN_MAX));

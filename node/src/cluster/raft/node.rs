@@ -31,6 +31,7 @@ use super::types::TypeConfig;
 use super::voting::Voting;
 use super::{applied_writer, types, voting};
 use crate::cluster::events::EventRing;
+use crate::cluster::history::ReplicatedHistory;
 use crate::cluster::identity::{Identity, RefusedSender};
 use crate::cluster::liveness::{Leading, Liveness};
 use crate::cluster::net::access::Caller;
@@ -127,6 +128,12 @@ impl RaftNode {
     /// is applied meanwhile.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         self.applied.read(read)
+    }
+
+    /// A copy of the history, as far as this node has applied the log.
+    #[must_use]
+    pub fn history(&self) -> ReplicatedHistory {
+        self.applied.history()
     }
 
     /// Watches the newest applied entry. After a notification, [`Self::read`] sees that entry's effects.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use openraft::SnapshotMeta;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::SnapshotOf;
+use prost::Message;
 use proto::WireError;
 use proto::convert::required;
 use proto::pb::raft::v1 as pb;
@@ -17,12 +18,16 @@ use super::network::{self, invalid};
 use super::state_machine::SnapshotState;
 use super::types::{StoredMembership, TypeConfig, Vote};
 use super::{RaftNode, convert};
+use crate::cluster::history::ReplicatedHistory;
 use crate::cluster::net::access::Caller;
 use crate::support::{os, tasks};
 
 /// The maximum number of records in a snapshot. It exceeds the sum of the largest limits on opens, breaks,
 /// waiting requests, shares and deletions.
 const SNAPSHOT_RECORDS_MAX: usize = 16 * 1024 * 1024;
+
+/// The maximum size of the history in a snapshot. It has room for [`SNAPSHOT_RECORDS_MAX`] waiting opens.
+const HISTORY_LEN_MAX: usize = 512 * 1024 * 1024;
 
 /// How long the next message of a snapshot may take.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,6 +60,7 @@ impl RaftNode {
         self.check_snapshot_head(&vote, head.last_log_id, &membership, &known).map_err(invalid)?;
 
         let mut records: Vec<Record> = Vec::new();
+        let (mut history, mut history_len) = (ReplicatedHistory::default(), 0);
         loop {
             match required(MESSAGE, "chunk", next().await?).map_err(invalid)? {
                 Chunk::Head(_) => return Err(invalid(WireError::invalid(MESSAGE, "head", "is sent twice"))),
@@ -67,6 +73,13 @@ impl RaftNode {
                     }
                     progress(records.len() as u64);
                 }
+                Chunk::History(more) => {
+                    history_len += more.encoded_len();
+                    if history_len > HISTORY_LEN_MAX {
+                        return Err(invalid(WireError::invalid(MESSAGE, "history", "is too large")));
+                    }
+                    more.records.into_iter().for_each(|record| history.restore(record));
+                }
                 Chunk::End(end) if end.records == records.len() as u64 => break,
                 Chunk::End(end) => {
                     let what = format!("{}, but {} were received", end.records, records.len());
@@ -74,7 +87,8 @@ impl RaftNode {
                 }
             }
         }
-        let snapshot = self.snapshot(head.last_log_id, membership, records, &known).await.map_err(invalid)?;
+        let snapshot =
+            self.snapshot(head.last_log_id, membership, records, history, &known).await.map_err(invalid)?;
         Ok((vote, snapshot))
     }
 
@@ -84,6 +98,7 @@ impl RaftNode {
         last_log_id: Option<stored::LogId>,
         last_membership: StoredMembership,
         records: Vec<Record>,
+        history: ReplicatedHistory,
         known: &Known,
     ) -> Result<SnapshotOf<TypeConfig, SnapshotState>, WireError> {
         let invalid = |error: String| WireError::invalid("SnapshotChunk", "records", error);
@@ -103,7 +118,7 @@ impl RaftNode {
         }
         bounds::check_counters(&state)?;
         let meta = SnapshotMeta { last_log_id: last_log_id.map(convert::log_id_from_pb), last_membership };
-        Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotState::Whole(Box::new(state)) })
+        Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotState::Whole(Box::new(state), history) })
     }
 
     /// Refuses a snapshot that no correct leader sends. openraft would stop this node if it got one.

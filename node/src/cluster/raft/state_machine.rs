@@ -1,4 +1,4 @@
-//! Raft's state machine: [`State`] in memory, and a stored copy that may lag behind.
+//! Raft's state machine: [`State`] and its history in memory, and a stored copy that may lag behind.
 //!
 //! An entry is applied in memory, then published to listeners, and then its proposer gets the response. The
 //! stored copy is written later. A reader of the state sees all entries up to one index and none after it. So
@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
 use std::time::{Duration, Instant};
 
@@ -36,6 +35,7 @@ use super::convert::{self, state_log_id};
 use super::own_requests::{OwnRequests, Responder};
 use super::types::{Entry, LogId, Payload, Proposed, StoredMembership, TypeConfig};
 use crate::cluster::events::EventRing;
+use crate::cluster::history::{FailoverProgress, Input, ReplicatedHistory};
 use crate::cluster::identity::Identity;
 use crate::cluster::state_digest::Digests;
 use crate::support::{os, tasks};
@@ -56,10 +56,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How many opens are looked up while the lock is held. This takes less than a millisecond.
 const LOOK_UP_MAX: usize = 4096;
 
-/// Cluster time counts as paused if, between two entries, the time of day advances by this many milliseconds
-/// more than cluster time. A smaller difference may be clock skew between two leaders.
-const STANDSTILL_MIN_MS: u64 = 500;
-
 /// The tables of the stored copy. The numbers are part of the disk format.
 const NODES: Table = Table::new(1);
 const SHARES: Table = Table::new(2);
@@ -70,6 +66,7 @@ const DELETES: Table = Table::new(6);
 const SETTINGS: Table = Table::new(7);
 const DIRECTORIES: Table = Table::new(8);
 const ADDRESSES: Table = Table::new(9);
+const HISTORY: Table = Table::new(10);
 
 /// A change of the replicated state.
 #[derive(Clone, Debug)]
@@ -96,14 +93,12 @@ pub struct AppliedEntry {
     proposed: Arc<Proposed>,
     /// The outcome of the command.
     pub outcome: Outcome,
-    /// The SMB service that this command declares down or drains, and that therefore loses its clients.
-    pub lost_clients: Option<Owner>,
     /// The state transitions of opens that the command caused.
     pub transitions: Vec<Transition>,
     /// The leader's time of day when it proposed the command, in ms since 1970 (UTC).
     pub unix_ms: u64,
-    /// The times of day of the previous command and of this one, if cluster time stood still between them.
-    pub standstill: Option<Range<u64>>,
+    /// What the command has done to the failovers.
+    pub failovers: Vec<FailoverProgress>,
 }
 
 impl AppliedEntry {
@@ -118,9 +113,6 @@ impl AppliedEntry {
 pub trait Observer: std::fmt::Debug + Send + Sync {
     /// Called with each batch of applied entries. `are_new` is false for a replay after a restart.
     fn applied(&self, entries: &[AppliedEntry], are_new: bool);
-
-    /// The whole state was replaced by a snapshot.
-    fn replaced(&self);
 }
 
 pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -133,6 +125,8 @@ pub(super) struct AppliedState {
     /// snapshot, because changes of the old state must not be written then. Changes are added under the write
     /// lock of `machine`, and taken under its read lock.
     unwritten: Mutex<Option<Changes>>,
+    /// The history as of the last batch for the stored copy.
+    written_history: Mutex<ReplicatedHistory>,
     applied: watch::Sender<Option<statedb::LogId>>,
     /// The incarnations that are up. Kept outside `machine`, so that the liveness thread never waits for the
     /// lock of the state.
@@ -152,6 +146,7 @@ pub(super) struct AppliedState {
 #[derive(Debug)]
 struct Machine {
     state: State,
+    history: ReplicatedHistory,
     membership: StoredMembership,
     /// When this node applied the entry that set the current cluster time of `state`.
     time_since: Instant,
@@ -208,6 +203,15 @@ impl AppliedState {
         read(&self.machine.read().unwrap_or_else(PoisonError::into_inner).state)
     }
 
+    pub(super) fn history(&self) -> ReplicatedHistory {
+        self.machine.read().unwrap_or_else(PoisonError::into_inner).history.clone()
+    }
+
+    /// Notes that the stored copy gets this history. Returns the previous one.
+    fn replace_written(&self, history: ReplicatedHistory) -> ReplicatedHistory {
+        std::mem::replace(&mut self.written_history.lock().unwrap_or_else(PoisonError::into_inner), history)
+    }
+
     /// The newest applied cluster time, and when this node reached it.
     pub(super) fn newest_time(&self) -> AppliedTime {
         let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
@@ -254,12 +258,12 @@ impl AppliedState {
             let machine = read();
             slots.extend(changed.iter().map(|id| (*id, machine.state.slot_of(*id))));
         }
-        let (meta, others, opens) = {
+        let (meta, others, opens, history) = {
             let machine = read();
             let changes = std::mem::take(self.unwritten().as_mut()?);
             // Opens that have changed since the first pass are looked up again.
             slots.extend(changes.opens.iter().map(|id| (*id, machine.state.slot_of(*id))));
-            (machine.meta(), machine.records(&changes), machine.state.copy_opens())
+            (machine.meta(), machine.records(&changes), machine.state.copy_opens(), machine.history.clone())
         };
         let opens = slots.into_iter().map(|(id, slot)| {
             let open = slot.and_then(|slot| opens.get(slot));
@@ -268,7 +272,13 @@ impl AppliedState {
         let changes = others.into_iter().chain(opens).map(|(RecordKey { table, key }, record)| {
             RecordChange { table, key, value: record.as_ref().map(encode) }
         });
-        Some(Batch { meta, changes: changes.collect() })
+        let history = history.changes_since(&self.replace_written(history.clone())).into_iter();
+        let history = history.map(|(key, record)| RecordChange {
+            table: HISTORY,
+            key,
+            value: record.as_ref().map(Message::encode_to_vec),
+        });
+        Some(Batch { meta, changes: changes.chain(history).collect() })
     }
 
     fn unwritten(&self) -> MutexGuard<'_, Option<Changes>> {
@@ -345,7 +355,9 @@ impl StateMachine {
         let path = store.dir().to_owned();
         let machine = match store.load()? {
             Some(applied) => Machine::decode(applied, limits).map_err(|error| error.at(path.clone()))?,
-            None => Machine::new(State::new(limits), StoredMembership::default()),
+            None => {
+                Machine::new(State::new(limits), ReplicatedHistory::default(), StoredMembership::default())
+            }
         };
         machine.state.settings().into_iter().for_each(|settings| identity.timeouts.adopt(settings));
         // sled returns an older state if the newest one is damaged.
@@ -358,6 +370,7 @@ impl StateMachine {
         let events = Arc::new(EventRing::new(machine.state.next_event()));
         let up = Mutex::new(machine.up());
         let shared = Arc::new(AppliedState {
+            written_history: Mutex::new(machine.history.clone()),
             machine: RwLock::new(machine),
             unwritten: Mutex::new(Some(Changes::default())),
             applied: watch::Sender::new(applied),
@@ -487,7 +500,6 @@ impl StateMachine {
         if acknowledge::makes_persistent(&proposed.command) {
             self.writer.status().note_persistent();
         }
-        let (origin_before, time_before) = (machine.unix_origin_ms, machine.state.now());
         let outcome = machine.state.apply(log_id, proposed.at, &proposed.command);
         trace!(%log_id, command = ?proposed.command, %outcome, "applied");
         if proposed.command == Command::ComputeDigest {
@@ -501,16 +513,22 @@ impl StateMachine {
         }
         let events = machine.state.take_events();
         let unix_ms = machine.unix_origin_ms.saturating_add(machine.state.now().0);
-        let stood_still =
-            origin_before != 0 && machine.unix_origin_ms.saturating_sub(origin_before) >= STANDSTILL_MIN_MS;
+        let transitions = machine.state.take_transitions();
+        let input = Input {
+            index: log_id.index,
+            unix_ms: proposed.unix_ms,
+            command: &proposed.command,
+            lost_clients: events.iter().find_map(lost_clients),
+            transitions: &transitions,
+        };
+        let failovers = machine.history.apply(&input, &machine.state);
         effects.entries.push(AppliedEntry {
             log_id,
             proposed,
             outcome: outcome.clone(),
             unix_ms,
-            standstill: stood_still.then(|| origin_before.saturating_add(time_before.0)..unix_ms),
-            lost_clients: events.iter().find_map(lost_clients),
-            transitions: machine.state.take_transitions(),
+            transitions,
+            failovers,
         });
         effects.events.extend(events);
         outcome
@@ -520,7 +538,7 @@ impl StateMachine {
         let machine = self.shared.machine.read().unwrap_or_else(PoisonError::into_inner);
         SnapshotOf::<TypeConfig, _> {
             meta: machine.snapshot_meta(),
-            snapshot: SnapshotState::Copy(Box::new(machine.state.snapshot())),
+            snapshot: SnapshotState::Copy(Box::new(machine.state.snapshot()), machine.history.clone()),
         }
     }
 }
@@ -541,27 +559,27 @@ pub(super) enum SnapshotState {
     /// to learn how far it may purge the log.
     Applied,
     /// A copy for a peer.
-    Copy(Box<Snapshot>),
+    Copy(Box<Snapshot>, ReplicatedHistory),
     /// A state that was received from a peer.
-    Whole(Box<State>),
+    Whole(Box<State>, ReplicatedHistory),
 }
 
 impl SnapshotState {
     /// Converts this to a state. Fails for [`Self::Applied`].
-    fn into_state(self, limits: Limits) -> io::Result<Box<State>> {
-        match self {
-            Self::Whole(state) => Ok(state),
-            _ => State::from_records(limits, self.into_snapshot()?.into_records())
-                .map(Box::new)
-                .map_err(io::Error::other),
+    fn into_state(self, limits: Limits) -> io::Result<(Box<State>, ReplicatedHistory)> {
+        if let Self::Whole(state, history) = self {
+            return Ok((state, history));
         }
+        let (snapshot, history) = self.into_snapshot()?;
+        let state = State::from_records(limits, snapshot.into_records()).map_err(io::Error::other)?;
+        Ok((Box::new(state), history))
     }
 
     /// Converts this to records for a peer. Fails for [`Self::Applied`].
-    pub(super) fn into_snapshot(self) -> io::Result<Snapshot> {
+    pub(super) fn into_snapshot(self) -> io::Result<(Snapshot, ReplicatedHistory)> {
         match self {
-            Self::Copy(snapshot) => Ok(*snapshot),
-            Self::Whole(state) => Ok(state.snapshot()),
+            Self::Copy(snapshot, history) => Ok((*snapshot, history)),
+            Self::Whole(state, history) => Ok((state.snapshot(), history)),
             Self::Applied => {
                 Err(io::Error::other("a snapshot that was taken to purge the log has no copy of the state"))
             }
@@ -570,10 +588,17 @@ impl SnapshotState {
 }
 
 impl Machine {
-    fn new(state: State, membership: StoredMembership) -> Self {
+    fn new(state: State, history: ReplicatedHistory, membership: StoredMembership) -> Self {
         // A loaded state does not show whether its newest entries revoked caching, so assume that they did.
         let unsynced_revocation = state.applied().map(|applied| applied.index);
-        Self { state, membership, time_since: Instant::now(), unix_origin_ms: 0, unsynced_revocation }
+        Self {
+            state,
+            history,
+            membership,
+            time_since: Instant::now(),
+            unix_origin_ms: 0,
+            unsynced_revocation,
+        }
     }
 
     fn decode(applied: Applied, limits: Limits) -> Result<Self, DecodeError> {
@@ -584,13 +609,19 @@ impl Machine {
             next_event: meta.next_event,
         };
         let mut records = vec![state_meta];
+        let mut history = ReplicatedHistory::default();
         for stored in applied.records {
+            if stored.table == HISTORY {
+                // A row of the history that cannot be decoded must not keep the node from starting.
+                history.restore(pb::HistoryRecord::decode(stored.value.as_slice()).unwrap_or_default());
+                continue;
+            }
             records.push(proto::convert::decode::<pb::Record, _>("Record", &stored.value)?);
         }
         let membership = required("AppliedMeta", "membership", meta.membership)?;
         let state = State::from_records(limits, records).map_err(DecodeError::State)?;
         let membership = convert::stored_membership_from_pb(membership)?;
-        Ok(Self { unix_origin_ms: meta.unix_origin_ms, ..Self::new(state, membership) })
+        Ok(Self { unix_origin_ms: meta.unix_origin_ms, ..Self::new(state, history, membership) })
     }
 
     /// The incarnations that are up, at most one for each node.
@@ -784,16 +815,22 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let state_machine = self.clone();
         // Runs on a blocking thread, because it encodes all opens of the cluster.
         let encoding = os::run_blocking(move || {
-            let state = snapshot.into_state(limits)?;
-            let stored = state.records().filter_map(|record| stored_record(&record)).collect();
+            let (state, history) = snapshot.into_state(limits)?;
+            let rows = history.records().map(|(key, record)| StoredRecord {
+                table: HISTORY,
+                key,
+                value: record.encode_to_vec(),
+            });
+            let stored = state.records().filter_map(|record| stored_record(&record)).chain(rows).collect();
             state_machine.note_persistent(&state);
-            Ok::<_, io::Error>((state, stored))
+            Ok::<_, io::Error>((state, history, stored))
         });
-        let (state, stored) = tasks::supervised("install-snapshot", encoding).await?;
+        let (state, history, stored) = tasks::supervised("install-snapshot", encoding).await?;
         let (applied, next_event) = (state.applied(), state.next_event());
-        let machine = Machine::new(*state, meta.last_membership.clone());
+        let machine = Machine::new(*state, history, meta.last_membership.clone());
         *self.shared.unwritten() = None;
         self.writer.replace(machine.meta(), stored).await.map_err(io::Error::other)?;
+        self.shared.replace_written(machine.history.clone());
         machine
             .state
             .settings()
@@ -808,7 +845,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         drop(os::spawn_blocking(move || drop(before)));
         *self.shared.unwritten() = Some(Changes::default());
         self.shared.events.restart(next_event);
-        self.shared.observers.iter().for_each(|observer| observer.replaced());
         self.shared.publish(applied, StateChange::Replaced);
         Ok(())
     }

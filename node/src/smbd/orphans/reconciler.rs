@@ -507,6 +507,8 @@ impl Reconciler {
         if !may_start {
             return all;
         }
+        // Taken first, because a client may reclaim its open as soon as the open is placed.
+        let history = self.context.replica.history();
         let done = if self.smbd.layout().is_ok() {
             let edit = move |databases: &mut LocalDatabases| {
                 let removed = remove.into_iter().map(|(id, file)| (id, databases.remove(id, file).map(drop)));
@@ -529,7 +531,8 @@ impl Reconciler {
             self.catch_up().await;
         }
         let here = placed.iter().filter(|(_, _, placed)| matches!(placed, Placed::Here)).map(|(id, ..)| *id);
-        self.context.history.failovers.placed(here);
+        // Orphans whose share has moved belong to no failover.
+        self.context.history.failovers.placed(here.filter_map(|id| history.failover_of(id)));
         for (id, file, placed) in placed {
             self.note_placement(id, file, placed, close_on_failure.contains(&id), &mut unfinished);
         }

@@ -654,6 +654,9 @@ fn data_of_earlier_releases_can_still_be_read() {
     check::<pb::Command, _>("Command", commands());
     check::<crate::pb::smb::v1::Outcome, _>("Outcome", outcomes());
     check::<pb::Record, _>("Record", records());
+    for (name, row) in history_rows() {
+        check_message("HistoryRecord", name, &pb::HistoryRecord { key: 7, row: Some(row) });
+    }
 
     let members = [1, 2, 3].map(|node_id| pb::Member {
         node_id,
@@ -692,6 +695,52 @@ fn data_of_earlier_releases_can_still_be_read() {
     check_message("AppliedMeta", "meta-next-event", &pb::AppliedMeta { next_event: 95, ..meta.clone() });
     let unix_origin_ms = 1_796_000_000_000;
     check_message("AppliedMeta", "meta-unix-origin", &pb::AppliedMeta { unix_origin_ms, ..meta });
+}
+
+fn history_rows() -> [(&'static str, pb::history_record::Row); 5] {
+    use crate::pb::{events::v1 as events, ops::v1 as ops, smb::v1 as smb};
+    use pb::history_record::Row;
+    let position = pb::HistoryPosition {
+        unix_ms: 1,
+        now_ms: 2,
+        standstill: Some(pb::Period { start_ms: 3, end_ms: 4 }),
+        outage: Some(pb::Period { start_ms: 5, end_ms: 6 }),
+        registered: vec![7],
+        without_service_since: Some(8),
+    };
+    let [share, path, durable_owner, client_address] =
+        ["data", "a.txt", "S-1-5-7", "192.0.2.7"].map(str::to_owned);
+    let open = ops::FailoverOpen {
+        durable_file_id: 1,
+        subject: Some(events::Subject { share, path, durable_owner, client_address }),
+        unix_ms: 2,
+        node_id: Some(3),
+        margin_ms: Some(4),
+        reason: events::CloseReason::Dirty.into(),
+    };
+    let kind = ops::FailoverStepKind::Placed.into();
+    let failover = ops::Failover {
+        id: 7,
+        died: Some(smb::Owner { node_id: 1, incarnation: 2 }),
+        cause: ops::FailoverCause::Drained.into(),
+        steps: vec![ops::FailoverStep { kind, unix_ms: 1, node_id: Some(2), opens: 3 }],
+        waiting: 11,
+        reclaimed: 12,
+        expired: 13,
+        purged: 14,
+        not_durable: 15,
+        refused: 16,
+        smallest_margin_ms: Some(17),
+        opens: vec![open.clone()],
+    };
+    let sample = ops::Sample { unix_ms: 1, opens: 2, disconnected: 3, services: 4, requests: 5, lost: 6 };
+    [
+        ("position", Row::Position(position)),
+        ("failover", Row::Failover(failover)),
+        ("waiting", Row::Waiting(pb::WaitingOpens { failovers: [(1, 7)].into() })),
+        ("lost", Row::Lost(open)),
+        ("sample", Row::Sample(sample)),
+    ]
 }
 
 /// The content of a golden file. With `UPDATE` set, a missing file is written first.

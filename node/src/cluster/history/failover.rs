@@ -1,0 +1,164 @@
+//! The record of one failover: its steps, and what has become of its opens.
+
+use proto::pb::events::v1 as events;
+use proto::pb::ops::v1::{Failover, FailoverOpen, FailoverStep as Step, FailoverStepKind as StepKind};
+use statedb::{CloseReason, Loss, NodeId, Transition, TransitionKind};
+
+/// How many opens are retained per failover.
+pub(super) const OPENS_MAX: usize = 256;
+
+/// How many steps are retained per failover. Each surviving node adds three.
+const STEPS_MAX: usize = 128;
+
+/// How many bytes of a path are retained. A client can choose 64 KiB.
+const PATH_BYTES_MAX: usize = 512;
+
+/// How many bytes are retained of a share's name, of a SID and of an address.
+const NAME_BYTES_MAX: usize = 96;
+
+/// What has become of an open in a failover. [`Failover`] has a count for each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OpenResult {
+    /// Its client has reclaimed it.
+    Reclaimed,
+    /// It was not reclaimed in time.
+    Expired,
+    /// It was closed early: another client wanted the file, no node could place it, or an operator closed it.
+    Purged,
+    /// It was dirty, or its reclaim was refused ([`CloseReason::is_refusal`]).
+    Refused,
+    /// It was closed immediately, because it was not durable.
+    NotDurable,
+}
+
+impl OpenResult {
+    /// `None` if the open waits for its client.
+    fn of(kind: TransitionKind) -> Option<Self> {
+        Some(match kind {
+            TransitionKind::Orphaned { .. }
+            | TransitionKind::Disconnected { .. }
+            | TransitionKind::Claimed => {
+                return None;
+            }
+            TransitionKind::Reclaimed { .. } => Self::Reclaimed,
+            TransitionKind::Closed { reason: Some(reason), .. } if reason.is_refusal() => Self::Refused,
+            TransitionKind::Closed { loss: Loss::SmbService(_), .. } => Self::NotDurable,
+            TransitionKind::Closed { reason: Some(CloseReason::Expired), .. } => Self::Expired,
+            TransitionKind::Closed { .. } => Self::Purged,
+        })
+    }
+}
+
+/// The total number of opens that the SMB service had.
+#[must_use]
+pub fn opens_of(failover: &Failover) -> u64 {
+    let Failover { waiting, reclaimed, expired, purged, refused, not_durable, .. } = *failover;
+    [waiting, reclaimed, expired, purged, refused, not_durable].into_iter().fold(0, u64::saturating_add)
+}
+
+/// The failover without its opens, and with its steps in time order.
+pub(super) fn summary(failover: &Failover) -> Failover {
+    let mut steps = failover.steps.clone();
+    // Simultaneous steps are sorted by the number of their kind, except that these three kinds come first.
+    let is_first = |kind| matches!(kind, StepKind::Drained | StepKind::QuorumLost | StepKind::QuorumRestored);
+    steps.sort_by_key(|step| (step.unix_ms, !is_first(step.kind()), step.kind));
+    Failover { steps, opens: Vec::new(), ..*failover }
+}
+
+/// Records a step with its running count of opens. Replaces an earlier step of the same kind and node.
+pub(super) fn note_step(
+    failover: &mut Failover,
+    kind: StepKind,
+    unix_ms: u64,
+    node: Option<NodeId>,
+    opens: u64,
+) {
+    let step = Step { kind: kind.into(), unix_ms, node_id: node.map(|node| node.0), opens };
+    match failover.steps.iter_mut().find(|known| (known.kind, known.node_id) == (step.kind, step.node_id)) {
+        Some(known) => *known = step,
+        None => failover.steps.push(step),
+    }
+    failover.steps.truncate(STEPS_MAX);
+}
+
+/// Records a transition of one of the failover's opens. Returns `None` if the open waits for its client now.
+pub(super) fn note_transition(
+    failover: &mut Failover,
+    transition: &Transition,
+    unix_ms: u64,
+) -> Option<OpenResult> {
+    let result = OpenResult::of(transition.kind);
+    let count = match result {
+        None => &mut failover.waiting,
+        Some(OpenResult::Reclaimed) => &mut failover.reclaimed,
+        Some(OpenResult::Expired) => &mut failover.expired,
+        Some(OpenResult::Purged) => &mut failover.purged,
+        Some(OpenResult::Refused) => &mut failover.refused,
+        Some(OpenResult::NotDurable) => &mut failover.not_durable,
+    };
+    *count = count.saturating_add(1);
+    match transition.kind {
+        TransitionKind::Orphaned { .. }
+        | TransitionKind::Disconnected { .. }
+        | TransitionKind::Claimed
+        | TransitionKind::Closed { loss: Loss::SmbService(_), reason: None } => {
+            note_step(failover, StepKind::Orphaned, unix_ms, None, opens_of(failover));
+            return result;
+        }
+        TransitionKind::Closed { loss: Loss::SmbService(_), .. } => {
+            note_step(failover, StepKind::Orphaned, unix_ms, None, opens_of(failover));
+        }
+        TransitionKind::Reclaimed { by, left } => {
+            if failover.reclaimed == 1 {
+                note_step(failover, StepKind::FirstReclaimed, unix_ms, Some(by.node), 1);
+            }
+            let last = (StepKind::LastReclaimed, Some(by.node.0));
+            let before = failover.steps.iter().find(|step| (step.kind(), step.node_id) == last);
+            let through_node = before.map_or(0, |step| step.opens).saturating_add(1);
+            note_step(failover, StepKind::LastReclaimed, unix_ms, Some(by.node), through_node);
+            failover.smallest_margin_ms = Some(failover.smallest_margin_ms.unwrap_or(u64::MAX).min(left.0));
+        }
+        TransitionKind::Closed { reason: Some(CloseReason::Expired), .. } => {
+            note_step(failover, StepKind::Expired, unix_ms, None, failover.expired);
+        }
+        TransitionKind::Closed { .. } => {}
+    }
+    // The closed opens come first, then the reclaimed ones by ascending margin.
+    let (open, rank) =
+        (described(transition, unix_ms), |open: &FailoverOpen| (open.margin_ms, open.durable_file_id));
+    let at = failover.opens.partition_point(|known| rank(known) < rank(&open));
+    if at < OPENS_MAX {
+        failover.opens.truncate(OPENS_MAX - 1);
+        failover.opens.insert(at, open);
+    }
+    result
+}
+
+/// The record of an open that was reclaimed or closed.
+pub(super) fn described(Transition { open, kind, subject }: &Transition, unix_ms: u64) -> FailoverOpen {
+    let subject = events::Subject {
+        share: end_of(subject.share.as_str(), NAME_BYTES_MAX),
+        path: end_of(&subject.path, PATH_BYTES_MAX),
+        durable_owner: end_of(&subject.durable_owner.0, NAME_BYTES_MAX),
+        client_address: end_of(&subject.client_address, NAME_BYTES_MAX),
+    };
+    let open = FailoverOpen { durable_file_id: open.0, subject: Some(subject), unix_ms, ..<_>::default() };
+    match *kind {
+        TransitionKind::Reclaimed { by, left } => {
+            FailoverOpen { node_id: Some(by.node.0), margin_ms: Some(left.0), ..open }
+        }
+        TransitionKind::Closed { reason: Some(reason), .. } => {
+            FailoverOpen { reason: events::CloseReason::from(reason).into(), ..open }
+        }
+        _ => open,
+    }
+}
+
+/// Shortens a text at its beginning, because the end of a path has the name of the file.
+fn end_of(text: &str, bytes_max: usize) -> String {
+    if text.len() <= bytes_max {
+        return text.to_owned();
+    }
+    let end = (text.len() - bytes_max..text.len()).find_map(|at| text.get(at..));
+    ["…", end.unwrap_or_default()].concat()
+}

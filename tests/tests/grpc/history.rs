@@ -1,0 +1,80 @@
+//! The history of failovers and lost handles lasts, and is the same on all nodes.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    simulated_client::{RWH, SimulatedClient},
+    smb_server::SmbServer,
+};
+use serde_json::Value;
+use statedb::Instance;
+
+use crate::{PROGRAM, quorum::holdfast};
+
+/// The JSON output of a command. The SMB servers keep their leases meanwhile.
+async fn ask(cluster: &Cluster, node: usize, verb: &[&str]) -> Value {
+    let mut command = tokio::process::Command::from(cluster.holdfast(node, verb));
+    let output = command.args(["--output", "json"]).output().await.unwrap();
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
+}
+
+async fn attach(cluster: &Cluster, node: usize) -> SmbServer {
+    SmbServer::attach(&cluster.sidecar(node), Instance(rand::random())).await.unwrap()
+}
+
+/// The only SMB server dies. While a handle waits, its node is rebuilt from a snapshot, and all nodes
+/// restart. The control is a handle that its client has closed, which is only remembered in memory.
+#[test(Long)]
+async fn a_failover_outlasts_a_rebuild_and_a_restart_of_all_nodes() {
+    let began = Instant::now();
+    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM).patient()).await.unwrap();
+    let (server, client) = (attach(&cluster, 0).await, SimulatedClient::new());
+    let creates = ["kept", "lost", "closed"].map(|name| client.durable_create(name, RWH));
+    let mut opens = Vec::new();
+    for create in &creates {
+        opens.push(server.create(create.clone(), || {}).await.unwrap().opened.durable_file_id);
+    }
+    let (lost, closed) = (opens[1].to_string(), opens[2].to_string());
+    server.close(opens[2]).await.unwrap();
+
+    cluster.kill(0).unwrap();
+    drop(server);
+    let killed = Instant::now();
+    cluster.wait_for_failover(1, |failover| failover.waiting == 2).await.unwrap();
+    holdfast(&cluster, 1, &["handles", "close", &lost]).await.unwrap();
+    let failover = cluster.wait_for_failover(1, |failover| failover.purged == 1).await.unwrap();
+    assert!(ask(&cluster, 1, &["failovers", "show"]).await["outage_ms"].is_null(), "it has not ended");
+    assert!(ask(&cluster, 1, &["handles", "explain", &closed]).await["closed_at"].is_string());
+
+    fs::remove_dir_all(cluster.config_file(0).with_file_name("data")).unwrap();
+    cluster.start_sidecar(0).unwrap();
+    cluster.wait_until("the rebuild", 0, |status| status.opens == 1 && status.nodes[0].votes).await.unwrap();
+    cluster.wait_for_failover(0, |rebuilt| *rebuilt == failover).await.unwrap();
+    // A clean stop stores the state. A killed node may replay the failover from its log instead.
+    cluster.stop_sidecar(2).await.unwrap();
+    cluster.kill_all().unwrap();
+    cluster.start_all().await.unwrap();
+
+    let server = attach(&cluster, 1).await;
+    // The last heartbeat may reach the leader after the kill.
+    let at_least = killed.elapsed() - Duration::from_secs(1);
+    server.create(client.in_new_session().reconnect(&creates[0], opens[0]), || {}).await.unwrap();
+    let true_length = at_least..began.elapsed();
+
+    let mut shown = Vec::new();
+    for node in 0..cluster.len() {
+        cluster.wait_for_failover(node, |newest| (newest.reclaimed, newest.waiting) == (1, 0)).await.unwrap();
+        shown.push(ask(&cluster, node, &["failovers", "show"]).await);
+        assert_eq!(shown[node], shown[0]);
+        assert_eq!(ask(&cluster, node, &["handles", "explain", &lost]).await["close_reason"], "operator");
+    }
+    let handle = &shown[0]["handles"][0];
+    assert!(handle["path"] == "lost" && handle["close_reason"] == "operator", "{handle}");
+    let outage = Duration::from_millis(shown[0]["outage_ms"].as_u64().unwrap());
+    assert!(true_length.contains(&outage), "{true_length:?}: {:#}", shown[0]);
+    assert!(ask(&cluster, 0, &["handles", "explain", &closed]).await["closed_at"].is_null());
+}
