@@ -330,13 +330,20 @@ async fn every_command_answers_its_question() {
             "TIME LEFT",
         ],
     );
-    let page = Page::open(&mut operator, &cluster);
+    operator.ran.insert("ui".to_owned());
+    let page = Page::open(&cluster, 0);
     assert_says(&page.get("").await, &["<!doctype html>"]);
     let status: Value = serde_json::from_str(&page.get("status.json").await).expect("JSON");
     assert_eq!((&status["status"]["opens"], &status["failovers"][0]["id"]), (&1.into(), &failover["id"]));
     let handles: Value =
         serde_json::from_str(&page.get("handles.json?path=plans%2Fbud").await).expect("JSON");
     assert_eq!(handles[0]["path"], "plans/budget.ods");
+    assert_says(&page.get(&format!("failover.json?id={}", failover["id"])).await, &["plans/budget.ods"]);
+    assert_says(
+        &page.get(&format!("events.json?before={}", status["status"]["next_event"])).await,
+        &["node-down"],
+    );
+    assert_says(&page.get("activity.json").await, &[r#""disconnected":1"#]);
     let without_key = net::http(page.address, "GET", "/status.json", "localhost").await.unwrap();
     let wrong_key = net::http(page.address, "GET", "/0/status.json", "localhost").await.unwrap();
     assert_eq!((without_key.0, wrong_key.0), (404, 404));
@@ -413,7 +420,7 @@ impl DfsLinks {
 }
 
 /// The page of `holdfast ui`.
-struct Page {
+pub(crate) struct Page {
     address: SocketAddr,
     /// `/KEY/`
     path: String,
@@ -421,10 +428,8 @@ struct Page {
 }
 
 impl Page {
-    fn open(operator: &mut Operator, cluster: &Cluster) -> Self {
-        operator.ran.insert("ui".to_owned());
-        let mut command = Command::new(PROGRAM);
-        command.env(RUN_AS, RUN_AS_HOLDFAST).args(["ui", "--address", &cluster.address(0).to_string()]);
+    pub(crate) fn open(cluster: &Cluster, node: usize) -> Self {
+        let mut command = cluster.holdfast(node, &["ui"]);
         let mut process = command.stdout(Stdio::piped()).spawn().expect("it was built");
         let lines = BufReader::new(process.stdout.take().expect("it is piped")).lines();
         let url = lines
@@ -433,6 +438,10 @@ impl Page {
         let url = url.expect("it prints the address of the page");
         let (address, path) = url.split_once('/').expect("the address has a path");
         Self { address: address.parse().expect("an address"), path: format!("/{path}"), process }
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("http://{}{}", self.address, self.path)
     }
 
     async fn get(&self, path: &str) -> String {

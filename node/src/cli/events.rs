@@ -14,6 +14,7 @@ use super::output::{
     terminal_width,
 };
 use super::query::Query;
+use crate::cli::connect::Connection;
 
 /// Which events to show.
 #[derive(Debug, Args)]
@@ -76,6 +77,33 @@ pub(super) fn run(events: &Events) -> anyhow::Result<()> {
             }
         }
     })
+}
+
+/// Up to `count` events before the number `next_event` as JSON, newest first.
+pub(super) async fn newest_json(
+    node: &Connection,
+    next_event: u64,
+    count: u64,
+) -> anyhow::Result<Vec<serde_json::Value>> {
+    let mut next = next_event.saturating_sub(count).max(1);
+    let request = WatchRequest { after_sequence: Some(next - 1), incarnation: None };
+    let mut stream = node.answer(node.events().watch(request).await)?;
+    let mut events = Vec::new();
+    while next < next_event {
+        match node.next(&mut stream).await?.and_then(|message| message.response) {
+            Some(Told::Event(event)) => {
+                let unix_ms = event.unix_ms;
+                let event = Event::try_from(event).context("the node sent an invalid event")?;
+                events.push(event_json(&event, unix_ms));
+                next = event.sequence.saturating_add(1);
+            }
+            Some(Told::Resync(resync)) => next = resync.next_sequence,
+            Some(_) => {}
+            None => break,
+        }
+    }
+    events.reverse();
+    Ok(events)
 }
 
 /// Formats an event as one line: time, description, file and client. The output is not a table, because

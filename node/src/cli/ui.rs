@@ -8,14 +8,14 @@
 //! a client-supplied name cannot inject code.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context;
 use clap::Args;
 use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY};
 use hyper::{StatusCode, Uri};
 use percent_encoding::percent_decode_str;
-use proto::pb::ops::v1::HandlesRequest;
+use proto::pb::ops::v1::{ActivityRequest, HandlesRequest, Sample};
 use samba::user_names::UserNames;
 use serde_json::{Value, json};
 use statedb::DurableFileId;
@@ -23,7 +23,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::output::print;
-use super::{failovers, handles, status};
+use super::{events, failovers, handles, status};
 use crate::api::http::{self, Answer, content, text};
 use crate::cli::connect::{Connection, Target, ask};
 use crate::support::error_chain::chain;
@@ -36,8 +36,8 @@ const NONCE: &str = "NONCE";
 /// Maximum number of handles in one response.
 const HANDLES_MAX: u64 = 256;
 
-/// Maximum number of failovers in one response.
-const FAILOVERS_MAX: usize = 16;
+/// Maximum number of events in one response.
+const EVENTS_MAX: u64 = 100;
 
 #[derive(Debug, Args)]
 pub(super) struct Ui {
@@ -87,7 +87,10 @@ impl http::Site for Page {
             Some((key, path)) if u128::from_str_radix(key, 16) == Ok(self.key) => match path {
                 "" => return page(),
                 "status.json" => self.status().await,
-                "handles.json" => self.handles(uri.query().unwrap_or("")).await,
+                "handles.json" => self.handles(uri).await,
+                "failover.json" => self.failover(uri).await,
+                "events.json" => self.events(uri).await,
+                "activity.json" => self.activity().await,
                 _ => return text(StatusCode::NOT_FOUND, "there is no such page\n"),
             },
             _ => {
@@ -108,28 +111,82 @@ impl Page {
     async fn status(&self) -> anyhow::Result<Value> {
         let status = status::fetch_from(&self.node).await?;
         let failovers = failovers::fetch(&self.node, None).await?;
-        let failovers = failovers.iter().take(FAILOVERS_MAX).map(failovers::failover_json);
+        let failovers = failovers.iter().map(failovers::failover_json);
         Ok(json!({ "status": status::status_json(&status), "failovers": failovers.collect::<Vec<_>>() }))
     }
 
-    /// One page of handles in id order, filtered by the query parameters `after` and `path`.
-    async fn handles(&self, query: &str) -> anyhow::Result<Value> {
-        let parameter = |name: &str| {
-            let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
-            let value = value.map(|value| percent_decode_str(value).decode_utf8_lossy().into_owned());
-            value.filter(|value| !value.is_empty())
+    /// The failover with the query parameter `id`, with its handles.
+    async fn failover(&self, uri: &Uri) -> anyhow::Result<Value> {
+        let id = parameter(uri, "id").context("the id is missing")?.parse()?;
+        let failover = failovers::fetch(&self.node, Some(id)).await?.pop();
+        let mut failover = failovers::failover_json(&failover.context("the history has no such failover")?);
+        self.with_names(move |names| {
+            let handles = failover["handles"].as_array_mut().expect("it is a list");
+            names.learn(handles.iter().filter_map(|handle| handle["user_sid"].as_str()));
+            for handle in handles {
+                handle["user"] = json!(handle["user_sid"].as_str().map(|sid| names.of(sid)));
+            }
+            failover
+        })
+        .await
+    }
+
+    /// The newest events before the number in the query parameter `before`.
+    async fn events(&self, uri: &Uri) -> anyhow::Result<Value> {
+        let before = parameter(uri, "before").context("the number of an event is missing")?.parse()?;
+        Ok(events::newest_json(&self.node, before, EVENTS_MAX).await?.into())
+    }
+
+    async fn activity(&self) -> anyhow::Result<Value> {
+        let activity = self.node.answer(self.node.ops().activity(ActivityRequest {}).await)?;
+        let sample = |Sample { unix_ms, opens, disconnected, services, requests, lost }| {
+            json!({
+                "unix_ms": unix_ms, "opens": opens, "disconnected": disconnected, "services": services,
+                "requests": requests, "lost": lost,
+            })
         };
+        let samples: Vec<_> = activity.samples.into_iter().map(sample).collect();
+        Ok(json!({ "samples": samples, "sample_ms": activity.sample_ms, "unix_ms": activity.unix_ms }))
+    }
+
+    /// Runs `look_up` on a blocking thread, because Samba's tools may take seconds.
+    async fn with_names<T: Send + 'static>(
+        &self,
+        look_up: impl FnOnce(&mut UserNames) -> T + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let names = Arc::clone(&self.user_names);
+        let look_up = move || look_up(&mut names.lock().unwrap_or_else(PoisonError::into_inner));
+        Ok(tokio::task::spawn_blocking(look_up).await?)
+    }
+
+    /// One page of handles in id order, filtered by the query parameters `after`, `path` and `user`.
+    async fn handles(&self, uri: &Uri) -> anyhow::Result<Value> {
+        let parameter = |name| parameter(uri, name);
+        let mut durable_owner = None;
+        if let Some(user) = parameter("user") {
+            let sid = self.with_names(move |names| names.sid_of(&user)).await?;
+            durable_owner =
+                Some(sid.context("no such user is known on this machine; give the whole name, or the SID")?);
+        }
         let limit = parameter("limit").and_then(|limit| limit.parse().ok()).unwrap_or(HANDLES_MAX);
         let request = HandlesRequest {
             after: parameter("after")
                 .and_then(|after| after.parse().ok())
                 .map(|after: DurableFileId| after.0),
             path: parameter("path"),
+            durable_owner,
             limit: limit.clamp(1, HANDLES_MAX),
             ..HandlesRequest::default()
         };
         Ok(handles::handles_json(&self.node, request, &self.user_names).await?.into())
     }
+}
+
+/// A query parameter, unless it is empty. Browsers encode a space as `+`.
+fn parameter(uri: &Uri, name: &str) -> Option<String> {
+    let value = uri.query()?.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
+    let value = percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned();
+    (!value.is_empty()).then_some(value)
 }
 
 /// The page, with a new nonce.

@@ -35,7 +35,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a test on so many machines.
-fn on_machines(count: u8, test: impl AsyncFnOnce(&[Arc<Machine>])) {
+pub(crate) fn on_machines(count: u8, test: impl AsyncFnOnce(&[Arc<Machine>])) {
     let machines = Machine::connected(count);
     let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(test(&machines));

@@ -4,7 +4,9 @@
 //! on the machines of [`crate::booted`].
 
 mod active_directory;
+mod browser;
 mod check_script;
 mod cluster_managers;
 mod prometheus;
 mod renewal;
+mod ui;

@@ -1,0 +1,105 @@
+//! Headless Chromium, driven through the DevTools protocol on a socket.
+
+use std::{
+    os::{fd::OwnedFd, unix::net},
+    process::{Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use harness::process::ProcessGroup;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    net::UnixStream,
+    time::{sleep, timeout},
+};
+
+/// Means "it hangs".
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Chromium reads from descriptor 3 and writes to 4. Its sandbox does not work for root.
+const START: &str = r#"exec chromium --headless --no-sandbox --disable-gpu --disable-background-networking \
+    --no-proxy-server --window-size=1320,1400 --user-data-dir="$HOME" --remote-debugging-pipe 3<&1 4>&1 >&2"#;
+
+/// A browser with one tab.
+pub(super) struct Browser {
+    socket: BufReader<UnixStream>,
+    session: Option<Value>,
+    _process: ProcessGroup,
+    _home: TempDir,
+}
+
+impl Browser {
+    pub(super) async fn start() -> Self {
+        let (home, (ours, theirs)) = (tempfile::tempdir().unwrap(), net::UnixStream::pair().unwrap());
+        let mut command = Command::new("sh");
+        command.args(["-c", START]).env("HOME", home.path()).env("TMPDIR", home.path());
+        command.stdout(OwnedFd::from(theirs)).stderr(Stdio::null());
+        ours.set_nonblocking(true).unwrap();
+        let socket = BufReader::new(UnixStream::from_std(ours).unwrap());
+        let mut browser =
+            Self { socket, session: None, _process: ProcessGroup::spawn(command).unwrap(), _home: home };
+        let tab = browser.call("Target.createTarget", json!({ "url": "about:blank" })).await;
+        let attach = json!({ "targetId": tab["targetId"], "flatten": true });
+        browser.session = Some(browser.call("Target.attachToTarget", attach).await["sessionId"].take());
+        browser.call("Runtime.enable", json!({})).await;
+        browser
+    }
+
+    pub(super) async fn open(&mut self, url: &str) {
+        self.call("Page.navigate", json!({ "url": url })).await;
+    }
+
+    /// Waits until the visible text of an element has all these parts. Returns the text.
+    pub(super) async fn shows(&mut self, selector: &str, parts: &[&str]) -> String {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let text = self.with(selector, "it?.checkVisibility() ? it.innerText : ''").await;
+            let text = text.as_str().unwrap();
+            if parts.iter().all(|part| text.contains(part)) {
+                return text.to_owned();
+            }
+            if Instant::now() > deadline {
+                panic!("{selector} lacks {parts:?}: {}", self.with("body", "it.innerText").await);
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+
+    /// Replaces the text of an input field.
+    pub(super) async fn enter(&mut self, selector: &str, text: &str) {
+        self.with(selector, "it.focus(), it.select()").await;
+        self.call("Input.insertText", json!({ "text": text })).await;
+    }
+
+    /// Evaluates JavaScript in which `it` is the first element that matches.
+    pub(super) async fn with(&mut self, selector: &str, script: &str) -> Value {
+        let expression = format!("(it => ({script}))(document.querySelector({}))", json!(selector));
+        let mut result = self.call("Runtime.evaluate", json!({ "expression": expression })).await;
+        assert!(result["exceptionDetails"].is_null(), "{expression}: {result}");
+        result["result"]["value"].take()
+    }
+
+    /// Fails if the page has thrown an exception since the last call.
+    async fn call(&mut self, method: &str, parameters: Value) -> Value {
+        let mut request = json!({ "id": 1, "method": method, "params": parameters });
+        if let Some(session) = &self.session {
+            request["sessionId"] = session.clone();
+        }
+        self.socket.write_all(format!("{request}\0").as_bytes()).await.unwrap();
+        loop {
+            let mut bytes = Vec::new();
+            timeout(TIMEOUT, self.socket.read_until(0, &mut bytes)).await.expect(method).unwrap();
+            assert_eq!(bytes.pop(), Some(0), "Chromium has ended");
+            let mut message: Value = serde_json::from_slice(&bytes).unwrap();
+            assert!(
+                message["error"].is_null() && message["method"] != "Runtime.exceptionThrown",
+                "{message}"
+            );
+            if message["id"] == 1 {
+                return message["result"].take();
+            }
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! `holdfast ui` in a real browser.
+
+use std::{fs, sync::Arc};
+
+use harness::{
+    cluster::{Cluster, ClusterOptions, node_id},
+    machines::Machine,
+    smb_client::{Client, CreateRequest},
+    workload::reclaim,
+};
+
+use super::browser::Browser;
+use crate::{PROGRAM, command_line::Page, moved_addresses::on_machines, samba};
+
+/// SMB forbids `<` in names. An entity also shows whether a name is parsed as HTML. U+202E reverses the text.
+const HOSTILE: &str = "&lt;b&gt; ' invoice\u{202e}fdp.exe";
+const HOSTILE_ESCAPED: &str = r"&lt;b&gt; ' invoice\u{202e}fdp.exe";
+
+/// The newest failover.
+const NEWEST: &str = "#failovers article";
+
+fn row(node: usize) -> String {
+    format!("#nodes tbody tr:nth-child({})", node + 1)
+}
+
+#[test(Samba, Networks, Packages(&["chromium", "fonts-liberation"]), Manual)]
+fn the_page_follows_a_failover_and_a_drain() {
+    on_machines(3, follow);
+}
+
+async fn follow(machines: &[Arc<Machine>]) {
+    let mut browser = Browser::start().await;
+    let address = Machine::free_address().to_string();
+    let public_addresses = format!("{{ address = \"{address}\", preferred_node = {} }}", node_id(0));
+    let options = ClusterOptions::with_samba(PROGRAM, samba()).patient().on(machines);
+    let mut cluster = Cluster::start(ClusterOptions { public_addresses, users: 2, ..options }).await.unwrap();
+    let users: Vec<_> = cluster.site().users().collect();
+    let (client, other) = (Client::new(users[0].clone()), Client::new(users[1].clone()));
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let kept = share.create(CreateRequest::durable_v2_with_lease("annual budget.ods")).await.unwrap();
+    let (_session, share) = cluster.connect(&other, 0).await.unwrap();
+    let lost = share.create(CreateRequest::durable_v2_with_lease(HOSTILE)).await.unwrap();
+
+    // The control: a healthy cluster.
+    let page = Page::open(&cluster, 2);
+    browser.open(&page.url()).await;
+    browser.shows("#verdict", &["Every durable handle is protected", "2 handles"]).await;
+    browser.shows("#failovers", &["no failover"]).await;
+    browser.shows("#graph-lost", &["peak 0"]).await;
+    browser.shows(&row(0), &[&address]).await;
+    browser.shows("#handles", &["annual budget.ods", HOSTILE_ESCAPED]).await;
+    let first = browser.shows(&format!("{} b", row(0)), &[]).await;
+    let second = browser.shows(&format!("{} b", row(1)), &[]).await;
+
+    browser.enter("#user", &users[1].user).await;
+    browser.shows("#handles", &["1 to 1", HOSTILE_ESCAPED, &users[1].user]).await;
+    browser.enter("#search", "annual bud").await;
+    browser.shows("#handles", &["No handle matches"]).await;
+    browser.enter("#user", "no such name").await;
+    browser.shows("#handles", &["no such user"]).await;
+    browser.enter("#user", &users[0].user).await;
+    browser.shows("#handles", &["1 to 1", "annual budget.ods"]).await;
+
+    cluster.kill(0).unwrap();
+    browser.shows(NEWEST, &[&format!("{first} was unreachable"), "2 waiting"]).await;
+    browser.shows("#verdict", &["NOT EVERY"]).await;
+    let (session, share) = cluster.connect(&client, 1).await.unwrap();
+    let kept = reclaim(&share, &kept).await.unwrap();
+    let (_session, share) = cluster.connect(&other, 1).await.unwrap();
+    fs::write(cluster.site().share_dir().join(HOSTILE), "changed").unwrap();
+    assert!(reclaim(&share, &lost).await.is_err());
+    browser.shows(NEWEST, &["1 reclaimed, 1 lost", "Outage: "]).await;
+    browser.shows("#events", &["its SMB service is down", HOSTILE_ESCAPED]).await;
+
+    // The node that was dead has the same history. A page without its server says so.
+    drop(page);
+    browser.shows("#live", &["data is stale"]).await;
+    cluster.start_node(0).await.unwrap();
+    let page = Page::open(&cluster, 0);
+    browser.open(&page.url()).await;
+    browser.shows("#node", &[&first]).await;
+    browser.shows("#graph-lost", &["peak 1"]).await;
+    browser.shows("#graph-disconnected", &["peak 2"]).await;
+    browser.with("#failovers button", "it.click()").await;
+    let reason = ["file-changed", "somebody else has changed its file", HOSTILE_ESCAPED, &users[1].user];
+    assert!(!browser.shows("#lost", &reason).await.contains("budget"));
+    browser.with("#lost button", "it.click()").await;
+
+    cluster.drain(1).await.unwrap();
+    session.ended().await;
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    reclaim(&share, &kept).await.unwrap();
+    let drain = browser.shows(NEWEST, &[&format!("{second} was drained"), "1 reclaimed", "was back"]).await;
+    assert!(!["Infinity", "NaN", "detected"].iter().any(|wrong| drain.contains(wrong)), "{drain}");
+    browser.shows("#events", &[&format!("{second} is drained")]).await;
+    browser.shows(&row(1), &["drained"]).await;
+}
