@@ -7,6 +7,7 @@ use proto::pb::ops::v1::StatusResponse;
 use serde_json::json;
 
 use super::findings::{Findings, NeedsAttention, Verdict, text};
+use super::names;
 use super::output::bytes;
 use super::query::Query;
 use super::status::{self, needs_attention};
@@ -65,7 +66,8 @@ fn configuration(findings: &mut Findings, path: &Path) -> Result<Config, Next> {
 fn sidecar(findings: &mut Findings, query: &Query) -> Result<StatusResponse, Next> {
     match status::fetch(query) {
         Ok(status) => {
-            findings.ok("sidecar", format!("node {} answers, version {}", status.node_id, status.version));
+            findings
+                .ok("sidecar", format!("{} answers, version {}", names::of(status.node_id), status.version));
             Ok(status)
         }
         Err(error) => {
@@ -86,7 +88,7 @@ fn cluster(findings: &mut Findings, status: &StatusResponse) -> Result<(), Next>
         findings.ok("disk", format!("{free} of {all} are free for the data directory"));
     }
     match status.leader {
-        Some(leader) => findings.ok("quorum", format!("node {leader} leads, and has a quorum")),
+        Some(leader) => findings.ok("quorum", format!("{} leads, and has a quorum", names::of(leader))),
         None => {
             findings.problem("quorum", "the cluster has no quorum", "start the nodes that are unreachable")
         }

@@ -9,6 +9,7 @@ use serde_json::json;
 use statedb::{CloseReason, Event, EventKind, HookReport, Timestamp};
 use unicode_width::UnicodeWidthStr;
 
+use super::names;
 use super::output::{
     NAME_WIDTH_MIN, Output, Reader, number_of_handles, print, printable, rfc3339, short_time, shortened,
     terminal_width,
@@ -137,9 +138,9 @@ pub(super) fn sentence(event: &Event) -> String {
         EventKind::RequestFinished { outcome, .. } => {
             format!("a request that has waited is decided: {outcome}")
         }
-        EventKind::Reclaimed { open, owner } => format!("{open} is reclaimed at node {}", owner.node),
+        EventKind::Reclaimed { open, owner } => format!("{open} is reclaimed at {}", names::of(owner.node.0)),
         EventKind::ReclaimRefused { open, owner, rejection } => {
-            format!("{open} is not given back at node {}: {rejection}", owner.node)
+            format!("{open} is not given back at {}: {rejection}", names::of(owner.node.0))
         }
         EventKind::OpenClosed { open, reason } => match reason {
             CloseReason::Expired => format!("{open} has expired"),
@@ -151,25 +152,25 @@ pub(super) fn sentence(event: &Event) -> String {
         },
         EventKind::SessionReplaced { session } => format!("session {session} is replaced by its client"),
         EventKind::DeleteFile { share, path, .. } => format!("a file is deleted: {share}/{path}"),
-        EventKind::NodeUp { owner } => format!("node {}: its SMB service is up", owner.node),
+        EventKind::NodeUp { owner } => format!("{}: its SMB service is up", names::of(owner.node.0)),
         EventKind::NodeDown { owner, disconnected, closed, left } => {
             let handles = match left {
                 0 => format!("{} can be reclaimed, {closed} are closed", number_of_handles(*disconnected)),
                 left => format!("{} left", number_of_handles(*left)),
             };
-            format!("node {}: its SMB service is down; {handles}", owner.node)
+            format!("{}: its SMB service is down; {handles}", names::of(owner.node.0))
         }
         EventKind::NodeDrained { owner } => {
-            format!("node {} is drained: its clients go to other nodes", owner.node)
+            format!("{} is drained: its clients go to other nodes", names::of(owner.node.0))
         }
         EventKind::NodeUndrained { owner } => {
-            format!("node {} is drained no longer: it may have clients", owner.node)
+            format!("{} is drained no longer: it may have clients", names::of(owner.node.0))
         }
         EventKind::HookEnded(HookReport { node, program, event, failure, output }) => {
             let result =
                 failure.as_ref().map_or("has succeeded".to_owned(), |why| format!("has failed: {why}"));
             let output = if output.is_empty() { String::new() } else { format!(": {output}") };
-            format!("node {node}: hook {program} {event} {result}{output}")
+            format!("{}: hook {program} {event} {result}{output}", names::of(node.0))
         }
         EventKind::ConflictRefused { open, with, .. } => format!("{open} is refused: it excludes {with}"),
         EventKind::Contradiction { open, with } => format!("{open} and {with} exclude each other"),

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use statedb::{DurableFileId, Subject};
 
 use super::close_reasons::{close_reason, explained};
+use super::names;
 use super::output::{Rows, local_time, number_of_handles, printable, rfc3339};
 use super::query::Query;
 use crate::cli::connect::Connection;
@@ -137,7 +138,7 @@ fn table(failovers: &[Failover]) -> String {
         [
             failover.id.to_string(),
             local_time(began(failover)),
-            failover.died.unwrap_or_default().node_id.to_string(),
+            names::of(failover.died.unwrap_or_default().node_id),
             cause_name(failover),
             outage(failover).map_or("-".to_owned(), |(ms, _)| seconds(ms)),
             result(failover),
@@ -189,7 +190,7 @@ pub(super) fn timeline(failover: &Failover, handles_max: usize) -> String {
             printable(&file.unwrap_or_default()),
             printable(subject.as_ref().map_or("-", |subject| &*subject.client_address)),
             match open.node_id {
-                Some(node) => format!("reclaimed at node {node}"),
+                Some(node) => format!("reclaimed at {}", names::of(node)),
                 None => close_reason(open.reason()).map_or("closed".to_owned(), |reason| reason.to_string()),
             },
             seconds(after(failover, open.unix_ms)),
@@ -208,18 +209,18 @@ pub(super) fn timeline(failover: &Failover, handles_max: usize) -> String {
 
 /// Describes a step in one sentence.
 fn sentence(failover: &Failover, step: &FailoverStep) -> String {
-    let died = failover.died.unwrap_or_default().node_id;
-    let node = step.node_id.map_or("a node".to_owned(), |node| format!("node {node}"));
+    let died = names::of(failover.died.unwrap_or_default().node_id);
+    let node = step.node_id.map_or("a node".to_owned(), names::of);
     let handles = number_of_handles(step.opens);
     match step.kind() {
-        FailoverStepKind::LastHeartbeat => format!("last heartbeat from node {died}"),
+        FailoverStepKind::LastHeartbeat => format!("last heartbeat from {died}"),
         FailoverStepKind::QuorumLost => "last commit before the cluster has no quorum".to_owned(),
         FailoverStepKind::QuorumRestored => "the cluster commits again".to_owned(),
         FailoverStepKind::NoService => "no SMB service is left".to_owned(),
         FailoverStepKind::ServiceRestored => "an SMB service is up again".to_owned(),
         FailoverStepKind::NewLeader => format!("{node} becomes the leader"),
-        FailoverStepKind::DeclaredDown => format!("the SMB service of node {died} is declared down"),
-        FailoverStepKind::Drained => format!("node {died} is drained: it gets no new clients"),
+        FailoverStepKind::DeclaredDown => format!("the SMB service of {died} is declared down"),
+        FailoverStepKind::Drained => format!("{died} is drained: it gets no new clients"),
         FailoverStepKind::Orphaned => format!("{handles} can move to other nodes, or are closed"),
         FailoverStepKind::Placed => format!("{node} has placed {handles} in the databases of its smbd"),
         FailoverStepKind::Admitted => format!("{node} admits the first client"),
@@ -244,13 +245,13 @@ fn cause_name(failover: &Failover) -> String {
 }
 
 fn cause(failover: &Failover) -> String {
-    let node = failover.died.unwrap_or_default().node_id;
+    let node = names::of(failover.died.unwrap_or_default().node_id);
     match failover.cause() {
-        FailoverCause::Silent => format!("node {node} was unreachable"),
-        FailoverCause::Ended => format!("the SMB service of node {node} had ended"),
-        FailoverCause::Replaced => format!("node {node} had started another SMB service"),
-        FailoverCause::Drained => format!("node {node} was drained"),
-        FailoverCause::Unspecified => format!("the SMB service of node {node} was declared down"),
+        FailoverCause::Silent => format!("{node} was unreachable"),
+        FailoverCause::Ended => format!("the SMB service of {node} had ended"),
+        FailoverCause::Replaced => format!("{node} had started another SMB service"),
+        FailoverCause::Drained => format!("{node} was drained"),
+        FailoverCause::Unspecified => format!("the SMB service of {node} was declared down"),
     }
 }
 

@@ -16,6 +16,7 @@ use tonic::Code;
 
 use super::close_reasons::{close_reason, explained};
 use super::events::sentence;
+use super::names;
 use super::output::{
     Output, Reader, Rows, json_lines, length, local_time, number_of_handles, print, printable, rfc3339,
 };
@@ -52,9 +53,9 @@ struct List {
     /// Only handles of this share.
     #[arg(long)]
     share: Option<String>,
-    /// Only handles on this node.
-    #[arg(long, value_name = "ID")]
-    node: Option<u64>,
+    /// Only handles on this node, by name or by id.
+    #[arg(long)]
+    node: Option<String>,
     /// Only handles of this user, by SID or by name.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
@@ -106,7 +107,7 @@ pub(super) fn user_names(target: &Target) -> UserNames {
 }
 
 fn list(list: List) -> anyhow::Result<()> {
-    let List { query, share, node, user, client, path, disconnected, limit, after } = list;
+    let List { query, share, node: at, user, client, path, disconnected, limit, after } = list;
     let mut names = user_names(&query.target);
     let durable_owner = user.map(|user| {
         names.sid_of(&user).with_context(|| {
@@ -115,7 +116,6 @@ fn list(list: List) -> anyhow::Result<()> {
     });
     let request = HandlesRequest {
         share,
-        node_id: node,
         disconnected: disconnected.then_some(true),
         after: after.map(|after| after.0),
         limit: limit.unwrap_or(0),
@@ -127,6 +127,7 @@ fn list(list: List) -> anyhow::Result<()> {
     let mut rows = Rows::new(HEADER, 1);
     let (mut listed, mut last) = (0, None);
     let read = query.ask(async |node| {
+        let request = HandlesRequest { node_id: at.as_deref().map(names::id).transpose()?, ..request };
         let mut parts = node.answer(node.ops().handles(request).await)?;
         while let Some(part) = node.next(&mut parts).await? {
             let clock = Clock::of(&part);
@@ -214,9 +215,9 @@ fn row(open: &Open, clock: Clock, names: &UserNames) -> [String; HEADER.len()] {
         cache(open),
         match open.state {
             OpenState::Connected { owner, .. } if description.is_dirty() => {
-                format!("node {}, dirty", owner.node)
+                format!("{}, dirty", names::of(owner.node.0))
             }
-            OpenState::Connected { owner, .. } => format!("node {}", owner.node),
+            OpenState::Connected { owner, .. } => format!("{}", names::of(owner.node.0)),
             OpenState::Disconnected { durable_open_scavenger_timeout: until, .. } => {
                 format!("{} left", length(until.since(clock.now).0))
             }
@@ -330,10 +331,11 @@ fn details(open: &Open, clock: Clock, names: &UserNames) -> String {
 /// Describes the state of an open.
 fn state(open: &Open, clock: Clock) -> String {
     match open.state {
-        OpenState::Connected { owner, .. } => format!("connected through node {}", owner.node),
+        OpenState::Connected { owner, .. } => format!("connected through {}", names::of(owner.node.0)),
         OpenState::Disconnected { keeper, durable_open_scavenger_timeout: until } => {
-            let kept = keeper
-                .map_or("its node is dead".to_owned(), |keeper| format!("node {} keeps it", keeper.node));
+            let kept = keeper.map_or("its node is dead".to_owned(), |keeper| {
+                format!("{} keeps it", names::of(keeper.node.0))
+            });
             let left = length(until.since(clock.now).0);
             format!("disconnected; {kept}, and its client can reclaim it for {left} more")
         }

@@ -12,6 +12,7 @@ use tokio::signal::ctrl_c;
 use tokio::sync::Notify;
 
 use super::failovers;
+use super::names;
 use super::output::{Reader, Rows, local_time, print, printable, terminal_width};
 use super::status::{fetch_from, headline, lag, sidecar, smb_service_in_table};
 use crate::cli::connect::{Connection, Target, ask};
@@ -123,7 +124,7 @@ fn view(first: &Sample, before: &Sample, now: &Sample) -> String {
         let count: u64 = requests.iter().map(|bucket| bucket.count).sum();
         let reclaimed_before = first.node(node.node_id).map_or(0, |first| first.reclaimed);
         [
-            node.node_id.to_string(),
+            names::of(node.node_id),
             sidecar(node),
             smb_service_in_table(&now.status, node),
             node.opens.to_string(),
@@ -136,7 +137,7 @@ fn view(first: &Sample, before: &Sample, now: &Sample) -> String {
         ]
     };
     let header =
-        ["ID", "SIDECAR", "SMB", "HANDLES", "RECLAIMED", "REQUESTS/S", "MEDIAN", "99 %", "SYNC", "LAG"];
+        ["NODE", "SIDECAR", "SMB", "HANDLES", "RECLAIMED", "REQUESTS/S", "MEDIAN", "99 %", "SYNC", "LAG"];
     let nodes = Rows::whole(header).page(now.status.nodes.iter().map(row));
     let failover = now.newest_failover.as_ref().map(|newest| format!("\n{}\n", failovers::summary(newest)));
     let warnings: String =

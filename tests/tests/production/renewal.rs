@@ -53,6 +53,6 @@ fn outlive_the_certificates() {
     // The connections have outlived the certificates. The CA refuses one that it has revoked.
     files1.run("mv /etc/holdfast/pki . && mv ca.key pki && holdfast pki revoke --dir pki node-3");
     machines[1].run("mv pki /etc/holdfast");
-    files1.until_status_warns(&["node 2 does not sign: this certificate of node-3 is revoked"]);
+    files1.until_status_warns(&["node 2 (files2) does not sign: this certificate of node-3 is revoked"]);
     until("the others are renewed", || (are_valid() == [true, true, false]).then_some(()));
 }
