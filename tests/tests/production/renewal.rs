@@ -49,6 +49,7 @@ fn outlive_the_certificates() {
     files1.run("mv /etc/holdfast/pki/ca.key .");
     files1.until_status_warns(&["no reachable node has the key of the certificate authority"]);
     until("all have expired", || (are_valid() == [false; 3]).then_some(()));
+    files1.until_status_warns(&["NOT EVERY DURABLE HANDLE IS PROTECTED", "has expired"]);
 
     // The connections have outlived the certificates. The CA refuses one that it has revoked.
     files1.run("mv /etc/holdfast/pki . && mv ca.key pki && holdfast pki revoke --dir pki node-3");

@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, ensure};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P384_SHA384,
     PublicKeyData, RevokedCertParams, SerialNumber, SignatureAlgorithm,
 };
 use time::OffsetDateTime;
@@ -119,7 +119,7 @@ impl Authority {
     ///
     /// If the authority cannot be read, or the directory cannot be written.
     pub fn issue(&self, name: &CertificateName, valid_until: SystemTime) -> anyhow::Result<PathBuf> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?;
         let certificate = self.sign(name, &key, valid_until.min(SystemTime::now())..valid_until)?;
         let dir = self.dir.join(name.to_string());
         make_private_dir(&dir)?;
@@ -142,7 +142,7 @@ impl Authority {
         let chain = tls::read::<CertificateDer<'_>>(&record)?;
         let verifier = tls::verifier(tls::read_roots(&self.dir.join(CA_FILE))?, Vec::new())?;
         let key =
-            PublicKey::of(&chain[0]).with_context(|| format!("{} has no P-256 key", record.display()))?;
+            PublicKey::of(&chain[0]).with_context(|| format!("{} has no P-384 key", record.display()))?;
         let now = SystemTime::now();
         self.sign(name, &key, now..now + tls::validity(&*verifier, &chain)?.lifetime)
     }
@@ -272,8 +272,8 @@ impl Authority {
     }
 }
 
-/// The public key of a certificate that [`Authority::issue`] has made: an uncompressed point of P-256.
-struct PublicKey([u8; 65]);
+/// The public key of a certificate that [`Authority::issue`] has made: an uncompressed point of P-384.
+struct PublicKey([u8; 97]);
 
 impl PublicKey {
     fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
@@ -289,7 +289,7 @@ impl PublicKeyData for PublicKey {
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
-        &PKCS_ECDSA_P256_SHA256
+        &PKCS_ECDSA_P384_SHA384
     }
 }
 

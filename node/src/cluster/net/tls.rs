@@ -252,8 +252,14 @@ impl Tls {
                 self.dir.display(),
                 failure.map(|failure| failure + "; ").unwrap_or_default()
             );
-            // The CA may be offline on purpose, so a failure is at first only a note.
-            finding(if is_urgent { Cost::Attention } else { Cost::Nothing }, text)
+            let cost = match is_urgent {
+                // A failover may need new connections.
+                _ if left.is_zero() => Cost::Protection,
+                true => Cost::Attention,
+                // The CA may be offline on purpose.
+                false => Cost::Nothing,
+            };
+            finding(cost, text)
         });
         problem.map(|text| finding(Cost::Attention, text)).into_iter().chain(ending).collect()
     }
