@@ -88,6 +88,8 @@ async fn follow(machines: &[Arc<Machine>]) {
 
     cluster.drain(1).await.unwrap();
     session.ended().await;
+    // On a busy machine the drain can take longer than a tree connect is held.
+    cluster.wait_until("the release of the share", 0, |status| status.shares.is_empty()).await.unwrap();
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     reclaim(&share, &kept).await.unwrap();
     let drain = browser.shows(NEWEST, &[&format!("{second} was drained"), "1 reclaimed", "was back"]).await;
