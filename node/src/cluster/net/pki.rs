@@ -5,6 +5,7 @@
 //!  revoked.pem          the revoked certificates, signed by the CA
 //!  node-2/              the files for one owner (see crate::cluster::net::tls), to be copied to its machine
 //!  issued/, revoked/    every certificate that the CA has signed, without its key
+//!  issued/node-2.newest the owner's newest public key. Certificates for older keys are not extended.
 //! ```
 
 use std::collections::BTreeSet;
@@ -128,7 +129,12 @@ impl Authority {
         for file in [CA_FILE, REVOKED_FILE] {
             write(&dir.join(file), &read(&self.dir.join(file))?, PUBLIC)?;
         }
+        write(&self.newest_key(name), &hex(key.der_bytes()), PUBLIC)?;
         Ok(dir)
+    }
+
+    fn newest_key(&self, name: &CertificateName) -> PathBuf {
+        self.dir.join(ISSUED_DIR).join(format!("{name}.newest"))
     }
 
     /// Signs an unrevoked certificate of `name` again, with the same lifetime from now on. Returns it in PEM.
@@ -143,6 +149,9 @@ impl Authority {
         let verifier = tls::verifier(tls::read_roots(&self.dir.join(CA_FILE))?, Vec::new())?;
         let key =
             PublicKey::of(&chain[0]).with_context(|| format!("{} has no P-384 key", record.display()))?;
+        let newest = self.newest_key(name);
+        let is_replaced = newest.exists() && read(&newest)? != hex(key.der_bytes());
+        ensure!(!is_replaced, "{name} has got a new key; copy its new files to the node");
         let now = SystemTime::now();
         self.sign(name, &key, now..now + tls::validity(&*verifier, &chain)?.lifetime)
     }
@@ -171,8 +180,7 @@ impl Authority {
 
     /// The file of a certificate in one of the two directories.
     fn record(&self, dir: &str, name: &CertificateName, serial: &[u8]) -> PathBuf {
-        let serial = SerialNumber::from_slice(serial).to_string().replace(':', "");
-        self.dir.join(dir).join(format!("{name}.{serial}.pem"))
+        self.dir.join(dir).join(format!("{name}.{}.pem", hex(serial)))
     }
 
     /// Revokes all certificates with these names. After a partial failure, a retry completes the work.
@@ -320,6 +328,10 @@ fn read(path: &Path) -> anyhow::Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
+fn hex(bytes: &[u8]) -> String {
+    SerialNumber::from_slice(bytes).to_string().replace(':', "")
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
@@ -422,6 +434,16 @@ mod tests {
         assert!(error.contains("is revoked"), "{error}");
         fs::copy(dir.path().join(REVOKED_FILE), tls.dir().join(REVOKED_FILE)).expect("a file");
         Tls::load(tls.dir()).expect_err("the extended certificate is revoked, too");
+    }
+
+    #[test]
+    fn a_replaced_key_expires() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (authority, tls) = aged(dir.path(), 100);
+        let (name, number) = (tls.name(), tls.serial_to_renew().expect("it is due"));
+        authority.issue(&name, SystemTime::now() + DAY).expect("a new key");
+        let error = authority.extend(&name, &number).expect_err("it is replaced").to_string();
+        assert!(error.contains("has got a new key"), "{error}");
     }
 
     #[test]
