@@ -34,7 +34,7 @@ enum Answer {
     Ready,
     /// `smbd` needs no sidecar.
     Observing,
-    /// The node is not ready, but its `smbd` has a lease, and its clients have no other node to go to.
+    /// The node is not ready, but its `smbd` has or can get a lease, and clients have no other node to go to.
     LastServer,
     Drained,
     NotReady(String),
@@ -76,14 +76,14 @@ fn answer_from(status: &StatusResponse) -> Answer {
         is_file_server && node.is_ready && node.drain.is_none()
     };
     // A peer without a report may be well: the fault can be in this node's network.
-    let is_unknown = |node: &NodeStatus| node.is_reachable && node.report.is_none();
+    let is_unknown = |node: &NodeStatus| node.is_reachable && node.report.is_none() && node.drain.is_none();
     let has_alternative = status.nodes.iter().any(|node| could_serve(node) || is_unknown(node));
     match status.nodes.iter().find(|node| node.node_id == status.node_id) {
         None => Answer::NotReady("this node is not a member of the cluster".to_owned()),
         Some(own) if own.drain.is_some() => Answer::Drained,
         Some(own) if own.is_ready => Answer::Ready,
         Some(_) if !status.has_quorum => Answer::NotReady("no leader with a quorum is reachable".to_owned()),
-        Some(own) if own.up && !has_alternative => Answer::LastServer,
+        Some(own) if (own.up || own.votes) && !has_alternative => Answer::LastServer,
         Some(own) => Answer::NotReady(own.obstacles.join("; ")),
     }
 }
@@ -104,6 +104,7 @@ mod tests {
         let drained = NodeStatus { drain: Some(1), ..standby.clone() };
         let impaired_standby = NodeStatus { is_ready: false, ..standby.clone() };
         let impaired = NodeStatus { up: true, ..impaired_standby.clone() };
+        let without_winbindd = NodeStatus { votes: true, ..impaired_standby.clone() };
         for (own, other, has_quorum, expected) in [
             (&standby, &dead, true, "Ready"),
             (&drained, &standby, true, "Drained"),
@@ -111,6 +112,8 @@ mod tests {
             (&impaired, &unknown, true, "NotReady"),
             (&impaired, &dead, false, "NotReady"),
             (&impaired_standby, &dead, true, "NotReady"),
+            (&without_winbindd, &standby, true, "NotReady"),
+            (&without_winbindd, &dead, true, "LastServer"),
             (&impaired, &dead, true, "LastServer"),
             (&impaired, &drained, true, "LastServer"),
             (&impaired, &impaired, true, "LastServer"),

@@ -69,12 +69,17 @@ impl Survey {
             loop {
                 let (survey, started_at) = (Arc::clone(&survey), Instant::now());
                 survey.results().probes.entry(what).or_default().running_since = Some(started_at);
-                probe = os::run_blocking(move || {
-                    survey.set(what, probe());
-                    probe
+                let is_urgent;
+                (probe, is_urgent) = os::run_blocking(move || {
+                    let found = probe();
+                    // A cluster manager moves the clients if such a finding lasts.
+                    let is_urgent = found.findings.iter().any(|finding| finding.cost() == Cost::Service);
+                    survey.set(what, found);
+                    (probe, is_urgent)
                 })
                 .await;
-                sleep(pause.max((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX))).await;
+                let backoff = (started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
+                sleep(if is_urgent { pause } else { pause.max(backoff) }).await;
             }
         };
         tasks::spawn_lasting("probe", stop.clone().run_until_cancelled_owned(repeat));
