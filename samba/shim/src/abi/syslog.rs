@@ -25,6 +25,8 @@ pub(crate) enum Problem {
     NoModule,
     /// A sync of a file has failed.
     SyncFailed,
+    /// A sticky write time cannot be restored.
+    WriteTimeLost,
 }
 
 static LOGGED: AtomicU32 = AtomicU32::new(0);
@@ -52,6 +54,9 @@ impl Problem {
             Self::NoModule => {
                 c"holdfast: cannot register the VFS module in this version of Samba; \
                   tree connects are refused, because nothing could be protected"
+            }
+            Self::WriteTimeLost => {
+                c"holdfast: cannot restore the write time that a client has set; the file keeps the time of its last write"
             }
             Self::SyncFailed => {
                 c"holdfast: a sync of a file has failed, and its durable handles cannot be reclaimed any more; \

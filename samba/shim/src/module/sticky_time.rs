@@ -5,9 +5,10 @@
 //! reported to the cluster before such a write, and restored afterwards.
 
 use super::durability::{self, Change};
-use super::files;
 use super::stamp::Found;
+use super::{files, sync};
 use crate::abi::smbd::{FileTimes, Flag, Fsp, TIME_OMITTED};
+use crate::abi::syslog::Problem;
 use crate::abi::{version, vfs};
 
 const NS_PER_S: i64 = 1_000_000_000;
@@ -21,7 +22,14 @@ fn write_time(fsp: Fsp) -> Option<(i64, bool)> {
 
 /// Reports the time that Samba will set again after a write, unless the cluster knows it.
 pub(super) fn before_write(fsp: Fsp) {
-    let Some((time_ns, _)) = write_time(fsp) else { return };
+    if version::current().layout.delays_write_time {
+        return;
+    }
+    let Some((time_ns, _)) = write_time(fsp) else {
+        // The time of a write through an ordinary handle must stay.
+        files::with(fsp.file_id(), |known| known.write_time_ns = None);
+        return;
+    };
     let is_new = files::with(fsp.file_id(), |known| {
         let is_at_rest = known.writing == 0 && known.waiting.is_empty() && !known.is_syncing;
         is_at_rest && known.write_time_ns.replace(time_ns) != Some(time_ns)
@@ -50,10 +58,16 @@ pub(super) fn restore(fsp: Fsp, reported_ns: i64) {
     let omitted = libc::timespec { tv_sec: 0, tv_nsec: TIME_OMITTED };
     let times = FileTimes { mtime, atime: fsp.name().stat().atime, ctime: omitted, create_time: omitted };
     // Samba skips a time that equals the cached one.
+    let cached = fsp.name().stat().mtime;
     fsp.name().set_write_time(omitted);
     durability::before_change(fsp.file_id(), Change::Metadata);
     // SAFETY: the file is open. Samba writes to `times` only if `mtime` or `atime` is omitted.
-    unsafe { vfs::smb_vfs_call_fntimes(fsp.conn().top().next(), fsp, &times) };
+    let set = || unsafe { vfs::smb_vfs_call_fntimes(fsp.conn().top().next(), fsp, &times) == 0 };
+    // With `dos filetimes`, the client could set the time of a file that it does not own.
+    let is_set = set() || sync::as_root(set);
     durability::after_change(fsp.file_id(), Change::Metadata);
-    fsp.name().set_write_time(mtime);
+    fsp.name().set_write_time(if is_set { mtime } else { cached });
+    if !is_set {
+        Problem::WriteTimeLost.log_once();
+    }
 }

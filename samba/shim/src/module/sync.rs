@@ -298,19 +298,23 @@ fn id_of(conn: Conn, path: &CStr) -> Option<FileId> {
     conn.find(&frame, path).ok().map(|(_, fsp)| fsp.file_id())
 }
 
+pub(super) fn as_root<T>(call: impl FnOnce() -> T) -> T {
+    // SAFETY: `become_root` and `unbecome_root` take no arguments, and are called as a pair.
+    unsafe {
+        smbd::become_root();
+        let result = call();
+        smbd::unbecome_root();
+        result
+    }
+}
+
 /// Opens `name` for a sync. Retries as root on EACCES, because a user may have write but no read access.
 pub(super) fn open(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int> {
     open_as_user(conn, directory, name).or_else(|error| {
         if error != libc::EACCES {
             return Err(error);
         }
-        // SAFETY: `become_root` and `unbecome_root` take no arguments, and are called as a pair.
-        unsafe {
-            smbd::become_root();
-            let opened = open_as_user(conn, directory, name);
-            smbd::unbecome_root();
-            opened
-        }
+        as_root(|| open_as_user(conn, directory, name))
     })
 }
 
