@@ -268,8 +268,12 @@ fn outage(failover: &Failover) -> Option<(u64, &'static str)> {
         (FailoverStepKind::FirstReclaimed, "the first handle was back")
     } else if step(FailoverStepKind::NoService).is_some() {
         (FailoverStepKind::ServiceRestored, "an SMB service was up again")
-    } else if step(FailoverStepKind::QuorumLost).is_some() && failover.waiting == 0 {
-        (FailoverStepKind::DeclaredDown, "another SMB service was allowed to take over")
+    } else if step(FailoverStepKind::QuorumLost).is_some()
+        && failover.cause() == FailoverCause::Replaced
+        && failover.waiting == 0
+    {
+        // After another cause, the services that still count as up may have been fenced, too.
+        (FailoverStepKind::DeclaredDown, "an SMB service was up again")
     } else {
         return None;
     };
