@@ -95,7 +95,7 @@ impl Members {
 
     /// Whether the id can never belong to a node again. An unknown id may be that of a newer node.
     pub(crate) fn is_removed(&self, id: u64) -> bool {
-        self.position.is_some() && id <= self.last_node_id && self.get(id).is_none()
+        self.position.is_some() && (1..=self.last_node_id).contains(&id) && self.get(id).is_none()
     }
 
     /// The nodes that vote unless most of them are stopped.
@@ -139,7 +139,9 @@ impl Members {
         let id = self.last_node_id.checked_add(1).ok_or(RefusedChange::Full)?;
         let new = Peer { id, name: name.to_owned(), address: address.to_owned() };
         new.problem().map_or(Ok(()), |problem| Err(RefusedChange::Invalid(problem)))?;
-        let clashes = |node: &Member| node.address == address || (node.name == name && !name.is_empty());
+        let clashes = |node: &Member| {
+            node.address == address || (node.name.eq_ignore_ascii_case(name) && !name.is_empty())
+        };
         if let Some((id, node)) = self.active().find(|(_, node)| clashes(node)) {
             let is_retry = (&*node.name, &*node.address, node.standing) == (name, address, Standing::Joining);
             return if is_retry { Ok(id) } else { Err(RefusedChange::InUse(id)) };

@@ -120,7 +120,7 @@ pub enum StartError {
     TooOld(#[from] TooOld),
     /// The membership does not have this node.
     #[error(
-        "node {0} was removed from the cluster, or [node] id is wrong: disable this service; to use the machine again, empty its data directory and run `holdfast nodes add` on a node of the cluster"
+        "node {0} was removed from the cluster, or the data directory is another node's: if `holdfast nodes` on another node lists this id, empty the data directory; otherwise correct [node] id, or disable this service"
     )]
     NoMember(u64),
     /// The data directory belongs to the cluster with this id, which the configuration does not name.
