@@ -217,7 +217,7 @@ fn row(open: &Open, clock: Clock, names: &UserNames) -> [String; HEADER.len()] {
             OpenState::Connected { owner, .. } if description.is_dirty() => {
                 format!("{}, dirty", names::of(owner.node.0))
             }
-            OpenState::Connected { owner, .. } => format!("{}", names::of(owner.node.0)),
+            OpenState::Connected { owner, .. } => names::of(owner.node.0),
             OpenState::Disconnected { durable_open_scavenger_timeout: until, .. } => {
                 format!("{} left", length(until.since(clock.now).0))
             }

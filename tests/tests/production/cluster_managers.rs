@@ -123,7 +123,7 @@ impl Pair {
         let (from, share) = self.fail_over(file, fault).await;
         *file = File { session: share.session().clone(), open: reclaim(&share, &file.open).await.unwrap() };
         assert_eq!(file.open.read(0, len).await.unwrap(), what.as_bytes());
-        println!("{what}: the handle is back after {:.0?}", began.elapsed());
+        eprintln!("{what}: the handle is back after {:.0?}", began.elapsed());
         &self.machines[from]
     }
 
@@ -200,7 +200,7 @@ impl Drop for Pair {
         let runs = |machine: &&Machine| fs::exists(machine.path("/")).unwrap_or(false);
         for server in self.servers().iter().filter(|_| thread::panicking()).filter(runs) {
             let state = server.output("journalctl --lines 150; holdfast status; crm_mon -1Arf");
-            println!("{}:\n{}", server.name, String::from_utf8_lossy(&state.stdout));
+            eprintln!("{}:\n{}", server.name, String::from_utf8_lossy(&state.stdout));
         }
     }
 }

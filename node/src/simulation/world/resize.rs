@@ -92,7 +92,10 @@ impl World {
         let disk = Disk::new(self.random.random(), super::SYNC_MAX_MS[1]);
         let machine = Machine { id, disk, boot: 1, wrong_s: Arc::default(), ..like };
         let configured = members.regular().into_iter().chain([id]).collect();
-        self.nodes.insert(id, Node::new(machine, configured, self.dir.path()));
+        let node = Node::new(machine, configured, self.dir.path());
+        // A fault may copy the directory before the process has made it.
+        std::fs::create_dir(&node.data_dir).expect("a new directory");
+        self.nodes.insert(id, node);
         self.start(id);
     }
 
