@@ -668,6 +668,14 @@ fn data_of_earlier_releases_can_still_be_read() {
         members: members.into(),
         ..Default::default()
     };
+    let mut growing = pb::Membership { cluster_id: 77, last_node_id: 6, ..membership.clone() };
+    growing.members.push(pb::Member {
+        node_id: 5,
+        address: "10.0.0.5:7400".to_owned(),
+        name: "files5".to_owned(),
+        slot: Some(4),
+        standing: pb::Standing::Joining.into(),
+    });
     let command = pb::ProposedCommand {
         proposed_at_ms: 12_345,
         command: Some((&Command::ExpireOpens).into()),
@@ -679,6 +687,7 @@ fn data_of_earlier_releases_can_still_be_read() {
         ("command", pb::log_entry::Payload::Command(command)),
         ("command-time-of-day", pb::log_entry::Payload::Command(with_time_of_day)),
         ("membership", pb::log_entry::Payload::Membership(membership.clone())),
+        ("membership-joining", pb::log_entry::Payload::Membership(growing)),
     ] {
         check_message("LogEntry", name, &pb::LogEntry { payload: Some(payload) });
     }
