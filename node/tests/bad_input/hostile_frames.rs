@@ -268,12 +268,12 @@ fn other_users_are_refused() {
     fs::set_permissions(&private, Permissions::from_mode(0o755)).expect("it is ours");
     fs::set_permissions(site.run_dir.join(frame::SOCKET_FILE), Permissions::from_mode(0o777)).expect("ours");
     as_nobody(&site, "no answer");
-    assert_says(&sidecar.log(), &["rejecting a connection from a process of another user"]);
+    sidecar.wait_for_log("rejecting a connection from a process of another user");
     assert_serves(&mut sidecar, &site);
     sidecar.stop();
 
     let sidecar = site.start();
-    assert_says(&sidecar.log(), &["its permissions are corrected"]);
+    sidecar.wait_for_log("its permissions are corrected");
     as_nobody(&site, "no connection");
 }
 

@@ -20,9 +20,9 @@ fn a_member_that_can_log_nobody_on_is_not_ready_and_takes_no_address() {
     on_machines(3, async |machines| lose_winbindd(samba, machines).await);
 }
 
-/// Makes a node's sidecar take its Samba for a member of a domain. Its winbindd works unless the returned
-/// file exists.
-async fn join(cluster: &mut Cluster, node: usize) -> PathBuf {
+/// Makes a node's next sidecar take its Samba for a member of a domain. Its winbindd works unless the
+/// returned file exists.
+fn join(cluster: &Cluster, node: usize) -> PathBuf {
     let (site, config) = (cluster.site(), cluster.config_file(node).to_owned());
     let tool = |name: &str| config.with_file_name(name);
     let (testparm, is_down) = (site.tools().testparm().display().to_string(), tool("winbindd-is-down"));
@@ -33,8 +33,6 @@ async fn join(cluster: &mut Cluster, node: usize) -> PathBuf {
     symlink(site.tools().pdbedit(), tool("pdbedit")).unwrap();
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, text.replace(&testparm, &tool("testparm").display().to_string())).unwrap();
-    cluster.kill_sidecar(node).unwrap();
-    cluster.start_node(node).await.unwrap();
     is_down
 }
 
@@ -44,10 +42,10 @@ async fn lose_winbindd(samba: SambaTools, machines: &[Arc<Machine>]) {
     let public_addresses = format!("{{ address = \"{address}\" }}");
     let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
     let mut cluster = Cluster::start(options).await.unwrap();
-    let mut is_down = Vec::new();
-    for node in 0..cluster.len() {
-        is_down.push(join(&mut cluster, node).await);
-    }
+    // With their smbds: three restarts of sidecars in a row can cost the quorum for longer than a lease.
+    cluster.kill_all().unwrap();
+    let is_down: Vec<_> = (0..cluster.len()).map(|node| join(&cluster, node)).collect();
+    cluster.start_all().await.unwrap();
     cluster.wait_until("every handle protected", 0, |status| status.is_protected).await.unwrap();
     let serving = node_with_address(&mut cluster, 0, address, |_| true).await;
     let others = [1, 2].map(|step| (serving + step) % 3);
