@@ -5,7 +5,7 @@
 
 # After each small change: without the simulator, the model checker and the clusters of the Raft adapter.
 quick: lint
-	cargo test --workspace --exclude holdfast-raft-model --lib -- --quiet --skip simulation:: --skip raft::tests::
+	cargo test --workspace --exclude 'holdfast-*-model' --lib -- --quiet --skip simulation:: --skip raft::tests::
 
 check: lint
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps

@@ -6,7 +6,7 @@ use protox::prost::Message;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 /// All `.proto` files of this crate.
-const PROTO_FILES: [&str; 7] = [
+const PROTO_FILES: [&str; 8] = [
     "proto/smb.proto",
     "proto/storage.proto",
     "proto/history.proto",
@@ -14,6 +14,7 @@ const PROTO_FILES: [&str; 7] = [
     "proto/ops.proto",
     "proto/handles.proto",
     "proto/events.proto",
+    "proto/clusterd.proto",
 ];
 
 /// The encoded descriptions of all files, for gRPC reflection.

@@ -3,9 +3,11 @@
 //! Each subcommand has a module with its arguments and output. This file has only their list and the exit
 //! codes. Subcommands reach a node through [`connect`]; `api/rpc/ops.rs` serves their calls.
 
+mod addresses;
 mod close_reasons;
 mod config;
 pub mod connect;
+mod databases;
 mod dfs;
 mod doctor;
 mod events;
@@ -73,6 +75,12 @@ enum Verb {
         #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG")]
         config: PathBuf,
     },
+    /// Serves Samba's clustering socket in the place of ctdbd. Samba ends when this process does.
+    Clusterd {
+        /// The configuration file.
+        #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG")]
+        config: PathBuf,
+    },
     /// Says whether every durable handle is protected, and how many more nodes may fail. Then shows the
     /// nodes, the shares and warnings.
     Status(query::Query),
@@ -100,6 +108,12 @@ enum Verb {
     /// Shows and explains the DFS links that refer clients to the node that serves their share.
     #[command(subcommand)]
     Dfs(dfs::Dfs),
+    /// Moves public addresses, if all nodes are active.
+    #[command(subcommand)]
+    Addresses(addresses::Addresses),
+    /// Imports and exports the persistent databases that the nodes share through clusterd.
+    #[command(subcommand)]
+    Databases(databases::Databases),
     /// Checks or shows the configuration of this node.
     #[command(subcommand)]
     Config(config::Config),
@@ -152,8 +166,11 @@ pub fn command() -> clap::Command {
 #[must_use]
 pub fn main(newest_version: ClusterVersion) -> ExitCode {
     let result = match Cli::parse().verb {
-        Verb::Init(init) => init::run(&init),
-        Verb::Run { config } => return run(&config, newest_version),
+        Verb::Init(init) => init::run(init),
+        Verb::Run { config } => return run(&config, |config| daemon::run(config, newest_version)),
+        Verb::Clusterd { config } => return run(&config, |config| daemon::run_clusterd(&config)),
+        Verb::Addresses(addresses) => addresses::run(&addresses),
+        Verb::Databases(databases) => databases::run(&databases),
         Verb::Status(query) => status::status(&query),
         Verb::Nodes(nodes) => nodes::run(&nodes),
         Verb::Shares(query) => status::shares(&query),
@@ -191,14 +208,14 @@ pub fn main(newest_version: ClusterVersion) -> ExitCode {
     }
 }
 
-/// Runs the sidecar. A fatal error is written through the log queue, because standard error may be blocked.
-fn run(path: &Path, newest_version: ClusterVersion) -> ExitCode {
+/// Runs a daemon. A fatal error is written through the log queue, because standard error may be blocked.
+fn run(path: &Path, daemon: impl FnOnce(crate::config::Config) -> anyhow::Result<()>) -> ExitCode {
     let started_at = Instant::now();
     if let Err(error) = telemetry::start_writer() {
         eprintln!("holdfast: cannot start the thread that writes the log: {error}");
         return ExitCode::FAILURE;
     }
-    let error = run_sidecar(path, newest_version).err();
+    let error = configure(path).and_then(daemon).err();
     LOG.finish(error.as_ref().map(|error| format!("holdfast: {}\n", chain(error.as_ref()))));
     if error.is_none() {
         return ExitCode::SUCCESS;
@@ -209,10 +226,10 @@ fn run(path: &Path, newest_version: ClusterVersion) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn run_sidecar(path: &Path, newest_version: ClusterVersion) -> anyhow::Result<()> {
+fn configure(path: &Path) -> anyhow::Result<crate::config::Config> {
     let config = crate::config::Config::load(path)?;
     telemetry::init(&config.node.log, config.node.log_format, || &LOG)?;
-    daemon::run(config, newest_version)
+    Ok(config)
 }
 
 #[cfg(test)]

@@ -141,6 +141,14 @@ impl Config {
         Some(page.into())
     }
 
+    /// The files of this node's `clusterd`, and its key.
+    pub(crate) fn clusterd(&self) -> anyhow::Result<(clusterd::Paths, PathBuf)> {
+        let of = |samba: &SambaConfig| Some((samba.clusterd_paths()?, samba.clusterd.as_ref()?.key.clone()));
+        let missing =
+            || anyhow::anyhow!("the configuration has no [samba.clusterd]: see docs/operating/all-active.md");
+        self.samba.as_ref().and_then(of).ok_or_else(missing)
+    }
+
     /// One message for each invalid value. Empty for a usable configuration.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
@@ -185,6 +193,10 @@ impl Config {
         }
         if let Err(error) = telemetry::filter(&self.node.log) {
             problems.push(format!("[node] log = {:?}: {error}", self.node.log));
+        }
+        if self.clusterd().is_ok() && self.node.id > clusterd::NODE_ID_MAX {
+            problems
+                .push(format!("[samba.clusterd]: needs a [node] id of at most {}", clusterd::NODE_ID_MAX));
         }
         if let Some(samba) = &self.samba {
             samba.problems(&mut problems);

@@ -30,6 +30,7 @@ use crate::api::rpc::ops::OpsService;
 use crate::api::{exchange, http, readiness, rpc};
 use crate::cluster::leader_tasks;
 use crate::cluster::net::access::{CertificateName, Role};
+use crate::cluster::net::hand_off;
 use crate::cluster::net::tls::Tls;
 use crate::cluster::net::transport::Transport;
 use crate::cluster::raft::{LogLimits, PeerRequestHandler, RaftNode, RaftNodeConfig};
@@ -38,6 +39,7 @@ use crate::cluster::replica::Replica;
 use crate::cluster::service_lease::ServiceLease;
 use crate::config::Config;
 use crate::history::History;
+use crate::smbd::clusterd::Clusterd;
 use crate::smbd::hooks::Hooks;
 use crate::smbd::mode::{ModeFiles, Switch};
 use crate::smbd::observed::Observed;
@@ -95,6 +97,39 @@ pub fn run(config: Config, newest_version: ClusterVersion) -> anyhow::Result<()>
             Err(error).context("cannot restart this sidecar after a node was forced to serve alone; start it")
         }
     }
+}
+
+/// Runs this node's `clusterd` until a signal kills it. It has nothing to save.
+///
+/// # Errors
+///
+/// If it cannot start, cannot continue, or is evicted.
+pub fn run_clusterd(config: &Config) -> anyhow::Result<()> {
+    let (paths, key) = config.clusterd()?;
+    let (key, transport, socket) = (clusterd::Key::load(&key)?, transport(config)?, paths.peers_socket());
+    allow_all_descriptors();
+    raise_priority();
+    // All members would wait for one that has lost a task.
+    std::panic::set_hook(Box::new(|panic| {
+        LOG.finish(Some(format!("holdfast: {panic}; this is a bug in Holdfast\n")));
+        std::process::abort();
+    }));
+    let (node, version) = (NodeId(config.node.id), env!("HOLDFAST_VERSION"));
+    info!(node_id = %node, version, socket = %paths.samba_socket().display(), "starting clusterd");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let Err(error) = runtime.block_on(async {
+        spawn_lasting("sighup", ignore_hang_ups(signal(SignalKind::hangup())?));
+        let network = move || {
+            // Samba may start now, and waits for the join. The boot of the machine must not.
+            sd_notify::notify(&[sd_notify::NotifyState::Ready])?;
+            hand_off::network(transport, &socket)
+        };
+        let server = clusterd::Server::run(node, key, paths, version, network);
+        // As a task it runs right after the task that wakes it.
+        tasks::spawn("clusterd", server).await?
+    });
+    runtime.shutdown_background();
+    Err(error)
 }
 
 /// Why the sidecar stopped, if it stopped without an error.
@@ -231,6 +266,9 @@ async fn start_parts(
     raft.watch_disk_space();
     let replica = Replica::of(&raft);
     let addresses = config.cluster.public_addresses.clone();
+    let texts = addresses.iter().map(|it| it.address.to_string()).collect();
+    let clusterd =
+        config.clusterd().ok().map(|(paths, _)| Arc::new(Clusterd::new(paths, texts, replica.clone())));
     let own_addresses =
         OwnAddresses::new(addresses, config.samba.is_some(), replica.clone(), Arc::clone(&lease));
     let hooks = Arc::new(Hooks::new(config.node.hooks_dir.clone(), &config.node.data_dir, replica.clone()));
@@ -251,6 +289,7 @@ async fn start_parts(
             waits,
             requests,
             degraded,
+            clusterd,
         },
         config,
         started_at: Instant::now(),
@@ -296,8 +335,9 @@ async fn serve_grpc(
     stop: &CancellationToken,
 ) -> anyhow::Result<Vec<JoinHandle<()>>> {
     let Parts { config, transport, raft, .. } = &**parts;
+    let clusterd = config.clusterd().ok().map(|(paths, _)| paths.peers_socket().into());
     let Sorted { calls, outside_calls, peer_streams, beats } =
-        listen::sorted(listener, transport.clone()).context("cannot start the listener thread")?;
+        listen::sorted(listener, transport.clone(), clusterd).context("cannot start the listener thread")?;
     raft.liveness().serve(beats);
     let serve_peer_streams = Arc::clone(raft).serve_peer_streams(peer_streams);
     spawn_lasting("peer-streams", stop.clone().run_until_cancelled_owned(serve_peer_streams));
@@ -351,7 +391,9 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     let renew = renewal::run(parts.transport.clone(), raft());
     spawn_lasting("certificate-renewal", stop.clone().run_until_cancelled_owned(renew));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
-    spawn_lasting("public-addresses", Arc::clone(&parts.own_addresses).run(stop.clone()));
+    let judge = Arc::clone(parts);
+    let addresses = Arc::clone(&parts.own_addresses).run(move |node| judge.can_take_over(node), stop.clone());
+    spawn_lasting("public-addresses", addresses);
     spawn_lasting("failure-detector", leader_tasks::declare_nodes_down(raft(), stop.clone()));
     spawn_lasting("idle-clients", Arc::clone(&parts.idle_clients).run(replica.clone(), lease, stop.clone()));
     let report = async move { history.failovers.report(&replica).await };
@@ -403,6 +445,10 @@ async fn serve_smb(
     };
     // Catch up first: the state loaded from disk may lack entries that this node acted on before its restart.
     parts.raft.caught_up().await;
+    if let service::Context { clusterd: Some(clusterd), lease, survey, .. } = parts.smbd.clone() {
+        let serve = async move { clusterd.run(&lease, &survey).await };
+        spawn_lasting("clusterd", stop.clone().run_until_cancelled_owned(serve));
+    }
     let (data_dir, addresses) = (&parts.config.node.data_dir, Arc::clone(&parts.own_addresses));
     let (service, listener) = match SmbService::start(samba, data_dir, &parts.smbd, addresses, stop).await {
         Ok(prepared) => prepared,

@@ -12,7 +12,7 @@
 //! | `registrar` | registers incarnations of `smbd`, fences them, and declares them down |
 //! | `incarnation` | one registered start of `smbd`: dispatches its requests |
 //! | `capture` | turns stores and deletes of records into proposals |
-//! | `ctdb` | what only a CTDB cluster needs |
+//! | `ctdb` | what only a Samba cluster needs, with ctdbd or `clusterd` |
 //! | `tree_connects` | when a client may enter a share, and which clients are in each share |
 //! | `orphans` | places orphans in this node's databases, and completes the deletions of dead `smbd`s |
 //! | `local_opens`, `group_commit` | the opens of this `smbd`, and how their changes are replicated |
@@ -21,14 +21,15 @@
 //! | `installation`, `shares`, `topology` | version and configuration of `smbd`; whether it uses CTDB |
 //! | `admission`, `processes`, `unconnected_processes` | which processes belong to `smbd`, and are alive |
 //! | `degraded` | counts and reports the opens that are not protected |
-//! | `key_filter` | the shared page |
 //! | [`config`], `context`, `hooks`, `observed`, `problems` | `[samba]`, and what the other parts provide |
+//! | `clusterd`, `key_filter` | the connection to `clusterd`; the shared page |
 //!
 //! These modules persist nothing. After a crash their state is rebuilt from the log, from Samba's databases,
 //! and from the next requests of `smbd`.
 
 mod admission;
 mod capture;
+pub(crate) mod clusterd;
 pub mod config;
 mod connection;
 mod context;

@@ -65,6 +65,13 @@ pub mod pb {
             tonic::include_proto!("holdfast.events.v1");
         }
     }
+    /// `clusterd` to its sidecar and to other members (`clusterd.proto`).
+    pub mod clusterd {
+        /// The first format.
+        pub mod v1 {
+            tonic::include_proto!("holdfast.clusterd.v1");
+        }
+    }
     /// Operator to node (`ops.proto`).
     pub mod ops {
         /// The first format.

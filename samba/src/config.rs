@@ -88,9 +88,21 @@ const POSIX_LOCKING: &str = "posix locking";
 const DURABILITY: &str = "holdfast:durability";
 const RELAXED: &str = "relaxed";
 
-/// Samba's own persistent handles, since 4.25. With this option, smbd's databases have another format, and
-/// shares that use it grant no durable handles.
+/// Samba's own persistent handles, since 4.25. With this option, databases that are not clustered have
+/// another format.
 const PERSISTENT_HANDLES: &str = "persistent handles";
+
+/// The databases of opens and sessions. With `ctdb:NAME = no` for each, the nodes of a Samba cluster share
+/// only their users and secrets.
+pub const DATABASES_OF_OPENS: [&str; 7] = [
+    "locking.tdb",
+    "brlock.tdb",
+    "leases.tdb",
+    "smbXsrv_open_global.tdb",
+    "smbXsrv_session_global.tdb",
+    "smbXsrv_tcon_global.tdb",
+    "smbXsrv_client_global.tdb",
+];
 
 /// The parts of an smbd's configuration that Holdfast needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,6 +159,10 @@ struct Usershares {
 pub struct Clustering {
     /// The socket of this node's ctdbd.
     pub ctdbd_socket: PathBuf,
+    /// Whether the [`DATABASES_OF_OPENS`] are clustered.
+    pub shares_opens: bool,
+    /// Whether Samba's own persistent handles are enabled.
+    pub has_persistent_handles: bool,
 }
 
 /// The VFS modules that make the kernel's device numbers irrelevant. They either generate file ids, or access
@@ -237,14 +253,29 @@ impl SambaConfig {
     /// durable handles.
     pub fn read(testparm: &Path, smb_conf: &Path) -> Result<Self, ConfigError> {
         let dump = TestparmOutput::of(testparm, smb_conf)?;
-        if dump.is_set(GLOBAL, PERSISTENT_HANDLES) {
+        let is_clustered = dump.is_set(GLOBAL, "clustering");
+        let is_shared = |name: &&str| {
+            let value = dump.parameter(GLOBAL, &format!("ctdb:{}", name.to_lowercase())).to_lowercase();
+            is_clustered && !["no", "false", "off", "0"].contains(&value.as_str())
+        };
+        let (shared, local): (Vec<_>, Vec<_>) = DATABASES_OF_OPENS.into_iter().partition(is_shared);
+        if let (Some(shared), Some(local)) = (shared.first(), local.first()) {
+            return Err(ConfigError::PartlyClustered { smb_conf: smb_conf.to_owned(), shared, local });
+        }
+        let (shares_opens, has_persistent_handles) =
+            (local.is_empty(), dump.is_set(GLOBAL, PERSISTENT_HANDLES));
+        if has_persistent_handles && !shares_opens {
             return Err(ConfigError::Wrong {
                 smb_conf: smb_conf.to_owned(),
                 problem: dump.wrong_option(GLOBAL, PERSISTENT_HANDLES, false),
             });
         }
         let global = |parameter| dump.parameter(GLOBAL, parameter);
-        let clustering = || Clustering { ctdbd_socket: global("ctdbd socket").into() };
+        let clustering = || Clustering {
+            ctdbd_socket: global("ctdbd socket").into(),
+            shares_opens,
+            has_persistent_handles,
+        };
         Ok(Self {
             lock_directory: global("lock directory").into(),
             pid_directory: global("pid directory").into(),
@@ -252,7 +283,7 @@ impl SambaConfig {
             domain: dump.domain(),
             has_own_passdb: global("passdb backend") == "tdbsam",
             server_options: OF_SERVER.map(|option| (option, global(option).to_uppercase())).into(),
-            clustering: dump.is_set(GLOBAL, "clustering").then(clustering),
+            clustering: is_clustered.then(clustering),
             address_problem: dump.wrong_among(GLOBAL, &[(BIND_INTERFACES_ONLY, false)]).next(),
             shares: dump.shares().map(|section| dump.share(section)).collect(),
             usershares: dump.usershares(),
@@ -496,6 +527,16 @@ fn yes_or_no(value: bool) -> &'static str {
 /// The configuration cannot be read or does not allow durable handles.
 #[derive(Debug, Error)]
 pub enum ConfigError {
+    /// Only some of the [`DATABASES_OF_OPENS`] are clustered.
+    #[error("{} has \"ctdb:{local} = no\": remove it, or add \"ctdb:{shared} = no\"", smb_conf.display())]
+    PartlyClustered {
+        /// The file.
+        smb_conf: PathBuf,
+        /// A database that is clustered.
+        shared: &'static str,
+        /// One that is not.
+        local: &'static str,
+    },
     /// testparm has failed. It comes with every Samba (on Debian, in the package samba-common-bin).
     #[error("the configuration of Samba cannot be read")]
     Testparm(#[from] CommandError),

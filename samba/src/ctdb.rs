@@ -12,9 +12,9 @@
 //! - [`Membership`]: whether this node's copies of records are current.
 //! - [`ClusterDatabase`]: a database, read and edited by these rules.
 //!
-//! This client does not support persistent databases, transactions, messages or public addresses. It can
-//! change the cluster in two ways. It can ban this node for a while ([`Connection::ban`]). It can also close
-//! the connections to another node, so that CTDB considers that node dead ([`close_connections`]).
+//! This client does not support messages or public addresses. It can change the cluster in two ways. It can
+//! ban this node for a while ([`Connection::ban`]). It can also close the connections to another node, so
+//! that CTDB considers that node dead ([`close_connections`]).
 
 mod connection;
 mod database;
@@ -31,3 +31,7 @@ pub use membership::Membership;
 pub use node_map::NodeStatus;
 pub use packet::{DatabaseId, PacketError, Pnn};
 pub use record::RecordHeader;
+
+/// Samba 4.25 copies the backups of all persistent handles into a volatile database, unless that has a record
+/// with this key.
+pub const MIGRATION_MARKER: &[u8] = b"DBWRAP_PERSISTENT_MIGRATION_MARKER\0";

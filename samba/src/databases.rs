@@ -166,7 +166,7 @@ impl LocalDatabases {
     /// [`PlaceError::Store`] if a database cannot be read, [`PlaceError::Record`] if a record is damaged.
     pub fn disconnected_opens(&mut self) -> Result<Vec<OpenGlobal>, PlaceError> {
         let mut opens = self.opens()?;
-        opens.retain(|open| open.durable && open.holder() == Holder::Disconnected);
+        opens.retain(|open| open.durable && !open.persistent && open.holder() == Holder::Disconnected);
         Ok(opens)
     }
 
@@ -307,7 +307,8 @@ impl LocalDatabases {
     pub fn remove_stale_locks(&mut self) -> Result<(), PlaceError> {
         self.alive.retain(|_, alive| !*alive);
         let mut all = Ok(());
-        for record in self.store.records(Table::Brlock)? {
+        let records = self.store.records(Table::Brlock)?.into_iter();
+        for record in records.filter(|record| record.key != crate::ctdb::MIGRATION_MARKER) {
             match self.remove_stale_locks_from(&record) {
                 Err(error @ PlaceError::Record(_)) => all = all.and(Err(error)),
                 Err(PlaceError::Store(error)) if error.is_about_one_record() => all = Err(error.into()),

@@ -51,6 +51,9 @@ const TDB_MUTEX_LOCKING: c_int = 4096;
 /// The flag of `tdb_open` with which the file is read, not mapped.
 const TDB_NOMMAP: c_int = 8;
 
+/// The number of hash chains of a new database, as in Samba's `locking.tdb`.
+const HASH_SIZE: c_int = 10007;
+
 /// The flag of `tdb_store` that overwrites an existing record.
 const TDB_REPLACE: c_int = 1;
 
@@ -88,6 +91,11 @@ struct Libtdb {
     store: unsafe extern "C" fn(Context, TdbData, TdbData, c_int) -> c_int,
     delete: unsafe extern "C" fn(Context, TdbData) -> c_int,
     traverse_read: unsafe extern "C" fn(Context, TraverseFn, *mut c_void) -> c_int,
+    transaction_start: unsafe extern "C" fn(Context) -> c_int,
+    transaction_commit: unsafe extern "C" fn(Context) -> c_int,
+    transaction_cancel: unsafe extern "C" fn(Context) -> c_int,
+    wipe_all: unsafe extern "C" fn(Context) -> c_int,
+    increment_seqnum: unsafe extern "C" fn(Context),
     jenkins_hash: unsafe extern "C" fn(*mut TdbData) -> c_uint,
     /// Whether databases are locked with robust mutexes on this machine.
     has_robust_mutexes: bool,
@@ -116,6 +124,11 @@ impl Libtdb {
                 store: *library.get(b"tdb_store\0").map_err(failed)?,
                 delete: *library.get(b"tdb_delete\0").map_err(failed)?,
                 traverse_read: *library.get(b"tdb_traverse_read\0").map_err(failed)?,
+                transaction_start: *library.get(b"tdb_transaction_start\0").map_err(failed)?,
+                transaction_commit: *library.get(b"tdb_transaction_commit\0").map_err(failed)?,
+                transaction_cancel: *library.get(b"tdb_transaction_cancel\0").map_err(failed)?,
+                wipe_all: *library.get(b"tdb_wipe_all\0").map_err(failed)?,
+                increment_seqnum: *library.get(b"tdb_increment_seqnum_nonblock\0").map_err(failed)?,
                 jenkins_hash: *library.get(b"tdb_jenkins_hash\0").map_err(failed)?,
                 has_robust_mutexes: has_robust_mutexes(),
                 list: Mutex::new(()),
@@ -182,11 +195,24 @@ pub enum ChangeCount {
     None,
 }
 
-/// The flags with which a volatile database was first opened. All other processes have to use the same.
+/// The flags with which a database was first opened. All other processes have to use the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct OpenFlags(c_int);
+pub struct OpenFlags(pub c_int);
 
 impl OpenFlags {
+    /// For a database whose transactions are synced.
+    pub const PERSISTENT: Self = Self(TDB_DISALLOW_NESTING | TDB_SEQNUM);
+
+    /// For a database whose transactions are not synced.
+    pub const UNSYNCED: Self = Self(Self::PERSISTENT.0 | TDB_NOSYNC);
+
+    /// For a volatile database of a cluster.
+    #[must_use]
+    pub fn volatile(libtdb: &Tdb) -> Self {
+        let mutexes = if libtdb.0.has_robust_mutexes { TDB_MUTEX_LOCKING } else { 0 };
+        Self(Self::UNSYNCED.0 | TDB_CLEAR_IF_FIRST | TDB_INCOMPATIBLE_HASH | mutexes)
+    }
+
     /// The flags that ctdbd reports for a database. `None` if they are not those of a volatile one.
     pub(crate) fn of_ctdbd(flags: c_int) -> Option<Self> {
         const REQUIRED: c_int = TDB_CLEAR_IF_FIRST | TDB_INCOMPATIBLE_HASH;
@@ -214,7 +240,7 @@ pub struct RawRecord {
     pub value: Vec<u8>,
 }
 
-/// An open volatile database of a running smbd or ctdbd.
+/// An open database.
 pub struct TdbFile {
     libtdb: Tdb,
     context: NonNull<c_void>,
@@ -266,6 +292,65 @@ impl TdbFile {
         Self::open_as(libtdb, path, 0, libc::O_RDONLY)?.records()
     }
 
+    /// Creates a database that only its owner can read.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError::Open`] if the file exists, or cannot be created.
+    pub fn create(libtdb: &Tdb, path: &Path, flags: OpenFlags) -> Result<Self, LibtdbError> {
+        Self::open_as(libtdb, path, flags.0, libc::O_RDWR | libc::O_CREAT | libc::O_EXCL)
+    }
+
+    /// All records of a persistent database, between two transactions. Rolls an interrupted one back.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError`] if the file cannot be opened for writing, or is damaged.
+    pub fn read_persistent(libtdb: &Tdb, path: &Path) -> Result<Vec<RawRecord>, LibtdbError> {
+        let mut file = Self::open_as(libtdb, path, 0, libc::O_RDWR)?;
+        // A traverse alone lets a commit pass between two chains. Closing the file cancels the transaction.
+        file.call("start a transaction", libtdb.0.transaction_start)?;
+        file.records()
+    }
+
+    /// Stores records in one transaction, and deletes those with an empty value. With `replaces_all`, all
+    /// other records are deleted. Waits for readers, and for the disk.
+    ///
+    /// # Errors
+    ///
+    /// [`LibtdbError`] if libtdb fails. The database is then unchanged.
+    pub fn commit(&mut self, records: &[RawRecord], replaces_all: bool) -> Result<(), LibtdbError> {
+        let libtdb = self.libtdb.0;
+        self.call("start a transaction", libtdb.transaction_start)?;
+        let wiped = if replaces_all { self.call("delete all records", libtdb.wipe_all) } else { Ok(()) };
+        let written = wiped.and_then(|()| {
+            records.iter().try_for_each(|RawRecord { key, value }| {
+                let mut record = self.lock_chain(key, Duration::ZERO)?;
+                if value.is_empty() { record.delete() } else { record.store(value) }
+            })
+        });
+        let end = if written.is_ok() { libtdb.transaction_commit } else { libtdb.transaction_cancel };
+        written.and(self.call("commit a transaction", end))
+    }
+
+    fn call(
+        &mut self,
+        operation: &'static str,
+        function: unsafe extern "C" fn(Context) -> c_int,
+    ) -> Result<(), LibtdbError> {
+        // SAFETY: the context is open, and the function is libtdb's.
+        match unsafe { function(self.context.as_ptr()) } {
+            0 => Ok(()),
+            _ => Err(self.failed(operation, self.last_error())),
+        }
+    }
+
+    /// Increments the sequence number, so that other processes discard the records that they have cached.
+    pub fn invalidate_caches(&mut self) {
+        // SAFETY: the context is open.
+        unsafe { (self.libtdb.0.increment_seqnum)(self.context.as_ptr()) };
+    }
+
     /// One record of a database, read without any lock.
     pub(crate) fn peek_at(libtdb: &Tdb, path: &Path, key: &[u8]) -> Result<Option<Vec<u8>>, LibtdbError> {
         // An administrator may copy another file over this one. With a mapping, that would raise SIGBUS.
@@ -278,7 +363,7 @@ impl TdbFile {
             .map_err(|_| failed(io::Error::from_raw_os_error(libc::EINVAL)))?;
         let _list = lock(&libtdb.0.list);
         // SAFETY: `name` is a terminated string that outlives the call.
-        let context = unsafe { (libtdb.0.open)(name.as_ptr(), 0, flags, access, 0) };
+        let context = unsafe { (libtdb.0.open)(name.as_ptr(), HASH_SIZE, flags, access, 0o600) };
         let context = NonNull::new(context).ok_or_else(|| failed(io::Error::last_os_error()))?;
         Ok(Self { libtdb: *libtdb, context, path: path.to_owned() })
     }

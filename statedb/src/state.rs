@@ -12,6 +12,7 @@
 //! - `decided` is for SMB servers that let the cluster decide. Samba does not use it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 mod arbiter;
 mod byte_range_lock;
@@ -20,6 +21,7 @@ mod close_reason;
 mod cluster_version;
 mod command;
 mod create_request;
+mod databases;
 mod decided;
 mod delete_on_close;
 mod display;
@@ -60,6 +62,10 @@ pub use command::{
 };
 pub use create_request::{
     Client, Create, CreateContexts, Dialect, DurableReconnectV2, DurableRequestV2, Share,
+};
+pub use databases::{
+    DATABASE_BYTES_MAX, DatabaseChange, DatabaseCluster, DatabaseMember, Databases, RowKey, SealedRow,
+    Transaction,
 };
 pub use decided::breaks::{Break, BreakTarget};
 pub use decided::channel_sequence::{ChannelSequence, CountedRequest, OutdatedRequest};
@@ -114,12 +120,30 @@ pub struct Changes {
     pub public_addresses: BTreeSet<PublicAddress>,
     /// Whether the settings were changed.
     pub settings: bool,
+    /// Whether the [`DatabaseCluster`] has changed.
+    pub database_cluster: bool,
+    /// Persistent databases whose newest transaction has changed.
+    pub transactions: BTreeSet<Arc<str>>,
+    /// Rows of persistent databases that were stored or deleted.
+    pub rows: BTreeSet<RowKey>,
 }
 
 impl Changes {
     /// Merges later changes into this set.
     pub fn add(&mut self, later: &Self) {
-        let Self { opens, nodes, shares, breaks, waiting, deletes, public_addresses, settings } = later;
+        let Self {
+            opens,
+            nodes,
+            shares,
+            breaks,
+            waiting,
+            deletes,
+            public_addresses,
+            settings,
+            database_cluster,
+            transactions,
+            rows,
+        } = later;
         self.opens.extend(opens);
         self.nodes.extend(nodes);
         self.shares.extend(shares.iter().cloned());
@@ -128,6 +152,9 @@ impl Changes {
         self.deletes.extend(deletes);
         self.public_addresses.extend(public_addresses.iter().cloned());
         self.settings |= settings;
+        self.database_cluster |= database_cluster;
+        self.transactions.extend(transactions.iter().cloned());
+        self.rows.extend(rows.iter().cloned());
     }
 }
 
@@ -153,6 +180,7 @@ pub struct State {
     /// The bytes that `deletes` count against the budget.
     bytes_of_deletes: open_table::Usage,
     public_addresses: BTreeMap<PublicAddress, Owner>,
+    databases: Databases,
     next_event: u64,
 
     // The following fields are output for readers of the state. They are not replicated.
@@ -182,6 +210,7 @@ impl PartialEq for State {
             && self.deletes == other.deletes
             && self.bytes_of_deletes == other.bytes_of_deletes
             && self.public_addresses == other.public_addresses
+            && self.databases == other.databases
             && self.next_event == other.next_event
     }
 }
@@ -207,6 +236,7 @@ impl State {
             deletes: BTreeMap::new(),
             bytes_of_deletes: open_table::Usage::default(),
             public_addresses: BTreeMap::new(),
+            databases: Databases::default(),
             next_event: FIRST_EVENT,
             changes: Changes::default(),
             events: Vec::new(),
@@ -238,7 +268,16 @@ impl State {
             Command::RegisterNode { node, instance, arbiter } => {
                 self.register_node(*node, *instance, *arbiter)
             }
-            Command::NodeDown { node, incarnation, silence: _ } => Ok(self.node_down(*node, *incarnation)),
+            Command::NodeDown { node, incarnation, silence } => {
+                // The `clusterd` of a silent node is taken for dead too, so a failover needs only one entry.
+                if silence.is_some() && self.is_up(Owner { node: *node, incarnation: *incarnation }) {
+                    self.evict_from_databases(*node);
+                }
+                let outcome = self.node_down(*node, *incarnation);
+                self.remove_evicted();
+                Ok(outcome)
+            }
+            Command::ChangeDatabases(change) => Ok(self.change_databases(change)),
             Command::ExpireOpens => Ok(self.expire_opens()),
             Command::OrphanOpens { opens } => Ok(self.orphan_opens(opens)),
             Command::ChangeSettings(change) => self.change_settings(change),

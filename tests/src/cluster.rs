@@ -5,6 +5,7 @@
 //! The harness counts nodes from 0; their ids in the cluster start at 1. Each sidecar is a process of its
 //! own, so that it can be killed, paused and restarted alone. All processes end with the harness.
 
+mod clusterd;
 mod membership;
 
 use std::{
@@ -31,6 +32,7 @@ use tempfile::TempDir;
 use tokio::time;
 use tonic::transport::{Channel, Endpoint};
 
+pub use self::clusterd::Clusterd;
 use crate::{
     ctdb::{CtdbAddresses, CtdbError, Ctdbd},
     log_pipe::LogPipe,
@@ -92,7 +94,7 @@ const WITHOUT_WIRES: &str = "this cluster was not started with wires, so its nod
 pub enum Clustering {
     /// Separate `smbd`s: each share has one serving node at a time.
     Separate,
-    /// One Samba cluster: each `smbd` has a `ctdbd` beside it.
+    /// One Samba cluster: each `smbd` has a `ctdbd` beside it, or a [`clusterd`](ClusterOptions::clusterd).
     Ctdb,
 }
 
@@ -155,6 +157,8 @@ pub struct ClusterOptions {
     pub samba: Option<SambaTools>,
     /// Whether these share their records.
     pub clustering: Clustering,
+    /// Whether protected nodes have a `clusterd`. Separate `smbd`s then share their users.
+    pub clusterd: bool,
     /// Tunables of CTDB that differ from its defaults.
     pub ctdb_tunables: Vec<(&'static str, u32)>,
     /// Whether the nodes have Holdfast: a sidecar, and the shim in `smbd`. The control has neither.
@@ -206,6 +210,7 @@ impl ClusterOptions {
             release: Release::Current,
             samba: None,
             clustering: Clustering::Separate,
+            clusterd: false,
             ctdb_tunables: Vec::new(),
             protected: true,
             tls: false,
@@ -230,10 +235,15 @@ impl ClusterOptions {
         Self { clustering: Clustering::Ctdb, ..Self::with_samba(program, samba) }
     }
 
+    /// The same with `clusterd`. Its [control](Self::unprotected) has ctdbd.
+    pub fn all_active(program: impl Into<PathBuf>, samba: SambaTools) -> Self {
+        Self { clusterd: true, ..Self::with_ctdb(program, samba) }
+    }
+
     /// The same nodes without Holdfast.
     #[must_use]
     pub fn unprotected(self) -> Self {
-        Self { protected: false, ..self }
+        Self { protected: false, clusterd: false, ..self }
     }
 
     /// The control and then these nodes, for a test that does the same steps on both.
@@ -413,6 +423,7 @@ struct Node {
     sidecar: Option<ProcessGroup>,
     smbd: Option<Smbd>,
     ctdbd: Option<Ctdbd>,
+    clusterd: Option<Clusterd>,
     /// All processes are stopped (SIGSTOP), and none is started.
     is_paused: bool,
     is_member: bool,
@@ -434,7 +445,7 @@ impl Addresses {
             [] => endpoints(),
             machines => machines.iter().map(|machine| machine.endpoint(SIDECAR_PORT)).collect(),
         };
-        let is_clustered = options.clustering == Clustering::Ctdb;
+        let is_clustered = options.clustering == Clustering::Ctdb && !options.clusterd;
         let Some(wires) = wires else {
             let ctdbds = is_clustered.then(|| CtdbAddresses::direct(options.nodes));
             return Ok(Self { seen: own.clone(), own, ctdbds });
@@ -503,6 +514,9 @@ impl Cluster {
             (&cluster.site, cluster.nodes.first())
         {
             site.create_clustered_users(smbd)?;
+        }
+        if options.clusterd {
+            cluster.import_users().await?;
         }
         cluster.start_all().await?;
         Ok(cluster)
@@ -700,6 +714,7 @@ impl Cluster {
         if self.protected {
             for node in self.members() {
                 self.start_sidecar(node)?;
+                self.start_clusterd(node)?;
             }
             self.leader().await?;
         }
@@ -798,10 +813,15 @@ impl Cluster {
         let (id, deadline) = (node_id(node), Instant::now() + READY_TIMEOUT);
         let mut newest = if self.protected { self.incarnation(node).await } else { 0 };
         loop {
-            let Some(smbd) = &mut self.nodes[node].smbd else { return Ok(()) };
+            self.join_databases(node).await?;
+            let Node { smbd: Some(smbd), clusterd, .. } = &mut self.nodes[node] else { return Ok(()) };
             // The cluster may not know yet that the previous `smbd` has ended.
             let wanted = if smbd.is_running() { newest } else { newest + 1 };
-            smbd.start().await?;
+            match smbd.start().await {
+                // Its `clusterd` was evicted meanwhile.
+                Err(_) if clusterd.is_some() && Instant::now() < deadline => continue,
+                started => started?,
+            }
             if !self.protected {
                 return Ok(());
             }
@@ -824,10 +844,12 @@ impl Cluster {
     /// Starts every `smbd` again that has ended by itself while its sidecar runs, as a service manager does
     /// after a fence. Paused nodes are left alone. Does not wait until the cluster counts the `smbd` as up.
     pub async fn restart_fenced(&mut self) {
-        for Node { smbd, sidecar, is_paused, .. } in &mut self.nodes {
+        self.restart_evicted().expect("it has been started before");
+        for Node { smbd, sidecar, is_paused, clusterd, .. } in &mut self.nodes {
             if let Some(smbd) = smbd
                 && smbd.has_ended()
                 && !*is_paused
+                && clusterd.as_ref().is_none_or(Clusterd::serves)
                 && sidecar.as_mut().is_some_and(ProcessGroup::is_running)
             {
                 // If it fails, `smbd` was fenced again while it started. The next call tries again.
@@ -901,8 +923,8 @@ impl Cluster {
     fn kill_together(&mut self, nodes: RangeInclusive<usize>) -> Result<(), ProcessError> {
         // All signals are sent before any process is reaped. A sidecar that outlived its `smbd` could report
         // that death, and the cluster would learn of it earlier than after a power failure.
-        for Node { sidecar, smbd, ctdbd, .. } in &self.nodes[nodes.clone()] {
-            sidecar.iter().for_each(ProcessGroup::send_kill);
+        for node @ Node { sidecar, smbd, ctdbd, .. } in &self.nodes[nodes.clone()] {
+            sidecar.iter().chain(node.clusterd_process()).for_each(ProcessGroup::send_kill);
             smbd.iter().for_each(Smbd::send_kill);
             ctdbd.iter().for_each(Ctdbd::send_kill);
         }
@@ -911,6 +933,7 @@ impl Cluster {
             self.kill_sidecar(node)?;
             self.kill_smbd(node)?;
             self.kill_ctdbd(node)?;
+            self.kill_clusterd(node);
         }
         Ok(())
     }
@@ -977,6 +1000,11 @@ impl Cluster {
         self.wires.as_ref().expect(WITHOUT_WIRES).cut_link(one, other);
     }
 
+    /// Ends a [`Cluster::cut_link`], and panics as it does.
+    pub fn mend_link(&self, one: usize, other: usize) {
+        self.wires.as_ref().expect(WITHOUT_WIRES).mend_link(one, other);
+    }
+
     /// Lets the links between a node and the others drop large packets, as with a wrong MTU, or carry them
     /// again. Heartbeats still arrive.
     ///
@@ -1012,6 +1040,7 @@ impl Cluster {
         self.pause_sidecar(node);
         self.nodes[node].smbd.iter().for_each(Smbd::pause);
         self.nodes[node].ctdbd.iter().for_each(Ctdbd::pause);
+        self.nodes[node].clusterd_process().into_iter().for_each(ProcessGroup::pause);
     }
 
     /// Continues them (SIGCONT).
@@ -1020,6 +1049,7 @@ impl Cluster {
         self.resume_sidecar(node);
         self.nodes[node].smbd.iter().for_each(Smbd::resume);
         self.nodes[node].ctdbd.iter().for_each(Ctdbd::resume);
+        self.nodes[node].clusterd_process().into_iter().for_each(ProcessGroup::resume);
     }
 
     /// The process ids of a node's sidecar: its own first, then its children, including zombies.
@@ -1170,6 +1200,7 @@ impl Cluster {
 
     /// Waits for the next poll. Fails if a sidecar has ended or the deadline has passed.
     async fn look_again(&mut self, deadline: Instant, what: &str) -> Result<(), ClusterError> {
+        self.restart_evicted()?;
         for (node, Node { sidecar, log, .. }) in self.nodes.iter_mut().enumerate() {
             if let Some(status) = sidecar.as_mut().and_then(ProcessGroup::try_exit_status) {
                 return Err(ClusterError::SidecarEnded { node, status, log: last_lines(&[log]) });
@@ -1212,7 +1243,14 @@ impl Node {
         let ctdbd = ctdbd.transpose()?;
         let mut smbd_options = options.smbd.clone();
         let machine = options.machines.get(index).cloned();
-        smbd_options.ctdbd_socket = ctdbd.as_ref().map(Ctdbd::socket);
+        let clusterd = options.clusterd.then(|| Clusterd::prepare(&dir, &run_dir)).transpose()?;
+        smbd_options.ctdbd_socket =
+            ctdbd.as_ref().map(Ctdbd::socket).or(clusterd.as_ref().map(|it| it.socket.clone()));
+        if options.clusterd && options.clustering == Clustering::Separate {
+            smbd_options.global_options.extend(
+                samba::config::DATABASES_OF_OPENS.map(|name| (format!("ctdb:{name}"), "no".to_owned())),
+            );
+        }
         smbd_options.machine.clone_from(&machine);
         smbd_options.shares_apart.extend(options.unprotected_shares.iter().cloned());
         if options.protected {
@@ -1268,6 +1306,7 @@ impl Node {
                 options.unprotected_shares,
             );
         }
+        config.extend(clusterd.as_ref().map(Clusterd::section));
         let config_file = dir.join("holdfast.toml");
         fs::write(&config_file, config).map_err(prepare(&config_file))?;
         let log = dir.join("log");
@@ -1285,6 +1324,7 @@ impl Node {
             sidecar: None,
             smbd,
             ctdbd,
+            clusterd,
             is_paused: false,
             is_member: index < founders,
         })

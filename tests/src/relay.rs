@@ -48,8 +48,8 @@ const LOOK_UP_AFTER: Duration = Duration::from_millis(200);
 #[derive(Debug, Default)]
 pub struct RelayNetwork {
     cuts: watch::Sender<Cuts>,
-    /// The process id of each node, for relays with [`Callers::Processes`].
-    processes: Arc<Mutex<BTreeMap<usize, i32>>>,
+    /// The node of each process id, for relays with [`Callers::Processes`].
+    processes: Arc<Mutex<BTreeMap<i32, usize>>>,
     relays: Vec<AbortHandle>,
 }
 
@@ -129,9 +129,11 @@ impl RelayNetwork {
         Ok(())
     }
 
-    /// Sets the process of a node. It replaces the previous one.
+    /// Adds a process of a node.
     pub fn note_process(&self, node: usize, pid: i32) {
-        self.processes.lock().expect("no thread panics while holding it").insert(node, pid);
+        let mut processes = self.processes.lock().expect("no thread panics while holding it");
+        processes.retain(|pid, _| samba::proc_stat::lives(pid.cast_unsigned().into()));
+        processes.insert(pid, node);
     }
 
     /// Cuts the connections between a node and all others.
@@ -182,7 +184,7 @@ struct Relay {
     address: SocketAddr,
     target: SocketAddr,
     callers: Callers,
-    processes: Arc<Mutex<BTreeMap<usize, i32>>>,
+    processes: Arc<Mutex<BTreeMap<i32, usize>>>,
     cuts: watch::Receiver<Cuts>,
 }
 
@@ -261,8 +263,8 @@ impl Relay {
         let socket = net::socket_of_connection(end, self.address).ok().flatten();
         let Some(socket) = socket.filter(|&socket| socket != NO_INODE) else { return Origin::Gone };
         let processes = self.processes.lock().expect("no thread panics while holding it").clone();
-        let node = processes.into_iter().find(|&(_, pid)| process::has_socket(pid, socket));
-        node.map_or(Origin::Stranger, |(node, _)| Origin::Node(node))
+        let node = processes.into_iter().find(|&(pid, _)| process::has_socket(pid, socket));
+        node.map_or(Origin::Stranger, |(_, node)| Origin::Node(node))
     }
 }
 

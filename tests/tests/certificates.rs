@@ -53,7 +53,7 @@ const READ_AGAIN: &str = "the certificates were read again";
 async fn only_valid_certificates_are_accepted_and_they_change_while_the_nodes_run() {
     let options = ClusterOptions::without_samba(PROGRAM).patient().with_tls();
     let mut cluster = Cluster::start(options).await.unwrap();
-    callers_without_a_valid_certificate_are_refused(&cluster).await;
+    callers_without_a_valid_certificate_are_refused(&mut cluster).await;
     each_role_has_its_rights(&cluster).await;
     a_node_speaks_only_for_itself(&cluster).await;
     a_flood_of_connections_disturbs_nobody(&mut cluster).await;
@@ -107,7 +107,7 @@ fn plain(cluster: &Cluster) -> Target {
     Target { address: Some(cluster.address(0).to_string()), tls: None, config: PathBuf::new() }
 }
 
-async fn callers_without_a_valid_certificate_are_refused(cluster: &Cluster) {
+async fn callers_without_a_valid_certificate_are_refused(cluster: &mut Cluster) {
     let foreign = Authority::at(&cluster.authority().dir().join("foreign"));
     foreign.init().unwrap();
     let foreign = issue(&foreign, "operator-x", SystemTime::now() + DAY);
@@ -121,7 +121,7 @@ async fn callers_without_a_valid_certificate_are_refused(cluster: &Cluster) {
 
     let plain = plain(cluster).connect().await.unwrap();
     plain.ops().status(StatusRequest::default()).await.expect_err("it is plain text");
-    assert!(cluster.sidecar_log(0).contains("WARN audit: refused who=127.0.0.1 what=\"a connection\""));
+    cluster.wait_for_log(0, "WARN audit: refused who=127.0.0.1 what=\"a connection\"").await.unwrap();
 }
 
 async fn change(channel: Channel) -> Result<(), Status> {

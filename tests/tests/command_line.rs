@@ -371,6 +371,8 @@ async fn every_command_answers_its_question() {
     assert!(all.remove("run"), "the nodes of this cluster run it");
     // Tested with real connections in certificates.rs.
     all.retain(|verb| !verb.starts_with("pki "));
+    // Tested with Samba in all_active and public_addresses.rs.
+    all.retain(|verb| !["clusterd", "databases ", "addresses "].iter().any(|it| verb.starts_with(it)));
     operator.ran.retain(|verb| !["handles", "nodes"].contains(&verb.as_str()));
     assert_eq!(operator.ran, all, "every command is tested here");
 }

@@ -6,6 +6,7 @@
 #[macro_use]
 extern crate runner;
 
+mod all_active;
 mod booted;
 mod busy_files;
 mod certificates;

@@ -135,9 +135,10 @@ fn code_contains_no_words_that_are_forbidden_there() {
 }
 
 /// The crates, each with all that it may depend on. `None`: anything.
-const LAYERS: [(&str, Option<&[&str]>); 11] = [
+const LAYERS: [(&str, Option<&[&str]>); 13] = [
     ("statedb", Some(&[])),
     ("tests/raft-model", Some(&[])),
+    ("tests/record-model", Some(&[])),
     ("tests/runner", Some(&["frame"])),
     ("tests/runner/macros", Some(&[])),
     ("samba/frame", Some(&[])),
@@ -146,7 +147,8 @@ const LAYERS: [(&str, Option<&[&str]>); 11] = [
     ("samba", Some(&["frame", "statedb"])),
     ("proto", Some(&["statedb"])),
     ("tests/fuzz", Some(&["frame", "proto", "samba", "statedb"])),
-    ("node", Some(&["frame", "proto", "samba", "statedb"])),
+    ("samba/clusterd", Some(&["frame", "proto", "samba", "statedb"])),
+    ("node", Some(&["clusterd", "frame", "proto", "samba", "statedb"])),
     ("tests", None),
 ];
 
@@ -159,7 +161,7 @@ fn dependencies(manifest: &str) -> BTreeSet<String> {
 
 /// The dependencies on other crates of the workspace that a crate may not have.
 fn wrong_layers(manifest: &str, allowed: &[&str]) -> Vec<String> {
-    let of_workspace = ["frame", "holdfast_tdb", "node", "proto", "samba", "statedb"];
+    let of_workspace = ["clusterd", "frame", "holdfast_tdb", "node", "proto", "samba", "statedb"];
     let is_wrong = |name: &String| of_workspace.contains(&&**name) && !allowed.contains(&&**name);
     dependencies(manifest).into_iter().filter(is_wrong).collect()
 }

@@ -46,6 +46,11 @@ impl Parts {
         *exchanged_at = Some(Instant::now());
     }
 
+    /// Whether a node could take over clients with their handles.
+    pub(crate) fn can_take_over(&self, node: NodeId) -> bool {
+        self.verdict().nodes.iter().any(|it| it.node_id == node.0 && it.can_take_over)
+    }
+
     /// Computes the verdict from the newest reports, without waiting for any node.
     pub(super) fn verdict(&self) -> Verdict {
         let (mut reports, differences) = self.reports.current();
@@ -96,6 +101,7 @@ impl Parts {
         pb::NodeStatus {
             node_id: id.0,
             name: member.name.clone(),
+            shares_databases: state.databases().cluster().member(id).is_some(),
             is_joining: member.standing == Standing::Joining,
             address: member.address.clone(),
             incarnation: node.map_or(0, |node| node.incarnation.0),

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::Write;
+use std::io::{self, IsTerminal, Write};
 use std::net::{Ipv6Addr, ToSocketAddrs};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -36,6 +36,7 @@ const PORT: u16 = 7400;
 /// The names of a node's files in its configuration directory.
 pub(super) const CONFIG_FILE: &str = "holdfast.toml";
 const TLS_DIR: &str = "tls";
+const KEY_FILE: &str = "clusterd.key";
 
 /// The directory for the files of the other machines.
 pub(super) const MACHINES_DIR: &str = "machines";
@@ -73,6 +74,10 @@ pub(super) struct Init {
     /// The name of the cluster.
     #[arg(long, value_name = "NAME", default_value = "files")]
     cluster: String,
+    /// How the file servers share their storage. Without this option, a terminal is asked, and a script gets
+    /// `unchanged`.
+    #[arg(long, value_enum)]
+    storage: Option<Storage>,
     /// The timeouts of the cluster.
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
@@ -82,6 +87,35 @@ pub(super) struct Init {
     /// The directory for all files.
     #[arg(long, value_name = "DIR", default_value = "/etc/holdfast")]
     dir: PathBuf,
+}
+
+/// How the file servers share their storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Storage {
+    /// All mount one cluster file system, such as CephFS or GFS2. Every node serves every share.
+    AllActive,
+    /// One at a time serves a share, as on DRBD or a SAN. The nodes share users and secrets.
+    ActivePassive,
+    /// Samba stays as it is: separate servers with their own users, or a cluster with CTDB.
+    Unchanged,
+}
+
+impl Storage {
+    fn ask() -> anyhow::Result<Self> {
+        eprintln!("How do the file servers share their storage?\n");
+        for (number, value) in (1..).zip(Self::value_variants().iter().filter_map(Self::to_possible_value)) {
+            eprintln!(
+                "  {number}  {:<14}  {}",
+                value.get_name(),
+                value.get_help().cloned().unwrap_or_default()
+            );
+        }
+        eprint!("\nNumber: ");
+        let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
+        let chosen =
+            answer.trim().parse::<usize>().ok().and_then(|it| Self::value_variants().get(it.checked_sub(1)?));
+        chosen.copied().context("that is none of the numbers, so nothing was written")
+    }
 }
 
 /// The timeouts of a new cluster.
@@ -135,6 +169,10 @@ impl Init {
         (1..).zip(self.nodes.iter().chain(&self.voters))
     }
 
+    fn has_clusterd(&self) -> bool {
+        self.storage.is_some_and(|storage| storage != Storage::Unchanged)
+    }
+
     fn has_samba(&self, id: u64) -> bool {
         usize::try_from(id).is_ok_and(|id| id <= self.nodes.len())
     }
@@ -149,6 +187,9 @@ impl Init {
         }
         set(&mut text, "name", &toml::Value::from(self.cluster.as_str()).to_string());
         set(&mut text, "id", &id.to_string());
+        if self.has_clusterd() {
+            text = text.replace("# [samba.clusterd]", "[samba.clusterd]");
+        }
         if self.observe {
             set(&mut text, "observe", "true");
         }
@@ -179,7 +220,12 @@ fn set(text: &mut String, name: &str, value: &str) {
     *text = lines.collect();
 }
 
-pub(super) fn run(init: &Init) -> anyhow::Result<()> {
+pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
+    let is_open = init.storage.is_none() && !init.observe && !init.nodes.is_empty();
+    if is_open && io::stdin().is_terminal() && io::stderr().is_terminal() {
+        init.storage = Some(Storage::ask()?);
+    }
+    ensure!(!(init.observe && init.has_clusterd()), "--observe needs --storage unchanged");
     let names: BTreeSet<_> = init.machines().map(|(_, machine)| &machine.name).collect();
     ensure!(names.len() == init.machines().count(), "two machines have the same name");
     let here = init.machines().find(|(_, machine)| machine.is_here()).map(|(id, _)| id);
@@ -195,7 +241,7 @@ pub(super) fn run(init: &Init) -> anyhow::Result<()> {
         let problems = config.problems();
         ensure!(problems.is_empty(), "the configuration would not be valid:\n{}", Problems(problems));
     }
-    let in_dir = [CONFIG_FILE, TLS_DIR, PKI_DIR, MACHINES_DIR].map(|name| init.dir.join(name));
+    let in_dir = [CONFIG_FILE, TLS_DIR, KEY_FILE, PKI_DIR, MACHINES_DIR].map(|name| init.dir.join(name));
     if let Some(existing) = in_dir.iter().find(|path| path.exists()) {
         anyhow::bail!(
             "{} exists, so nothing was written. If no cluster uses it, move it away. \
@@ -207,6 +253,7 @@ pub(super) fn run(init: &Init) -> anyhow::Result<()> {
     make_dir(&init.dir, 0o755)?;
     let authority = Authority::at(&init.dir.join(PKI_DIR));
     authority.init()?;
+    let key: [u8; clusterd::Key::LEN] = rand::random();
     for (id, machine) in init.machines() {
         let dir = dir_of(id, machine);
         if here != Some(id) {
@@ -216,8 +263,11 @@ pub(super) fn run(init: &Init) -> anyhow::Result<()> {
         }
         issue(&authority, id, &dir)?;
         write(&dir.join(CONFIG_FILE), &init.config(id))?;
+        if init.has_clusterd() && init.has_samba(id) {
+            write_with_mode(&dir.join(KEY_FILE), &key, 0o600)?;
+        }
     }
-    print(&next_steps(init, here)).map(drop)
+    print(&next_steps(&init, here)).map(drop)
 }
 
 /// Issues the certificate of a node into the directory for its configuration.
@@ -235,8 +285,12 @@ pub(super) fn make_dir(path: &Path, mode: u32) -> anyhow::Result<()> {
 
 /// Creates a world-readable file: the group `holdfast` reads the configuration to find the operator socket.
 pub(super) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(path);
-    file.and_then(|mut file| file.write_all(text.as_bytes()))
+    write_with_mode(path, text.as_bytes(), 0o644)
+}
+
+pub(super) fn write_with_mode(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<()> {
+    let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
+    file.and_then(|mut file| file.write_all(content))
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
@@ -274,10 +328,14 @@ fn next_steps(init: &Init, here: Option<u64>) -> String {
             "Install Holdfast on the other machines, and copy their files to them:\n\n{copies}       rm -r {dir}/{MACHINES_DIR}"
         ));
     }
+    steps.extend(init.has_clusterd().then(|| clustering_step(init)));
     steps.push(
         "Start the sidecars on all machines. The first start needs all of them:\n\n       systemctl enable --now holdfast\n       holdfast status"
             .to_owned(),
     );
+    steps.extend(init.has_clusterd().then(|| {
+        "If Samba has users or is in a domain, import its databases on one file server:\n\n       holdfast databases import /var/lib/samba /var/lib/samba/private".to_owned()
+    }));
     steps.push(
         "Restart Samba on one machine after the other. On RHEL, Fedora and SUSE, the unit is smb:\n\n       systemctl restart smbd\n\n   If Pacemaker manages Samba, run `pcs resource restart smbd` once instead."
             .to_owned(),
@@ -292,6 +350,15 @@ fn next_steps(init: &Init, here: Option<u64>) -> String {
     text + &format!("\nKeep a copy of {dir}/{PKI_DIR} in a safe place. It issues all further certificates.\n")
 }
 
+fn clustering_step(init: &Init) -> String {
+    let local =
+        samba::config::DATABASES_OF_OPENS.iter().filter(|_| init.storage == Some(Storage::ActivePassive));
+    format!(
+        "Stop Samba on all file servers, and add these lines to [global] in smb.conf. NAME is the same on all.\n   To import a server's users, use its NetBIOS name, under which its SID is stored:\n\n       clustering = yes\n       ctdbd socket = /run/holdfast/ctdbd.socket\n       netbios name = NAME{}",
+        local.map(|name| format!("\n       ctdb:{name} = no")).collect::<String>()
+    )
+}
+
 /// The problems of the local Samba, if any.
 fn samba_problems(dir: &Path) -> Option<String> {
     let config = Config::load(&dir.join(CONFIG_FILE)).ok()?;
@@ -299,6 +366,8 @@ fn samba_problems(dir: &Path) -> Option<String> {
     findings.samba(&config.cluster, config.samba.as_ref()?, Path::new(SHIM));
     // Omit the finding about a running smbd: the printed steps restart smbd, which then loads the shim.
     findings.0.retain(|finding| finding.verdict != Verdict::Ok && finding.what != RUNNING_SMBD);
+    // The steps also set up `clusterd`.
+    findings.0.retain(|finding| config.clusterd().is_err() || finding.what != "topology");
     (!findings.0.is_empty()).then(|| text(&findings.0))
 }
 

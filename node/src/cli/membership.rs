@@ -77,6 +77,14 @@ pub(super) fn add(Add { query, voter, dir, machine }: &Add) -> anyhow::Result<()
             "it has no certificate ({error:#}): run `holdfast pki issue node-{id}` where the authority is"
         ));
     }
+    if let Ok((_, key)) = config.clusterd() {
+        match fs::read(&key).ok().zip(key.file_name()).filter(|_| key.parent() == Some(dir)) {
+            Some((bytes, name)) => init::write_with_mode(&files.join(name), &bytes, 0o600)?,
+            None => left.push(format!("copy {} from a file server", key.display())),
+        }
+    } else if !voter && status.nodes.iter().any(|node| node.shares_databases) {
+        left.push("copy the section [samba.clusterd] and its key from a file server".to_owned());
+    }
     let (files, host) = (files.display().to_string(), machine.host());
     let text = format!(
         "{name} is node {id}. It votes as soon as it has caught up. Install Holdfast there, and then:\n\n    scp -r {files}/. root@{host}:/etc/holdfast/\n    rm -r {files}\n    ssh root@{host} systemctl enable --now holdfast\n{}",

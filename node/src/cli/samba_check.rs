@@ -214,7 +214,13 @@ impl Findings {
             }
         }
         self.running(&conf.pid_directory, &samba.run_dir);
-        let is_reachable = self.topology(&conf);
+        if let Some(problem) = samba.clustering_problem(&conf) {
+            return self.problem("topology", problem, "see docs/operating/all-active.md");
+        }
+        let is_reachable = match samba.clusterd.as_ref().zip(conf.clustering.as_ref()) {
+            Some((clusterd, clustering)) => self.clusterd(&clusterd.key, clustering),
+            None => self.topology(&conf),
+        };
         for share in &conf.shares {
             if share.has_fixed_path() && !share.path.is_dir() {
                 self.warning(
@@ -225,7 +231,11 @@ impl Findings {
             }
         }
         if !is_reachable {
-            return self.warning("identity", "not checked: it is in CTDB's databases", "start ctdbd");
+            return self.warning(
+                "identity",
+                "not checked: it is in the cluster's databases",
+                "start ctdbd or clusterd",
+            );
         }
         self.identity(samba);
     }
@@ -242,6 +252,33 @@ impl Findings {
             },
             Err(error) => self.warning(RUNNING_SMBD, error, "run this command as root"),
         }
+    }
+
+    /// Checks `clusterd`. Returns whether Samba's databases can be reached.
+    fn clusterd(&mut self, key: &Path, clustering: &samba::config::Clustering) -> bool {
+        if let Err(error) = clusterd::Key::load(key) {
+            self.problem("clusterd", format!("{error:#}"), "then restart holdfast-clusterd");
+        }
+        if clustering.has_persistent_handles {
+            self.warning(
+                "smb.conf",
+                "persistent handles are experimental",
+                "read docs/operating/all-active.md",
+            );
+        }
+        let is_serving = Connection::open(&clustering.ctdbd_socket, CTDBD_TIMEOUT).is_ok();
+        match (is_serving, clustering.shares_opens) {
+            (true, true) => self.ok("topology", "all nodes are active, through clusterd"),
+            (true, false) => {
+                self.ok("topology", "one node serves each share; clusterd shares users and secrets")
+            }
+            (false, _) => self.problem(
+                "topology",
+                "clusterd does not answer",
+                "start holdfast and holdfast-clusterd, and see `holdfast status`",
+            ),
+        }
+        is_serving
     }
 
     /// Checks CTDB, if Samba uses it. Returns whether Samba's databases can be reached.

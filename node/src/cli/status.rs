@@ -96,6 +96,7 @@ fn node_json(status: &StatusResponse, node: &NodeStatus) -> Value {
         "sidecar": sidecar_state(node),
         "silent_for_ms": node.silent_for_ms,
         "smb_service": smb_service(status, node),
+        "shares_databases": node.shares_databases,
         "ready": node.is_ready,
         "can_take_over": node.can_take_over,
         "obstacles": node.obstacles,
@@ -182,6 +183,11 @@ pub(super) fn headline(status: &StatusResponse) -> String {
 
 fn status_text(status: &StatusResponse) -> String {
     let mut text = format!("{}\n{}", headline(status), nodes_table(status));
+    let members: Vec<_> =
+        status.nodes.iter().filter(|it| it.shares_databases).map(|it| names::of(it.node_id)).collect();
+    if !members.is_empty() {
+        text += &format!("\nSamba's databases are shared by {}.\n", members.join(", "));
+    }
     if !status.shares.is_empty() {
         let shown = &status.shares[..status.shares.len().min(SHARES_MAX)];
         text += &format!("\n{}", shares_table(shown));

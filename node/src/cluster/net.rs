@@ -3,6 +3,7 @@
 pub mod access;
 pub(crate) mod audit;
 pub mod connection_limits;
+pub(crate) mod hand_off;
 pub(crate) mod host_names;
 pub(crate) mod peer_stream;
 pub mod pki;

@@ -93,6 +93,11 @@ impl Replica {
         self.0.liveness().has_quorum()
     }
 
+    /// Whether this node or one of its reachable peers hears the sidecar of a node.
+    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
+        self.0.liveness().is_reachable_from_some_node(node)
+    }
+
     /// When this node last had a heartbeat of its leader.
     #[must_use]
     pub fn heard_leader_at(&self) -> Option<LeaseInstant> {

@@ -200,7 +200,8 @@ async fn run(
             return;
         }
     };
-    let (Sorted { calls, peer_streams, beats, .. }, sort) = listen::sort_all(listener, Transport::PlainText);
+    let (Sorted { calls, peer_streams, beats, .. }, sort) =
+        listen::sort_all(listener, Transport::PlainText, None);
     tokio::spawn(sort);
     raft.liveness().serve(beats);
     tokio::spawn(Arc::clone(&raft).serve_peer_streams(peer_streams));

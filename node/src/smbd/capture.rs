@@ -177,6 +177,10 @@ impl Capture {
     ) -> Result<Reply, Refused> {
         let record = OpenGlobal::decode(self.opens.smbd.layout()?, value)?;
         let id = record.open_persistent_id;
+        // Samba keeps a persistent handle itself, through the persistent databases.
+        if record.persistent {
+            return Ok(Reply::Proceed);
+        }
         let Some(cookie) = record.backend_cookie.as_ref().filter(|_| record.durable) else {
             // Not durable, or no longer durable. If smbd is about to delete the file, the open is closed only
             // when its record is deleted: if smbd dies before that, another node must delete the file.
@@ -295,17 +299,24 @@ impl Capture {
         Ok(Reply::NotDurable)
     }
 
+    /// The record of an open, as a process has it now.
+    async fn stored_open(
+        &self,
+        id: DurableFileId,
+        connection: &mut SmbdConnection,
+    ) -> Result<Option<OpenGlobal>, Refused> {
+        let stored = connection.fetch_one(Database::OpenGlobal, &open_global_key(id)).await?;
+        let layout = self.opens.smbd.layout()?;
+        Ok(stored.map(|stored| OpenGlobal::decode(layout, &stored)).transpose()?)
+    }
+
     /// Classifies the store of `record` by comparing it with the record that is currently stored.
     async fn compare_with_stored(
         &self,
         record: &OpenGlobal,
         connection: &mut SmbdConnection,
     ) -> Result<UnknownOpen, Refused> {
-        let key = open_global_key(record.open_persistent_id).to_vec();
-        let fetched = connection.fetch(vec![RecordKey { database: Database::OpenGlobal, key }]).await?;
-        let stored = fetched.into_iter().find_map(|record| record.value);
-        let layout = self.opens.smbd.layout()?;
-        let stored = stored.map(|stored| OpenGlobal::decode(layout, &stored)).transpose()?;
+        let stored = self.stored_open(record.open_persistent_id, connection).await?;
         Ok(match stored.filter(|stored| stored.durable) {
             None => UnknownOpen::New,
             // Each claim gives the open a new volatile id.

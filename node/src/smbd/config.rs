@@ -35,6 +35,24 @@ pub struct SambaConfig {
     pub end_unprotected_smbd: bool,
     /// The links of a DFS namespace that lead clients to the node that serves their share.
     pub dfs: Option<DfsConfig>,
+    /// Present if `holdfast clusterd` serves Samba's clustering socket.
+    pub clusterd: Option<ClusterdConfig>,
+}
+
+/// The `[samba.clusterd]` section.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct ClusterdConfig {
+    /// A file with 32 random bytes, the same on all file servers.
+    pub key: PathBuf,
+    /// The directory for this node's copies of the persistent databases.
+    pub data_dir: PathBuf,
+}
+
+impl Default for ClusterdConfig {
+    fn default() -> Self {
+        Self { key: "/etc/holdfast/clusterd.key".into(), data_dir: "/var/lib/holdfast-clusterd".into() }
+    }
 }
 
 fn default_smbd() -> PathBuf {
@@ -63,6 +81,33 @@ impl SambaConfig {
         Some(DfsSource { config: self.dfs.clone()?, testparm, smb_conf, node })
     }
 
+    /// The files of `clusterd`. `None` if this node has none.
+    pub(crate) fn clusterd_paths(&self) -> Option<clusterd::Paths> {
+        Some(clusterd::Paths {
+            run_dir: self.run_dir.clone(),
+            data_dir: self.clusterd.as_ref()?.data_dir.clone(),
+        })
+    }
+
+    /// What to change if `smb.conf` does not fit the presence or absence of `[samba.clusterd]`.
+    pub(crate) fn clustering_problem(&self, conf: &samba::config::SambaConfig) -> Option<String> {
+        let socket =
+            clusterd::Paths { run_dir: self.run_dir.clone(), data_dir: PathBuf::new() }.samba_socket();
+        let (smb_conf, clustering) = (self.smb_conf.display(), conf.clustering.as_ref());
+        let uses_clusterd = clustering.is_some_and(|it| it.ctdbd_socket == socket);
+        Some(match (self.clusterd.is_some(), uses_clusterd) {
+            (true, false) => format!(
+                "[samba.clusterd] needs \"clustering = yes\" and \"ctdbd socket = {}\" in {smb_conf}",
+                socket.display()
+            ),
+            (false, true) => format!("\"ctdbd socket\" in {smb_conf} needs the section [samba.clusterd]"),
+            (false, false) if clustering?.has_persistent_handles => {
+                format!("\"persistent handles\" in {smb_conf} needs [samba.clusterd] in the place of CTDB")
+            }
+            _ => return None,
+        })
+    }
+
     /// Appends one message for each invalid value.
     pub(crate) fn problems(&self, problems: &mut Vec<String>) {
         let paths = [
@@ -73,6 +118,10 @@ impl SambaConfig {
         ];
         for (name, _) in paths.iter().filter(|(_, path)| path.as_os_str().is_empty()) {
             problems.push(format!("[samba] {name}: must not be empty"));
+        }
+        // Samba gets these paths, and has another working directory.
+        if self.clusterd_paths().is_some_and(|it| it.run_dir.is_relative() || it.data_dir.is_relative()) {
+            problems.push("[samba.clusterd]: its data_dir and [samba] run_dir must be absolute".to_owned());
         }
         let socket = self.run_dir.join(frame::SOCKET_FILE);
         problems.extend(too_long_for_a_socket("[samba] run_dir", &self.run_dir, &socket));

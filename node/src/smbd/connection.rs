@@ -153,6 +153,10 @@ pub(crate) enum ShimRequest {
     LeaveShare(u32),
     /// May the record of an open be read?
     BeforeOpenLookup(DurableFileId),
+    /// May the share modes of a file be locked?
+    BeforeShareModes(FileKey),
+    /// Asks to send this stored value of a record to the other nodes.
+    WriteThrough(RecordKey, Vec<u8>),
     /// May another process be asked to break an oplock or a lease?
     Break {
         /// The process that is asked.
@@ -251,6 +255,12 @@ impl ShimRequest {
             Request::LeaveShare { tree_id } => Some(Self::LeaveShare(tree_id)),
             Request::Look { database: Database::OpenGlobal, key } => {
                 open_of_key(&key).map(Self::BeforeOpenLookup)
+            }
+            Request::Look { database: Database::Locking, key } => {
+                file_of_key(&key).map(Self::BeforeShareModes)
+            }
+            Request::WriteThrough { database, key, stored } => {
+                Some(Self::WriteThrough(RecordKey { database, key }, stored))
             }
             Request::Break { receiver, message } => {
                 Some(Self::Break { receiver: ServerId::from_bytes(receiver), message })
@@ -402,7 +412,10 @@ pub(crate) struct NewOpen {
 fn name_of(request: &Request) -> &'static str {
     match request {
         Request::Hello { .. } => "a hello",
-        Request::Store { .. } | Request::StoreOpen { .. } | Request::Unreported { .. } => "a store",
+        Request::Store { .. }
+        | Request::StoreOpen { .. }
+        | Request::Unreported { .. }
+        | Request::WriteThrough { .. } => "a store",
         Request::Locks { .. } => "a change of locks",
         Request::TreeConnect { .. } | Request::EnterShare { .. } | Request::LeaveShare { .. } => {
             "a tree connect"
@@ -573,6 +586,16 @@ impl SmbdConnection {
             }
         }
         Ok(None)
+    }
+
+    /// Like [`Self::fetch`], for the value of one record.
+    pub(crate) async fn fetch_one(
+        &mut self,
+        database: Database,
+        key: &[u8],
+    ) -> Result<Option<Vec<u8>>, ConnectionError> {
+        let fetched = self.fetch(vec![RecordKey { database, key: key.to_vec() }]).await?;
+        Ok(fetched.into_iter().find_map(|record| record.value))
     }
 
     /// Asks the process for records of its databases, unless they came with its request.

@@ -9,6 +9,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use statedb::ShareName;
 
+use super::clusterd::Clusterd;
 use super::degraded::Degraded;
 use super::hooks::Hooks;
 use super::observed::Observed;
@@ -47,6 +48,8 @@ pub(crate) struct Context {
     pub waits: Histogram,
     /// The requests of `smbd` that have no response yet.
     pub requests: Pending,
+    /// `None` without `[samba.clusterd]`.
+    pub clusterd: Option<Arc<Clusterd>>,
 }
 
 impl Context {
@@ -62,6 +65,7 @@ impl Context {
         self.observed.register_metrics(registry, self.replica.read(statedb::State::protects));
         let help = "How long smbd waits for a response of this sidecar. Tree connects and reclaims may be held for seconds";
         registry.register("smbd_wait_seconds", help, self.waits.clone());
+        self.clusterd.iter().for_each(|clusterd| clusterd.register_metrics(registry));
         self.degraded.register_metrics(registry);
         let help = "The age of the oldest request of smbd that this sidecar has not answered";
         registry.register("smbd_pending_seconds", help, ConstGauge::new(self.requests.age().as_secs_f64()));

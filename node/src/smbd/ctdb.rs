@@ -8,6 +8,8 @@
 //! | `recoveries` | cleans up after a recovery, and ends `smbd` when its ctdbd hangs |
 //! | `dead_peers` | disconnects nodes that died without closing their connections |
 //! | `stale_records` | keeps stale records out after this node has hung |
+//!
+//! The last three are only for a real ctdbd. `clusterd` has the membership of the replicated state.
 
 mod dead_peers;
 mod open_lookup;
@@ -22,21 +24,23 @@ use std::time::Duration;
 use frame::Reply;
 use samba::CtdbError;
 use samba::ctdb::Connection;
-use statedb::{DurableFileId, Owner};
+use statedb::{DurableFileId, FileKey, Owner};
 use tokio_util::sync::CancellationToken;
 use tracing::error;
 
 use self::open_lookup::OpenLookup;
 use self::recoveries::Loss;
 pub(super) use self::remote_opens::record_changed;
+use super::clusterd::Clusterd;
+use super::connection::SmbdConnection;
 use super::context::Context;
 use super::hooks::Hooks;
 use super::key_filter::KeyFilter;
 use super::local_opens::LocalOpens;
 use super::orphans::crashed_processes::CrashedProcesses;
 use super::orphans::progress::Reconciled;
+use super::refused::Refused;
 use super::topology::Topology;
-use crate::cluster::replica::Replica;
 use crate::support::os;
 use crate::support::tasks::spawn_lasting;
 
@@ -54,19 +58,23 @@ pub(crate) struct Ctdb(Option<Member>);
 struct Member {
     socket: Arc<Path>,
     open_lookup: Arc<OpenLookup>,
+    /// `None` with a real ctdbd.
+    clusterd: Option<Arc<Clusterd>>,
 }
 
 impl Ctdb {
     /// Creates the CTDB support. Its tasks do not run until [`Self::start`] is called.
     pub(crate) fn new(
         topology: &Topology,
-        replica: Replica,
+        Context { replica, clusterd, .. }: &Context,
         key_filter: Arc<KeyFilter>,
         reconciled: Reconciled,
     ) -> Self {
+        clusterd.iter().for_each(|clusterd| clusterd.show_deaths_in(Arc::clone(&key_filter)));
         Self(topology.ctdbd_socket().map(|socket| Member {
             socket: socket.into(),
-            open_lookup: Arc::new(OpenLookup::new(replica, key_filter, reconciled)),
+            open_lookup: Arc::new(OpenLookup::new(replica.clone(), key_filter, reconciled)),
+            clusterd: clusterd.clone(),
         }))
     }
 
@@ -79,9 +87,12 @@ impl Ctdb {
         end_incarnation: impl Fn(Owner) + Send + 'static,
         stop: &CancellationToken,
     ) {
-        let Some(Member { socket, open_lookup }) = &self.0 else { return };
+        let Some(Member { socket, open_lookup, .. }) = &self.0 else { return };
         let Context { replica, lease, .. } = context.clone();
         spawn_lasting("ctdb-open-lookup", Arc::clone(open_lookup).run(stop.clone()));
+        if !self.has_ctdbd() {
+            return;
+        }
         let stale_records =
             stale_records::watch(socket.to_path_buf(), replica.clone(), Arc::clone(&lease), stop.clone());
         spawn_lasting("ctdb-stale-records", stale_records);
@@ -123,6 +134,30 @@ impl Ctdb {
         member.open_lookup.reply_when_settled(open).await
     }
 
+    /// Holds `smbd` until the orphans of a file are in its share modes.
+    pub(crate) async fn before_share_modes(
+        &self,
+        file: FileKey,
+        connection: &mut SmbdConnection,
+    ) -> Result<(), Refused> {
+        let Some(member) = &self.0 else { return Ok(()) };
+        member.open_lookup.wait_for_orphans(file, connection).await
+    }
+
+    /// Holds `smbd` until the other nodes have a new value of a record.
+    pub(crate) async fn write_through(&self, record: frame::RecordKey, stored: Vec<u8>) -> Reply {
+        match self.0.as_ref().and_then(|member| member.clusterd.as_ref()) {
+            Some(clusterd) if !clusterd.write_through(record.database, record.key, stored).await => {
+                Reply::Fence
+            }
+            _ => Reply::Proceed,
+        }
+    }
+
+    fn has_ctdbd(&self) -> bool {
+        self.0.as_ref().is_some_and(|member| member.clusterd.is_none())
+    }
+
     /// Holds a tree connect until the pending deletions of dead nodes are done.
     pub(crate) async fn wait_for_deletions(&self) {
         if let Some(member) = &self.0 {
@@ -132,12 +167,12 @@ impl Ctdb {
 
     /// Has ctdbd move its public addresses to other nodes. False if that has failed.
     pub(crate) async fn disable(&self, hooks: &Hooks) -> bool {
-        self.0.is_none() || hooks.run_like_hook("ctdb", "disable").await
+        !self.has_ctdbd() || hooks.run_like_hook("ctdb", "disable").await
     }
 
     /// Has ctdbd take public addresses again. False if that has failed.
     pub(crate) async fn enable(&self, hooks: &Hooks) -> bool {
-        self.0.is_none() || hooks.run_like_hook("ctdb", "enable").await
+        !self.has_ctdbd() || hooks.run_like_hook("ctdb", "enable").await
     }
 }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use rustix::process::Signal;
-use statedb::{Command, NodeId, NodeState, Owner, State};
+use statedb::{Command, Owner};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
@@ -143,7 +143,7 @@ impl Drainer {
         }
         let Some(drain) = drain else { return };
         // Wait until a running smbd has registered, or until an smbd that has exited is declared down.
-        if incarnation.is_none() && self.replica.read(|state| is_up(state, self.replica.id())) {
+        if incarnation.is_none() && self.replica.read(|state| state.is_service_up(self.replica.id())) {
             return;
         }
         let running = incarnation.map(Incarnation::owner);
@@ -322,14 +322,9 @@ impl Drainer {
     fn has_target(&self) -> bool {
         self.replica.read(|state| {
             let mut others = state.nodes().filter(|(node, _)| *node != self.replica.id());
-            others.any(|(node, _)| is_up(state, node) && !state.is_drained(node))
+            others.any(|(node, _)| state.is_service_up(node) && !state.is_drained(node))
         })
     }
-}
-
-/// Whether the SMB service of a node is up.
-fn is_up(state: &State, node: NodeId) -> bool {
-    state.node(node).is_some_and(|known| known.state == NodeState::Up)
 }
 
 /// Waits until these processes have exited, and kills those that take too long. The opens of a killed process

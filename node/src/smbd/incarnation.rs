@@ -115,7 +115,7 @@ impl Incarnation {
                 }
             }
             ShimRequest::FileSynced(report) => opens.file_synced(report).await?,
-            ShimRequest::Reclaiming(open) => return Ok(self.capture.reclaiming(open)),
+            ShimRequest::Reclaiming(open) => return self.capture.reclaiming(open, connection).await,
             ShimRequest::ReclaimRefused { open, tree_id, refusal } => {
                 self.capture.reclaim_is_refused(open, tree_id, refusal, connection).await?;
             }
@@ -133,6 +133,17 @@ impl Incarnation {
                 return Ok(self.enter_share(TreeConnect { process, tree_id }, &root).await?);
             }
             ShimRequest::LeaveShare(tree_id) => self.gate.leave(&TreeConnect { process, tree_id }).await?,
+            ShimRequest::WriteThrough(record, stored) => {
+                return Ok(self.ctdb.write_through(record, stored).await);
+            }
+            ShimRequest::BeforeShareModes(file) => {
+                // No other error is passed on: `smbd` would panic if it could not unlock the share modes.
+                if let Err(lost @ Refused::Connection(_)) =
+                    self.ctdb.before_share_modes(file, connection).await
+                {
+                    return Err(lost);
+                }
+            }
             // The scavenger reads the record of an open only to delete it, so it does not wait.
             ShimRequest::BeforeOpenLookup(_) if connection.is_scavenger() => {}
             ShimRequest::BeforeOpenLookup(open) => {

@@ -47,6 +47,9 @@ pub(crate) enum SmbServiceError {
     /// smb.conf is missing, or its options do not allow durable handles to survive.
     #[error("cannot serve the smbd on this node as it is configured")]
     Configuration(#[from] samba::config::ConfigError),
+    /// smb.conf and the sidecar's configuration contradict each other.
+    #[error("{0}")]
+    Clustering(String),
 }
 
 /// What this sidecar knows about the records of the running `smbd`. Only that `smbd` can tell: the installed
@@ -89,6 +92,9 @@ impl SmbdSetup {
     /// If this Samba cannot be served. The error says what to change.
     pub(crate) fn read(config: &SambaConfig, problems: Arc<Problems>) -> Result<Self, SmbServiceError> {
         let shares = Arc::new(Shares::read(config, problems)?);
+        if let Some(problem) = config.clustering_problem(&shares.config()) {
+            return Err(SmbServiceError::Clustering(problem));
+        }
         let topology = Topology::of(&shares.config());
         info!(databases = ?topology.0, "read the configuration of Samba");
         let (records, run_dir) = (Mutex::new(Records::NotSeen), config.run_dir.clone());

@@ -174,6 +174,11 @@ impl KeyFilter {
         self.inner().page.set_ask_before_all_reads(look_at_all);
     }
 
+    /// Sets whether `smbd` asks before it locks the share modes of a tracked file.
+    pub(crate) fn set_ask_before_share_modes(&self, asks: bool) {
+        self.inner().page.set_ask_before_share_modes(asks);
+    }
+
     /// Forgets an open.
     pub(crate) fn forget(&self, id: DurableFileId) {
         self.mark_remote_open(id, false);

@@ -37,6 +37,11 @@ const SERVER_OPTION: Kind = Kind {
     cost: Cost::Protection,
     is_complete: false,
 };
+const TOPOLOGY: Kind = Kind {
+    what: "the clustering of Samba",
+    advice: "give all file servers the same \"ctdb:\" options and \"persistent handles\", and [samba.clusterd] to all or to none",
+    ..SERVER_OPTION
+};
 const SHARE: Kind = Kind {
     what: "the share",
     advice: "give it the same section of smb.conf on all file servers, or name it in [samba] unprotected_shares",
@@ -91,7 +96,11 @@ pub(super) fn start(
 ) {
     let (survey, tools) = (&context.survey, Tools::beside(&samba.testparm, &samba.smb_conf));
     let (of_options, has_dfs) = (Arc::clone(shares), samba.dfs.is_some());
-    survey.start(CONFIGURATION, INTERVAL, stop, move || options(&of_options, has_dfs));
+    let daemon = if samba.clusterd.is_some() { "clusterd" } else { "ctdbd" };
+    let at_start = shares.config().clustering.clone();
+    survey.start(CONFIGURATION, INTERVAL, stop, move || {
+        options(&of_options, has_dfs, daemon, at_start.as_ref())
+    });
 
     let mut sids = Sids { tools: tools.clone(), smb_conf: samba.smb_conf.clone(), read: None };
     let of_sids = Arc::clone(shares);
@@ -118,7 +127,12 @@ pub(super) fn start(
     });
 }
 
-fn options(shares: &Shares, has_dfs: bool) -> Found {
+fn options(
+    shares: &Shares,
+    has_dfs: bool,
+    daemon: &str,
+    at_start: Option<&samba::config::Clustering>,
+) -> Found {
     let config = shares.config();
     // With DFS the servers may have different names, so `netbios name` is not compared.
     let of_server =
@@ -126,12 +140,21 @@ fn options(shares: &Shares, has_dfs: bool) -> Found {
     let of_server = of_server.map(|(option, value)| (format!("\"{option}\""), value));
     let protected = config.shares.iter().filter(|share| !shares.is_named_unprotected(&share.name));
     let of_shares = protected.map(|share| (&share.name, &share.options));
+    let opens = config.clustering.as_ref().map(|it| match (it.shares_opens, it.has_persistent_handles) {
+        (false, _) => "separate",
+        (true, false) => "shared",
+        (true, true) => "shared and persistent",
+    });
+    let topology = opens.map_or_else(|| "none".to_owned(), |opens| format!("{daemon} with {opens} opens"));
+    let changed = (config.clustering.as_ref() != at_start).then(|| {
+        finding(Cost::Service, "the clustering in its smb.conf has changed: stop Samba, and restart holdfast")
+    });
     let overlaps = config.unprotected_overlaps(shares.unprotected());
     let findings =
         overlaps.map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)));
     Found {
-        findings: findings.collect(),
-        facts: vec![SERVER_OPTION.facts(of_server), SHARE.facts(of_shares)],
+        findings: findings.chain(changed).collect(),
+        facts: vec![SERVER_OPTION.facts(of_server), SHARE.facts(of_shares), TOPOLOGY.facts([("", topology)])],
     }
 }
 

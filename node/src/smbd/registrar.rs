@@ -112,12 +112,7 @@ impl Registrar {
         );
         let reconciled = reconciler.reconciled();
         let registrar = Self {
-            ctdb: Ctdb::new(
-                &smbd.topology,
-                context.replica.clone(),
-                Arc::clone(&key_filter),
-                reconciled.clone(),
-            ),
+            ctdb: Ctdb::new(&smbd.topology, &context, Arc::clone(&key_filter), reconciled.clone()),
             context,
             smbd,
             key_filter,
@@ -366,6 +361,14 @@ impl Registrar {
             return None;
         };
         let Registered { owner, proposer, .. } = registered;
+        // From now on the member is not removed before this incarnation is fenced. It may have been before.
+        if self.context.clusterd.as_ref().is_some_and(|clusterd| !clusterd.is_member()) {
+            warn!("refusing smbd: the clusterd of this node is not a member");
+            self.remember_ended(instance);
+            self.context.lease.end(owner);
+            proposer.ended().cancel();
+            return None;
+        }
         let incarnation = Arc::new(self.new_incarnation(hello, &proposer, tree_connects).await);
         // Clear the list only for a new incarnation. After a restart of this sidecar, the reconciler has
         // already rebuilt the list from the records.
@@ -489,6 +492,15 @@ impl Registrar {
             () = incarnation.ended().cancelled() => {
                 self.mark_ended(&incarnation);
                 incarnation.processes.kill_all();
+                // After an eviction, new opens on all nodes wait until this node is down.
+                let within = self.context.replica.timeouts().now().node_down_after();
+                if self.context.clusterd.as_ref().is_some_and(|clusterd| !clusterd.is_member())
+                    && self.context.replica.read(|state| state.is_up(owner))
+                    && *incarnation.is_known.borrow()
+                    && tokio::time::timeout(within, incarnation.processes.all_ended()).await.is_ok()
+                {
+                    self.context.replica.declare_down(owner).await;
+                }
             }
         }
     }

@@ -79,7 +79,9 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, SmbServiceError>>>(
 fn may_pass(error: &SmbServiceError) -> bool {
     let causes = iter::successors(Some(error as &(dyn Error + 'static)), |&cause| cause.source());
     match error {
-        SmbServiceError::Configuration(_) | SmbServiceError::Libtdb(_) => true,
+        SmbServiceError::Configuration(_) | SmbServiceError::Clustering(_) | SmbServiceError::Libtdb(_) => {
+            true
+        }
         _ => causes
             .filter_map(|cause| cause.downcast_ref::<io::Error>())
             .any(|it| it.kind() == ErrorKind::StorageFull),

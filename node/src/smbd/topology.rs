@@ -1,4 +1,5 @@
-//! How the `smbd`s of the nodes are related: separate, or one CTDB cluster.
+//! How the `smbd`s of the nodes are related: separate, or one CTDB cluster. Here, as in the rest of the
+//! sidecar, "CTDB" includes `clusterd`, which serves the same socket.
 //!
 //! Only this module and [`super::ctdb`] know the difference. Other modules ask `Topology` for the rule that
 //! they need.
@@ -8,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use samba::databases::Location;
-use statedb::{Arbiter, DurableFileId, NodeId, NodeState, Open, Owner, ShareName, State};
+use statedb::{Arbiter, DurableFileId, Instance, NodeId, NodeState, Open, Owner, ShareName, State};
 
 /// How the `smbd` of this node is related to those of the other nodes. Contains where its databases are.
 #[derive(Clone, Debug)]
@@ -40,7 +41,7 @@ pub(crate) struct DrainRules {
 impl Topology {
     /// The topology that `smb.conf` describes.
     pub(crate) fn of(config: &samba::config::SambaConfig) -> Self {
-        Self(match &config.clustering {
+        Self(match config.clustering.as_ref().filter(|it| it.shares_opens) {
             Some(clustering) => Location::Clustered { socket: clustering.ctdbd_socket.clone() },
             None => Location::Plain { lock_directory: config.lock_directory.clone() },
         })
@@ -115,11 +116,12 @@ impl Topology {
         }
     }
 
-    /// The incarnations whose death can lose records of this node. CTDB loses the records that a dead node
-    /// used last, whichever node has their opens.
-    pub(crate) fn record_holders(&self, state: &State) -> BTreeSet<Owner> {
-        let up = state.nodes().filter(|(_, node)| self.is_ctdb() && node.state == NodeState::Up);
-        up.map(|(node, known)| Owner { node, incarnation: known.incarnation }).collect()
+    /// The incarnations and `clusterd`s whose death can lose records of this node. CTDB loses the records
+    /// that a dead node used last, whichever node has their opens.
+    pub(crate) fn record_holders(&self, state: &State) -> BTreeSet<Instance> {
+        let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up).map(|(_, node)| node.instance);
+        let members = state.databases().cluster().members.iter().map(|member| member.instance);
+        up.chain(members).filter(|_| self.is_ctdb()).collect()
     }
 
     /// How a drain ends the processes of clients.
@@ -149,7 +151,7 @@ pub(crate) fn keeper_of_orphans(state: &State) -> Option<NodeId> {
 
 #[cfg(test)]
 mod tests {
-    use statedb::{Command, Instance, Limits, LogId, Timestamp};
+    use statedb::{Command, Limits, LogId, Timestamp};
 
     use super::*;
 

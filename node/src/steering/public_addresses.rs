@@ -11,6 +11,9 @@
 //! storage. So the new node would have to refuse the clients. Only a drain (`smbd::drain`) disconnects the
 //! clients and releases shares and storage. An address is removed from the interface before it moves.
 //!
+//! If all nodes are active, any of them can serve the clients. Then a node passes an address without clients
+//! on to a better node, and `holdfast addresses rebalance` moves the others.
+//!
 //! An address has a short lifetime in the kernel, renewed only while the service has a lease. So it expires
 //! on a node that is partitioned or has lost its sidecar. That takes a few seconds, during which two nodes
 //! may have the address. This is safe: the old node is fenced, and the new one announces the address for
@@ -33,7 +36,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prometheus_client::registry::Registry;
-use statedb::{Arbiter, Command, Mode, NodeState, Owner, ShareName, State};
+use statedb::{Arbiter, Command, Mode, NodeId, NodeState, Owner, ShareName, State};
 use tokio::select;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
@@ -49,6 +52,7 @@ use crate::steering::idle_clients;
 use crate::support::health_warning::HealthWarning;
 use crate::support::metrics::gauge;
 use crate::support::os;
+use crate::support::tcp_table::TcpTable;
 
 /// How often a node checks for its turn to acquire a free address. Short, because clients are waiting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -81,6 +85,9 @@ const LAST_RESORT_AFTER: Duration = Duration::from_secs(5);
 
 /// How often this node probes for duplicates of its addresses.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often this node passes an address without clients on. Each attempt reads all TCP connections.
+const SPREAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The timeout for a proposal. It is short, because no address is renewed while a proposal is pending.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -175,7 +182,7 @@ impl OwnAddresses {
 
     /// Keeps the interfaces in line with the replicated state and acquires free addresses, until `stop` is
     /// cancelled. The addresses outlive this task by a few seconds, so they survive a sidecar restart.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub async fn run(self: Arc<Self>, can_take_over: impl Fn(NodeId) -> bool, stop: CancellationToken) {
         if self.configured.is_empty() {
             return stop.cancelled().await;
         }
@@ -183,6 +190,7 @@ impl OwnAddresses {
             () = stop.cancelled() => {}
             never = self.keep_up_to_date() => match never {},
             never = self.look_for_duplicates() => match never {},
+            never = self.spread(can_take_over) => match never {},
         }
     }
 
@@ -344,19 +352,59 @@ impl OwnAddresses {
         self.lifetime() + 2 * EXTEND_INTERVAL
     }
 
+    /// Passes addresses without clients on to better nodes.
+    async fn spread(&self, can_take_over: impl Fn(NodeId) -> bool) -> Infallible {
+        // Each incarnation gets an address only once, because it may be unable to use it.
+        let mut offered = BTreeSet::new();
+        loop {
+            sleep(SPREAD_INTERVAL).await;
+            offered
+                .retain(|(_, to)| self.replica.read(|state| state.is_up(*to) && !state.is_drained(to.node)));
+            let (own, settled) = (self.serving(), self.settled().await);
+            if !self.replica.read(are_all_active) {
+                continue;
+            }
+            let able: Vec<_> = self
+                .replica
+                .members()
+                .entries()
+                .map(|it| NodeId(it.id))
+                .filter(|it| can_take_over(*it))
+                .collect();
+            let next = |used: &BTreeSet<IpAddr>| {
+                let is_wanted = |address: &IpAddr, from, to: Owner| {
+                    Some(from) == own
+                        && able.contains(&to.node)
+                        && settled.contains(address)
+                        && !used.contains(address)
+                        && !offered.contains(&(*address, to))
+                };
+                self.replica.read(|state| next_move(state, &self.configured, is_wanted))
+            };
+            if next(&BTreeSet::new()).is_some()
+                && let Ok(table) = os::run_blocking(|| TcpTable::of(std::process::id())).await
+                && let Some((address, from, to)) =
+                    next(&table.accepted_by(|_| true).map(|it| it.local.ip()).collect())
+            {
+                offered.insert((address, to));
+                self.propose(transfer(&address, from, to)).await;
+            }
+        }
+    }
+
+    /// The addresses that have been here for so long that no other machine should have them any more.
+    async fn settled(&self) -> Vec<IpAddr> {
+        let is_settled =
+            |held: &Held| held.added_at.is_some_and(|added_at| added_at.elapsed() >= self.announced_for());
+        let machine = self.machine.lock().await;
+        machine.held.iter().filter(|(_, held)| is_settled(held)).map(|(address, _)| *address).collect()
+    }
+
     /// Periodically probes for duplicates of this node's IPv4 addresses.
     async fn look_for_duplicates(&self) -> Infallible {
         loop {
             sleep(PROBE_INTERVAL).await;
-            let is_settled = |held: &Held| {
-                held.added_at.is_some_and(|added_at| added_at.elapsed() >= self.announced_for())
-            };
-            let settled: Vec<_> = {
-                let machine = self.machine.lock().await;
-                let settled = machine.held.iter().filter(|(_, held)| is_settled(held));
-                settled.map(|(address, _)| *address).collect()
-            };
-            for address in settled {
+            for address in self.settled().await {
                 let IpAddr::V4(ip) = address else { continue };
                 let find = move || other_machines::find(ip, &Interface::in_network_of(address)?);
                 // An error is ignored here. It also makes the announcement fail, which raises a warning.
@@ -390,9 +438,7 @@ impl OwnAddresses {
                 machine.foreign.entry(address).or_insert_with(Instant::now);
             }
         }
-        let is_clustered = self.replica.read(|state| {
-            state.node(self.replica.id()).is_some_and(|node| node.arbiter == Arbiter::SmbCluster)
-        });
+        let is_clustered = self.replica.read(|state| has_ctdbd(state, self.replica.id()));
         let is_foreign = |(address, since): (&IpAddr, &Instant)| {
             // An earlier sidecar may have added the address. In that case it expires after one lifetime.
             let may_be_own = since.elapsed() <= self.lifetime() + EXTEND_INTERVAL;
@@ -508,7 +554,8 @@ fn owner_of(state: &State, address: &IpAddr) -> Option<Owner> {
 /// Groups the addresses that must stay together. If nodes serve shares concurrently, none are grouped.
 fn groups(state: &State, configured: &[PublicAddressConfig]) -> Vec<AddressGroup> {
     // Whether a share has one serving node at a time.
-    let are_separate = state.nodes().any(|(_, node)| node.arbiter == Arbiter::SmbServer);
+    let are_separate =
+        state.nodes().any(|(_, node)| node.arbiter == Arbiter::SmbServer) && !are_all_active(state);
     if are_separate { config::groups(configured) } else { config::separate(configured) }
 }
 
@@ -534,11 +581,7 @@ fn taken_after(state: &State, group: &AddressGroup, own: Owner, is_first: bool) 
 /// that serves most of the group's shares, then the node with the fewest addresses. If candidates already own
 /// addresses of the group, only these candidates are returned.
 fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
-    let may_have_it = |node: &statedb::Node| {
-        node.state == NodeState::Up && node.drained_at.is_none() && node.arbiter != Arbiter::SmbCluster
-    };
-    let up = state.nodes().filter(|(_, node)| may_have_it(node));
-    let mut takers: Vec<_> = up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect();
+    let mut takers = candidates(state);
     let owners: BTreeSet<_> = group.addresses.iter().filter_map(|address| owner_of(state, address)).collect();
     if takers.iter().any(|taker| owners.contains(taker)) {
         takers.retain(|taker| owners.contains(taker));
@@ -549,6 +592,51 @@ fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
         (Reverse((is_preferred, shares_of(state, *taker, group))), addresses, taker.node)
     });
     takers
+}
+
+/// The SMB services that may have addresses.
+fn candidates(state: &State) -> Vec<Owner> {
+    let up = state.nodes().filter(|(id, node)| {
+        node.state == NodeState::Up && node.drained_at.is_none() && !has_ctdbd(state, *id)
+    });
+    up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect()
+}
+
+fn has_ctdbd(state: &State, node: statedb::NodeId) -> bool {
+    state.node(node).is_some_and(|node| node.arbiter == Arbiter::SmbCluster)
+        && state.databases().cluster().member(node).is_none()
+}
+
+/// Whether the nodes that may have addresses form one Samba cluster.
+pub(crate) fn are_all_active(state: &State) -> bool {
+    let arbiters: Vec<_> =
+        candidates(state).iter().filter_map(|it| state.node(it.node)).map(|it| it.arbiter).collect();
+    !arbiters.is_empty() && arbiters.iter().all(|arbiter| *arbiter == Arbiter::SmbCluster)
+}
+
+/// An address, its owner, and a better one, for which `is_wanted` holds. A better one is the preferred node,
+/// or else one with at least two addresses less. `None` unless all nodes are active.
+pub(crate) fn next_move(
+    state: &State,
+    configured: &[PublicAddressConfig],
+    is_wanted: impl Fn(&IpAddr, Owner, Owner) -> bool,
+) -> Option<(IpAddr, Owner, Owner)> {
+    let candidates = are_all_active(state).then(|| candidates(state))?;
+    let count = |of: Owner| state.public_addresses().filter(|(_, owner)| *owner == of).count();
+    let moves = configured.iter().filter_map(|PublicAddressConfig { address, preferred_node, .. }| {
+        let is_preferred = |owner: Owner| *preferred_node == Some(owner.node.0);
+        let from = owner_of(state, address).filter(|from| !is_preferred(*from))?;
+        let wanted = candidates.iter().copied().filter(|to| is_wanted(address, from, *to));
+        let to = wanted.min_by_key(|to| (!is_preferred(*to), count(*to)))?;
+        (is_preferred(to) || count(to) + 2 <= count(from))
+            .then_some((!is_preferred(to), (*address, from, to)))
+    });
+    moves.min().map(|(_, next)| next)
+}
+
+/// The command for a result of [`next_move`].
+pub(crate) fn transfer(address: &IpAddr, from: Owner, to: Owner) -> Command {
+    Command::MoveAddress { address: key(address), from: Some(from), to: Some(to) }
 }
 
 /// Adds an address to the interface in its subnet, or renews its lifetime there.

@@ -2,8 +2,8 @@
 
 use statedb::store::log::Position;
 use statedb::{
-    ChangeSettings, Command, Limits, LogId, Mode, Observation, ObservationKind, Origin, Settings,
-    SettingsChange, Silence, Timing,
+    ChangeSettings, Command, DatabaseChange, DatabaseCluster, DatabaseMember, Limits, LogId, Mode,
+    Observation, ObservationKind, Origin, SealedRow, Settings, SettingsChange, Silence, Timing, Transaction,
 };
 
 use super::field::*;
@@ -59,7 +59,7 @@ impl Field<i32> for Mode {
 oneofs! {
     Command = PbCommand {
         empty: ExpireOpens ComputeDigest Barrier Canary;
-        value: ChangeSettings Observe ReportHook;
+        value: ChangeSettings Observe ReportHook ChangeDatabases;
         one:
             CloseOpen { open } = CloseOpen, DrainNode { node } = DrainNode,
             UndrainNode { node } = UndrainNode;
@@ -69,6 +69,13 @@ oneofs! {
             OrphanOpens = pb::OrphanOpens { ; opens = durable_file_ids }
             MoveAddress = pb::MoveAddress { address, from, to }
             FromSmbServer = pb::FromSmbServer { origin, request }
+    }
+    DatabaseChange = pb::database_change::Change {
+        one: Initialize { member } = Initialize;
+        message:
+            Join = pb::JoinDatabases { instance, view, key_id; node = node_id }
+            Evict = pb::EvictMember { by, view; node = node_id }
+            Commit = pb::CommitTransaction { member, transaction }
     }
     ObservationKind = pb::observation::Kind {
         empty: Admitted;
@@ -81,8 +88,12 @@ oneofs! {
             Armed = pb::Armed { rank, nodes }
     }
 }
-oneof_messages! { Command = pb::Command { command } }
+oneof_messages! { Command = pb::Command { command } DatabaseChange = pb::DatabaseChange { change } }
 messages! {
+    DatabaseCluster = pb::DatabaseCluster { view, revision, key_id, origin, members }
+    DatabaseMember = pb::DatabaseMember { instance, joined_at, is_evicted; node = node_id }
+    Transaction = pb::Transaction { database, sequence, id, rows }
+    SealedRow = pb::SealedRow { id, sealed, is_deleted }
     Origin = pb::Origin { owner, sequence, first_outstanding }
     ChangeSettings = pb::ChangeSettings { after, change }
     Observation = pb::Observation { failover, kind; node = node_id }

@@ -45,6 +45,13 @@ impl From<&Record> for PbRecord {
                 Self::Address(pb::AddressRecord { address: address.encode(), owner: owner.encode() })
             }
             Record::Settings(settings) => Self::Settings(settings.encode()),
+            Record::DatabaseCluster(cluster) => Self::DatabaseCluster(cluster.encode()),
+            Record::Transaction(newest) => Self::Transaction(newest.encode()),
+            Record::Row((database, id), sealed) => Self::Row(pb::RowRecord {
+                database: database.encode(),
+                id: id.encode(),
+                sealed: sealed.encode(),
+            }),
         }
     }
 }
@@ -79,6 +86,12 @@ impl TryFrom<PbRecord> for Record {
                 Field::decode(record.owner, ("AddressRecord", "owner"))?,
             ),
             PbRecord::Settings(settings) => Self::Settings(settings.try_into()?),
+            PbRecord::DatabaseCluster(cluster) => Self::DatabaseCluster(cluster.try_into()?),
+            PbRecord::Transaction(newest) => Self::Transaction(newest.try_into()?),
+            PbRecord::Row(row) => Self::Row(
+                (row.database.into(), Field::decode(row.id, ("RowRecord", "id"))?),
+                row.sealed.into(),
+            ),
         })
     }
 }

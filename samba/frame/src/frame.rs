@@ -182,6 +182,8 @@ pub enum Request {
     /// in these cases:
     /// - under CTDB, for an open that may have belonged to another node
     ///   ([`crate::PageReader::must_ask_before_read`]);
+    /// - for the share modes of a file whose orphans may be missing
+    ///   ([`crate::PageReader::must_ask_before_share_modes`]);
     /// - without CTDB, for an open that may belong to another process.
     ///
     /// The reply may be delayed until CTDB has recovered, or until the other process has released the open.
@@ -235,7 +237,7 @@ pub enum Request {
         synced: FileStamp,
     },
     /// Asks for the expected file state of a claimed open. The reply is [`Reply::Compare`], or
-    /// [`Reply::Proceed`] if the open is not protected.
+    /// [`Reply::Proceed`] if the open is not protected, or [`Reply::Skip`] if it is persistent.
     Reclaiming {
         /// The open.
         open: u32,
@@ -278,6 +280,16 @@ pub enum Request {
         database: Database,
         /// The key.
         key: Vec<u8>,
+    },
+    /// Asks to update the copies that other nodes have of a record, before it is stored here. So the change
+    /// survives this node. See [`crate::CtdbFlags::IS_SHARED`].
+    WriteThrough {
+        /// The database.
+        database: Database,
+        /// The key.
+        key: Vec<u8>,
+        /// The new value, with CTDB's header.
+        stored: Vec<u8>,
     },
     /// The reply to [`Reply::Need`], with the same keys in the same order. Or, ahead of a request, the
     /// records that the sidecar will probably need.
@@ -465,6 +477,7 @@ messages!(Request {
     0x14 => NextDeletion,
     0x15 => Deleted { file, result, status },
     0x20 => Unreported { database, key },
+    0x21 => WriteThrough { database, key, stored },
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
     0x31 => EnterShare { tree_id, directory, device, grants_durable_handles, follows_wide_links },
     0x32 => LeaveShare { tree_id },
@@ -801,6 +814,7 @@ mod tests {
             Request::ReclaimRefused { open: 9, tree_id: 7, refusal: Refusal::NotTriedReadOnly },
             Request::Opening { file: [7; 24], path: b"a/b".to_vec(), may_write: true },
             Request::NextDeletion,
+            Request::WriteThrough { database: Database::Leases, key: vec![1; 32], stored: vec![2; 40] },
             Request::Unreported { database: Database::Locking, key: vec![1; 24] },
             Request::Deleted { file: [7; 24], result: Deleted::Failed, status: 0xC000_0022 },
             Request::Records { records: Vec::new() },

@@ -41,7 +41,7 @@ pub use page::{
     BoundService, LeaseWriter, Limits, Mode, NodeSlot, PageError, PageLease, PageReader, PageWriter, Prelude,
 };
 pub use run_dir::make_private_dir;
-pub use tdb::{CTDB_HEADER_LEN, Database, DatabaseFile, TdbError};
+pub use tdb::{CTDB_HEADER_LEN, CtdbFlags, Database, DatabaseFile, TdbError};
 pub use version::{Layout, Release};
 
 /// The environment variable with the run directory. If it is not set, the shim passes all calls to libtdb.

@@ -77,6 +77,10 @@ pub const PAGE_LEN: usize = mem::size_of::<PageLayout>();
 /// durable has about 260 bytes in all supported versions of Samba.
 pub const IN_USE_RECORD_MAX: usize = 1024;
 
+/// The flags in `look_at_all`.
+const ALL_OPENS: u32 = 1;
+const ALL_FILES: u32 = 2;
+
 /// The number of slots into which the persistent ids are partitioned.
 pub const NODE_SLOTS: u32 = 8;
 
@@ -482,7 +486,19 @@ impl PageWriter {
     /// Sets whether processes must ask before they read the record of any open. This is needed while this
     /// node may not know all opens of other nodes.
     pub fn set_ask_before_all_reads(&mut self, look_at_all: bool) {
-        self.mapping.layout().look_at_all.store(u32::from(look_at_all), Ordering::SeqCst);
+        self.set_look_at(ALL_OPENS, look_at_all);
+    }
+
+    /// Sets whether processes must ask before they lock the share modes of a tracked file. This is needed
+    /// while orphans may be missing there.
+    pub fn set_ask_before_share_modes(&mut self, asks: bool) {
+        self.set_look_at(ALL_FILES, asks);
+    }
+
+    fn set_look_at(&mut self, flag: u32, is_set: bool) {
+        let flags = &self.mapping.layout().look_at_all;
+        let others = flags.load(Ordering::SeqCst) & !flag;
+        flags.store(if is_set { others | flag } else { others }, Ordering::SeqCst);
     }
 
     /// Replaces all tracked keys, including those of an earlier sidecar. A key in both the old and the new
@@ -787,7 +803,14 @@ impl PageReader {
     /// Whether this open may belong, or may have belonged, to another node. Never a false negative.
     pub fn must_ask_before_read(&self, persistent_id: u32) -> bool {
         let layout = self.mapping.layout();
-        is_set(&layout.elsewhere, id_bit(persistent_id)) || layout.look_at_all.load(Ordering::SeqCst) != 0
+        is_set(&layout.elsewhere, id_bit(persistent_id))
+            || layout.look_at_all.load(Ordering::SeqCst) & ALL_OPENS != 0
+    }
+
+    /// Whether orphans may be missing in the share modes of this file.
+    pub fn must_ask_before_share_modes(&self, file_id: &[u8]) -> bool {
+        self.mapping.layout().look_at_all.load(Ordering::SeqCst) & ALL_FILES != 0
+            && self.may_track_file(file_id)
     }
 
     /// Whether this file id may be tracked. Never a false negative.

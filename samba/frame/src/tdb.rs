@@ -66,6 +66,37 @@ pub struct DatabaseFile {
 /// the record has moved. A value that consists only of the header means that there is no record.
 pub const CTDB_HEADER_LEN: usize = 24;
 
+/// The flags in CTDB's header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CtdbFlags(pub u32);
+
+impl CtdbFlags {
+    /// Samba also keeps the record in a persistent database, for a persistent handle. Since 4.25.
+    pub const PERSISTENT: u32 = 1;
+    /// A process is writing the record to that database. Its server id precedes the value.
+    pub const IN_PROGRESS: u32 = 2;
+    /// Other nodes have copies of the record.
+    pub const HAS_COPIES: u32 = 0x0001_0000;
+    /// Some of these copies are not empty, so changes are written through to them. Only Holdfast sets this.
+    pub const IS_SHARED: u32 = 0x0080_0000;
+
+    /// The flags of a stored record. None are set if it is too short.
+    pub fn of(stored: &[u8]) -> Self {
+        Self(stored.get(16..).and_then(<[u8]>::first_chunk).map_or(0, |flags| u32::from_ne_bytes(*flags)))
+    }
+
+    /// Whether one of these flags is set.
+    pub fn has(self, flags: u32) -> bool {
+        self.0 & flags != 0
+    }
+
+    /// Where the value begins in the stored record.
+    pub fn value_offset(self) -> usize {
+        const SERVER_ID_LEN: usize = 24;
+        CTDB_HEADER_LEN + if self.has(Self::IN_PROGRESS) { SERVER_ID_LEN } else { 0 }
+    }
+}
+
 impl DatabaseFile {
     /// Parses the name of a database file; `None` unless it belongs to a [`Database`].
     pub fn from_name(file_name: &[u8]) -> Option<Self> {
@@ -80,9 +111,9 @@ impl DatabaseFile {
         Some(Self { database: Database::from_file_name(name)?, is_clustered: true })
     }
 
-    /// The length of CTDB's header in each value of this file.
-    pub fn header_len(self) -> usize {
-        if self.is_clustered { CTDB_HEADER_LEN } else { 0 }
+    /// Where the value begins in a record of this file. `stored` is at least the record's header.
+    pub fn value_offset(self, stored: &[u8]) -> usize {
+        if self.is_clustered { CtdbFlags::of(stored).value_offset() } else { 0 }
     }
 }
 

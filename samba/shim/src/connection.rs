@@ -477,7 +477,7 @@ pub(crate) fn records_of(keys: Vec<RecordKey>) -> Result<Vec<Record>, TdbError> 
         let value = match databases::context_of(database) {
             // SAFETY: the table holds open contexts only.
             Some((context, file)) => unsafe { libtdb::fetch(context, &key) }?
-                .and_then(|value| samba_value(value, file.header_len())),
+                .and_then(|value| samba_value(file.value_offset(&value), value)),
             None => None,
         };
         records.push(Record { database, key, value });
@@ -487,7 +487,7 @@ pub(crate) fn records_of(keys: Vec<RecordKey>) -> Result<Vec<Record>, TdbError> 
 
 /// A stored value without CTDB's header. A value that consists only of the header means that there is no
 /// record.
-fn samba_value(mut value: Vec<u8>, header_len: usize) -> Option<Vec<u8>> {
+fn samba_value(header_len: usize, mut value: Vec<u8>) -> Option<Vec<u8>> {
     if header_len == 0 {
         return Some(value);
     }

@@ -29,6 +29,7 @@ mod deletion;
 mod durability;
 mod files;
 mod moved_file;
+mod persistent_locks;
 mod reclaim;
 mod response;
 mod stamp;
@@ -50,6 +51,7 @@ pub(crate) use self::create_file::{
     withhold_durability,
 };
 pub(crate) use self::files::closes_only_open;
+pub(crate) use self::persistent_locks::locks_are_read;
 use crate::abi::smbd;
 use crate::abi::syslog::Problem;
 use crate::abi::version;
@@ -126,5 +128,6 @@ fn table() -> Option<Table> {
     table.set("fstat", &[reclaim::fstat as _])?;
     table.set("fget_dos_attributes", &[reclaim::fget_dos_attributes as _])?;
     changes::add_to(&mut table)?;
+    persistent_locks::add_to(&mut table)?;
     Some(table)
 }

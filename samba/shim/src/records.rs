@@ -15,7 +15,7 @@ mod recent;
 use std::ffi::{CStr, c_char, c_int, c_void};
 
 use frame::page::IN_USE_RECORD_MAX;
-use frame::{Database, DatabaseFile, Record, RecordKey, Reply, Request, TdbError};
+use frame::{CtdbFlags, Database, DatabaseFile, Record, RecordKey, Reply, Request, TdbError};
 
 use self::concern::TdbWrite;
 use crate::abi::libtdb::{self, Context, Data, Parser};
@@ -164,6 +164,10 @@ unsafe extern "C" fn tdb_chainlock(tdb: *mut Context, key: Data) -> c_int {
     let result = unsafe { libtdb::tdb_chainlock(tdb, key) };
     if result == 0 {
         chain_locks::taken();
+        if databases::database_of(tdb) == Some(Database::Brlock) {
+            // SAFETY: as above.
+            module::locks_are_read(unsafe { key.as_slice() });
+        }
     }
     result
 }
@@ -212,6 +216,10 @@ unsafe extern "C" fn tdb_parse_record(
     let database = databases::database_of(tdb);
     if let Some(database) = database {
         databases::set_refused(database, None);
+    }
+    if database == Some(Database::Brlock) {
+        // SAFETY: the key is readable during the call.
+        module::locks_are_read(unsafe { key.as_slice() });
     }
     if database != Some(Database::OpenGlobal) {
         // SAFETY: passed through.
@@ -296,30 +304,52 @@ unsafe extern "C" fn call_watched(key: Data, data: Data, watched: *mut c_void) -
 /// Key and pieces are readable.
 unsafe fn instead_of_store(tdb: *mut Context, key: Data, pieces: &[Data]) -> Option<c_int> {
     let file = databases::file_of(tdb)?;
-    let (database, header_len) = (file.database, file.header_len());
-    let stored_len = pieces.iter().fold(0, |length: usize, piece| length.saturating_add(piece.dsize));
-    let value_len = stored_len.saturating_sub(header_len);
-    if file.is_clustered && value_len == 0 {
-        // SAFETY: promised by the caller.
-        return unsafe { instead_of_delete(tdb, key) };
-    }
     // SAFETY: promised by the caller.
-    let key = unsafe { key.as_slice() };
+    let (key, pieces) = (unsafe { key.as_slice() }, pieces.iter().map(|piece| unsafe { piece.as_slice() }));
+    let header = pieces.clone().next().unwrap_or_default();
+    let stored_len = pieces.clone().fold(0, |length: usize, piece| length.saturating_add(piece.len()));
+    let copy_from = |mut left_out: usize| {
+        let mut copy = copied(stored_len)?;
+        for piece in pieces.clone() {
+            copy.extend_from_slice(piece.get(left_out..).unwrap_or_default());
+            left_out = left_out.saturating_sub(piece.len());
+        }
+        Some(copy)
+    };
+    let (database, offset) = (file.database, file.value_offset(header));
+    let result = match stored_len.saturating_sub(offset) {
+        0 if file.is_clustered => instead_of_deleting(database, key),
+        value_len => instead_of_storing(database, key, value_len, || copy_from(offset)),
+    };
+    if result.is_none() && file.is_clustered && concern::must_write_through(database, CtdbFlags::of(header)) {
+        keeping_errno(|| write_through(database, key, copy_from(0)?, offset));
+    }
+    result
+}
+
+/// Sends a record's new value, which begins at `offset` in `new`, to the other nodes that use the record.
+fn write_through(database: Database, key: &[u8], new: Vec<u8>, offset: usize) -> Option<Reply> {
+    let prelude = fence::page()?.locking_prelude().filter(|_| database == Database::Locking);
+    let (old, value) = (stored(database, key)?.unwrap_or_default(), new.get(offset..)?);
+    if prelude.map_or(old == value, |prelude| concern::describes_same_opens(prelude, &old, value)) {
+        return None;
+    }
+    connection::ask(&Request::WriteThrough { database, key: copy_of(key)?, stored: new }, Vec::new())
+}
+
+fn instead_of_storing(
+    database: Database,
+    key: &[u8],
+    value_len: usize,
+    value: impl FnOnce() -> Option<Vec<u8>>,
+) -> Option<c_int> {
     recent::note(database, key);
     if let Some(open) = concern::global_id(key).filter(|_| database == Database::OpenGlobal) {
         own_opens::add(open);
         module::open_is_stored(open);
     }
     instead_of(database, key, TdbWrite::Store { value_len }, |key| {
-        let mut value = copied(value_len)?;
-        let mut left_out = header_len;
-        for piece in pieces {
-            // SAFETY: promised by the caller.
-            let bytes = unsafe { piece.as_slice() };
-            let skipped = left_out.min(bytes.len());
-            left_out -= skipped;
-            value.extend_from_slice(bytes.get(skipped..).unwrap_or_default());
-        }
+        let value = value()?;
         Some(match database {
             Database::OpenGlobal => {
                 let module::NewOpen { tree_id, deletes_file, file_state } = module::new_open();
@@ -336,9 +366,11 @@ unsafe fn instead_of_store(tdb: *mut Context, key: Data, pieces: &[Data]) -> Opt
 ///
 /// The key is readable.
 unsafe fn instead_of_delete(tdb: *mut Context, key: Data) -> Option<c_int> {
-    let database = databases::database_of(tdb)?;
     // SAFETY: promised by the caller.
-    let key = unsafe { key.as_slice() };
+    instead_of_deleting(databases::database_of(tdb)?, unsafe { key.as_slice() })
+}
+
+fn instead_of_deleting(database: Database, key: &[u8]) -> Option<c_int> {
     instead_of(database, key, TdbWrite::Delete, |key| Some(Request::Delete { database, key }))
 }
 
@@ -358,6 +390,10 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
     }
     keeping_errno(|| {
         let database = file.database;
+        // A reclaim has waited for its open already, and all orphans of a file are placed together.
+        if database == Database::Locking && module::is_reclaim() {
+            return false;
+        }
         // Without CTDB, a missing record means that no open has this id, as with a newly drawn id.
         if !file.is_clustered && !is_there(database, key) {
             return false;

@@ -180,7 +180,29 @@ impl Connection {
     ///
     /// [`CtdbError`] if ctdbd is unreachable, times out, refuses the request or sends a malformed reply.
     pub fn attach(&mut self, name: &str) -> Result<DatabaseId, CtdbError> {
-        let reply = self.query("attach a database", Opcode::AttachDatabase, &terminated(name))?;
+        self.attach_as(Opcode::AttachDatabase, name)
+    }
+
+    /// The same for a persistent database.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::attach`].
+    pub fn attach_persistent(&mut self, name: &str) -> Result<DatabaseId, CtdbError> {
+        self.attach_as(Opcode::AttachPersistent, name)
+    }
+
+    /// Commits a transaction of a persistent database. `transaction` is the data of TRANS3_COMMIT.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::attach`]. After an error, the transaction may have been committed.
+    pub fn commit(&mut self, transaction: &[u8]) -> Result<(), CtdbError> {
+        self.query("commit a transaction", Opcode::Commit, transaction).map(drop)
+    }
+
+    fn attach_as(&mut self, opcode: Opcode, name: &str) -> Result<DatabaseId, CtdbError> {
+        let reply = self.query("attach a database", opcode, &terminated(name))?;
         let mut fields = Fields { rest: &reply.data, packet: "the attached database" };
         Ok(DatabaseId(fields.u32("id")?))
     }
@@ -574,10 +596,7 @@ pub enum CtdbError {
     #[error("the cluster is recovering its databases; check `ctdb status` if this persists")]
     Recovering,
     /// Samba keeps a record on disk, for a persistent handle.
-    #[error(
-        "cannot use a record in {name}: it belongs to one of Samba's own persistent handles, \
-         which must be turned off"
-    )]
+    #[error("cannot change a record in {name}: the file also has a persistent handle")]
     OnDisk {
         /// The database.
         name: String,

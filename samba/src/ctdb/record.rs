@@ -1,6 +1,6 @@
 //! The header that CTDB puts in front of every value.
 
-use frame::CTDB_HEADER_LEN;
+use frame::{CTDB_HEADER_LEN, CtdbFlags};
 
 use super::packet::Pnn;
 
@@ -13,19 +13,31 @@ use super::packet::Pnn;
 pub struct RecordHeader([u8; CTDB_HEADER_LEN]);
 
 impl RecordHeader {
-    /// The flags that mark a record as written, or being written, to the disks of all nodes. Samba does that
-    /// for persistent handles, since 4.25. During the write, other data precede the value.
-    const IS_ON_DISK: u32 = 0x3;
-
     /// The flag that says that other nodes have read-only copies of the record. These copies have to be
     /// revoked before the record may change.
     const HAS_READ_ONLY_COPIES: u32 = 0x0100_0000;
+
+    /// A header with this record sequence number, master and flags.
+    #[must_use]
+    pub fn new(rsn: u64, master: Pnn, flags: CtdbFlags) -> Self {
+        let mut header = [0; CTDB_HEADER_LEN];
+        header[..8].copy_from_slice(&rsn.to_ne_bytes());
+        header[8..12].copy_from_slice(&master.0.to_ne_bytes());
+        header[16..20].copy_from_slice(&flags.0.to_ne_bytes());
+        Self(header)
+    }
+
+    /// The record sequence number. Of two copies, the one with the higher number is newer.
+    #[must_use]
+    pub fn rsn(&self) -> u64 {
+        u64::from_ne_bytes(std::array::from_fn(|byte| self.0[byte]))
+    }
 
     /// Splits a stored record into its header and its value. The value is `None` for a tombstone (a deleted
     /// record). Returns `None` if there is no header.
     #[must_use]
     pub fn split(stored: &[u8]) -> Option<(Self, Option<&[u8]>)> {
-        let (header, value) = stored.split_first_chunk()?;
+        let (header, value) = (stored.first_chunk()?, stored.get(CtdbFlags::of(stored).value_offset()..)?);
         Some((Self(*header), Some(value).filter(|value| !value.is_empty())))
     }
 
@@ -38,18 +50,20 @@ impl RecordHeader {
     /// Whether this node may change the record.
     #[must_use]
     pub fn is_writable_by(&self, node: Pnn) -> bool {
-        self.master() == node && self.flags() & Self::HAS_READ_ONLY_COPIES == 0
+        self.master() == node && !self.flags().has(Self::HAS_READ_ONLY_COPIES)
     }
 
     /// Whether Samba also keeps the record on the disks of all nodes. If such a record were changed only in
     /// this database, it would differ from the copies on disk.
     #[must_use]
     pub fn is_on_disk(&self) -> bool {
-        self.flags() & Self::IS_ON_DISK != 0
+        self.flags().has(CtdbFlags::PERSISTENT | CtdbFlags::IN_PROGRESS)
     }
 
-    fn flags(&self) -> u32 {
-        self.u32_at::<16>()
+    /// The flags.
+    #[must_use]
+    pub fn flags(&self) -> CtdbFlags {
+        CtdbFlags::of(&self.0)
     }
 
     /// The header as it is stored.

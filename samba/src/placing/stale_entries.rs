@@ -33,7 +33,8 @@ impl<A: Fn(ServerId) -> bool, K: Fn(DurableFileId) -> bool> LiveHolders<A, K> {
     }
 
     fn has_lock(&self, lock: &BrlockEntry) -> bool {
-        self.has(lock.server_id, lock.smblctx)
+        // Samba itself expires the locks of persistent handles.
+        lock.persistent || self.has(lock.server_id, lock.smblctx)
     }
 
     fn has(&self, holder: ServerId, id: u64) -> bool {

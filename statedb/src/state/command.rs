@@ -7,10 +7,10 @@ use std::sync::Arc;
 use derive_more::Display;
 
 use crate::state::{
-    Arbiter, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion, Create, CreateGuid, Dialect,
-    Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport, ImageDigest, Incarnation,
-    Instance, LeaseId, LeaseState, Lock, Millis, NodeId, OpenDescription, OplockLevel, Owner, PublicAddress,
-    SessionId, SettingsChange, ShareName, Sid,
+    Arbiter, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion, Create, CreateGuid, DatabaseChange,
+    Dialect, Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport, ImageDigest,
+    Incarnation, Instance, LeaseId, LeaseState, Lock, Millis, NodeId, OpenDescription, OplockLevel, Owner,
+    PublicAddress, SessionId, SettingsChange, ShareName, Sid,
 };
 
 /// One entry of the log that changes the state.
@@ -90,6 +90,8 @@ pub enum Command {
         /// The new owner of the address. `None` to release the address.
         to: Option<Owner>,
     },
+    /// Changes the membership or the contents of Samba's cluster databases.
+    ChangeDatabases(DatabaseChange),
     /// A request of an SMB server. Fenced by incarnation, and applied exactly once.
     FromSmbServer {
         /// Where it comes from.
@@ -428,6 +430,7 @@ impl fmt::Display for Command {
                 ObservationKind::Admitted => write!(f, "observe failover={failover} node={node} admitted"),
             },
             Self::ComputeDigest => f.write_str("compute-digest"),
+            Self::ChangeDatabases(change) => write!(f, "{change}"),
             Self::Barrier => f.write_str("barrier"),
             Self::Canary => f.write_str("canary"),
             Self::DrainNode { node } => write!(f, "drain-node {node}"),

@@ -116,6 +116,12 @@ impl Node {
 }
 
 impl State {
+    /// Whether some incarnation of a node's SMB service is up.
+    #[must_use]
+    pub fn is_service_up(&self, node: NodeId) -> bool {
+        self.node(node).is_some_and(|node| node.state == NodeState::Up)
+    }
+
     /// Whether this incarnation may act.
     #[must_use]
     pub fn is_up(&self, owner: Owner) -> bool {

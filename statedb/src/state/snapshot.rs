@@ -1,10 +1,12 @@
 //! Converts a [`State`] to a stream of records, and back.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use crate::state::{
-    Break, BreakTarget, CopiedOpens, DeletePending, Directory, FileKey, Limits, LogId, Node, NodeId, Open,
-    Owner, PublicAddress, ServingNode, Settings, ShareName, State, Timestamp, WaitingRequest,
+    Break, BreakTarget, CopiedOpens, DatabaseCluster, Databases, DeletePending, Directory, FileKey, Limits,
+    LogId, Node, NodeId, Open, Owner, PublicAddress, RowKey, ServingNode, Settings, ShareName, State,
+    Timestamp, Transaction, WaitingRequest,
 };
 
 /// A row of one of the tables. A snapshot is the stream of all rows. The stored copy of the state keeps the
@@ -38,6 +40,12 @@ pub enum Record {
     Address(PublicAddress, Owner),
     /// The settings. Missing only if the cluster has none yet.
     Settings(Settings),
+    /// The membership of the cluster databases. Missing if they never had a member.
+    DatabaseCluster(DatabaseCluster),
+    /// The newest transaction of a persistent database.
+    Transaction(Transaction),
+    /// A row of a persistent database.
+    Row(RowKey, Arc<[u8]>),
 }
 
 /// Why a stream of records is not a valid state.
@@ -62,8 +70,8 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// All records in a deterministic order: the meta record, the settings, nodes, shares, their directories,
-    /// breaks, waiting requests, deletions, public addresses, opens. Each table is sorted by key, which takes
-    /// a moment for a million opens.
+    /// breaks, waiting requests, deletions, public addresses, databases, opens. Each table is sorted by key,
+    /// which takes a moment for a million opens.
     pub fn into_records(self) -> impl Iterator<Item = Record> {
         let mut opens: Vec<_> = self.opens.iter().cloned().map(Box::new).collect();
         opens.sort_unstable_by_key(|open| open.description.durable_file_id);
@@ -75,6 +83,14 @@ impl Snapshot {
     pub fn unordered_records(&self) -> impl Iterator<Item = Record> {
         let opens = self.opens.iter().map(|open| Record::Open(Box::new(open.clone())));
         std::iter::once(&self.meta).chain(&self.others).cloned().chain(opens)
+    }
+}
+
+impl Databases {
+    fn records(&self) -> impl Iterator<Item = Record> {
+        let cluster = (self.cluster.revision != 0).then(|| Record::DatabaseCluster(self.cluster.clone()));
+        let rows = self.rows.iter().map(|(key, sealed)| Record::Row(key.clone(), Arc::clone(sealed)));
+        cluster.into_iter().chain(self.newest.values().cloned().map(Record::Transaction)).chain(rows)
     }
 }
 
@@ -97,7 +113,7 @@ impl State {
         let others = settings.into_iter().chain(nodes).chain(shares).chain(breaks).chain(waiting);
         Snapshot {
             meta: Record::Meta { applied: self.applied(), now: self.now(), next_event: self.next_event() },
-            others: others.chain(deletes).chain(addresses).collect(),
+            others: others.chain(deletes).chain(addresses).chain(self.databases.records()).collect(),
             opens: self.copy_opens(),
         }
     }
@@ -136,6 +152,13 @@ impl State {
                     state.deletes.insert(file, pending).is_none()
                 }
                 Record::Address(address, owner) => state.public_addresses.insert(address, owner).is_none(),
+                Record::DatabaseCluster(cluster) => {
+                    std::mem::replace(&mut state.databases.cluster, cluster).revision == 0
+                }
+                Record::Transaction(newest) => {
+                    state.databases.newest.insert(Arc::clone(&newest.database), newest).is_none()
+                }
+                Record::Row(key, sealed) => state.databases.set_row(key, Some(sealed)).is_none(),
                 Record::Settings(settings) => {
                     let is_new = state.settings().is_none();
                     state.set_settings(settings);

@@ -158,6 +158,7 @@ impl Cluster {
             Command::CloseOpen { .. } => return Err("no schedule has an operator".to_owned()),
             Command::Observe(_) => {}
             Command::ChangeSettings(_) => return Err("no schedule changes the settings".to_owned()),
+            Command::ChangeDatabases(_) => return Err("no schedule changes databases".to_owned()),
             Command::MoveAddress { .. } => return Err("no schedule moves addresses".to_owned()),
             Command::Barrier | Command::Canary => {
                 return Err("no schedule has a barrier or a canary".to_owned());

@@ -64,7 +64,7 @@ impl Reference {
                 assert!(!(is_closed && self.owners.contains_key(open)), "an owned open was closed");
             }
             Command::ChangeSettings(_) => assert_eq!(*outcome, Outcome::SettingsChanged),
-            Command::Observe(_) => assert_eq!(*outcome, Outcome::Updated),
+            Command::Observe(_) | Command::ChangeDatabases(_) => assert_eq!(*outcome, Outcome::Updated),
             Command::ComputeDigest | Command::Barrier | Command::Canary => {
                 assert_eq!(*outcome, Outcome::Updated)
             }

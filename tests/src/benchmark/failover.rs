@@ -13,7 +13,7 @@ use tokio::{task, time};
 
 use super::{BenchmarkError, Comparison};
 use crate::{
-    cluster::{Cluster, ClusterError, Clustering},
+    cluster::{Cluster, ClusterError},
     ctdb::Ctdbd,
     samba::SambaTools,
     smb_client::{Client, Opened, Session, SmbError, Tree},
@@ -76,7 +76,6 @@ pub struct TrialResult {
 #[derive(Debug)]
 pub struct FailoverBenchmark {
     comparison: Comparison,
-    clustering: Clustering,
     cluster: Cluster,
     client: Client,
     files_used: usize,
@@ -91,10 +90,9 @@ impl FailoverBenchmark {
     ) -> Result<Option<Self>, BenchmarkError> {
         let tools = comparison.tools(given)?;
         let Some(options) = comparison.cluster(program, tools) else { return Ok(None) };
-        let clustering = options.clustering;
         let cluster = Cluster::start(options).await?;
         let client = Client::new(cluster.credentials());
-        Ok(Some(Self { comparison, clustering, cluster, client, files_used: 0 }))
+        Ok(Some(Self { comparison, cluster, client, files_used: 0 }))
     }
 
     /// Opens the client's files on the victim, injects the fault, and reclaims the files at the other nodes.
@@ -131,11 +129,11 @@ impl FailoverBenchmark {
     /// The leader, or a node that does not lead.
     async fn victim(&mut self, fault: Fault) -> Result<usize, BenchmarkError> {
         let mut leaders = Vec::new();
-        if self.clustering == Clustering::Ctdb {
-            let status = self.cluster.ctdbd(0).expect("it is a cluster on CTDB").status().await;
+        if let Some(ctdbd) = self.cluster.ctdbd(0) {
+            let status = ctdbd.status().await;
             leaders.extend(status.and_then(|status| status.leader));
         }
-        if self.comparison.is_holdfast() {
+        if self.cluster.has_holdfast() {
             leaders.push(self.cluster.leader().await?);
         }
         Ok(match fault {

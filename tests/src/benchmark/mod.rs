@@ -7,14 +7,14 @@ mod failover;
 mod peers;
 mod writes;
 
-use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{fmt, fs, io, net::SocketAddr, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 
 use clap::ValueEnum;
 
 use crate::{
     cluster::{Cluster, ClusterError, ClusterOptions, Disks},
     process::processor_time,
-    samba::{SambaError, SambaSite, SambaTools, Smbd, SmbdOptions},
+    samba::{SHARE, SambaError, SambaSite, SambaTools, Smbd, SmbdOptions},
     smb_client::{Client, CreateRequest, Credentials, SmbError, Tree},
 };
 
@@ -38,6 +38,10 @@ pub enum Comparison {
     Persistent,
     /// The same on CTDB.
     PersistentCtdb,
+    /// Holdfast with `clusterd` and TLS, beside Samba on CTDB.
+    AllActive,
+    /// The same with persistent handles on both.
+    PersistentAllActive,
 }
 
 impl fmt::Display for Comparison {
@@ -48,6 +52,8 @@ impl fmt::Display for Comparison {
             Self::HoldfastCtdb => "Holdfast on CTDB",
             Self::Persistent => "persistent handles, one smbd",
             Self::PersistentCtdb => "persistent handles on CTDB",
+            Self::AllActive => "clusterd, beside CTDB alone",
+            Self::PersistentAllActive => "persistent handles on clusterd, beside CTDB",
         })
     }
 }
@@ -93,6 +99,11 @@ impl Comparison {
             Self::Holdfast => Some(ClusterOptions::with_samba(program, tools)),
             Self::HoldfastTls => Some(ClusterOptions::with_samba(program, tools).with_tls()),
             Self::HoldfastCtdb => Some(ctdb(program)),
+            Self::AllActive => Some(ClusterOptions::all_active(program, tools).with_tls()),
+            Self::PersistentAllActive => Some(ClusterOptions {
+                smbd: SmbdOptions::default().continuously_available(),
+                ..Self::AllActive.cluster(program, tools)?
+            }),
             Self::Persistent => None,
             Self::PersistentCtdb => {
                 let options = ctdb(program).unprotected();
@@ -102,9 +113,9 @@ impl Comparison {
         }
     }
 
-    /// Whether this comparison is about Holdfast.
+    /// Whether this comparison is about durable handles with Holdfast.
     pub fn is_holdfast(self) -> bool {
-        matches!(self, Self::Holdfast | Self::HoldfastTls | Self::HoldfastCtdb)
+        matches!(self, Self::Holdfast | Self::HoldfastTls | Self::HoldfastCtdb | Self::AllActive)
     }
 
     /// The CREATE for a handle that should survive a failover.
@@ -156,6 +167,10 @@ impl Pair {
                 one(SmbdOptions::default()).await?,
                 one(SmbdOptions::default().continuously_available()).await?,
             ],
+            Comparison::AllActive | Comparison::PersistentAllActive => {
+                let with = comparison.cluster(program, tools.clone()).expect("it is one of clusters");
+                [cluster(with.clone().unprotected()).await?, cluster(with).await?]
+            }
             Comparison::HoldfastCtdb | Comparison::PersistentCtdb => {
                 let without = ClusterOptions::with_ctdb(program.clone(), tools.clone()).unprotected();
                 let with = comparison.cluster(program, tools.clone()).expect("it is one of clusters");
@@ -177,6 +192,14 @@ impl Pair {
         connect.await.map_err(|source| BenchmarkError::Client { comparison: self.comparison, source })
     }
 
+    /// Creates a file in the share of each server, without the server.
+    pub fn make_file(&self, name: &str) -> io::Result<()> {
+        self.servers.iter().try_for_each(|server| {
+            fs::File::create(server.dir_of(SHARE).join(name))?
+                .set_permissions(PermissionsExt::from_mode(0o666))
+        })
+    }
+
     /// The processor time that each server has used so far, for each of [`WORKERS`].
     pub fn processor_times(&self) -> [[Duration; WORKERS.len()]; 2] {
         [0, 1].map(|server: usize| self.servers[server].processor_times())
@@ -184,7 +207,11 @@ impl Pair {
 
     /// The CREATE for a handle that should survive, for each server.
     pub fn requests(&self, path: &str) -> [CreateRequest; 2] {
-        [CreateRequest::durable_v2_with_lease(path), self.comparison.request(path)]
+        let without = match self.comparison {
+            Comparison::PersistentAllActive => self.comparison.request(path),
+            _ => CreateRequest::durable_v2_with_lease(path),
+        };
+        [without, self.comparison.request(path)]
     }
 }
 
@@ -218,10 +245,10 @@ impl Server {
         }
     }
 
-    fn dir_of_share_apart(&self, name: &str) -> PathBuf {
+    fn dir_of(&self, name: &str) -> PathBuf {
         match self {
-            Self::One(one) => one.0.dir_of_share_apart(name),
-            Self::Cluster { cluster, .. } => cluster.site().dir_of_share_apart(name),
+            Self::One(one) => one.0.dir_of(name),
+            Self::Cluster { cluster, .. } => cluster.site().dir_of(name),
         }
     }
 

@@ -144,7 +144,7 @@ impl WriteBenchmark {
             let (credentials, address, _) = server.endpoint();
             let session = Client::new(credentials).connect(address).await?;
             let tree = session.tree_connect(&format!(r"\\{}\{name}", address.ip())).await?;
-            shares.push((tree, server.dir_of_share_apart(name)));
+            shares.push((tree, server.dir_of(name)));
         }
         Ok(Self { shares, _servers: servers, _slow_syncs: slow_syncs })
     }

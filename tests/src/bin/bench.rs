@@ -230,7 +230,8 @@ async fn measure_comparison(
 }
 
 /// The timed operations.
-const OPERATIONS: [&str; 5] = ["durable create", "lock", "unlock", "durable close", "plain create + close"];
+const OPERATIONS: [&str; 6] =
+    ["durable create", "lock", "unlock", "durable close", "plain create + close", "plain create, unused"];
 
 /// The times of one server for each operation, in µs.
 struct Times([Histogram<u64>; OPERATIONS.len()]);
@@ -244,11 +245,13 @@ impl Times {
         Ok(Self(histograms.try_into().expect("one for each operation")))
     }
 
-    /// Runs all operations once on one file. The times are recorded if `counts` is set.
+    /// Runs all operations once on one file, and the last on a file that the server has not used yet. The
+    /// times are recorded if `counts` is set.
     async fn sample(
         &mut self,
         share: &Tree,
         durable: CreateRequest,
+        unused: &str,
         counts: bool,
     ) -> Result<(), Box<dyn Error>> {
         let plain = CreateRequest::new(&durable.path);
@@ -266,6 +269,9 @@ impl Times {
         lap.end();
         share.create(plain).await?.close().await?;
         lap.end();
+        let open = share.create(CreateRequest::new(unused)).await?;
+        lap.end();
+        open.close().await?;
         if counts {
             for (histogram, time) in self.0.iter_mut().zip(lap.times) {
                 histogram.record(time)?;
@@ -297,11 +303,13 @@ async fn latency(pair: &Pair, samples: usize) -> Result<Value, Box<dyn Error>> {
     let mut times = [Times::new()?, Times::new()?];
     for sample in 0..WARM_UP + samples {
         let mut requests = pair.requests(&format!("bench-{}", sample % 100)).map(Some);
+        let unused = format!("unused-{sample}");
+        pair.make_file(&unused)?;
         // The servers take turns in being first.
         for turn in 0..shares.len() {
             let server = (sample + turn) % shares.len();
             let request = requests[server].take().expect("each has one turn");
-            times[server].sample(&shares[server], request, sample >= WARM_UP).await?;
+            times[server].sample(&shares[server], request, &unused, sample >= WARM_UP).await?;
         }
     }
 

@@ -74,6 +74,9 @@ struct Arguments {
     /// Run one Samba cluster, with a ctdbd beside each smbd. By default, the smbds are separate.
     #[arg(long)]
     ctdb: bool,
+    /// Run one Samba cluster, with clusterd in the place of ctdbd.
+    #[arg(long, conflicts_with = "ctdb")]
+    all_active: bool,
     /// Run without Holdfast: the control, which has to fail.
     #[arg(long)]
     unprotected: bool,
@@ -102,8 +105,8 @@ const RANDOM_ONLY: [&str; 10] =
     ["only", "drain", "gray", "resize", "upgrade_from", "upgrade", "users", "shares", "durability", "seed"];
 
 /// Arguments that need Samba.
-const SAMBA_ONLY: [&str; 8] =
-    ["clients", "rounds", "opens", "samba", "ctdb", "unprotected", "evidence", "log_level"];
+const SAMBA_ONLY: [&str; 9] =
+    ["clients", "rounds", "opens", "samba", "ctdb", "all_active", "unprotected", "evidence", "log_level"];
 
 /// Default number of files that each client holds with --clients.
 const OPENS_EACH: usize = 4;
@@ -129,6 +132,7 @@ impl Arguments {
             let tools = self.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)?;
             match self.ctdb {
                 true => ClusterOptions::with_ctdb(program, tools),
+                false if self.all_active => ClusterOptions::all_active(program, tools),
                 false => ClusterOptions::with_samba(program, tools),
             }
         };

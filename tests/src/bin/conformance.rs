@@ -31,6 +31,9 @@ struct Arguments {
     /// Run one Samba cluster, with a ctdbd beside each smbd. By default, the smbds are separate.
     #[arg(long)]
     ctdb: bool,
+    /// Run one Samba cluster, with clusterd in the place of ctdbd.
+    #[arg(long, conflicts_with = "ctdb")]
+    all_active: bool,
     /// What happens to the nodes.
     #[arg(long, value_delimiter = ',', default_values_t = Mode::value_variants().to_vec())]
     modes: Vec<Mode>,
@@ -76,7 +79,12 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
         setup: ServerOptions {
             program: std::env::current_exe()?,
             tools,
-            clustering: if arguments.ctdb { Clustering::Ctdb } else { Clustering::Separate },
+            clusterd: arguments.all_active,
+            clustering: if arguments.ctdb || arguments.all_active {
+                Clustering::Ctdb
+            } else {
+                Clustering::Separate
+            },
             kills: arguments.kills,
             log_level: arguments.log_level,
         },

@@ -63,10 +63,18 @@ impl Cluster {
     async fn run_elsewhere(&mut self, node: usize, verb: &[&str]) -> Result<(), ClusterError> {
         let other =
             self.members().into_iter().find(|other| *other != node && self.sidecar_is_running(*other));
-        let mut command =
-            tokio::process::Command::from(self.holdfast(other.expect("another node runs"), verb));
+        self.run(other.expect("another node runs"), verb).await.map(drop)
+    }
+
+    /// Runs a command of `holdfast` on a node, and returns what it has printed.
+    pub async fn run(&self, node: usize, verb: &[&str]) -> Result<String, ClusterError> {
+        let mut command = tokio::process::Command::from(self.holdfast(node, verb));
         let output = command.output().await.map_err(prepare(&self.program))?;
         let error = || ClusterError::Command(String::from_utf8_lossy(&output.stderr).into_owned());
-        output.status.success().then_some(()).ok_or_else(error)
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+            .ok_or_else(error)
     }
 }

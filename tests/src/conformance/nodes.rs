@@ -41,6 +41,8 @@ pub struct ServerOptions {
     pub tools: SambaTools,
     /// Whether the `smbd`s of several nodes share their records.
     pub clustering: Clustering,
+    /// Whether the servers with Holdfast have `clusterd`.
+    pub clusterd: bool,
     /// How many faults one test may cause. If there are several, killed nodes are started again.
     pub kills: usize,
     /// Samba's log level.
@@ -89,9 +91,13 @@ impl Nodes {
             Servers::Unprotected => {
                 ClusterOptions { nodes: NODES, clustering: setup.clustering, ..options.unprotected() }
             }
-            Servers::Protected => {
-                ClusterOptions { nodes: NODES, clustering: setup.clustering, wires: cut_off, ..options }
-            }
+            Servers::Protected => ClusterOptions {
+                nodes: NODES,
+                clustering: setup.clustering,
+                clusterd: setup.clusterd,
+                wires: cut_off,
+                ..options
+            },
         };
         let options = ClusterOptions {
             smbd: SmbdOptions { log_level: setup.log_level, ..options.smbd },

@@ -25,7 +25,8 @@ pub const SAMBA_ROOTS: &str = "HOLDFAST_SAMBA_ROOTS";
 const DEFAULT_ROOTS: &str = "/var/cache/holdfast/samba-roots";
 
 /// The programs that tests run from a root directory.
-const ROOT_PROGRAMS: [&str; 7] = ["smbd", "ctdbd", "ctdb", "net", "pdbedit", "smbtorture", "testparm"];
+const ROOT_PROGRAMS: [&str; 9] =
+    ["smbd", "ctdbd", "ctdb", "net", "pdbedit", "smbcontrol", "smbstatus", "smbtorture", "testparm"];
 
 /// The programs of one version of Samba.
 #[derive(Clone, Debug)]

@@ -28,14 +28,14 @@ async fn cluster() -> Cluster {
 }
 
 /// A client that is connected to the share.
-struct ConnectedClient {
+pub(crate) struct ConnectedClient {
     client: Client,
-    session: Session,
-    share: Tree,
+    pub(crate) session: Session,
+    pub(crate) share: Tree,
 }
 
 impl ConnectedClient {
-    async fn connect(cluster: &Cluster, node: usize) -> Self {
+    pub(crate) async fn connect(cluster: &Cluster, node: usize) -> Self {
         let client = Client::new(cluster.credentials());
         let (session, share) = cluster.connect(&client, node).await.unwrap();
         Self { client, session, share }
@@ -43,7 +43,7 @@ impl ConnectedClient {
 
     /// Connects again, with a session that replaces the old one. Repeats that if the connection breaks, which
     /// may happen while CTDB recovers.
-    async fn reconnect(&mut self, cluster: &Cluster, node: usize) {
+    pub(crate) async fn reconnect(&mut self, cluster: &Cluster, node: usize) {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
             let connected = async {
@@ -63,7 +63,7 @@ impl ConnectedClient {
     }
 
     /// Opens a file with a lease.
-    async fn open(&self, path: &str) -> Opened {
+    pub(crate) async fn open(&self, path: &str) -> Opened {
         self.share.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap()
     }
 
@@ -93,7 +93,7 @@ impl ConnectedClient {
     }
 
     /// Reclaims an open, and checks that it is unchanged.
-    async fn reclaim(&self, open: &Opened) -> Opened {
+    pub(crate) async fn reclaim(&self, open: &Opened) -> Opened {
         reclaim(&self.share, open).await.unwrap()
     }
 
@@ -104,23 +104,26 @@ impl ConnectedClient {
 }
 
 /// An open without any sharing.
-fn alone(path: &str) -> CreateRequest {
+pub(crate) fn alone(path: &str) -> CreateRequest {
     CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new(path) }
 }
 
 /// An open that only reads attributes.
-fn stat(path: &str) -> CreateRequest {
+pub(crate) fn stat(path: &str) -> CreateRequest {
     CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new(path) }
+}
+
+#[test(Samba, Ctdb, Long)]
+async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
+    let cluster = cluster().await;
+    assert_ctdb_settings_are_judged(&cluster, "ok");
+    clients_find_their_files(cluster).await;
 }
 
 /// Node 0 dies while clients are in different situations. Each of the functions below prepares one of them,
 /// and returns what its clients do after the death. All of them continue at once, before the death is
 /// noticed.
-#[test(Samba, Ctdb, Long)]
-async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
-    let mut cluster = cluster().await;
-    assert_ctdb_settings_are_judged(&cluster, "ok");
-
+pub(crate) async fn clients_find_their_files(mut cluster: Cluster) {
     let at_once = all_opens_are_reclaimed_at_once(&cluster).await;
     let lost_before = opens_whose_client_was_lost_before_are_reclaimed_too(&cluster).await;
     let moved = a_client_that_has_moved_from_another_node_has_its_opens(&cluster).await;

@@ -2,7 +2,7 @@
 
 mod ctdbds;
 mod drain;
-mod failover;
+pub(crate) mod failover;
 mod placing;
 mod records;
 mod without_holdfast;

@@ -254,7 +254,7 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
     let warnings = cluster.status(0).await.unwrap().warnings;
     for problem in problems {
         assert!(warnings.iter().any(|warning| warning.contains(problem)), "{problem}: {warnings:?}");
-        assert!(cluster.sidecar_log(0).contains(problem), "{problem}");
+        cluster.wait_for_log(0, problem).await.unwrap();
     }
 
     fs::write(&include, "").unwrap();

@@ -447,7 +447,7 @@ async fn an_orphan_that_cannot_be_placed_does_not_block_its_share() {
     reclaim(&share, &kept).await.unwrap();
     let left = cluster.opens(2).await.unwrap();
     assert!(left.iter().all(|open| open.description.durable_file_id.0 != lost.file_id().persistent));
-    assert!(cluster.sidecar_log(1).contains("closing an orphan: it cannot be placed on this node"));
+    cluster.wait_for_log(1, "closing an orphan: it cannot be placed on this node").await.unwrap();
 }
 
 /// If a node does not find the files of orphans, only their own clients lose handles. The cases are a deleted
@@ -531,7 +531,7 @@ async fn a_full_lock_directory_does_not_block_a_share() {
         back += usize::from(share.create(open.reconnect_request()).await.is_ok());
     }
     assert!((1..OPENS).contains(&back), "{back} are back");
-    assert!(cluster.sidecar_log(1).contains("the disk is full"));
+    cluster.wait_for_log(1, "the disk is full").await.unwrap();
 }
 
 /// Two clients have a file open. Their node dies, and one of them reclaims its handle at the next node, whose

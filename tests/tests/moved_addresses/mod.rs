@@ -74,7 +74,9 @@ impl FaithfulClient {
     async fn follow(&mut self, cluster: &Cluster) {
         let noticed = timeout(TIMEOUT, self.session.ended()).await;
         assert!(noticed.is_ok(), "the client has noticed nothing:\n{}", cluster.sidecar_log(1));
-        let (session, tree) = connect(&self.client, self.address, self.share).await.unwrap();
+        let session =
+            self.client.reconnect(SocketAddr::new(self.address, SMB_PORT), self.session.id()).await.unwrap();
+        let tree = session.tree_connect(&share_at(self.address, self.share)).await.unwrap();
         self.open = reclaim(&tree, &self.open).await.unwrap();
         self.session = session;
     }

@@ -257,3 +257,49 @@ fn an_address_that_a_machine_cannot_add_goes_to_another_one_and_one_that_was_use
         cluster.wait_until("no warning", next, |status| !warns(status, next)).await.unwrap();
     });
 }
+
+#[test(Samba, Networks)]
+fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
+    on_machines(3, async |machines| {
+        let addresses = ["192.0.2.101", "192.0.2.102", "192.0.2.103"];
+        let public_addresses = addresses.map(|address| format!("{{ address = \"{address}\" }}")).join(", ");
+        let options = ClusterOptions::all_active(PROGRAM, samba()).patient().on(machines);
+        let mut cluster =
+            Cluster::start(ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options })
+                .await
+                .unwrap();
+        let is_spread =
+            |status: &StatusResponse| status.nodes.iter().all(|it| it.public_addresses.len() == 1);
+        let mut clients = Vec::new();
+        for (node, machine) in cluster
+            .wait_until("an address at each node", 0, is_spread)
+            .await
+            .unwrap()
+            .nodes
+            .iter()
+            .zip(machines)
+        {
+            let address = node.public_addresses[0].parse().unwrap();
+            until("only its machine has it", || {
+                machines.iter().all(|it| it.has_address(address) == Arc::ptr_eq(it, machine))
+            })
+            .await;
+            let request = CreateRequest::durable_v2_with_lease(address.to_string());
+            clients
+                .push(FaithfulClient::new(Client::new(cluster.credentials()), address, SHARE, request).await);
+        }
+        sleep(LIST_TIMEOUT).await;
+
+        cluster.drain(2).await.unwrap();
+
+        clients[2].follow(&cluster).await;
+        cluster.undrain(2).await.unwrap();
+        sleep(LIST_TIMEOUT).await;
+        cluster.wait_until("the node back", 0, |status| status.nodes[2].can_take_over).await.unwrap();
+        let moved = cluster.run(0, &["addresses", "rebalance"]).await.unwrap();
+        assert_eq!(moved.lines().count(), 1, "{moved}");
+        let client = clients.iter_mut().find(|client| moved.contains(&client.address.to_string())).unwrap();
+        client.follow(&cluster).await;
+        assert!(is_spread(&cluster.status(0).await.unwrap()) && machines[2].has_address(client.address));
+    });
+}

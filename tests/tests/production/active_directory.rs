@@ -13,11 +13,19 @@ const ADDRESS: &str = "192.0.2.10";
 /// Where `tests/production/install` puts the packages from PyPI.
 const PYTHON_PACKAGES: &str = "/opt/holdfast-tests/python";
 
+const PACKAGES: &[&str] = &[
+    "samba-ad-dc",
+    "samba-ad-provision",
+    "winbind",
+    "libnss-winbind",
+    "krb5-user",
+    "python3-gssapi",
+    "python3-cryptography",
+    "curl",
+];
+
 /// One domain for all steps, because it takes a minute to make.
-#[test(Manual, Samba, Smbclient, Networks, Systemd, Packages(&[
-    "samba-ad-dc", "samba-ad-provision", "winbind", "libnss-winbind", "krb5-user", "python3-gssapi",
-    "python3-cryptography", "curl",
-]))]
+#[test(Manual, Samba, Smbclient, Networks, Systemd, Packages(PACKAGES))]
 fn wrong_members_are_named_and_kerberos_clients_survive_a_power_cut() {
     assert!(Path::new(PYTHON_PACKAGES).exists(), "run tests/production/install");
     in_own_network(async {
@@ -26,12 +34,32 @@ fn wrong_members_are_named_and_kerberos_clients_survive_a_power_cut() {
         domain.follow("Join");
         domain.follow("Copy the machine password");
         domain.plain_samba_loses_the_handles();
-        domain.install_holdfast(dir.path());
+        domain.install_holdfast(dir.path(), "install.md", &["Install", "Protect"]);
         domain.a_join_under_another_name_is_named();
         domain.a_changed_password_is_named();
         domain.other_ids_are_named();
         domain.other_options_are_named();
         domain.a_stopped_winbindd_is_named();
+        domain.handles_survive_a_power_cut();
+    });
+}
+
+/// The control is `a_changed_password_is_named`.
+#[test(Manual, Samba, Smbclient, Networks, Systemd, Packages(PACKAGES))]
+fn with_clusterd_a_changed_machine_password_survives_a_power_cut() {
+    in_own_network(async {
+        let dir = tempfile::tempdir().unwrap();
+        let mut domain = Domain::boot(dir.path());
+        domain.follow("Join");
+        domain.install_holdfast(dir.path(), "all-active.md", &["Set up"]);
+        domain.follow("Change the machine password");
+        let [files1, files2, vote] = &domain.machines;
+        vote.run("test ! -e /etc/holdfast/clusterd.key");
+        let pids = "systemctl show --property MainPID holdfast-clusterd smbd winbind";
+        assert_eq!(files2.run(pids), files2.run(&format!("systemctl restart holdfast; sleep 3; {pids}")));
+        files2.run("systemctl restart holdfast-clusterd");
+        until("Samba is back", || domain.standby_accepts_a_ticket().then_some(()));
+        files1.until_healthy();
         domain.handles_survive_a_power_cut();
     });
 }
@@ -116,14 +144,17 @@ impl Domain {
         self.machines[1].run(&delete);
     }
 
-    fn install_holdfast(&self, dir: &Path) {
+    fn install_holdfast(&self, dir: &Path, guide: &str, sections: &[&str]) {
         package(dir);
         let configure = format!(
             r#"sed -i -e '/^\[cluster\]/a public_addresses = [{{ address = "{ADDRESS}", preferred_node = 1 }}]' -e '/^\[node\]/a http = "127.0.0.1:7480"' /etc/holdfast/holdfast.toml"#
         );
-        for step in ["Install", "Protect"].iter().flat_map(|section| steps("install.md", section)) {
+        for mut step in sections.iter().flat_map(|section| steps(guide, section)) {
             if step.block.contains("enable --now holdfast") {
                 self.machines.iter().for_each(|machine| drop(machine.run(&configure)));
+            }
+            if step.text.contains("`winbind`") {
+                step.block = step.block.replace("smbd", "winbind smbd");
             }
             follow(&step, &self.machines);
         }

@@ -7,6 +7,7 @@ mod active_directory;
 mod browser;
 mod check_script;
 mod cluster_managers;
+mod id_mappings;
 mod prometheus;
 mod renewal;
 mod ui;

@@ -32,10 +32,10 @@ use tracing::{debug, error, warn};
 
 use super::authorize::Authorize;
 use crate::cluster::net::access::{CALLS_MAX, Caller, Role};
-use crate::cluster::net::audit;
 use crate::cluster::net::connection_limits::{ConnectionLimits, Permit};
 use crate::cluster::net::peer_stream::{HEARTBEATS_PREFACE, PREFACE};
 use crate::cluster::net::transport::{self, Arrival, Transport};
+use crate::cluster::net::{audit, hand_off};
 use crate::support::error_chain::chain;
 use crate::support::os;
 use crate::support::tasks;
@@ -151,18 +151,23 @@ pub fn calls(
 }
 
 /// Accepts connections to the node's port until [`Sorted::calls`] is dropped. Runs on its own thread, so that
-/// a peer can open a heartbeat stream even while this node is busy.
+/// a peer can open a heartbeat stream even while this node is busy. `clusterd` is the socket through which
+/// connections are passed to this node's `clusterd`, if it has one.
 ///
 /// # Errors
 ///
 /// If the thread cannot be started.
-pub fn sorted(listener: std::net::TcpListener, transport: Transport) -> io::Result<Sorted> {
+pub fn sorted(
+    listener: std::net::TcpListener,
+    transport: Transport,
+    clusterd: Option<Arc<Path>>,
+) -> io::Result<Sorted> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let listener = {
         let _runtime = runtime.enter();
         TcpListener::from_std(listener)?
     };
-    let (sorted, accept) = sort_all(listener, transport);
+    let (sorted, accept) = sort_all(listener, transport, clusterd);
     tasks::spawn_thread("listener", move || runtime.block_on(accept))?;
     Ok(sorted)
 }
@@ -171,6 +176,7 @@ pub fn sorted(listener: std::net::TcpListener, transport: Transport) -> io::Resu
 pub(crate) fn sort_all<L: Listener<Stream: Into<os::TcpStream> + Send>>(
     listener: L,
     transport: Transport,
+    clusterd: Option<Arc<Path>>,
 ) -> (Sorted, impl Future<Output = ()> + Send) {
     let (to_calls, calls) = mpsc::channel(SORTED_MAX);
     let (to_outside_calls, outside_calls) = mpsc::channel(SORTED_MAX);
@@ -181,6 +187,7 @@ pub(crate) fn sort_all<L: Listener<Stream: Into<os::TcpStream> + Send>>(
         outside_calls: to_outside_calls,
         peer_streams: to_peer_streams,
         beats: to_beats,
+        clusterd,
     };
     let accept = async move {
         let limits = ConnectionLimits::default();
@@ -215,6 +222,7 @@ struct Queues {
     outside_calls: mpsc::Sender<Arrival>,
     peer_streams: mpsc::Sender<Arrival>,
     beats: mpsc::Sender<Arrival>,
+    clusterd: Option<Arc<Path>>,
 }
 
 /// Authenticates a connection, waits for its first byte, and routes it to its queue.
@@ -224,12 +232,25 @@ async fn sort(
     transport: &Transport,
     queues: Queues,
 ) -> io::Result<()> {
-    let (stream, caller) = tokio::select! {
-        accepted = within_handshake(transport.accept(stream)) => accepted?,
+    let accept = async {
+        let mut first = [0];
+        if let Some(clusterd) = &queues.clusterd
+            && stream.peek(&mut first).await? == 1
+            && first == [hand_off::MARK]
+        {
+            // The caller retries if `clusterd` is not running.
+            let _ = hand_off::pass(&stream, clusterd);
+            return Ok(None);
+        }
+        transport.accept(stream).await.map(Some)
+    };
+    let accepted = tokio::select! {
+        accepted = within_handshake(accept) => accepted?,
         () = permit.lost() => {
             return Err(io::Error::other("too many unauthenticated connections; closed the oldest"));
         }
     };
+    let Some((stream, caller)) = accepted else { return Ok(()) };
     let permit = permit.keep(caller.certificate()).map_err(io::Error::other)?;
     let mut stream = stream.at(permit);
     let Some(first) = within_handshake(stream.first_byte()).await? else { return Ok(()) };
@@ -512,7 +533,7 @@ mod tests {
         listener.set_nonblocking(true).expect("a socket");
         let address = listener.local_addr().expect("an address");
         let Sorted { calls, mut peer_streams, mut beats, .. } =
-            sorted(listener, Transport::PlainText).expect("a thread");
+            sorted(listener, Transport::PlainText, None).expect("a thread");
         let mut calls = std::pin::pin!(super::calls(calls));
         let mut silent = TcpStream::connect(address).await.expect("it listens");
         let mut caller = TcpStream::connect(address).await.expect("it listens");

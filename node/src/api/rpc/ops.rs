@@ -23,6 +23,7 @@ use crate::cluster::net::audit::Changed;
 use crate::cluster::raft::{HandOverError, QuorumError, REPORT_ON_OPENS_TIMEOUT, RaftNode};
 use crate::cluster::settings::Values;
 use crate::config::Config;
+use crate::steering::public_addresses;
 use crate::support::config::is_loopback;
 use crate::support::os::unix_ms;
 
@@ -249,6 +250,10 @@ impl Ops for OpsService {
             let changed = wanted.iter().map(|setting| (setting.name.as_str(), setting.value));
             let values = Values::of_cluster(&before).with(changed);
             let values = values.map_err(|problems| Status::invalid_argument(problems.to_string()))?;
+            if values.observe != 0 && self.raft.read(|state| !state.databases().cluster().members.is_empty())
+            {
+                return Err(Status::invalid_argument("observe: not with clusterd, which needs fencing"));
+            }
             let change = ChangeSettings { after: Some(before.changed_at), change: values.into() };
             match self.commit(Command::ChangeSettings(Box::new(change))).await? {
                 Outcome::SettingsChanged => {
@@ -372,6 +377,34 @@ impl Ops for OpsService {
         }
         self.propose_drain(Command::UndrainNode { node: id }).await?;
         Ok(audited(pb::UndrainNodeResponse {}, format!("node_id={id} drained=false")))
+    }
+
+    async fn rebalance_addresses(
+        &self,
+        _: Request<pb::RebalanceAddressesRequest>,
+    ) -> Result<Response<pb::RebalanceAddressesResponse>, Status> {
+        if !self.raft.read(public_addresses::are_all_active) {
+            return Err(Status::failed_precondition(
+                "the nodes are not all active, so an address moves only with its shares: drain its node",
+            ));
+        }
+        let (mut response, verdict) = (pb::RebalanceAddressesResponse::default(), self.parts.verdict());
+        let is_wanted = |_: &_, _, to: statedb::Owner| {
+            verdict.nodes.iter().any(|it| it.node_id == to.node.0 && it.can_take_over)
+        };
+        let configured = &self.parts.config.cluster.public_addresses;
+        // Bounded, because a node gives an address up again if it cannot use it.
+        for _ in 0..2 * configured.len() {
+            let Some((address, from, to)) =
+                self.raft.read(|state| public_addresses::next_move(state, configured, is_wanted))
+            else {
+                break;
+            };
+            self.commit(public_addresses::transfer(&address, from, to)).await?;
+            response.moved.insert(address.to_string(), to.node.0);
+        }
+        let moved = format!("moved={:?}", response.moved);
+        Ok(audited(response, moved))
     }
 
     async fn explain_handle(

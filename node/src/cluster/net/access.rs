@@ -40,7 +40,7 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for all.
-pub const METHODS: [(&str, &[Role]); 33] = {
+pub const METHODS: [(&str, &[Role]); 34] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // `Node` is allowed, because a starting node requests the status from its own address.
@@ -54,6 +54,7 @@ pub const METHODS: [(&str, &[Role]); 33] = {
         ("/holdfast.ops.v1.Ops/TransferLeadership", &[Operator]),
         ("/holdfast.ops.v1.Ops/ChangeSettings", &[Operator]),
         ("/holdfast.ops.v1.Ops/DrainNode", &[Operator]),
+        ("/holdfast.ops.v1.Ops/RebalanceAddresses", &[Operator]),
         ("/holdfast.ops.v1.Ops/UndrainNode", &[Operator]),
         ("/holdfast.ops.v1.Ops/ChangeNodes", &[Operator]),
         ("/holdfast.ops.v1.Ops/ForceQuorum", &[Operator]),

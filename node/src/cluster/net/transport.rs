@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
 use tonic::codegen::Service;
@@ -46,9 +46,20 @@ impl Transport {
     /// Connects to a node. With TLS, its certificate must be that of the node with this id, or of any node if
     /// `id` is `None`.
     pub(crate) async fn connect(&self, address: &str, id: Option<u64>) -> io::Result<Stream> {
+        self.connect_after(&[], address, id).await
+    }
+
+    /// Like [`Self::connect`], but first sends `prefix` in plain text.
+    pub(super) async fn connect_after(
+        &self,
+        prefix: &[u8],
+        address: &str,
+        id: Option<u64>,
+    ) -> io::Result<Stream> {
         let addresses = host_names::addresses_of(address).await?;
-        let stream = TcpStream::connect(addresses.as_slice()).await?;
+        let mut stream = TcpStream::connect(addresses.as_slice()).await?;
         stream.set_nodelay(true)?;
+        stream.write_all(prefix).await?;
         Ok(match self {
             Self::PlainText => Stream::from(stream),
             Self::Tls(tls) => Stream::secured(tls.connect(Socket(Some(stream)), node_name(id)).await?).0,

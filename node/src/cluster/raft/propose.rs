@@ -112,7 +112,9 @@ impl RaftNode {
     /// Whether a command must wait, to prevent split brain with a node that was forced to serve alone.
     fn holds_back(&self, command: &Command) -> bool {
         !self.liveness.has_listened()
-            || (matches!(command, Command::RegisterNode { .. }) && self.is_forced() && self.is_learner())
+            || (matches!(command, Command::RegisterNode { .. } | Command::ChangeDatabases(_))
+                && self.is_forced()
+                && self.is_learner())
     }
 
     /// Retries a proposal until it has an outcome. `None` if this node is shutting down.

@@ -67,6 +67,9 @@ const SETTINGS: Table = Table::new(7);
 const DIRECTORIES: Table = Table::new(8);
 const ADDRESSES: Table = Table::new(9);
 const HISTORY: Table = Table::new(10);
+const DATABASE_CLUSTER: Table = Table::new(11);
+const TRANSACTIONS: Table = Table::new(12);
+const ROWS: Table = Table::new(13);
 
 /// A change of the replicated state.
 #[derive(Clone, Debug)]
@@ -689,6 +692,19 @@ impl Machine {
         let settings = changes
             .settings
             .then(|| (RecordKey::of_settings(), state.settings().copied().map(Record::Settings)));
+        let databases = state.databases();
+        let cluster = changes.database_cluster.then(|| {
+            (RecordKey::of_database_cluster(), Some(Record::DatabaseCluster(databases.cluster().clone())))
+        });
+        let transactions = changes.transactions.iter().map(|name| {
+            (RecordKey::of_transaction(name), databases.newest().get(name).cloned().map(Record::Transaction))
+        });
+        let rows = changes.rows.iter().map(|key| {
+            (
+                RecordKey::of_row(key),
+                databases.row(key).map(|sealed| Record::Row(key.clone(), Arc::clone(sealed))),
+            )
+        });
         nodes
             .chain(shares)
             .chain(directories)
@@ -697,6 +713,9 @@ impl Machine {
             .chain(deletes)
             .chain(addresses)
             .chain(settings)
+            .chain(cluster)
+            .chain(transactions)
+            .chain(rows)
             .collect()
     }
 }
@@ -718,6 +737,9 @@ fn stored_record(record: &Record) -> Option<StoredRecord> {
         Record::Delete(file, _) => RecordKey::of_delete(*file),
         Record::Address(address, _) => RecordKey::of_address(address),
         Record::Settings(_) => RecordKey::of_settings(),
+        Record::DatabaseCluster(_) => RecordKey::of_database_cluster(),
+        Record::Transaction(newest) => RecordKey::of_transaction(&newest.database),
+        Record::Row(key, _) => RecordKey::of_row(key),
     };
     Some(StoredRecord { table, key, value: encode(record) })
 }
@@ -757,6 +779,18 @@ impl RecordKey {
 
     fn of_waiting(index: u64) -> Self {
         Self { table: WAITING, key: index.to_be_bytes().to_vec() }
+    }
+
+    fn of_database_cluster() -> Self {
+        Self { table: DATABASE_CLUSTER, key: Vec::new() }
+    }
+
+    fn of_transaction(database: &str) -> Self {
+        Self { table: TRANSACTIONS, key: database.into() }
+    }
+
+    fn of_row((database, id): &statedb::RowKey) -> Self {
+        Self { table: ROWS, key: [database.as_bytes(), id].concat() }
     }
 
     fn of_address(address: &PublicAddress) -> Self {

@@ -238,7 +238,7 @@ impl Cluster {
             let node = RaftNode::start(config).await.expect("starts");
             let service = node.server(NoPeerRequests);
             let Sorted { calls, peer_streams, beats, .. } =
-                listen::sorted(listener, Transport::PlainText).expect("a thread");
+                listen::sorted(listener, Transport::PlainText, None).expect("a thread");
             node.liveness().serve(beats);
             tokio::spawn(Arc::clone(&node).serve_peer_streams(peer_streams));
             let calls = listen::calls(calls);

@@ -63,15 +63,20 @@ impl Capture {
     }
 
     /// The file state that `smbd` must compare with the file of a claimed open.
-    pub(crate) fn reclaiming(&self, id: DurableFileId) -> Reply {
+    pub(crate) async fn reclaiming(
+        &self,
+        id: DurableFileId,
+        connection: &mut SmbdConnection,
+    ) -> Result<Reply, Refused> {
         let Some(known) =
             self.opens.replica.read(|state| state.open(id).map(|open| open.description.file_state))
         else {
-            return Reply::Proceed;
+            let is_persistent = self.stored_open(id, connection).await?.is_some_and(|open| open.persistent);
+            return Ok(if is_persistent { Reply::Skip } else { Reply::Proceed });
         };
         let away = self.claims().get(&id).map_or(0, |claim| claim.away.0);
         let lost_at_ns = frame::time_of_day_ns().saturating_sub_unsigned(away.saturating_mul(1_000_000));
-        Reply::Compare { known: file_state::for_smbd(known, lost_at_ns) }
+        Ok(Reply::Compare { known: file_state::for_smbd(known, lost_at_ns) })
     }
 
     /// Reports that Samba gives a claimed open to its client.

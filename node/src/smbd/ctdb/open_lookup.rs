@@ -22,7 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use frame::Reply;
+use frame::{Database, Reply};
+use samba::records::{LockingRecord, file_key};
 use statedb::{Arbiter, DeleteState, DurableFileId, FileKey, Open, Owner, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
@@ -31,10 +32,12 @@ use tracing::{debug, warn};
 
 use super::super::CLIENT_POLL_INTERVAL;
 use super::super::HELD_MAX;
+use super::super::connection::SmbdConnection;
 use super::super::key_filter::KeyFilter;
 use super::super::local_opens::LocalOpens;
 use super::super::orphans::progress::Reconciled;
 use super::super::processes::is_ending_or_killed;
+use super::super::refused::Refused;
 use super::super::topology::keeper_of_orphans;
 use crate::cluster::raft::StateChange;
 use crate::cluster::replica::Replica;
@@ -42,6 +45,9 @@ use crate::cluster::replica::Replica;
 /// How long a client waits for a due deletion: as long as a CTDB recovery may take. The wait needs a limit,
 /// because another client may keep the file open for hours with a non-durable handle.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a file's share modes wait for its orphans, which are placed before others meanwhile.
+const ORPHANS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// After this many heartbeat intervals without a heartbeat of the leader, this node may not know the newest
 /// opens.
@@ -117,6 +123,36 @@ impl OpenLookup {
                 Reply::Fence
             }
         }
+    }
+
+    /// Waits until the orphans of a file are placed. Otherwise Samba could grant a lease that contradicts
+    /// them, and they would be closed.
+    pub(super) async fn wait_for_orphans(
+        &self,
+        file: FileKey,
+        connection: &mut SmbdConnection,
+    ) -> Result<(), Refused> {
+        let orphans: Vec<_> = self.replica.read(|state| {
+            let orphans =
+                state.opens_of_file(file).filter(|open| open.holder().is_none_or(|it| !state.is_up(it)));
+            orphans.map(|open| open.description.durable_file_id).collect()
+        });
+        let Some(smbd) = self.smbd().clone().filter(|_| !orphans.is_empty()) else { return Ok(()) };
+        let value = connection.fetch_one(Database::Locking, &file_key(file)).await?;
+        let record = LockingRecord::decode(smbd.opens.smbd.layout()?, &value.unwrap_or_default())?;
+        // Placing waits for the holder of the lock, so that process must go on.
+        if record.lock_holder().is_some_and(|holder| holder.pid == u64::from(connection.pid())) {
+            return Ok(());
+        }
+        let placed = async {
+            for orphan in orphans {
+                self.wait_until_settled(orphan).await;
+            }
+        };
+        if timeout(ORPHANS_TIMEOUT, placed).await.is_err() {
+            debug!(%file, "a client gets a file before its orphans are placed");
+        }
+        Ok(())
     }
 
     /// Waits until the pending deletions of dead nodes are done, because a returning client must not find

@@ -94,6 +94,7 @@ pub(super) fn place_all(
                 why: chain(&error).to_string(),
                 closed_after: match error {
                     PlaceError::Contradicted { .. } | PlaceError::NotPreserved { .. } => Duration::ZERO,
+                    PlaceError::Store(StoreError::Ctdb(samba::CtdbError::OnDisk { .. })) => PLACE_TIMEOUT,
                     // Never closes the orphan: until CTDB has recovered, no client can open any file anyway.
                     PlaceError::Store(StoreError::Ctdb(_)) => Duration::MAX,
                     _ => PLACE_TIMEOUT,

@@ -77,7 +77,7 @@ pub(crate) struct Reconciler {
     /// if notifications are still in flight.
     notified_index: Option<u64>,
     /// [`Topology::record_holders`](super::super::topology::Topology::record_holders) at the last comparison.
-    record_holders: BTreeSet<Owner>,
+    record_holders: BTreeSet<statedb::Instance>,
     current: PerIncarnation,
 }
 
@@ -92,6 +92,8 @@ struct PerIncarnation {
     /// When storing or removing the records of an open first failed. Only the first failure is logged.
     failing_since: BTreeMap<DurableFileId, Instant>,
     stale_locks: StaleLocks,
+    /// The files of this node's opens whose share modes may have entries of a dead node.
+    to_clean: BTreeSet<FileKey>,
 }
 
 /// Whether there may be byte-range locks of dead processes. `smbd` does not remove them.
@@ -143,12 +145,13 @@ impl PerIncarnation {
             failing_since: BTreeMap::new(),
             // A process may have died while no sidecar was running.
             stale_locks: StaleLocks::Possible,
+            to_clean: BTreeSet::new(),
         }
     }
 
     /// Whether all opens are compared, and all work was attempted.
     fn is_idle(&self) -> bool {
-        self.to_compare.is_empty() && self.queue.is_empty()
+        self.to_compare.is_empty() && self.queue.is_empty() && self.to_clean.is_empty()
     }
 
     fn has_stale_locks(&self) -> bool {
@@ -281,6 +284,7 @@ impl Reconciler {
         {
             return false;
         }
+        self.clean_some().await;
         if !self.current.queue.is_empty() {
             self.run_batch().await;
         }
@@ -403,6 +407,10 @@ impl Reconciler {
             if is_kept_here && current.to_compare.records_are_lost {
                 self.crashed_processes.add(id);
             }
+            let is_here = here.is_some() && open.holder() == here;
+            if is_here && current.to_compare.records_are_lost && self.context.clusterd.is_some() {
+                current.to_clean.insert(open.description.file);
+            }
         } else {
             self.key_filter.forget(id);
             self.crashed_processes.remove(id);
@@ -479,6 +487,25 @@ impl Reconciler {
         }
         self.found.send_replace(Some(FoundOpens { incarnation, opens, missing }));
         true
+    }
+
+    /// Removes the entries of a dead node from some files, because `smbd` refuses a reclaim beside them.
+    /// `clusterd` has written them through. A file with orphans is cleaned when they are placed.
+    async fn clean_some(&mut self) {
+        const FILES_MAX: usize = 100;
+        if self.current.to_clean.is_empty() {
+            return;
+        }
+        let files: Vec<_> = self.context.replica.read(|state| {
+            let files = std::iter::from_fn(|| self.current.to_clean.pop_first()).take(FILES_MAX);
+            files.filter(|file| state.opens_of_file(*file).all(|open| open.deadline().is_none())).collect()
+        });
+        let clean = move |databases: &mut LocalDatabases| {
+            for error in files.into_iter().filter_map(|file| databases.remove_stale_entries(file).err()) {
+                debug!(error = %chain(&error), "cannot remove the entries of a dead node from a file");
+            }
+        };
+        self.with_databases(clean).await;
     }
 
     /// Plans and executes the next batch.

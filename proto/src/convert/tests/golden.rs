@@ -7,14 +7,15 @@ use prost::Message;
 use statedb::{
     AccessMask, AppInstance, AppInstanceVersion, Arbiter, Break, BreakTarget, ByteRangeLock, ChangeSettings,
     Client, ClientGuid, CloseReason, ClusterVersion, Command, Create, CreateAction, CreateContexts,
-    CreateGuid, CreateOptions, DeletePending, DeleteState, Dialect, Directory, Durability, DurableFileId,
-    DurableReconnectV2, DurableRequestV2, DurableResponse, FileChanging, FileKey, FileStamp, FileState,
-    FileSynced, HookReport, ImageDigest, Incarnation, Instance, Lease, LeaseEpoch, LeaseId, LeaseKey,
-    LeaseState, LeaseVersion, Limits, Lock, LockElement, LockKind, LockSequence, LocksChange, LogId, Millis,
-    Node, NodeId, NodeState, Note, Observation, ObservationKind, Open, OpenDescription, OpenState, Opened,
-    OpenedHow, Operation, Oplock, OplockLevel, OplockState, Origin, Outcome, Owner, PublicAddress, Reclaim,
-    Record, Rejection, Request, ServingNode, SessionId, Settings, SettingsChange, Share, ShareAccess,
-    ShareName, Sid, Silence, Timestamp, Timing, Update, WaitingAction, WaitingRequest,
+    CreateGuid, CreateOptions, DatabaseChange, DatabaseCluster, DatabaseMember, DeletePending, DeleteState,
+    Dialect, Directory, Durability, DurableFileId, DurableReconnectV2, DurableRequestV2, DurableResponse,
+    FileChanging, FileKey, FileStamp, FileState, FileSynced, HookReport, ImageDigest, Incarnation, Instance,
+    Lease, LeaseEpoch, LeaseId, LeaseKey, LeaseState, LeaseVersion, Limits, Lock, LockElement, LockKind,
+    LockSequence, LocksChange, LogId, Millis, Node, NodeId, NodeState, Note, Observation, ObservationKind,
+    Open, OpenDescription, OpenState, Opened, OpenedHow, Operation, Oplock, OplockLevel, OplockState, Origin,
+    Outcome, Owner, PublicAddress, Reclaim, Record, Rejection, Request, SealedRow, ServingNode, SessionId,
+    Settings, SettingsChange, Share, ShareAccess, ShareName, Sid, Silence, Timestamp, Timing, Transaction,
+    Update, WaitingAction, WaitingRequest,
 };
 
 use super::super::decode;
@@ -37,6 +38,18 @@ const FILE_STATE: FileState = FileState {
 
 fn share() -> ShareName {
     ShareName::new("data")
+}
+
+const MEMBER: Instance = Instance([9; 16]);
+
+fn transaction() -> Transaction {
+    let rows = vec![SealedRow { id: [1; 16], sealed: [2].into(), is_deleted: true }];
+    Transaction { database: "passdb.tdb".into(), sequence: 3, id: 4, rows }
+}
+
+fn database_cluster() -> DatabaseCluster {
+    let members = vec![DatabaseMember { node: NodeId(2), instance: MEMBER, joined_at: 3, is_evicted: true }];
+    DatabaseCluster { view: 4, revision: 5, key_id: vec![6], origin: Some(MEMBER), members }
 }
 
 fn public_address() -> PublicAddress {
@@ -334,6 +347,24 @@ fn commands() -> Named<Command> {
         ("compute-digest", Command::ComputeDigest),
         ("barrier", Command::Barrier),
         ("canary", Command::Canary),
+        (
+            "join-databases",
+            Command::ChangeDatabases(DatabaseChange::Join {
+                node: NodeId(2),
+                instance: MEMBER,
+                view: 3,
+                key_id: vec![4],
+            }),
+        ),
+        (
+            "evict-member",
+            Command::ChangeDatabases(DatabaseChange::Evict { node: NodeId(2), by: NodeId(1), view: 3 }),
+        ),
+        (
+            "commit",
+            Command::ChangeDatabases(DatabaseChange::Commit { member: MEMBER, transaction: transaction() }),
+        ),
+        ("initialize-databases", Command::ChangeDatabases(DatabaseChange::Initialize { member: MEMBER })),
         ("drain-node", Command::DrainNode { node: NodeId(2) }),
         ("undrain-node", Command::UndrainNode { node: NodeId(2) }),
         ("report-hook", Command::ReportHook(hook)),
@@ -555,6 +586,9 @@ fn records() -> Named<Record> {
         ("node-registered-at", Record::Node(NodeId(1), registered)),
         ("node-dead-holders", Record::Node(NodeId(1), after_a_death)),
         ("node-drained", Record::Node(NodeId(1), drained)),
+        ("database-cluster", Record::DatabaseCluster(database_cluster())),
+        ("transaction", Record::Transaction(transaction())),
+        ("row", Record::Row(("passdb.tdb".into(), [1; 16]), [2].into())),
         ("address", Record::Address(public_address(), OWNER)),
         (
             "delete-directory",

@@ -18,6 +18,7 @@ const HOOKS: [(&CStr, &[&CStr]); 2] = [
             c"lp_vfs_objects",
             c"messaging_send",
             c"ndr_pull_vfs_default_durable_cookie",
+            c"serverid_exists",
             c"smb2_create_blob_parse",
         ],
     ),

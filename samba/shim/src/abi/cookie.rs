@@ -47,6 +47,14 @@ impl DurableFlag {
         Self(backend_cookie.wrapping_sub(4).cast())
     }
 
+    /// # Safety
+    ///
+    /// The open exists.
+    pub(crate) unsafe fn is_persistent(self) -> bool {
+        // SAFETY: promised by the caller.
+        super::version::current().layout.has_version_1 && unsafe { (*self.0)[1] } != 0
+    }
+
     /// Makes the open non-durable. Returns false, and changes nothing, if it is persistent or not durable.
     ///
     /// # Safety

@@ -494,6 +494,21 @@ pub(crate) struct ServerId {
     pub(crate) unique_id: u64,
 }
 
+impl ServerId {
+    /// As in Samba's records.
+    pub(crate) fn bytes(self) -> [u8; 24] {
+        let mut bytes = [0; 24];
+        let (pid, rest) = bytes.split_at_mut(8);
+        let (task_id, rest) = rest.split_at_mut(4);
+        let (vnn, unique_id) = rest.split_at_mut(4);
+        pid.copy_from_slice(&self.pid.to_le_bytes());
+        task_id.copy_from_slice(&self.task_id.to_le_bytes());
+        vnn.copy_from_slice(&self.vnn.to_le_bytes());
+        unique_id.copy_from_slice(&self.unique_id.to_le_bytes());
+        bytes
+    }
+}
+
 /// `struct dom_sid`; opaque.
 pub(crate) type Sid = [u32; 17];
 
@@ -512,6 +527,7 @@ real! {
         share: c_int, module: *const c_char, name: *const c_char, default: *const c_char
     ) -> *const c_char, else default;
     fn map_nt_error_from_unix(errno: c_int) -> Status, else INTERNAL_ERROR;
+    fn serverid_exists(process: &ServerId) -> bool, else true;
     fn messaging_send(
         messaging: Opaque, server: ServerId, kind: u32, data: *const Data
     ) -> Status, else INTERNAL_ERROR;

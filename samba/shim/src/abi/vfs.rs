@@ -195,6 +195,8 @@ real! {
         private_flags: u32, security: Word, eas: Word, result: *mut Option<Fsp>, action: *mut c_int,
         contexts_in: Word, contexts_out: Word
     ) -> Status, else INTERNAL_ERROR;
+    fn smb_vfs_call_brl_lock_windows(handle: Handle, locks: Word, lock: Word) -> Status, else INTERNAL_ERROR;
+    fn smb_vfs_call_strict_lock_check(handle: Handle, fsp: Word, range: Word) -> bool, else false;
     fn smb_vfs_call_close(handle: Handle, fsp: Fsp) -> c_int, else -1;
     fn smb_vfs_call_durable_cookie(
         handle: Handle, fsp: Fsp, parent: Word, cookie: Word

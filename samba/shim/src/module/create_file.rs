@@ -199,7 +199,12 @@ pub(super) unsafe extern "C" fn durable_cookie(
         return status;
     }
     let file_state = match tree_connect::entered_for_durable_open(fsp.conn()) {
-        Ok(Some(share)) => durability::protect(fsp, STORED.get(), share, CREATOR.get() == Some(fsp)).ok(),
+        Ok(Some(mut share)) => {
+            // Samba gives a persistent handle back even if it was dirty.
+            // SAFETY: the open is being made.
+            share.is_relaxed &= !unsafe { DurableFlag::before(cookie as _).is_persistent() };
+            durability::protect(fsp, STORED.get(), share, CREATOR.get() == Some(fsp)).ok()
+        }
         Ok(None) => Some(FileState::default()),
         Err(_) => None,
     };

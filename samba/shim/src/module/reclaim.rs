@@ -42,7 +42,8 @@ struct Reclaim {
     conn: Conn,
     /// Samba's `struct smbXsrv_open`.
     open: Opaque,
-    known: FileState,
+    /// `None` for a persistent handle: other clients may have changed its file.
+    known: Option<FileState>,
     /// The decoded cookie, once its file has been accepted.
     cookie: Option<Cookie>,
     /// The new handle, once Samba has opened the file.
@@ -76,8 +77,9 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     let id = create_file::open_in_progress();
     let (conn, known) = match (handle.conn(), connection::ask(&Request::Reclaiming { open: id }, Vec::new()))
     {
-        (Some(conn), Some(Reply::Compare { known })) => (conn, known),
+        (Some(conn), Some(Reply::Compare { known })) => (conn, Some(known)),
         (Some(conn), _) if matches!(tree_connect::entered(conn), Ok(None)) => return reconnect(),
+        (Some(conn), Some(Reply::Skip)) => (conn, None),
         // Kill the process: otherwise the open would continue without write-through. The client reconnects.
         _ => fence::end_process(),
     };
@@ -92,10 +94,15 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     };
     NEW_NAME.take();
     if status == SUCCESS {
-        let Some((share, fsp)) = share.zip(ended.fsp) else { fence::end_process() };
+        let Some((mut share, fsp)) = share.zip(ended.fsp) else { fence::end_process() };
+        let Some(known) = known else {
+            share.is_relaxed = false;
+            return durability::protect(fsp, id, share, false)
+                .map_or_else(|_| fence::end_process(), |_| status);
+        };
         durability::protect_reclaimed(fsp, id, share, &known);
         sticky_time::restore(fsp, known.synced.write_time_ns);
-    } else {
+    } else if known.is_some() {
         let now = UNIX_EPOCH_NT + time_of_day_ns().cast_unsigned() / 100;
         // SAFETY: the open has no file. Samba would make the same call when this process exits, and a second
         // call is a no-op.
@@ -119,6 +126,8 @@ impl Reclaim {
 
     /// Finds the file that a cookie names, and compares it with the known file state.
     fn accept(&self, cookie: Cookie) -> Result<(), Refusal> {
+        let Some(known) = &self.known else { return Ok(()) };
+        let compare = |fsp| Found::of(fsp).ok_or(Refusal::NotOpened)?.compare(known);
         if cookie.share_path() != self.conn.directory() {
             return Err(Refusal::OtherSharePath);
         }
@@ -130,18 +139,14 @@ impl Reclaim {
         };
         let moved = match find(cookie.path()) {
             Err(Refusal::FileMissing) => moved_file::new_name_of(cookie.inode(), cookie.path()),
-            found => return self.compare(found?),
+            found => return compare(found?),
         };
         let moved = moved.ok_or(Refusal::FileMissing)?;
-        self.compare(find(&moved)?)?;
+        compare(find(&moved)?)?;
         // SAFETY: the name is kept until the reclaim has ended.
         unsafe { cookie.set_path(&moved) };
         NEW_NAME.set(Some(moved));
         Ok(())
-    }
-
-    fn compare(&self, fsp: Fsp) -> Result<(), Refusal> {
-        Found::of(fsp).ok_or(Refusal::NotOpened)?.compare(&self.known)
     }
 }
 

@@ -2,7 +2,7 @@
 //! every database call of `smbd`, and cost a few memory loads and no system call.
 
 use frame::page::IN_USE_RECORD_MAX;
-use frame::{Database, DatabaseFile, PageReader, Prelude};
+use frame::{CtdbFlags, Database, DatabaseFile, PageReader, Prelude};
 
 /// A change of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,8 @@ pub(crate) fn must_ask(page: Option<&PageReader>, database: Database, key: &[u8]
 /// Whether the sidecar has to be asked before `smbd` locks this record to read it. Every reclaim begins with
 /// such a read.
 ///
-/// - Under CTDB, the shim asks about opens that may have belonged to another node.
+/// - Under CTDB, the shim asks about opens that may have belonged to another node, and about share modes in
+///   which orphans may be missing.
 /// - Without CTDB, it asks about tracked opens, except for those that this process has stored itself
 ///   (`is_own`).
 ///
@@ -53,11 +54,23 @@ pub(crate) fn must_ask_before_read(
     key: &[u8],
     is_own: impl Fn(u32) -> bool,
 ) -> bool {
+    if file.database == Database::Locking && file.is_clustered {
+        return page.is_some_and(|page| page.must_ask_before_share_modes(key));
+    }
     let (Some(page), Some(id)) = (page, global_id(key)) else { return false };
     if file.database != Database::OpenGlobal {
         return false;
     }
     if file.is_clustered { page.must_ask_before_read(id) } else { page.may_track_id(id) && !is_own(id) }
+}
+
+/// Whether other nodes must get a change of a clustered record, because they could not do without it after
+/// the death of this node. Share modes and leases have names and marks that all opens of a file share. The
+/// entries of a persistent handle outlive their process.
+pub(crate) fn must_write_through(database: Database, flags: CtdbFlags) -> bool {
+    let concerns_others = matches!(database, Database::Locking | Database::Leases)
+        || flags.has(CtdbFlags::PERSISTENT | CtdbFlags::IN_PROGRESS);
+    concerns_others && flags.has(CtdbFlags::IS_SHARED)
 }
 
 /// Whether this oplock or lease break message has to be reported to the sidecar before it is sent. The

@@ -19,18 +19,6 @@ use crate::{connection, fence};
 /// `MSG_SMB_BREAK_REQUEST` (Samba's `messaging.idl`).
 const BREAK_REQUEST: u32 = 0x0306;
 
-fn bytes_of(process: ServerId) -> [u8; 24] {
-    let mut bytes = [0; 24];
-    let (pid, rest) = bytes.split_at_mut(8);
-    let (task_id, rest) = rest.split_at_mut(4);
-    let (vnn, unique_id) = rest.split_at_mut(4);
-    pid.copy_from_slice(&process.pid.to_le_bytes());
-    task_id.copy_from_slice(&process.task_id.to_le_bytes());
-    vnn.copy_from_slice(&process.vnn.to_le_bytes());
-    unique_id.copy_from_slice(&process.unique_id.to_le_bytes());
-    bytes
-}
-
 /// Reports a break before the message is sent.
 ///
 /// # Safety
@@ -62,6 +50,6 @@ fn report_break(receiver: ServerId, message: &[u8]) {
     keeping_errno(|| {
         let Some(message) = copy_of(message) else { return };
         // The reply is ignored: `smbd` would change the file in any case.
-        let _ = connection::ask(&Request::Break { receiver: bytes_of(receiver), message }, Vec::new());
+        let _ = connection::ask(&Request::Break { receiver: receiver.bytes(), message }, Vec::new());
     });
 }

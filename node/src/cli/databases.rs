@@ -1,0 +1,64 @@
+//! `holdfast databases`: moves Samba's persistent databases into the cluster, and out of it.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use clusterd::transfer;
+use serde_json::json;
+
+use super::output::{Output, Rows, json_lines, print};
+use crate::config::Config;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Databases {
+    /// Imports the users, secrets, registry and id mappings of a plain Samba or of CTDB. Stop Samba on all
+    /// nodes first.
+    Import {
+        #[command(flatten)]
+        common: Common,
+        /// Discards the records that the cluster has in these databases.
+        #[arg(long)]
+        replace: bool,
+        /// Files such as passdb.tdb or passdb.tdb.0, or their directories.
+        #[arg(value_name = "PATH", required = true)]
+        sources: Vec<PathBuf>,
+    },
+    /// Writes this node's copies as files for a plain Samba. They are not encrypted. Needs no quorum.
+    Export {
+        #[command(flatten)]
+        common: Common,
+        /// Writes files for the CTDB node with this number instead.
+        #[arg(long, value_name = "PNN")]
+        ctdb_node: Option<u32>,
+        /// A directory that does not exist yet.
+        directory: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Common {
+    /// The configuration of this node.
+    #[arg(long, value_name = "FILE", env = "HOLDFAST_CONFIG", default_value = "/etc/holdfast/holdfast.toml")]
+    config: PathBuf,
+    /// The output format.
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
+}
+
+pub(super) fn run(command: &Databases) -> anyhow::Result<()> {
+    let (Databases::Import { common, .. } | Databases::Export { common, .. }) = command;
+    let (paths, _) = Config::load(&common.config)?.clusterd()?;
+    let databases = match command {
+        Databases::Import { replace, sources, .. } => transfer::import(&paths, sources, *replace)?,
+        Databases::Export { ctdb_node, directory, .. } => transfer::export(&paths, directory, *ctdb_node)?,
+    };
+    let databases = databases.into_iter();
+    let text = match common.output {
+        Output::Json => {
+            json_lines(databases.map(|(name, records)| json!({ "database": name, "records": records })))
+        }
+        Output::Table => Rows::new(["DATABASE", "RECORDS"], 0)
+            .page(databases.map(|(name, records)| [name, records.to_string()])),
+    };
+    print(&text).map(drop)
+}

@@ -1,0 +1,99 @@
+//! A connection to which the event loop writes without waiting. A process that does not read must not stop
+//! the node.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures::{StreamExt, stream};
+use prost::bytes::{Bytes, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
+use tokio_util::codec::{Framed, LengthDelimitedCodec};
+
+/// The longest frame, in bytes: an update with all persistent databases.
+pub(crate) const FRAME_MAX: usize = 2 * statedb::DATABASE_BYTES_MAX as usize;
+
+/// A stream of bytes in both directions.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+pub(crate) type Frames = Framed<Box<dyn Stream>, LengthDelimitedCodec>;
+
+/// The frames of all connections: 32 bits with the length of the whole frame, as in Samba's packets.
+#[must_use]
+pub fn codec() -> LengthDelimitedCodec {
+    LengthDelimitedCodec::builder()
+        .little_endian()
+        .length_adjustment(-4)
+        .max_frame_length(FRAME_MAX)
+        .new_codec()
+}
+
+/// A task that ends when this value is dropped.
+pub(crate) struct Task(AbortHandle);
+
+impl Task {
+    pub(crate) fn spawn(task: impl Future<Output: Send> + Send + 'static) -> Self {
+        Self(tokio::spawn(task).abort_handle())
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.0.is_finished()
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Dropping it closes the connection.
+pub(crate) struct Connection {
+    /// Distinguishes its events from those of an earlier connection.
+    pub(crate) id: u64,
+    outgoing: mpsc::UnboundedSender<Vec<u8>>,
+    queued: Arc<AtomicUsize>,
+    _task: Task,
+}
+
+impl Connection {
+    /// Sends `event(id, Some(frame))` for each received frame, and `event(id, None)` at the end.
+    pub(crate) fn new<E: Send + 'static>(
+        id: u64,
+        frames: Frames,
+        events: mpsc::Sender<E>,
+        event: fn(u64, Option<BytesMut>) -> E,
+    ) -> Self {
+        let ((outgoing, mut queue), (sink, mut incoming)) =
+            (mpsc::unbounded_channel::<Vec<u8>>(), frames.split());
+        let queued = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&queued);
+        let queue = stream::poll_fn(move |context| queue.poll_recv(context)).map(move |frame| {
+            counter.fetch_sub(frame.len(), Ordering::Relaxed);
+            Ok(Bytes::from(frame))
+        });
+        let read = async move {
+            while let Some(Ok(frame)) = incoming.next().await {
+                events.send(event(id, Some(frame))).await.ok()?;
+            }
+            events.send(event(id, None)).await.ok()
+        };
+        // After a failed write the rest is still read: a process may send a message, and exit.
+        let _task = Task::spawn(futures::future::join(queue.forward(sink), read));
+        Self { id, outgoing, queued, _task }
+    }
+
+    pub(crate) fn send(&self, frame: Vec<u8>) {
+        self.queued.fetch_add(frame.len(), Ordering::Relaxed);
+        // If the connection is broken, its last event follows.
+        let _ = self.outgoing.send(frame);
+    }
+
+    /// The bytes that are not written yet.
+    pub(crate) fn queued(&self) -> usize {
+        self.queued.load(Ordering::Relaxed)
+    }
+}

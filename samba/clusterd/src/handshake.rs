@@ -1,0 +1,88 @@
+//! Opens a connection between two `clusterd`s. Volatile records contain session keys, so a node's certificate
+//! is not enough: both ends also prove that they have the [`Key`].
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use futures::future::BoxFuture;
+use futures::{SinkExt, StreamExt};
+use prost::Message;
+use prost::bytes::Bytes;
+use proto::pb::clusterd::v1 as pb;
+use statedb::{Instance, NodeId};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use crate::connection::{FRAME_MAX, Frames, Stream, codec};
+use crate::key::Key;
+
+/// The time limit for a connection and its two hellos.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// More than a jumbo frame, in bytes.
+const PADDING_LEN: usize = 10_000;
+
+type Dial = dyn Fn(NodeId, String) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + Send;
+
+/// Authenticated connections between the nodes.
+pub struct Network {
+    /// Connects to the `clusterd` of the node with this id and address.
+    pub dial: Box<Dial>,
+    /// The connections that other nodes have opened, each with the node in its certificate. `None` without
+    /// TLS.
+    pub incoming: mpsc::Receiver<(Box<dyn Stream>, Option<NodeId>)>,
+}
+
+/// This `clusterd`.
+#[derive(Clone)]
+pub(crate) struct Identity {
+    pub(crate) node: NodeId,
+    pub(crate) instance: Instance,
+    pub(crate) key: Arc<Key>,
+}
+
+impl Identity {
+    /// Exchanges the hellos with a peer of `node`, and returns its instance. `dialed` is the expected
+    /// instance, if this end opens the connection.
+    pub(crate) async fn greet(
+        self,
+        stream: impl Future<Output = io::Result<Box<dyn Stream>>>,
+        node: Option<NodeId>,
+        dialed: Option<Instance>,
+    ) -> anyhow::Result<(Instance, Frames)> {
+        let greeted = async {
+            let mut frames = Frames::new(stream.await?, codec());
+            frames.codec_mut().set_max_frame_length(2 * PADDING_LEN);
+            if let Some(peer) = dialed {
+                frames.send(self.hello(peer)).await?;
+            }
+            let hello =
+                pb::Hello::decode(frames.next().await.context("the peer has closed the connection")??)?;
+            let (from, peer) = (NodeId(hello.node_id), Instance(hello.instance[..].try_into()?));
+            let is_expected =
+                node.is_none_or(|node| node == from) && dialed.is_none_or(|dialed| dialed == peer);
+            ensure!(
+                is_expected && self.key.verify(&signed(from, peer, self.instance), &hello.proof),
+                "the peer has another key, or expects an earlier clusterd"
+            );
+            if dialed.is_none() {
+                frames.send(self.hello(peer)).await?;
+            }
+            frames.codec_mut().set_max_frame_length(FRAME_MAX);
+            Ok((peer, frames))
+        };
+        timeout(TIMEOUT, greeted).await?
+    }
+
+    fn hello(&self, to: Instance) -> Bytes {
+        let proof = self.key.sign(&signed(self.node, self.instance, to));
+        let (node_id, instance) = (self.node.0, self.instance.0.into());
+        pb::Hello { node_id, instance, proof, padding: vec![0; PADDING_LEN] }.encode_to_vec().into()
+    }
+}
+
+fn signed(node: NodeId, from: Instance, to: Instance) -> Vec<u8> {
+    [&b"hello"[..], &node.0.to_le_bytes(), &from.0, &to.0].concat()
+}

@@ -1,0 +1,111 @@
+//! The key that the file servers share. A node that only votes does not have it.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::hmac;
+use samba::tdb::RawRecord;
+use statedb::SealedRow;
+
+/// Encrypts the rows of persistent databases, and authenticates members.
+#[derive(Debug)]
+pub struct Key {
+    mac: hmac::Key,
+    cipher: LessSafeKey,
+}
+
+impl Key {
+    /// The length of a key file, which consists of random bytes.
+    pub const LEN: usize = 32;
+
+    /// Reads a key file.
+    ///
+    /// # Errors
+    ///
+    /// If the file is missing, has another length, or is accessible to other users.
+    pub fn load(path: &Path) -> anyhow::Result<Self> {
+        const ADVICE: &str = "copy it from another file server, or see docs/operating/all-active.md";
+        let name = path.display();
+        let bytes = fs::read(path).with_context(|| format!("cannot read the key {name}; {ADVICE}"))?;
+        ensure!(bytes.len() == Self::LEN, "the key {name} does not have {} bytes; {ADVICE}", Self::LEN);
+        let mode = fs::metadata(path)?.permissions().mode();
+        ensure!(mode & 0o077 == 0, "other users have access to the key: run `chmod 600 {name}`");
+        Ok(Self::new(&bytes))
+    }
+
+    fn new(secret: &[u8]) -> Self {
+        let derive = |purpose: &[u8]| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), purpose);
+        let cipher =
+            UnboundKey::new(&CHACHA20_POLY1305, derive(b"cipher").as_ref()).expect("both have 32 bytes");
+        Self {
+            mac: hmac::Key::new(hmac::HMAC_SHA256, derive(b"mac").as_ref()),
+            cipher: LessSafeKey::new(cipher),
+        }
+    }
+
+    /// Identifies the key without revealing it.
+    pub(crate) fn id(&self) -> Vec<u8> {
+        self.sign(b"id")
+    }
+
+    /// The HMAC of a text, which must begin with a word for its purpose.
+    pub(crate) fn sign(&self, text: &[u8]) -> Vec<u8> {
+        hmac::sign(&self.mac, text).as_ref().to_vec()
+    }
+
+    pub(crate) fn verify(&self, text: &[u8], tag: &[u8]) -> bool {
+        hmac::verify(&self.mac, text, tag).is_ok()
+    }
+
+    /// Encrypts a record, including its key: keys contain user names. An empty value deletes the record.
+    pub(crate) fn seal(&self, database: &str, RawRecord { key, value }: &RawRecord) -> SealedRow {
+        let id = self.sign(&[b"row", database.as_bytes(), &[0], key].concat());
+        let nonce: [u8; NONCE_LEN] = rand::random();
+        let mut text = [&(key.len() as u32).to_le_bytes()[..], key, value].concat();
+        let sealed = self.cipher.seal_in_place_append_tag(
+            Nonce::assume_unique_for_key(nonce),
+            Aad::from(database),
+            &mut text,
+        );
+        sealed.expect("a packet is far shorter than the cipher's limit");
+        SealedRow {
+            id: std::array::from_fn(|byte| id[byte]),
+            sealed: [&nonce[..], &text].concat().into(),
+            is_deleted: value.is_empty(),
+        }
+    }
+
+    /// Decrypts a row. `None` if it is damaged, or is of another database or key.
+    pub(crate) fn open(&self, database: &str, sealed: &[u8]) -> Option<RawRecord> {
+        let (nonce, text) = sealed.split_first_chunk()?;
+        let (nonce, mut text) = (Nonce::assume_unique_for_key(*nonce), text.to_vec());
+        let (key_len, rest) =
+            self.cipher.open_in_place(nonce, Aad::from(database), &mut text).ok()?.split_first_chunk()?;
+        let (key, value) = rest.split_at_checked(u32::from_le_bytes(*key_len) as usize)?;
+        Some(RawRecord { key: key.to_vec(), value: value.to_vec() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_opens_only_undamaged_with_its_key_and_in_its_database() {
+        let (key, record) = (Key::new(b"one"), RawRecord { key: b"USER_ann".into(), value: b"hash".into() });
+        let [row, again] = [(); 2].map(|()| key.seal("passdb.tdb", &record));
+        assert!(row.id == again.id && row.sealed != again.sealed);
+        assert_eq!(key.open("passdb.tdb", &row.sealed), Some(record));
+        assert_eq!(key.open("secrets.tdb", &row.sealed), None);
+        assert_eq!(Key::new(b"other").open("passdb.tdb", &row.sealed), None);
+        for at in 0..row.sealed.len() {
+            let mut damaged = row.sealed.to_vec();
+            damaged[at] ^= 1;
+            assert_eq!(key.open("passdb.tdb", &damaged), None);
+            assert_eq!(key.open("passdb.tdb", &row.sealed[..at]), None);
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! `clusterd` serves Samba's clustering socket in the place of ctdbd. `docs/internals/clusterd.md` explains
+//! the design.
+//!
+//! It is a process of its own, because every process of Samba exits when this socket closes. It has no Raft
+//! and takes no decisions about membership: its sidecar sends it the replicated state, and commits its
+//! proposals. One start of the process is one member. It exits when it is evicted.
+//!
+//! | module | what |
+//! |---|---|
+//! | `server` | one event loop: Samba's requests, the messages of members, the sidecar's updates |
+//! | `records` | runs `protocol` for each volatile record, under its chain lock |
+//! | `protocol` | who owns a volatile record. Pure, and checked by `tests/record-model` |
+//! | `persistent`, [`transfer`] | the files of the persistent databases; import and export |
+//! | `link`, `handshake` | ordered, lossless channels between members |
+//! | `connection`, `packet`, `key` | frames; Samba's packets; encryption |
+//!
+//! Left out: recoveries, bans, read-only copies, event scripts, and the controls of the `ctdb` command.
+
+#![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
+
+mod connection;
+mod handshake;
+mod key;
+mod link;
+mod packet;
+mod persistent;
+mod protocol;
+mod records;
+mod server;
+pub mod transfer;
+
+use std::path::PathBuf;
+
+pub use connection::{Stream, codec};
+pub use handshake::Network;
+pub use key::Key;
+pub use server::Server;
+
+/// The highest node id. Samba uses the id as its node number, and reserves higher numbers.
+pub const NODE_ID_MAX: u64 = 0xEFFF_FFFF;
+
+/// Where a `clusterd` keeps its files.
+#[derive(Clone, Debug)]
+pub struct Paths {
+    /// The run directory of the sidecar, in memory.
+    pub run_dir: PathBuf,
+    /// The directory for this node's copies of the persistent databases, on a local disk.
+    pub data_dir: PathBuf,
+}
+
+impl Paths {
+    /// The value of `ctdbd socket` in `smb.conf`.
+    #[must_use]
+    pub fn samba_socket(&self) -> PathBuf {
+        self.run_dir.join("ctdbd.socket")
+    }
+
+    /// The socket to which the sidecar connects.
+    #[must_use]
+    pub fn control_socket(&self) -> PathBuf {
+        self.volatile().join("control")
+    }
+
+    /// The datagram socket through which the sidecar passes the connections of other members.
+    #[must_use]
+    pub fn peers_socket(&self) -> PathBuf {
+        self.volatile().join("peers")
+    }
+
+    /// The directory that each start empties.
+    fn volatile(&self) -> PathBuf {
+        self.run_dir.join("clusterd")
+    }
+
+    /// A symbolic link to the newest complete copy of the persistent databases.
+    fn current(&self) -> PathBuf {
+        self.data_dir.join("current")
+    }
+}

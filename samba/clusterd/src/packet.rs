@@ -1,0 +1,262 @@
+//! The server's side of the packets on ctdbd's socket. `samba/src/ctdb/packet.rs` describes their header.
+//!
+//! Packets are given without their leading length. Numbers are in native byte order.
+
+use std::net::IpAddr;
+
+use anyhow::{Context, bail, ensure};
+use prost::bytes::Buf;
+use samba::tdb::RawRecord;
+
+const MAGIC: u32 = 0x4354_4442;
+const VERSION: u32 = 1;
+
+/// The destination that means the sender's own node. Higher ones, except [`NO_NODE`], mean all nodes.
+pub(crate) const CURRENT_NODE: u32 = 0xF000_0001;
+pub(crate) const NO_NODE: u32 = u32::MAX;
+
+const REQ_CALL: u32 = 0;
+const REPLY_CALL: u32 = 1;
+const REQ_MESSAGE: u32 = 5;
+const REQ_CONTROL: u32 = 7;
+const REPLY_CONTROL: u32 = 8;
+
+/// The flag of a control to which no reply may be sent.
+const NO_REPLY: u32 = 1;
+
+/// The longest name of a database, in bytes.
+const NAME_LEN_MAX: usize = 128;
+
+/// The CRC-32 of a database's name. It must be the same on all nodes, because it names a lock.
+pub(crate) type DatabaseId = u32;
+
+pub(crate) fn database_id(name: &str) -> DatabaseId {
+    crc32fast::hash(name.as_bytes())
+}
+
+/// Checks that the name of a database is safe as the name of a file.
+pub(crate) fn check_name(name: &str) -> anyhow::Result<&str> {
+    let is_usual = |byte: u8| byte.is_ascii_graphic() && byte != b'/';
+    ensure!(
+        (1..=NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(is_usual),
+        "{name:?} is not the name of a database"
+    );
+    Ok(name)
+}
+
+#[derive(Debug)]
+pub(crate) struct Packet<'a> {
+    pub(crate) destination: u32,
+    /// The id to repeat in the reply. `None` if there must be no reply.
+    pub(crate) id: Option<u32>,
+    pub(crate) request: Request<'a>,
+}
+
+/// What the reply to a call contains. Every call moves the record to this node, even a read: `smbd` trusts
+/// its cached locks until the local file changes, which it does when the record leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Call {
+    Migrate,
+    Fetch,
+    FetchWithHeader,
+}
+
+#[derive(Debug)]
+pub(crate) enum Request<'a> {
+    Call { call: Call, database: DatabaseId, key: &'a [u8] },
+    Message { srvid: u64, data: &'a [u8] },
+    Register(u64),
+    Deregister(u64),
+    Attach { name: &'a str, is_persistent: bool },
+    ProcessExists { pid: u32, srvid: Option<u64> },
+    ScheduleForDeletion { database: DatabaseId, key: &'a [u8] },
+    Traverse { database: DatabaseId, id: u32, srvid: u64 },
+    Commit { database: DatabaseId, records: Vec<RawRecord> },
+    Query(Query),
+}
+
+/// A control that changes nothing.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Query {
+    Path(DatabaseId),
+    Name(DatabaseId),
+    OpenFlags(DatabaseId),
+    Databases,
+    Pnn,
+    Pid,
+    Uptime,
+    NodeMap,
+    VnnMap,
+    PublicAddresses,
+    /// The status 0 is all that Samba needs.
+    Nothing,
+    Unsupported(u32),
+}
+
+impl<'a> Packet<'a> {
+    pub(crate) fn parse(mut bytes: &'a [u8]) -> anyhow::Result<Self> {
+        let [magic, version, _generation, operation, destination, _source, id] = numbers(&mut bytes)?;
+        ensure!((magic, version) == (MAGIC, VERSION), "this is not version {VERSION} of CTDB's protocol");
+        let (request, has_reply) = match operation {
+            REQ_CALL => {
+                let [_flags, database, function, _hops, key_len, _data_len] = numbers(&mut bytes)?;
+                let call = match function {
+                    0xFF00_0001 => Call::Migrate,
+                    0xFF00_0002 => Call::Fetch,
+                    0xFF00_0003 => Call::FetchWithHeader,
+                    other => bail!("unknown call {other:#x}"),
+                };
+                (Request::Call { call, database, key: take(&mut bytes, key_len)? }, true)
+            }
+            REQ_MESSAGE => {
+                let (srvid, len) = (bytes.try_get_u64_ne()?, bytes.try_get_u32_ne()?);
+                (Request::Message { srvid, data: take(&mut bytes, len)? }, false)
+            }
+            REQ_CONTROL => {
+                let ([opcode, _padding], srvid) = (numbers(&mut bytes)?, bytes.try_get_u64_ne()?);
+                let [_client, flags, len] = numbers(&mut bytes)?;
+                (control(opcode, srvid, take(&mut bytes, len)?)?, flags & NO_REPLY == 0)
+            }
+            other => bail!("unknown operation {other}"),
+        };
+        Ok(Self { destination, id: has_reply.then_some(id), request })
+    }
+}
+
+/// The opcodes are those of CTDB's `enum ctdb_controls`.
+fn control(opcode: u32, srvid: u64, mut data: &[u8]) -> anyhow::Result<Request<'_>> {
+    Ok(match opcode {
+        0 | 151 => Request::ProcessExists { pid: data.try_get_u32_ne()?, srvid: data.try_get_u64_ne().ok() },
+        18 | 61 => {
+            let name = check_name(str::from_utf8(data)?.trim_end_matches('\0'))?;
+            Request::Attach { name, is_persistent: opcode == 61 }
+        }
+        20 => {
+            let [database, id] = numbers(&mut data)?;
+            Request::Traverse { database, id, srvid: data.try_get_u64_ne()? }
+        }
+        23 => Request::Register(srvid),
+        24 => Request::Deregister(srvid),
+        119 => {
+            let [database, count] = numbers(&mut data)?;
+            let records = (0..count).map(|_| parse_record(&mut data)).collect::<Result<_, _>>()?;
+            Request::Commit { database, records }
+        }
+        128 => {
+            // Padding and the record's header are in between.
+            let [database, .., key_len] = numbers::<9>(&mut data)?;
+            Request::ScheduleForDeletion { database, key: take(&mut data, key_len)? }
+        }
+        query => Request::Query(match query {
+            4 => Query::Path(data.try_get_u32_ne()?),
+            5 => Query::VnnMap,
+            9 => Query::Databases,
+            25 => Query::Name(data.try_get_u32_ne()?),
+            30 => Query::Pid,
+            35 => Query::Pnn,
+            69 => Query::Uptime,
+            90 => Query::PublicAddresses,
+            91 => Query::NodeMap,
+            149 => Query::OpenFlags(data.try_get_u32_ne()?),
+            // GET_RECMODE: there are no recoveries. ENABLE_SEQNUM: it always is. SET_DB_READONLY: copies are
+            // optional. TCP_CLIENT and its counterparts: the sidecar sends the tickle ACKs. PUSH_RECORD: a
+            // claim reads the persistent backup instead.
+            15 | 26 | 129 | 44 | 159 | 160 | 162 => Query::Nothing,
+            other => Query::Unsupported(other),
+        }),
+    })
+}
+
+fn numbers<const N: usize>(bytes: &mut &[u8]) -> anyhow::Result<[u32; N]> {
+    let mut taken = take(bytes, 4 * N as u32)?;
+    Ok(std::array::from_fn(|_| taken.get_u32_ne()))
+}
+
+fn take<'a>(bytes: &mut &'a [u8], len: u32) -> anyhow::Result<&'a [u8]> {
+    bytes.split_off(..len as usize).context("the packet is truncated")
+}
+
+fn parse_record(bytes: &mut &[u8]) -> anyhow::Result<RawRecord> {
+    let [_len, _id, key_len, value_len] = numbers(bytes)?;
+    Ok(RawRecord { key: take(bytes, key_len)?.to_vec(), value: take(bytes, value_len)?.to_vec() })
+}
+
+/// A record in a traverse or a transaction. `stored` begins with the record's header.
+pub(crate) fn record(id: u32, key: &[u8], stored: &[u8]) -> Vec<u8> {
+    let [key_len, value_len] = [key.len() as u32, stored.len() as u32];
+    joined(&[16 + key_len + value_len, id, key_len, value_len], &[key, stored])
+}
+
+/// Some numbers, and then some bytes.
+pub(crate) fn joined(numbers: &[u32], rest: &[&[u8]]) -> Vec<u8> {
+    let mut bytes: Vec<_> = numbers.iter().flat_map(|number| number.to_ne_bytes()).collect();
+    rest.iter().for_each(|part| bytes.extend_from_slice(part));
+    bytes
+}
+
+/// Samba reads neither the generation nor the destination of a packet.
+fn packet(operation: u32, source: u32, id: u32, body: &[&[u8]]) -> Vec<u8> {
+    joined(&[MAGIC, VERSION, 0, operation, CURRENT_NODE, source, id], body)
+}
+
+pub(crate) fn call_reply(id: u32, data: &[u8]) -> Vec<u8> {
+    packet(REPLY_CALL, CURRENT_NODE, id, &[&[0; 4], &(data.len() as u32).to_ne_bytes(), data])
+}
+
+pub(crate) fn control_reply(id: u32, status: i32, data: &[u8]) -> Vec<u8> {
+    packet(
+        REPLY_CONTROL,
+        CURRENT_NODE,
+        id,
+        &[&status.to_ne_bytes(), &(data.len() as u32).to_ne_bytes(), &[0; 4], data],
+    )
+}
+
+pub(crate) fn message(source: u32, srvid: u64, data: &[u8]) -> Vec<u8> {
+    packet(REQ_MESSAGE, source, 0, &[&srvid.to_ne_bytes(), &(data.len() as u32).to_ne_bytes(), data])
+}
+
+/// A count, and that many items.
+pub(crate) fn list(items: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
+    let items: Vec<_> = items.into_iter().collect();
+    joined(&[items.len() as u32], &[&items.concat()])
+}
+
+/// A `struct sockaddr_in` or `struct sockaddr_in6` of Linux, without a port.
+pub(crate) fn socket_address(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => [&2_u16.to_ne_bytes()[..], &[0; 2], &address.octets(), &[0; 20]].concat(),
+        IpAddr::V6(address) => [&10_u16.to_ne_bytes()[..], &[0; 6], &address.octets(), &[0; 4]].concat(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn control(opcode: u32, data: &[u8]) -> Vec<u8> {
+        packet(REQ_CONTROL, 0, 1, &[&joined(&[opcode, 0, 0, 0, 0, 0, data.len() as u32], &[data])])
+    }
+
+    #[test]
+    fn a_name_cannot_leave_the_directory() {
+        assert!(Packet::parse(&control(61, b"passdb.tdb\0")).is_ok());
+        for name in ["../passwd\0", "\0", "a\0b\0", &"x".repeat(200)] {
+            assert!(Packet::parse(&control(61, name.as_bytes())).is_err(), "{name}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_control_is_parsed_or_refused_and_a_truncated_one_is_refused(
+            opcode in prop_oneof![Just(119), Just(128), 0..170_u32],
+            data in proptest::collection::vec(prop_oneof![Just(0), any::<u8>()], 0..80),
+        ) {
+            let bytes = control(opcode, &data);
+            prop_assert!(Packet::parse(&bytes).ok().is_none_or(|packet| packet.id == Some(1)));
+            prop_assert!((0..bytes.len()).all(|len| Packet::parse(&bytes[..len]).is_err()));
+        }
+    }
+}

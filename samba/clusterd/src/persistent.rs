@@ -1,0 +1,200 @@
+//! This node's copies of the persistent databases, which Samba reads without asking.
+//!
+//! Each start builds new files from the replicated state, so a node that was away brings nothing back. The
+//! files are synced all the same: `holdfast quorum force` discards the state, and the first member then
+//! commits its files as the initial contents. The files of each earlier origin are kept as a backup.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use anyhow::Context;
+use frame::CtdbFlags;
+use proto::pb::storage::v1 as pb;
+use rustix::process::{Pid, Signal, kill_process};
+use samba::ctdb::{Pnn, RecordHeader};
+use samba::tdb::{RawRecord, Tdb, TdbFile};
+use statedb::Instance;
+use tracing::error;
+
+use crate::Paths;
+use crate::key::Key;
+
+/// The key of the record that counts the transactions of a database.
+const SEQUENCE_KEY: &[u8] = b"__db_sequence_number__\0";
+
+/// Contents are committed in parts of about this many bytes. A log entry has at most 1 MiB.
+const PART_LEN: usize = 256 << 10;
+
+/// What encryption and framing add to a record, in bytes.
+const SEALED_OVERHEAD: usize = 64;
+
+/// The name of the volatile database whose records Samba 4.25 backs up in this one, for persistent handles.
+pub(crate) fn backed_up(name: &str) -> Option<String> {
+    name.strip_suffix("_persistent.tdb").map(|stem| format!("{stem}.tdb"))
+}
+
+/// Some or all records of a database, without CTDB's headers. An empty value deletes a record.
+#[derive(Debug, Default)]
+pub(crate) struct Contents {
+    pub(crate) sequence: u64,
+    pub(crate) records: Vec<RawRecord>,
+}
+
+impl Contents {
+    /// Removes the headers, and takes the sequence number out.
+    pub(crate) fn of_stored(stored: Vec<RawRecord>) -> anyhow::Result<Self> {
+        let mut contents = Self::default();
+        for RawRecord { key, value } in stored {
+            let value = value.get(frame::CTDB_HEADER_LEN..).context("a record has no CTDB header")?;
+            match key == SEQUENCE_KEY {
+                true => {
+                    contents.sequence =
+                        u64::from_ne_bytes(value.try_into().context("a sequence number is damaged")?)
+                }
+                false => contents.records.push(RawRecord { key, value: value.to_vec() }),
+            }
+        }
+        Ok(contents)
+    }
+
+    /// The inverse of [`Self::of_stored`].
+    pub(crate) fn stored(&self) -> Vec<RawRecord> {
+        let header = RecordHeader::new(self.sequence, Pnn(0), CtdbFlags(0));
+        let sequence = RawRecord { key: SEQUENCE_KEY.into(), value: self.sequence.to_ne_bytes().into() };
+        let stored = |it: &RawRecord| RawRecord {
+            key: it.key.clone(),
+            value: [header.as_bytes(), &it.value].concat(),
+        };
+        self.records.iter().chain([&sequence]).map(stored).collect()
+    }
+
+    /// Reads a file. Returns the name of its database too. A name like `passdb.tdb.0` means that the records
+    /// have headers.
+    pub(crate) fn read(libtdb: &Tdb, path: &Path) -> anyhow::Result<(String, Self)> {
+        let file = path.file_name().unwrap_or_default().to_string_lossy();
+        let records = TdbFile::read_persistent(libtdb, path)?;
+        let (name, mut contents) = match file.rsplit_once('.').filter(|(_, node)| node.parse::<u32>().is_ok())
+        {
+            Some((name, _)) => (name, Self::of_stored(records).with_context(|| path.display().to_string())?),
+            None => (&*file, Self { sequence: 0, records }),
+        };
+        contents.records.retain(|record| !record.value.is_empty() && record.key != SEQUENCE_KEY);
+        Ok((name.to_owned(), contents))
+    }
+
+    /// Splits the records into the transactions that follow the sequence number `after`.
+    pub(crate) fn parts(self, after: u64) -> Vec<Self> {
+        let (mut parts, mut len) = (Vec::<Self>::new(), 0);
+        for record in self.records {
+            let own_len = record.key.len() + record.value.len() + SEALED_OVERHEAD;
+            len += own_len;
+            match parts.last_mut().filter(|_| len <= PART_LEN) {
+                Some(part) => part.records.push(record),
+                None => {
+                    parts.push(Self { sequence: after + 1 + parts.len() as u64, records: vec![record] });
+                    len = own_len;
+                }
+            }
+        }
+        parts
+    }
+
+    pub(crate) fn seal(&self, database: &str, key: &Key) -> statedb::Transaction {
+        let rows = self.records.iter().map(|record| key.seal(database, record)).collect();
+        statedb::Transaction { database: database.into(), sequence: self.sequence, id: rand::random(), rows }
+    }
+}
+
+/// Reads the newest complete copy of each database. There are none before the first start.
+pub(crate) fn read_current(libtdb: &Tdb, paths: &Paths) -> anyhow::Result<BTreeMap<String, Contents>> {
+    let current = paths.current();
+    let cannot_read = || format!("cannot read {}", current.display());
+    if !current.try_exists().with_context(cannot_read)? {
+        return Ok(BTreeMap::new());
+    }
+    let mut databases = BTreeMap::new();
+    for file in fs::read_dir(&current).with_context(cannot_read)? {
+        let file = file?;
+        // A file is synced only by its first transaction.
+        if file.metadata()?.len() != 0 {
+            databases.extend([Contents::read(libtdb, &file.path())?]);
+        }
+    }
+    Ok(databases)
+}
+
+/// The directory of one start, in a cluster whose contents come from `origin`.
+pub(crate) fn directory(paths: &Paths, origin: Instance, own: Instance) -> PathBuf {
+    let [origin, own] = [origin, own].map(|instance| u128::from_le_bytes(instance.0) as u64);
+    paths.data_dir.join(format!("{origin:016x}.{own:016x}"))
+}
+
+/// Makes a complete [`directory`] the current one, and removes the others with the same origin.
+pub(crate) fn make_current(paths: &Paths, directory: &Path) -> std::io::Result<()> {
+    let link = directory.with_added_extension("link");
+    symlink(directory.file_name().unwrap_or_default(), &link)?;
+    fs::rename(link, paths.current())?;
+    File::open(&paths.data_dir)?.sync_all()?;
+    for other in fs::read_dir(&paths.data_dir)? {
+        let other = other?.path();
+        if other != directory && other.file_prefix() == directory.file_prefix() {
+            fs::remove_dir_all(other)?;
+        }
+    }
+    Ok(())
+}
+
+/// Kills the process for whose file lock this one waits, such as `net idmap dump` with a blocked output.
+pub(crate) fn kill_blocking_reader() {
+    let (locks, own) =
+        (fs::read_to_string("/proc/locks").unwrap_or_default(), std::process::id().to_string());
+    // Each lock is followed by its waiters: see proc_locks(5).
+    let mut holder = None;
+    for line in locks.lines() {
+        match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [_, "->", _, _, _, waiter, ..] => {
+                if let Some(pid) = holder.filter(|pid| waiter == own && *pid > 0).and_then(Pid::from_raw) {
+                    let result = kill_process(pid, Signal::KILL);
+                    error!(?pid, ?result, "killing a process that keeps a persistent database locked");
+                }
+            }
+            [_, _, _, _, pid, ..] => holder = pid.parse().ok(),
+            _ => holder = None,
+        }
+    }
+}
+
+/// A committed change that is not in its file yet.
+pub(crate) struct Write {
+    pub(crate) file: Arc<Mutex<TdbFile>>,
+    pub(crate) transaction: pb::Transaction,
+    pub(crate) replaces_all: bool,
+}
+
+/// A change that is in its file.
+pub(crate) struct Written {
+    pub(crate) database: String,
+    pub(crate) records: Vec<RawRecord>,
+    pub(crate) replaces_all: bool,
+}
+
+impl Write {
+    /// Blocks until the file's readers are done, and the disk has the change.
+    pub(crate) fn run(self, key: &Key) -> anyhow::Result<Written> {
+        let Self { file, transaction: pb::Transaction { database, sequence, rows, .. }, replaces_all } = self;
+        let records: Option<_> = rows.iter().map(|row| key.open(&database, &row.sealed)).collect();
+        let records = records.with_context(|| format!("cannot decrypt a row of {database}"))?;
+        let contents = Contents { sequence, records };
+        let mut stored = contents.stored();
+        stored
+            .iter_mut()
+            .filter(|it| it.value.len() == frame::CTDB_HEADER_LEN)
+            .for_each(|it| it.value.clear());
+        let committed = file.lock().unwrap_or_else(PoisonError::into_inner).commit(&stored, replaces_all);
+        committed.context("cannot write a persistent database; is its file system full?")?;
+        Ok(Written { database, records: contents.records, replaces_all })
+    }
+}

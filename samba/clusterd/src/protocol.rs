@@ -1,0 +1,245 @@
+//! The ownership of one volatile record, as one member sees it. No clock, no I/O and no timeouts.
+//!
+//! A member that lacks a record *claims* it from all others. Each gives up its ownership, keeps its copy, and
+//! returns it. The claimant stores the newest copy as its own. Competing claims are ordered as in Ricart and
+//! Agrawala's mutual exclusion (1981).
+//!
+//! The caller provides ordered channels. It holds a message back until it has the sender's view, and drops
+//! the messages of removed members.
+//!
+//! # What must stay true
+//!
+//! - At most one living member owns the record.
+//! - The newest copy on a living member has exactly the current entries of all living members. A process
+//!   changes its entries only while its member owns the record.
+
+/// A member, named by the view that its join began.
+pub(crate) type MemberId = u64;
+
+/// The low bits of a record sequence number. The high bits are the view in which it was assigned.
+pub(crate) const CLOCK_BITS: u32 = 40;
+
+/// One membership.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct View {
+    pub(crate) number: u64,
+    pub(crate) own: MemberId,
+    pub(crate) peers: Vec<MemberId>,
+}
+
+/// A record in this member's file. The default `V` is the value of a deleted record.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Record<V> {
+    /// The record sequence number. Samba changes the value of an owned record without changing this number.
+    pub(crate) rsn: u64,
+    pub(crate) role: Role,
+    pub(crate) value: V,
+}
+
+/// Whether this member owns a record, and what other members had when it claimed the record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Role {
+    Copy,
+    /// No other member has a copy.
+    SoleOwner,
+    /// All copies are empty.
+    Owner,
+    /// Other members may use the record, so changes are written through to their copies.
+    SharingOwner,
+}
+
+/// A request to all peers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Request {
+    /// Give up the record. Claims are ordered by view, clock and member.
+    Claim { view: u64, clock: u64 },
+    /// The first round of vacuuming: empty a copy that is older than this number.
+    Clear(u64),
+    /// The second round: delete such a copy.
+    Delete(u64),
+}
+
+/// A message about the record. `round` pairs a response with its request.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Message<V> {
+    Request {
+        round: u64,
+        request: Request,
+    },
+    /// For a claim, `copy` has the sequence number and the value of the sender's copy.
+    Done {
+        round: u64,
+        copy: Option<(u64, V)>,
+    },
+    /// The owner, whose record has this number, changes the value.
+    Overwrite {
+        rsn: u64,
+        value: V,
+    },
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Input<V> {
+    /// A process needs the record.
+    Want,
+    /// Remove the record from all members, if it is owned and empty.
+    Vacuum,
+    /// The view has changed, or the record has been used after a claim.
+    Poll,
+    Receive(MemberId, Message<V>),
+}
+
+/// What one step reads and changes.
+pub(crate) struct Step<'a, V> {
+    pub(crate) view: &'a View,
+    /// The member's logical clock, which all its records share.
+    pub(crate) clock: &'a mut u64,
+    pub(crate) record: &'a mut Option<Record<V>>,
+    pub(crate) outgoing: &'a mut Vec<(MemberId, Message<V>)>,
+}
+
+/// The requests in progress.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Machine<V> {
+    round: Option<Round<V>>,
+    /// The claims of peers that come after this member's own, with their rounds.
+    deferred: Vec<(MemberId, u64)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Round<V> {
+    id: u64,
+    view: u64,
+    request: Request,
+    waiting: Vec<MemberId>,
+    newest: (u64, V),
+    role: Role,
+}
+
+impl<V> Record<V> {
+    pub(crate) fn is_owned(&self) -> bool {
+        self.role != Role::Copy
+    }
+}
+
+impl<V: Clone + Default + PartialEq> Machine<V> {
+    /// Whether this state can be dropped.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.round.is_none() && self.deferred.is_empty()
+    }
+
+    /// Takes one step. If it completes a claim, returns the sequence number of the newest copy, or 0. The
+    /// caller then lets its process use the record, and follows with [`Input::Poll`].
+    pub(crate) fn step(&mut self, input: Input<V>, step: &mut Step<'_, V>) -> Option<u64> {
+        // A member may have taken the record from a dead one after it responded. So all are asked again.
+        if let Some(round) = self.round.take_if(|round| round.view != step.view.number) {
+            self.ask(round.request, step);
+        }
+        if self.claim().is_none() {
+            self.deferred.drain(..).for_each(|(peer, round)| step.give_up(peer, round));
+        }
+        match input {
+            Input::Want if self.claim().is_none() && !step.record.as_ref().is_some_and(Record::is_owned) => {
+                self.ask(Request::Claim { view: step.view.number, clock: *step.clock + 1 }, step);
+            }
+            Input::Vacuum if self.round.is_none() => match step.owned_and_empty() {
+                Some((_, Role::SoleOwner)) => *step.record = None,
+                // Without the first round, a death between two deletions would uncover an older copy.
+                Some((rsn, _)) => self.ask(Request::Clear(rsn), step),
+                None => {}
+            },
+            Input::Receive(peer, message) => self.receive(peer, message, step),
+            Input::Want | Input::Vacuum | Input::Poll => {}
+        }
+        self.finish(step)
+    }
+
+    /// The view and the clock of this member's claim.
+    fn claim(&self) -> Option<(u64, u64)> {
+        match self.round.as_ref()?.request {
+            Request::Claim { view, clock } => Some((view, clock)),
+            Request::Clear(_) | Request::Delete(_) => None,
+        }
+    }
+
+    fn ask(&mut self, request: Request, step: &mut Step<'_, V>) {
+        *step.clock += 1;
+        let (id, view, waiting) = (*step.clock, step.view.number, step.view.peers.clone());
+        step.outgoing.extend(waiting.iter().map(|peer| (*peer, Message::Request { round: id, request })));
+        self.round =
+            Some(Round { id, view, request, waiting, newest: (0, V::default()), role: Role::SoleOwner });
+    }
+
+    fn receive(&mut self, peer: MemberId, message: Message<V>, step: &mut Step<'_, V>) {
+        match message {
+            Message::Request { round, request: Request::Claim { view, clock } } => {
+                *step.clock = clock.max(*step.clock);
+                match self.claim() {
+                    Some(own) if (own, step.view.own) < ((view, clock), peer) => {
+                        self.deferred.push((peer, round))
+                    }
+                    _ => step.give_up(peer, round),
+                }
+            }
+            Message::Request { round, request: request @ (Request::Clear(rsn) | Request::Delete(rsn)) } => {
+                step.replace_older(rsn, (request == Request::Clear(rsn)).then(V::default));
+                step.outgoing.push((peer, Message::Done { round, copy: None }));
+            }
+            Message::Overwrite { rsn, value } => step.replace_older(rsn, Some(value)),
+            Message::Done { round, copy } => {
+                let Some(round) = self.round.as_mut().filter(|current| current.id == round) else { return };
+                round.waiting.retain(|other| *other != peer);
+                let Some((rsn, value)) = copy else { return };
+                round.role =
+                    round.role.max(if value == V::default() { Role::Owner } else { Role::SharingOwner });
+                if rsn > round.newest.0 {
+                    round.newest = (rsn, value);
+                }
+            }
+        }
+    }
+
+    fn finish(&mut self, step: &mut Step<'_, V>) -> Option<u64> {
+        loop {
+            let Round { request, newest, role, .. } = self.round.take_if(|round| round.waiting.is_empty())?;
+            let still_empty = step.owned_and_empty().map(|(rsn, _)| rsn);
+            match request {
+                Request::Claim { .. } => {
+                    let own = step.record.take().filter(|own| own.rsn > newest.0);
+                    let (newest, value) = own.map_or(newest, |own| (own.rsn, own.value));
+                    // Higher than any number that a dead member has assigned. The number below is left free
+                    // for `replace_older`.
+                    *step.clock = newest.max(*step.clock).max(step.view.number << CLOCK_BITS) + 2;
+                    *step.record = Some(Record { rsn: *step.clock, role, value });
+                    return Some(newest);
+                }
+                Request::Clear(rsn) if still_empty == Some(rsn) => self.ask(Request::Delete(rsn), step),
+                Request::Delete(rsn) if still_empty == Some(rsn) => *step.record = None,
+                Request::Clear(_) | Request::Delete(_) => {}
+            }
+        }
+    }
+}
+
+impl<V: Clone + Default + PartialEq> Step<'_, V> {
+    fn owned_and_empty(&self) -> Option<(u64, Role)> {
+        let record = self.record.as_ref().filter(|record| record.is_owned() && record.value == V::default());
+        record.map(|record| (record.rsn, record.role))
+    }
+
+    /// Responds to a claim. The copy stays, because the claimant may die with the record.
+    fn give_up(&mut self, peer: MemberId, round: u64) {
+        let copy = self.record.as_ref().map(|record| (record.rsn, record.value.clone()));
+        self.record.iter_mut().for_each(|record| record.role = Role::Copy);
+        self.outgoing.push((peer, Message::Done { round, copy }));
+    }
+
+    /// Replaces or deletes a copy that is older than the owner's record. The copy stays older, because Samba
+    /// may change the owner's record again under the same number.
+    fn replace_older(&mut self, rsn: u64, value: Option<V>) {
+        *self.clock = rsn.max(*self.clock);
+        if self.record.as_ref().is_some_and(|record| !record.is_owned() && record.rsn < rsn) {
+            *self.record = value.map(|value| Record { rsn: rsn - 1, role: Role::Copy, value });
+        }
+    }
+}

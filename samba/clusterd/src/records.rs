@@ -1,0 +1,430 @@
+//! The volatile databases: runs the [`protocol`](crate::protocol) for each record, under its chain lock.
+//!
+//! A process may hold a chain lock while it waits for another record, so this module never waits for one.
+//! The inputs of a record queue up instead, each with the view in which it arrived. To the protocol, that is
+//! the same as a slow member.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use frame::CtdbFlags;
+use samba::LibtdbError;
+use samba::ctdb::{MIGRATION_MARKER, Pnn, RecordHeader};
+use samba::records::ServerId;
+use samba::tdb::{ChainLock, RawRecord, TdbFile};
+use statedb::DatabaseMember;
+
+use crate::packet::{Call, DatabaseId, NO_NODE};
+use crate::protocol::{CLOCK_BITS, Input, Machine, MemberId, Message, Record, Role, Step, View};
+
+/// How long an empty record is kept, because its file may be opened again.
+const VACUUM_AFTER: Duration = Duration::from_secs(5);
+
+/// With more records than this to vacuum, the oldest are vacuumed early, so that the hash chains stay short.
+const VACUUM_BACKLOG_MAX: usize = 30_000;
+
+/// How many records are vacuumed or scanned between two other events.
+const STEP_LEN: usize = 256;
+
+/// For how many ticks the caches of `smbd` are invalidated after a record has left.
+const INVALIDATED_FOR_TICKS: u8 = 5;
+
+pub(crate) type RecordKey = (DatabaseId, Arc<[u8]>);
+
+/// The part of a record that moves between members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Value {
+    /// [`CtdbFlags::PERSISTENT`] and [`CtdbFlags::IN_PROGRESS`]. 0 if `bytes` is empty.
+    pub(crate) flags: u32,
+    pub(crate) bytes: Vec<u8>,
+}
+
+/// A call that waits for its record.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Waiter {
+    pub(crate) client: u64,
+    pub(crate) request: u32,
+    pub(crate) call: Call,
+    /// How long the record stays here for the caller, unless it is changed or [released](Records::release).
+    pub(crate) hold: Option<Duration>,
+}
+
+pub(crate) enum Output {
+    Send(MemberId, RecordKey, Message<Value>),
+    /// The data of the reply to a call.
+    Reply(Waiter, Vec<u8>),
+    /// A part of a scan.
+    Scanned {
+        database: DatabaseId,
+        purpose: Purpose,
+        records: Vec<(Arc<[u8]>, Record<Value>)>,
+        is_last: bool,
+    },
+}
+
+/// Why all records of a database are read.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Purpose {
+    /// This member has asked, in the request with this id.
+    Traverse(MemberId, u64),
+    /// A member was removed.
+    Departure,
+}
+
+#[derive(Default)]
+pub(crate) struct Records {
+    pub(crate) outputs: VecDeque<Output>,
+    /// How many claims have completed.
+    pub(crate) claims: u64,
+    pnn: u32,
+    clock: u64,
+    view: Arc<View>,
+    members: Vec<DatabaseMember>,
+    files: HashMap<DatabaseId, File>,
+    /// The committed values of the records of persistent handles.
+    backups: HashMap<RecordKey, Vec<u8>>,
+    active: HashMap<RecordKey, Active>,
+    /// The active records that are locked or held.
+    blocked: HashSet<RecordKey>,
+    /// Inputs that are due [`VACUUM_AFTER`] their time.
+    later: VecDeque<(Instant, RecordKey, Input<Value>)>,
+    scans: VecDeque<Scan>,
+}
+
+/// A scan in progress, with the keys that are left.
+type Scan = (DatabaseId, Purpose, VecDeque<Arc<[u8]>>);
+
+struct File {
+    tdb: TdbFile,
+    /// Samba neither creates nor removes a record. So a scan needs no traverse, which could block.
+    keys: HashSet<Arc<[u8]>>,
+    /// Counts down from [`INVALIDATED_FOR_TICKS`].
+    invalidations: u8,
+}
+
+#[derive(Default)]
+struct Active {
+    machine: Machine<Value>,
+    queue: VecDeque<(Arc<View>, Input<Value>, Option<Waiter>)>,
+    waiters: Vec<Waiter>,
+    /// Until when the record stays here if it keeps this value. Otherwise competing members could take it
+    /// from each other for ever, each before the other's process has run.
+    hold: Option<(Instant, Value)>,
+    /// The sequence number of the claimed copy, while that is in progress. Its writer may still be removed.
+    in_progress: Option<u64>,
+}
+
+impl Records {
+    pub(crate) fn new(pnn: u32) -> Self {
+        Self { pnn, ..Self::default() }
+    }
+
+    pub(crate) fn view(&self) -> &View {
+        &self.view
+    }
+
+    /// The number of records in all files.
+    pub(crate) fn len(&self) -> usize {
+        self.files.values().map(|file| file.keys.len()).sum()
+    }
+
+    pub(crate) fn attach(&mut self, database: DatabaseId, tdb: TdbFile) {
+        self.files.insert(database, File { tdb, keys: HashSet::new(), invalidations: 0 });
+    }
+
+    pub(crate) fn is_attached(&self, database: DatabaseId) -> bool {
+        self.files.contains_key(&database)
+    }
+
+    pub(crate) fn has(&self, (database, key): &RecordKey) -> bool {
+        self.files.get(database).is_some_and(|file| file.keys.contains(key))
+    }
+
+    pub(crate) fn set_view(&mut self, view: View, members: Vec<DatabaseMember>) -> Result<(), LibtdbError> {
+        if self.view.peers.iter().any(|peer| !view.peers.contains(peer)) {
+            for database in self.files.keys().copied().collect::<Vec<_>>() {
+                self.scan(database, Purpose::Departure);
+            }
+        }
+        (self.view, self.members) = (Arc::new(view), members);
+        self.active
+            .keys()
+            .cloned()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .try_for_each(|key| self.input(key, Input::Poll, None))
+    }
+
+    pub(crate) fn back_up(&mut self, database: DatabaseId, records: Vec<RawRecord>, replaces_all: bool) {
+        if replaces_all {
+            self.backups.retain(|(other, _), _| *other != database);
+        }
+        for RawRecord { key, value } in records {
+            match value.is_empty() {
+                true => self.backups.remove(&(database, key.into())),
+                false => self.backups.insert((database, key.into()), value),
+            };
+        }
+    }
+
+    /// The keys and values of the records of persistent handles.
+    pub(crate) fn backups(&self, database: DatabaseId) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let backups = self.backups.iter().filter(move |((other, _), _)| *other == database);
+        backups.map(|((_, key), value)| (&**key, &**value))
+    }
+
+    /// Queues an input, and handles it now if the record is free. [`Input::Want`] needs an attached database.
+    pub(crate) fn input(
+        &mut self,
+        key: RecordKey,
+        input: Input<Value>,
+        waiter: Option<Waiter>,
+    ) -> Result<(), LibtdbError> {
+        let mut active = self.active.remove(&key).unwrap_or_default();
+        active.queue.push_back((Arc::clone(&self.view), input, waiter));
+        self.run(key, active)
+    }
+
+    /// Handles an input in a few seconds, if the record still exists.
+    pub(crate) fn input_later(&mut self, key: RecordKey, input: Input<Value>) {
+        self.later.push_back((Instant::now(), key, input));
+    }
+
+    /// Ends the hold of a record, because its caller has gone on.
+    pub(crate) fn release(&mut self, key: &RecordKey) {
+        self.active.get_mut(key).into_iter().for_each(|active| active.hold = None);
+    }
+
+    pub(crate) fn scan(&mut self, database: DatabaseId, purpose: Purpose) {
+        let keys = self.files.get(&database).into_iter().flat_map(|file| &file.keys);
+        self.scans.push_back((
+            database,
+            purpose,
+            keys.filter(|key| &key[..] != MIGRATION_MARKER).cloned().collect(),
+        ));
+    }
+
+    /// Whether [`Self::retry`] and [`Self::background_step`] should be called again soon.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.blocked.is_empty() || !self.scans.is_empty() || self.is_vacuum_due(STEP_LEN)
+    }
+
+    /// Whether more than `count` inputs of [`Self::input_later`] are due.
+    fn is_vacuum_due(&self, count: usize) -> bool {
+        self.later.len() > VACUUM_BACKLOG_MAX + count
+            || self.later.get(count).is_some_and(|(at, ..)| at.elapsed() >= VACUUM_AFTER)
+    }
+
+    /// Tries the blocked records again.
+    pub(crate) fn retry(&mut self) -> Result<(), LibtdbError> {
+        for key in std::mem::take(&mut self.blocked) {
+            if let Some(active) = self.active.remove(&key) {
+                self.run(key, active)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Vacuums and scans a bounded number of records.
+    pub(crate) fn background_step(&mut self) -> Result<(), LibtdbError> {
+        // `smbd` reads the sequence number after the record. If the record has left in between, its cache
+        // would stay valid.
+        for file in self.files.values_mut().filter(|file| file.invalidations > 0) {
+            file.tdb.invalidate_caches();
+        }
+        for _ in 0..STEP_LEN {
+            let is_due = self.is_vacuum_due(0);
+            let Some((_, key, input)) = self.later.pop_front_if(|_| is_due) else { break };
+            if self.has(&key) {
+                self.input(key, input, None)?;
+            }
+        }
+        let Some((database, purpose, mut keys)) = self.scans.pop_front() else { return Ok(()) };
+        let mut records = Vec::new();
+        for _ in 0..STEP_LEN.min(keys.len()) {
+            let Some((key, file)) = keys.pop_front().zip(self.files.get_mut(&database)) else { break };
+            let read = try_lock(&mut file.tdb, &key)?.map(|mut lock| lock.fetch()).transpose()?;
+            match read {
+                Some(stored) => {
+                    records.extend(stored.and_then(|it| decode(&it, self.pnn)).map(|it| (key, it)))
+                }
+                None => keys.push_back(key),
+            }
+        }
+        self.outputs.push_back(Output::Scanned { database, purpose, records, is_last: keys.is_empty() });
+        if !keys.is_empty() {
+            self.scans.push_back((database, purpose, keys));
+        }
+        Ok(())
+    }
+
+    /// Forgets what has expired. Call it several times a second.
+    pub(crate) fn tick(&mut self) -> Result<(), LibtdbError> {
+        self.background_step()?;
+        self.files.values_mut().for_each(|file| file.invalidations = file.invalidations.saturating_sub(1));
+        let now = Instant::now();
+        self.active.retain(|_, active| {
+            active.hold.take_if(|(until, _)| *until <= now);
+            !active.is_idle()
+        });
+        Ok(())
+    }
+
+    fn run(&mut self, key: RecordKey, mut active: Active) -> Result<(), LibtdbError> {
+        // Most claims of peers are for records that this node lacks. They must not wait for a locked chain.
+        let stays_missing = !self.has(&key)
+            && active.machine.is_idle()
+            && active.queue.iter().all(|(_, input, _)| matches!(input, Input::Receive(..)));
+        match if stays_missing { None } else { self.files.remove(&key.0) } {
+            Some(mut file) => {
+                self.run_locked(&key, &mut active, &mut file)?;
+                self.files.insert(key.0, file);
+            }
+            None => self.take_steps(&key, &mut active, &mut None),
+        }
+        if !active.queue.is_empty() {
+            self.blocked.insert(key.clone());
+        }
+        if !active.is_idle() {
+            self.active.insert(key, active);
+        }
+        Ok(())
+    }
+
+    fn run_locked(
+        &mut self,
+        key: &RecordKey,
+        active: &mut Active,
+        file: &mut File,
+    ) -> Result<(), LibtdbError> {
+        let Some(mut lock) = try_lock(&mut file.tdb, &key.1)? else { return Ok(()) };
+        let before = lock.fetch()?.and_then(|stored| decode(&stored, self.pnn));
+        let (mut record, claims) = (before.clone(), self.claims);
+        self.take_steps(key, active, &mut record);
+        match &record {
+            _ if record == before => {}
+            Some(record) => {
+                lock.store(&encode(record, self.pnn))?;
+                file.keys.insert(Arc::clone(&key.1));
+            }
+            None => {
+                lock.delete()?;
+                file.keys.remove(&key.1);
+            }
+        }
+        let was_owned = before.is_some_and(|it| it.is_owned()) || self.claims != claims;
+        if was_owned && !record.is_some_and(|it| it.is_owned()) {
+            file.invalidations = INVALIDATED_FOR_TICKS;
+        }
+        Ok(())
+    }
+
+    fn take_steps(&mut self, key: &RecordKey, active: &mut Active, record: &mut Option<Record<Value>>) {
+        let (now, mut outgoing) = (Instant::now(), Vec::new());
+        active
+            .hold
+            .take_if(|(until, value)| *until <= now || record.as_ref().is_none_or(|it| it.value != *value));
+        while active.hold.is_none()
+            && let Some((view, input, waiter)) = active.queue.pop_front()
+        {
+            active.waiters.extend(waiter);
+            let mut step = Step { view: &view, clock: &mut self.clock, record, outgoing: &mut outgoing };
+            let claimed = active.machine.step(input, &mut step);
+            let in_progress = active.in_progress.take();
+            let Some(owned) = record.as_mut().filter(|record| record.is_owned()) else { continue };
+            if let Some(newest) = claimed.or(in_progress.filter(|_| owned.value.is_in_progress())) {
+                self.restore(key, newest, &mut owned.value);
+                active.in_progress = owned.value.is_in_progress().then_some(newest);
+            }
+            if claimed.is_some() {
+                self.claims += 1;
+                // Samba reports only the records that it has emptied.
+                if owned.value.bytes.is_empty() {
+                    self.input_later(key.clone(), Input::Vacuum);
+                }
+                if !active.machine.is_idle() {
+                    active.queue.push_front((view, Input::Poll, None));
+                }
+                let hold = active.waiters.iter().filter_map(|it| it.hold).max();
+                active.hold = hold.map(|hold| (now + hold, owned.value.clone()));
+            }
+            for waiter in active.waiters.drain(..) {
+                let data = match waiter.call {
+                    Call::Migrate => Vec::new(),
+                    Call::Fetch => owned.value.without_writer().to_vec(),
+                    Call::FetchWithHeader => encode(owned, self.pnn),
+                };
+                self.outputs.push_back(Output::Reply(waiter, data));
+            }
+        }
+        self.outputs
+            .extend(outgoing.into_iter().map(|(peer, message)| Output::Send(peer, key.clone(), message)));
+    }
+
+    /// Makes a claimed record agree with its backup. `newest` is the sequence number of the claimed copy. A
+    /// copy that is not empty is current, because the changes of persistent handles are written through.
+    fn restore(&self, key: &RecordKey, newest: u64, value: &mut Value) {
+        let writer = value.bytes.first_chunk().filter(|_| value.is_in_progress());
+        let writer = writer.map(|id| u64::from(ServerId::from_bytes(*id).vnn));
+        if self.members.iter().any(|it| Some(it.node.0) == writer && it.joined_at <= newest >> CLOCK_BITS) {
+            return;
+        }
+        let backup = self.backups.get(key);
+        let bytes = match (value.without_writer(), backup) {
+            ([], Some(backup)) => backup,
+            // Samba's own copying would overwrite records that are in use.
+            ([], None) if *key.1 == *MIGRATION_MARKER => &b"never\0"[..],
+            (bytes, _) => bytes,
+        };
+        *value = Value { bytes: bytes.to_vec(), flags: backup.map_or(0, |_| CtdbFlags::PERSISTENT) };
+    }
+}
+
+impl Active {
+    fn is_idle(&self) -> bool {
+        self.machine.is_idle() && self.queue.is_empty() && self.hold.is_none() && self.in_progress.is_none()
+    }
+}
+
+impl Value {
+    fn is_in_progress(&self) -> bool {
+        CtdbFlags(self.flags).has(CtdbFlags::IN_PROGRESS)
+    }
+
+    /// The value without the server id that precedes it while it is [in progress](CtdbFlags::IN_PROGRESS).
+    pub(crate) fn without_writer(&self) -> &[u8] {
+        self.bytes.get(CtdbFlags(self.flags).value_offset() - frame::CTDB_HEADER_LEN..).unwrap_or_default()
+    }
+}
+
+/// `None` if a process has locked the chain.
+fn try_lock<'a>(tdb: &'a mut TdbFile, key: &'a [u8]) -> Result<Option<ChainLock<'a>>, LibtdbError> {
+    match tdb.lock_chain(key, Duration::ZERO) {
+        Err(LibtdbError::ChainLockTimeout { .. }) => Ok(None),
+        locked => locked.map(Some),
+    }
+}
+
+fn decode(stored: &[u8], pnn: u32) -> Option<Record<Value>> {
+    let (header, _) = RecordHeader::split(stored)?;
+    let (flags, bytes) = (header.flags(), stored[frame::CTDB_HEADER_LEN..].to_vec());
+    let role = match header.master() == Pnn(pnn) {
+        false => Role::Copy,
+        true if flags.has(CtdbFlags::IS_SHARED) => Role::SharingOwner,
+        true if flags.has(CtdbFlags::HAS_COPIES) => Role::Owner,
+        true => Role::SoleOwner,
+    };
+    let flags = if bytes.is_empty() { 0 } else { flags.0 & (CtdbFlags::PERSISTENT | CtdbFlags::IN_PROGRESS) };
+    Some(Record { rsn: header.rsn(), role, value: Value { flags, bytes } })
+}
+
+fn encode(Record { rsn, role, value }: &Record<Value>, pnn: u32) -> Vec<u8> {
+    let (master, flags) = match role {
+        Role::Copy => (NO_NODE, 0),
+        Role::SoleOwner => (pnn, 0),
+        Role::Owner => (pnn, CtdbFlags::HAS_COPIES),
+        Role::SharingOwner => (pnn, CtdbFlags::HAS_COPIES | CtdbFlags::IS_SHARED),
+    };
+    [RecordHeader::new(*rsn, Pnn(master), CtdbFlags(flags | value.flags)).as_bytes(), &value.bytes].concat()
+}

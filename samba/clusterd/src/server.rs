@@ -1,0 +1,333 @@
+//! The event loop. It never waits for a lock, a disk or a reader: every new open in the cluster waits for it.
+//!
+//! Each submodule handles the events of one party: `clients` are the processes of Samba, `peers` the other
+//! members, and `sidecar` the source of the replicated state.
+
+mod clients;
+mod peers;
+mod sidecar;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::convert::Infallible;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::net::IpAddr;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+use std::{io, thread};
+
+use anyhow::{Context, ensure};
+use prost::bytes::BytesMut;
+use proto::pb::clusterd::v1 as pb;
+use samba::tdb::{OpenFlags, Tdb, TdbFile};
+use statedb::{DatabaseChange, DatabaseCluster, Instance, NodeId};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::error;
+
+use crate::Paths;
+use crate::connection::{Connection, Frames, Task, codec};
+use crate::handshake::{Identity, Network};
+use crate::key::Key;
+use crate::packet::{DatabaseId, check_name, database_id};
+use crate::persistent::{self, Written};
+use crate::records::Records;
+
+/// The interval of heartbeats and of status reports. Silence is counted in ticks, so a pause of this process
+/// is not taken for the silence of its peers.
+const TICK: Duration = Duration::from_millis(100);
+
+/// The pause before a locked record is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_micros(100);
+
+/// How many events may wait. Beyond that, no connection is read.
+const EVENTS_MAX: usize = 256;
+
+/// A `clusterd`.
+pub struct Server {
+    identity: Identity,
+    paths: Paths,
+    version: &'static str,
+    started_at: SystemTime,
+    libtdb: Tdb,
+    events: mpsc::Sender<Event>,
+    last_id: u64,
+
+    /// The replicated state whose transactions are in the files.
+    cluster: DatabaseCluster,
+    addresses: BTreeMap<u64, String>,
+    public_addresses: Vec<IpAddr>,
+    databases: BTreeMap<DatabaseId, Database>,
+    /// Where the persistent databases are. `None` until the cluster has its initial contents.
+    directory: Option<PathBuf>,
+    records: Records,
+
+    clients: HashMap<u64, clients::Client>,
+    /// Pairs of a srvid and a client that has registered it.
+    registered: BTreeSet<(u64, u64)>,
+    /// The connections that wait for this process to join, and since when.
+    early: VecDeque<(Instant, UnixStream)>,
+
+    peers: BTreeMap<Instance, peers::Peer>,
+    /// The messages that this member has sent to itself.
+    loopback: VecDeque<pb::PeerMessage>,
+    questions: BTreeMap<u64, (Vec<u64>, Question)>,
+
+    sidecar: sidecar::Sidecar,
+    /// The proposals without a decision. Those without a caller are this process's own.
+    proposals: BTreeMap<u64, (DatabaseChange, Option<Caller>)>,
+    /// The committed transactions, each with the revision that all members must reach before the reply.
+    committed: VecDeque<(u64, Caller)>,
+}
+
+struct Database {
+    name: String,
+    path: PathBuf,
+    flags: OpenFlags,
+    /// `None` for a volatile database, whose file is in [`Records`].
+    persistent: Option<Arc<Mutex<TdbFile>>>,
+}
+
+/// Where the reply to a control goes.
+#[derive(Clone, Copy, Debug)]
+struct Caller {
+    client: u64,
+    pid: u32,
+    request: Option<u32>,
+}
+
+/// A request that is complete when each asked member has answered, or is removed. There is no timeout.
+enum Question {
+    Exists(Caller, bool),
+    WriteThrough(u64),
+    Traverse {
+        client: u64,
+        database: DatabaseId,
+        id: u32,
+        srvid: u64,
+        newest: BTreeMap<Vec<u8>, pb::RecordCopy>,
+    },
+}
+
+enum Event {
+    NewClient(UnixStream),
+    NewSidecar(UnixStream),
+    NewPeer(Instance, Box<Frames>),
+    /// A frame of the connection with this id, or its end.
+    Client(u64, Option<BytesMut>),
+    Sidecar(u64, Option<BytesMut>),
+    Peer(u64, Option<BytesMut>),
+    /// The transactions of an update are in the files.
+    Updated(Box<pb::Update>, DatabaseCluster, Vec<Written>),
+    Decided(pb::Decision),
+    /// The files that this node had before, for a cluster without contents.
+    InitialContents(VecDeque<DatabaseChange>),
+    Failed(anyhow::Error),
+}
+
+/// Work that may block. Jobs run in order, on a thread of their own.
+type Job = Box<dyn FnOnce() -> anyhow::Result<Event> + Send>;
+
+impl Server {
+    /// Serves Samba until this member is evicted. `network` is called when Samba can connect. The caller
+    /// must end the process if a task or a thread panics.
+    ///
+    /// # Errors
+    ///
+    /// After an eviction, or if a file or a socket cannot be used. The process must then exit, which ends all
+    /// processes of Samba on this node.
+    pub async fn run(
+        node: NodeId,
+        key: Key,
+        paths: Paths,
+        version: &'static str,
+        network: impl FnOnce() -> io::Result<Network>,
+    ) -> anyhow::Result<Infallible> {
+        let _lock = prepare_directories(&paths)?;
+        let (events, inbox) = mpsc::channel(EVENTS_MAX);
+        let _listeners = [
+            listen(&paths, &paths.control_socket(), &events, Event::NewSidecar)?,
+            listen(&paths, &paths.samba_socket(), &events, Event::NewClient)?,
+        ];
+        let network = network().context("cannot listen for other members")?;
+        let ((jobs, queued), results) = (std::sync::mpsc::channel::<Job>(), events.clone());
+        let work = move || {
+            queued.iter().all(|job| results.blocking_send(job().unwrap_or_else(Event::Failed)).is_ok())
+        };
+        thread::Builder::new().name("databases".to_owned()).spawn(work)?;
+        let server = Self {
+            identity: Identity { node, instance: Instance(rand::random()), key: Arc::new(key) },
+            paths,
+            version,
+            started_at: SystemTime::now(),
+            libtdb: Tdb::load()?,
+            events,
+            last_id: 0,
+            cluster: DatabaseCluster::default(),
+            addresses: BTreeMap::new(),
+            public_addresses: Vec::new(),
+            databases: BTreeMap::new(),
+            directory: None,
+            records: Records::new(node.0.try_into()?),
+            clients: HashMap::new(),
+            registered: BTreeSet::new(),
+            early: VecDeque::new(),
+            peers: BTreeMap::new(),
+            loopback: VecDeque::new(),
+            questions: BTreeMap::new(),
+            sidecar: sidecar::Sidecar::new(jobs),
+            proposals: BTreeMap::new(),
+            committed: VecDeque::new(),
+        };
+        server.serve(inbox, network).await
+    }
+
+    async fn serve(
+        mut self,
+        mut inbox: mpsc::Receiver<Event>,
+        mut network: Network,
+    ) -> anyhow::Result<Infallible> {
+        let (mut events, mut tick_at) = (Vec::new(), Instant::now());
+        let mut timer = std::pin::pin!(sleep_until(tick_at));
+        loop {
+            tokio::select! {
+                _ = inbox.recv_many(&mut events, EVENTS_MAX) => events.drain(..).try_for_each(|event| self.handle(event))?,
+                Some((stream, node)) = network.incoming.recv() => {
+                    tokio::spawn(self.greet(async { Ok(stream) }, node, None));
+                }
+                () = &mut timer => {
+                    if Instant::now() >= tick_at {
+                        tick_at = Instant::now() + TICK;
+                        self.records.tick()?;
+                        self.tick_clients();
+                        self.tick_peers(&network);
+                        self.tick_sidecar();
+                    } else {
+                        self.records.background_step()?;
+                    }
+                    timer.as_mut().reset(tick_at);
+                }
+            }
+            self.records.retry()?;
+            self.exchange_messages()?;
+            self.reply_to_committed();
+            if self.records.has_work() {
+                let retry_at = timer.deadline().min(Instant::now() + RETRY_INTERVAL);
+                timer.as_mut().reset(retry_at);
+            }
+        }
+    }
+
+    fn handle(&mut self, event: Event) -> anyhow::Result<()> {
+        match event {
+            Event::NewClient(stream) if self.is_serving() => self.accept_client(stream),
+            Event::NewClient(stream) => self.early.push_back((Instant::now(), stream)),
+            Event::NewSidecar(stream) => self.accept_sidecar(stream),
+            Event::NewPeer(instance, frames) => self.accept_peer(instance, *frames),
+            Event::Client(client, Some(packet)) => self.on_packet(client, &packet)?,
+            Event::Client(client, None) => self.remove_client(client),
+            Event::Sidecar(connection, frame) => self.on_sidecar_frame(connection, frame)?,
+            Event::Peer(connection, frame) => self.on_peer_frame(connection, frame),
+            Event::Updated(update, cluster, written) => self.on_updated(*update, cluster, written)?,
+            Event::Decided(decision) => self.on_decided(decision)?,
+            Event::InitialContents(changes) => self.initialize(changes),
+            Event::Failed(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Samba's number of this node.
+    fn pnn(&self) -> u32 {
+        self.identity.node.0 as u32
+    }
+
+    fn has_joined(&self) -> bool {
+        self.records.view().own != 0
+    }
+
+    fn is_serving(&self) -> bool {
+        self.has_joined() && self.cluster.origin.is_some()
+    }
+
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    fn connection(&mut self, stream: UnixStream, event: fn(u64, Option<BytesMut>) -> Event) -> Connection {
+        Connection::new(self.next_id(), Frames::new(Box::new(stream), codec()), self.events.clone(), event)
+    }
+
+    /// Creates this node's file of a database, unless it exists.
+    fn attach(&mut self, name: &str, is_persistent: bool) -> anyhow::Result<&Database> {
+        let id = database_id(check_name(name)?);
+        if !self.databases.contains_key(&id) {
+            let (directory, flags) = match (is_persistent, persistent::backed_up(name)) {
+                (false, _) => (self.paths.volatile(), OpenFlags::volatile(&self.libtdb)),
+                // Handles must not outlive the replicated state, so their backups need no disk here.
+                (true, Some(_)) => (self.paths.volatile(), OpenFlags::UNSYNCED),
+                (true, None) => {
+                    (self.directory.clone().context("there are no contents yet")?, OpenFlags::PERSISTENT)
+                }
+            };
+            let path = directory.join(format!("{name}.{}", self.pnn()));
+            let (file, mut persistent) = (TdbFile::create(&self.libtdb, &path, flags)?, None);
+            match is_persistent {
+                true => persistent = Some(Arc::new(Mutex::new(file))),
+                false => self.records.attach(id, file),
+            }
+            self.databases.insert(id, Database { name: name.to_owned(), path, flags, persistent });
+        }
+        let database = &self.databases[&id];
+        let is_same = database.name == name && database.persistent.is_some() == is_persistent;
+        ensure!(is_same, "{name} conflicts with the attached database {}", database.path.display());
+        Ok(database)
+    }
+}
+
+/// Empties the directory of the volatile databases. Returns the lock that keeps a second `clusterd` out.
+fn prepare_directories(paths: &Paths) -> anyhow::Result<File> {
+    let create = |path: &Path, mode| {
+        let created = DirBuilder::new().recursive(true).mode(mode).create(path);
+        created.with_context(|| format!("cannot create {}", path.display()))
+    };
+    let volatile = paths.volatile();
+    create(&paths.run_dir, 0o755)?;
+    create(&paths.data_dir, 0o700)?;
+    create(&volatile, 0o700)?;
+    let lock = File::open(&volatile).with_context(|| format!("cannot open {}", volatile.display()))?;
+    lock.try_lock()
+        .with_context(|| format!("cannot lock {}; is another clusterd running?", volatile.display()))?;
+    lock.set_permissions(Permissions::from_mode(0o700))?;
+    let emptied = fs::read_dir(&volatile)?.try_for_each(|file| fs::remove_file(file?.path()));
+    emptied.with_context(|| format!("cannot empty {}", volatile.display()))?;
+    Ok(lock)
+}
+
+/// Accepts connections at a socket that no other user could ever reach.
+fn listen(
+    paths: &Paths,
+    path: &Path,
+    events: &mpsc::Sender<Event>,
+    event: fn(UnixStream) -> Event,
+) -> anyhow::Result<Task> {
+    let (private, events) = (paths.volatile().join("new"), events.clone());
+    let listener = UnixListener::bind(&private).and_then(|listener| {
+        fs::set_permissions(&private, Permissions::from_mode(0o600))?;
+        fs::rename(&private, path).map(|()| listener)
+    });
+    let listener = listener.with_context(|| format!("cannot listen at {}", path.display()))?;
+    Ok(Task::spawn(async move {
+        while !events.is_closed() {
+            match listener.accept().await {
+                Ok((stream, _)) => drop(events.send(event(stream)).await),
+                Err(error) => {
+                    error!(%error, "cannot accept a connection of Samba");
+                    sleep(TICK).await;
+                }
+            }
+        }
+    }))
+}

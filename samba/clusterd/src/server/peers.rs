@@ -1,0 +1,346 @@
+//! The messages between members.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use frame::CtdbFlags;
+use prost::Message as _;
+use prost::bytes::BytesMut;
+use proto::pb::clusterd::v1::peer_message::Kind;
+use proto::pb::clusterd::v1::to_sidecar::Message as ToSidecar;
+use proto::pb::clusterd::v1::{self as pb, PeerMessage};
+use samba::ctdb::{Pnn, RecordHeader};
+use samba::records::ServerId;
+use samba::tdb::RawRecord;
+use statedb::{DatabaseMember, Instance, Millis, NodeId};
+use tracing::debug;
+
+use super::{Event, Question, Server, TICK};
+use crate::connection::{Connection, Frames, Stream, Task};
+use crate::handshake::Network;
+use crate::link::Link;
+use crate::packet::{self, DatabaseId, database_id};
+use crate::protocol::{Input, MemberId, Message, Record, Request};
+use crate::records::{Output, Purpose, RecordKey, Value};
+
+/// The databases whose records begin with the processes that wait for their g_lock.
+const WATCHED: [&str; 2] = ["locking.tdb", "g_lock.tdb"];
+
+/// The message that makes such a process look again (Samba's `messaging.idl`).
+const MSG_DBWRAP_MODIFIED: u32 = 4003;
+
+/// Another member, or a `clusterd` that is about to join.
+#[derive(Default)]
+pub(super) struct Peer {
+    link: Link,
+    connection: Option<Connection>,
+    dialing: Option<Task>,
+    silent: Duration,
+    behind: Duration,
+}
+
+/// The connections.
+impl Server {
+    fn other_members(&self) -> impl Iterator<Item = (&DatabaseMember, &Peer)> {
+        self.cluster.members.iter().filter_map(|member| Some((member, self.peers.get(&member.instance)?)))
+    }
+
+    /// Whether this process could join without making the members wait.
+    pub(super) fn reaches_all_members(&self) -> bool {
+        self.other_members().all(|(_, peer)| peer.connection.is_some() && peer.silent <= 2 * TICK)
+    }
+
+    /// Whether a peer has taken this process for a member, in this view or an earlier one.
+    pub(super) fn was_addressed_until(&self, view: u64) -> bool {
+        self.peers.values().any(|peer| peer.link.inbox.front().is_some_and(|message| message.view <= view))
+    }
+
+    /// The newest revision that is in the files of all members.
+    pub(super) fn revision_of_all(&self) -> u64 {
+        self.other_members().map(|(_, peer)| peer.link.revision).fold(self.cluster.revision, u64::min)
+    }
+
+    pub(super) fn peer_statuses(&self) -> Vec<pb::PeerStatus> {
+        let status = |(member, peer): (&DatabaseMember, &Peer)| pb::PeerStatus {
+            node_id: member.node.0,
+            silent_ms: Millis::from(peer.silent).0,
+            behind_ms: Millis::from(peer.behind).0,
+        };
+        self.other_members().map(status).collect()
+    }
+
+    /// Follows a new revision. `before` are the previous members.
+    pub(super) fn update_peers(&mut self, before: &[DatabaseMember]) {
+        for member in self.cluster.members.iter().filter(|member| member.instance != self.identity.instance) {
+            self.peers.entry(member.instance).or_default().link.is_heartbeat_due = true;
+        }
+        for member in before {
+            if self.cluster.members.iter().all(|other| other.instance != member.instance) {
+                self.peers.remove(&member.instance);
+                for id in self.questions.keys().copied().collect::<Vec<_>>() {
+                    self.on_answer(Some(member.joined_at), id, false);
+                }
+            }
+        }
+    }
+
+    pub(super) fn tick_peers(&mut self, network: &Network) {
+        // The newer member connects.
+        let older =
+            self.cluster.members.iter().take_while(|member| member.instance != self.identity.instance);
+        for DatabaseMember { node, instance, .. } in older {
+            let is_idle =
+                |peer: &Peer| peer.connection.is_none() && peer.dialing.as_ref().is_none_or(Task::has_ended);
+            if let Some(address) =
+                self.addresses.get(&node.0).filter(|_| self.peers.get(instance).is_some_and(is_idle))
+            {
+                let dial = self.greet((network.dial)(*node, address.clone()), Some(*node), Some(*instance));
+                self.peers.entry(*instance).or_default().dialing = Some(Task::spawn(dial));
+            }
+        }
+        self.peers.retain(|instance, peer| {
+            peer.link.is_heartbeat_due = true;
+            peer.silent += TICK;
+            peer.behind =
+                if peer.link.revision < self.cluster.revision { peer.behind + TICK } else { Duration::ZERO };
+            let is_member = self.cluster.members.iter().any(|member| member.instance == *instance);
+            is_member || peer.connection.is_some() || !peer.link.inbox.is_empty()
+        });
+    }
+
+    /// The task that turns a stream into [`Event::NewPeer`].
+    pub(super) fn greet<F: Future<Output = io::Result<Box<dyn Stream>>>>(
+        &self,
+        stream: F,
+        node: Option<NodeId>,
+        dialed: Option<Instance>,
+    ) -> impl Future<Output = ()> + use<F> {
+        let (identity, events) = (self.identity.clone(), self.events.clone());
+        async move {
+            match identity.greet(stream, node, dialed).await {
+                Ok((instance, frames)) => drop(events.send(Event::NewPeer(instance, Box::new(frames))).await),
+                Err(error) => debug!(?node, error = format!("{error:#}"), "cannot connect to a clusterd"),
+            }
+        }
+    }
+
+    pub(super) fn accept_peer(&mut self, instance: Instance, frames: Frames) {
+        let connection = Connection::new(self.next_id(), frames, self.events.clone(), Event::Peer);
+        let peer = self.peers.entry(instance).or_default();
+        peer.connection = Some(connection);
+        peer.link.reconnected();
+    }
+
+    pub(super) fn on_peer_frame(&mut self, connection: u64, frame: Option<BytesMut>) {
+        let is_sender = |peer: &&mut Peer| peer.connection.as_ref().is_some_and(|it| it.id == connection);
+        let Some(peer) = self.peers.values_mut().find(is_sender) else { return };
+        let revision = peer.link.revision;
+        match frame.and_then(|frame| peer.link.receive(pb::Batch::decode(frame).ok()?)) {
+            Some(()) => peer.silent = Duration::ZERO,
+            None => peer.connection = None,
+        }
+        if peer.link.revision > revision {
+            peer.behind = Duration::ZERO;
+        }
+    }
+}
+
+/// The messages.
+impl Server {
+    /// Handles all messages that can be handled, and then sends one batch to each peer.
+    pub(super) fn exchange_messages(&mut self) -> anyhow::Result<()> {
+        loop {
+            while let Some(output) = self.records.outputs.pop_front() {
+                self.on_output(output);
+            }
+            let Some((sender, message)) = self.next_message() else { break };
+            if let Some(sender) = self.cluster.members.iter().find(|member| member.instance == sender) {
+                self.on_message(*sender, message)?;
+            }
+        }
+        for Peer { link, connection, .. } in self.peers.values_mut() {
+            while let Some(connection) = connection
+                && let Some(batch) = link.next_batch(self.cluster.revision)
+            {
+                connection.send(batch.encode_to_vec());
+            }
+        }
+        Ok(())
+    }
+
+    fn next_message(&mut self) -> Option<(Instance, PeerMessage)> {
+        let own = self.loopback.pop_front().map(|message| (self.identity.instance, message));
+        own.or_else(|| {
+            self.peers.iter_mut().find_map(|(instance, peer)| {
+                Some((*instance, peer.link.inbox.pop_front_if(|message| message.view <= self.cluster.view)?))
+            })
+        })
+    }
+
+    /// Sends a message, unless the receiver is removed.
+    pub(super) fn send(&mut self, to: MemberId, message: PeerMessage) {
+        let Some(member) = self.cluster.members.iter().find(|member| member.joined_at == to) else { return };
+        let message = PeerMessage { view: self.cluster.view, ..message };
+        match self.peers.get_mut(&member.instance) {
+            Some(peer) => peer.link.send(message),
+            None => self.loopback.push_back(message),
+        }
+    }
+
+    pub(super) fn ask(&mut self, members: Vec<MemberId>, request: PeerMessage, question: Question) {
+        let id = self.next_id();
+        members.iter().for_each(|member| self.send(*member, PeerMessage { id, ..request.clone() }));
+        self.questions.insert(id, (members, question));
+        self.on_answer(None, id, false);
+    }
+
+    fn answer(&mut self, to: MemberId, id: u64, kind: Kind) {
+        self.send(to, PeerMessage { id, kind: Some(kind), ..PeerMessage::default() });
+    }
+
+    fn on_message(&mut self, sender: DatabaseMember, message: PeerMessage) -> anyhow::Result<()> {
+        let (from, PeerMessage { id, database, key, kind, .. }) = (sender.joined_at, message);
+        let mut receive =
+            |message| self.records.input((database, key[..].into()), Input::Receive(from, message), None);
+        let request = |request| Message::Request { round: id, request };
+        let numbered = |copy: pb::RecordCopy| (copy.rsn, Value { flags: copy.flags, bytes: copy.value });
+        match kind {
+            Some(Kind::Claim(pb::Stamp { view, clock })) => receive(request(Request::Claim { view, clock }))?,
+            Some(Kind::Clear(rsn)) => receive(request(Request::Clear(rsn)))?,
+            Some(Kind::Delete(rsn)) => receive(request(Request::Delete(rsn)))?,
+            Some(Kind::Done(mut done)) => {
+                receive(Message::Done { round: id, copy: done.copies.pop().map(numbered) })?
+            }
+            Some(Kind::Overwrite(copy)) => {
+                let (rsn, value) = numbered(copy);
+                receive(Message::Overwrite { rsn, value })?;
+                // The writer holds a chain lock, so this must not wait for one. No later input can overtake
+                // the queued change.
+                self.answer(from, id, Kind::Answer(true));
+            }
+            Some(Kind::Deliver(pb::Delivery { srvid, data })) => {
+                self.deliver(sender.node.0 as u32, srvid, &data)
+            }
+            Some(Kind::Exists(process)) => self.answer(from, id, Kind::Answer(self.process_exists(process))),
+            Some(Kind::Traverse(_)) => self.records.scan(database, Purpose::Traverse(from, id)),
+            Some(Kind::Copies(pb::Copies { copies })) => {
+                let Some((_, Question::Traverse { newest, .. })) = self.questions.get_mut(&id) else {
+                    return Ok(());
+                };
+                for mut copy in copies {
+                    let known = newest.entry(std::mem::take(&mut copy.key)).or_default();
+                    if copy.rsn > known.rsn {
+                        *known = copy;
+                    }
+                }
+            }
+            Some(Kind::Answer(answer)) => self.on_answer(Some(from), id, answer),
+            None => anyhow::bail!(
+                "the clusterd of node {} is too new for this one: upgrade Holdfast",
+                sender.node
+            ),
+        }
+        Ok(())
+    }
+
+    fn on_answer(&mut self, from: Option<MemberId>, id: u64, answer: bool) {
+        let Some((mut waiting, mut question)) = self.questions.remove(&id) else { return };
+        waiting.retain(|member| Some(*member) != from);
+        if let Question::Exists(_, exists) = &mut question {
+            *exists |= answer;
+        }
+        match question {
+            _ if !waiting.is_empty() => drop(self.questions.insert(id, (waiting, question))),
+            Question::Exists(caller, exists) => self.reply(caller, exists.then_some(&[])),
+            Question::WriteThrough(id) => self.tell_sidecar(ToSidecar::WrittenThrough(id)),
+            Question::Traverse { client, database, id, srvid, mut newest } => {
+                for (key, backup) in self.records.backups(database) {
+                    let copy = newest.entry(key.to_vec()).or_default();
+                    if copy.value.is_empty() {
+                        (copy.flags, copy.value) = (CtdbFlags::PERSISTENT, backup.to_vec());
+                    }
+                }
+                let pnn = Pnn(self.pnn());
+                let records =
+                    newest.into_iter().filter(|(_, copy)| !copy.value.is_empty()).map(|(key, copy)| {
+                        let header = RecordHeader::new(copy.rsn, pnn, CtdbFlags(copy.flags));
+                        RawRecord { key, value: [header.as_bytes(), &copy.value].concat() }
+                    });
+                self.send_traverse(client, id, srvid, records);
+            }
+        }
+    }
+
+    /// Updates the copies of a record that a process of this node has locked.
+    pub(super) fn write_through(&mut self, pb::WriteThrough { id, database, key, stored }: pb::WriteThrough) {
+        let (rsn, bytes) =
+            RecordHeader::split(&stored).map_or((0, None), |(header, value)| (header.rsn(), value));
+        let value = Value { flags: 0, bytes: bytes.unwrap_or_default().to_vec() };
+        let request = encode(&(database_id(&database), key.into()), Message::Overwrite { rsn, value });
+        self.ask(self.records.view().peers.clone(), request, Question::WriteThrough(id));
+    }
+
+    fn on_output(&mut self, output: Output) {
+        match output {
+            Output::Send(peer, key, message) => self.send(peer, encode(&key, message)),
+            Output::Reply(waiter, data) => {
+                self.respond(waiter.client, packet::call_reply(waiter.request, &data))
+            }
+            Output::Scanned { purpose: Purpose::Traverse(member, id), records, is_last, .. } => {
+                let copies = records.into_iter().map(|(key, Record { rsn, value, .. })| pb::RecordCopy {
+                    key: key.to_vec(),
+                    rsn,
+                    flags: value.flags & CtdbFlags::PERSISTENT,
+                    value: value.without_writer().to_vec(),
+                });
+                let copies: Vec<_> = copies.collect();
+                if !copies.is_empty() {
+                    self.answer(member, id, Kind::Copies(pb::Copies { copies }));
+                }
+                if is_last {
+                    self.answer(member, id, Kind::Answer(true));
+                }
+            }
+            Output::Scanned { purpose: Purpose::Departure, database, records, .. } => {
+                records.into_iter().for_each(|(key, record)| self.after_departure(database, key, &record));
+            }
+        }
+    }
+
+    fn after_departure(&mut self, database: DatabaseId, key: Arc<[u8]>, record: &Record<Value>) {
+        // Only an owner vacuums, and this record's owner may be gone.
+        if !record.is_owned() {
+            self.records.input_later((database, key), Input::Want);
+        }
+        // A process that waits behind a dead one would look again only after 5 to 9 s.
+        let is_watched = WATCHED.map(database_id).contains(&database);
+        let Some((count, rest)) = record.value.without_writer().split_first_chunk().filter(|_| is_watched)
+        else {
+            return;
+        };
+        for watcher in rest.chunks_exact(32).take(u32::from_le_bytes(*count) as usize) {
+            let Some((id, instance)) = watcher.split_first_chunk() else { continue };
+            let ServerId { pid, vnn, .. } = ServerId::from_bytes(*id);
+            if vnn == self.pnn() {
+                self.deliver(vnn, pid, &[&id[..], id, &MSG_DBWRAP_MODIFIED.to_le_bytes(), instance].concat());
+            }
+        }
+    }
+}
+
+fn encode((database, key): &RecordKey, message: Message<Value>) -> PeerMessage {
+    let copy = |(rsn, Value { flags, bytes })| pb::RecordCopy { key: Vec::new(), rsn, flags, value: bytes };
+    let (id, kind) = match message {
+        Message::Request { round, request: Request::Claim { view, clock } } => {
+            (round, Kind::Claim(pb::Stamp { view, clock }))
+        }
+        Message::Request { round, request: Request::Clear(rsn) } => (round, Kind::Clear(rsn)),
+        Message::Request { round, request: Request::Delete(rsn) } => (round, Kind::Delete(rsn)),
+        Message::Done { round, copy: own } => {
+            (round, Kind::Done(pb::Copies { copies: Vec::from_iter(own.map(copy)) }))
+        }
+        Message::Overwrite { rsn, value } => (0, Kind::Overwrite(copy((rsn, value)))),
+    };
+    PeerMessage { view: 0, id, database: *database, key: key.to_vec(), kind: Some(kind) }
+}

@@ -1,0 +1,80 @@
+//! Keeps the byte-range locks of persistent handles while their clients are away.
+//!
+//! Samba 4.25 drops a conflicting lock whose process is dead, even a persistent one. The client then reclaims
+//! its handle without an error, and without the lock. So during a check for conflicts, the holder of a
+//! persistent lock counts as alive. Samba still removes the lock when the handle expires.
+
+use std::cell::Cell;
+
+use frame::{CtdbFlags, Database};
+
+use crate::abi::smbd::{self, ServerId};
+use crate::abi::status::Status;
+use crate::abi::vfs::{self, Handle, Table, Word};
+use crate::abi::{databases, libtdb, version};
+
+/// A record of `brlock.tdb` since 4.25: a version, and then `struct lock_struct`s.
+const VERSION_LEN: usize = 4;
+const LOCK_LEN: usize = 80;
+const HOLDER_AT: usize = 16;
+const IS_PERSISTENT_AT: usize = 72;
+
+thread_local! {
+    static IS_CHECKING: Cell<bool> = const { Cell::new(false) };
+    /// The key of the record of `brlock.tdb` that this process has read last.
+    static LAST_READ: Cell<Option<[u8; 24]>> = const { Cell::new(None) };
+}
+
+pub(super) fn add_to(table: &mut Table) -> Option<()> {
+    if version::known()?.layout.has_version_1 {
+        table.set("brl_lock_windows", &[brl_lock_windows as _])?;
+        table.set("strict_lock_check", &[strict_lock_check as _])?;
+    }
+    Some(())
+}
+
+/// Notes which file's locks this process reads. Samba does so before each check that may drop a lock.
+pub(crate) fn locks_are_read(key: &[u8]) {
+    LAST_READ.set(key.try_into().ok());
+}
+
+fn checking<R>(check: impl FnOnce() -> R) -> R {
+    IS_CHECKING.set(true);
+    let result = check();
+    IS_CHECKING.set(false);
+    result
+}
+
+unsafe extern "C" fn brl_lock_windows(handle: Handle, locks: Word, lock: Word) -> Status {
+    // SAFETY: passed through.
+    checking(|| unsafe { vfs::smb_vfs_call_brl_lock_windows(handle.next(), locks, lock) })
+}
+
+unsafe extern "C" fn strict_lock_check(handle: Handle, fsp: Word, range: Word) -> bool {
+    // SAFETY: passed through.
+    checking(|| unsafe { vfs::smb_vfs_call_strict_lock_check(handle.next(), fsp, range) })
+}
+
+/// # Safety
+///
+/// As for Samba's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn serverid_exists(process: &ServerId) -> bool {
+    // SAFETY: passed through.
+    has_persistent_lock(process) == Some(true) || unsafe { smbd::serverid_exists(process) }
+}
+
+fn has_persistent_lock(process: &ServerId) -> Option<bool> {
+    let key = LAST_READ.get().filter(|_| IS_CHECKING.get())?;
+    let (context, _) = databases::context_of(Database::Brlock).filter(|(_, file)| file.is_clustered)?;
+    // SAFETY: the table holds open contexts only.
+    let stored = unsafe { libtdb::fetch(context, &key) }.ok()??;
+    // For a record in progress, Samba asks whether its writer is alive.
+    let flags = Some(CtdbFlags::of(&stored)).filter(|flags| !flags.has(CtdbFlags::IN_PROGRESS))?;
+    let (locks, _) = stored.get(flags.value_offset() + VERSION_LEN..)?.as_chunks::<LOCK_LEN>();
+    Some(
+        locks
+            .iter()
+            .any(|lock| lock[IS_PERSISTENT_AT] != 0 && lock[HOLDER_AT..].starts_with(&process.bytes())),
+    )
+}

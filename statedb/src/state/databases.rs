@@ -1,0 +1,421 @@
+//! Samba's cluster databases: which `clusterd`s share them, and the contents of the persistent ones.
+//!
+//! The rows are encrypted, and the state treats them as opaque bytes. Volatile records are not in the state.
+//!
+//! # What must stay true
+//!
+//! - A member is removed only while the SMB service of its node is down. `smbd` uses the records of its node
+//!   without asking, so it must be fenced before other members take these records.
+//! - A transaction is applied only to the sequence number that its writer has read.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use derive_more::Display;
+
+use crate::state::{Instance, NodeId, Outcome, State};
+
+/// The budget of all persistent databases, in bytes: about 300,000 id mappings.
+pub const DATABASE_BYTES_MAX: u64 = 128 << 20;
+
+/// What a row costs in addition to its content, in bytes.
+const ROW_OVERHEAD: u64 = 96;
+
+/// How many persistent databases there may be. Samba has about 20.
+const DATABASES_MAX: usize = 128;
+
+/// The `clusterd`s that share Samba's databases.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DatabaseCluster {
+    /// How many joins and removals there have been.
+    pub view: u64,
+    /// How many changes there have been, including transactions.
+    pub revision: u64,
+    /// Identifies the key with which the rows are encrypted. Empty before the first join.
+    pub key_id: Vec<u8>,
+    /// The first member, once it has committed the initial contents. Until then it is the only member.
+    pub origin: Option<Instance>,
+    /// In the order of their joins. A node has at most one.
+    pub members: Vec<DatabaseMember>,
+}
+
+/// One start of a `clusterd`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DatabaseMember {
+    /// Its node.
+    pub node: NodeId,
+    /// The random id of this start.
+    pub instance: Instance,
+    /// The view that its join began. No other member has the same.
+    pub joined_at: u64,
+    /// Whether it is removed as soon as the SMB service of its node is down.
+    pub is_evicted: bool,
+}
+
+/// A change of one persistent database.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Transaction {
+    /// The name of the database, such as `passdb.tdb`.
+    pub database: Arc<str>,
+    /// Samba's sequence number of the database after this transaction. The first is 1.
+    pub sequence: u64,
+    /// A random number, by which the writer recognises its transaction.
+    pub id: u64,
+    /// The rows to store or delete, in order.
+    pub rows: Vec<SealedRow>,
+}
+
+/// An encrypted record of a persistent database.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SealedRow {
+    /// A keyed hash of the record's key.
+    pub id: [u8; 16],
+    /// Key and value, encrypted.
+    pub sealed: Arc<[u8]>,
+    /// Whether the record is deleted.
+    pub is_deleted: bool,
+}
+
+/// The name of a database, and a [`SealedRow::id`].
+pub type RowKey = (Arc<str>, [u8; 16]);
+
+/// A change of the cluster databases. Each is idempotent, and has no effect unless its conditions hold.
+#[derive(Clone, Debug, PartialEq, Eq, Display)]
+pub enum DatabaseChange {
+    /// Adds a member. Its node must have none, and the cluster must not be in observe mode.
+    #[display("join-databases {node} view={view}")]
+    Join {
+        /// Its node.
+        node: NodeId,
+        /// Its id.
+        instance: Instance,
+        /// The view to whose members it is connected. It must be the current one.
+        view: u64,
+        /// Identifies its key, which must be the cluster's.
+        key_id: Vec<u8>,
+    },
+    /// Evicts the member of a node. If the SMB service of that node is up, `by` must have a member that is
+    /// not evicted. So two members that cannot reach each other do not both end.
+    #[display("evict-from-databases {node} by={by} view={view}")]
+    Evict {
+        /// The member's node.
+        node: NodeId,
+        /// The node that proposes this.
+        by: NodeId,
+        /// Must be the current view.
+        view: u64,
+    },
+    /// Applies a member's transaction, if it is the next one of its database and fits the budget.
+    #[display("commit {} sequence={}", transaction.database, transaction.sequence)]
+    Commit {
+        /// The writer.
+        member: Instance,
+        /// The change.
+        transaction: Transaction,
+    },
+    /// The first member declares the initial contents complete.
+    #[display("initialize-databases")]
+    Initialize {
+        /// That member.
+        member: Instance,
+    },
+}
+
+/// The tables of the cluster databases.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Databases {
+    pub(super) cluster: DatabaseCluster,
+    /// A writer waits for all members, so a member usually lacks only this transaction of a database.
+    pub(super) newest: BTreeMap<Arc<str>, Transaction>,
+    pub(super) rows: BTreeMap<RowKey, Arc<[u8]>>,
+    bytes: u64,
+}
+
+impl DatabaseCluster {
+    /// The member of a node, unless it is evicted.
+    #[must_use]
+    pub fn member(&self, node: NodeId) -> Option<&DatabaseMember> {
+        self.members.iter().find(|member| member.node == node && !member.is_evicted)
+    }
+
+    fn has(&self, instance: Instance) -> bool {
+        self.members.iter().any(|member| member.instance == instance && !member.is_evicted)
+    }
+}
+
+impl Databases {
+    /// The membership.
+    #[must_use]
+    pub fn cluster(&self) -> &DatabaseCluster {
+        &self.cluster
+    }
+
+    /// The newest transaction of each database, by name.
+    #[must_use]
+    pub fn newest(&self) -> &BTreeMap<Arc<str>, Transaction> {
+        &self.newest
+    }
+
+    /// The content of a row.
+    #[must_use]
+    pub fn row(&self, key: &RowKey) -> Option<&Arc<[u8]>> {
+        self.rows.get(key)
+    }
+
+    /// All rows of a database.
+    #[must_use]
+    pub fn rows_of(&self, database: &Arc<str>) -> Vec<SealedRow> {
+        let rows = self.rows.range((Arc::clone(database), [0; 16])..=(Arc::clone(database), [u8::MAX; 16]));
+        rows.map(|((_, id), sealed)| SealedRow { id: *id, sealed: Arc::clone(sealed), is_deleted: false })
+            .collect()
+    }
+
+    /// How much of [`DATABASE_BYTES_MAX`] is used.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Stores or deletes a row, and returns its previous content.
+    pub(super) fn set_row(&mut self, key: RowKey, sealed: Option<Arc<[u8]>>) -> Option<Arc<[u8]>> {
+        self.bytes += sealed.as_deref().map_or(0, cost);
+        let before = match sealed {
+            Some(sealed) => self.rows.insert(key, sealed),
+            None => self.rows.remove(&key),
+        };
+        self.bytes -= before.as_deref().map_or(0, cost);
+        before
+    }
+
+    fn accepts(&self, Transaction { database, sequence, rows, .. }: &Transaction) -> bool {
+        let is_next = match self.newest.get(database) {
+            Some(newest) => *sequence == newest.sequence + 1,
+            None => *sequence == 1 && self.newest.len() < DATABASES_MAX,
+        };
+        // Only growth counts, so that a password can be changed in a full database.
+        let growth = rows.iter().filter(|row| !row.is_deleted).map(|row| {
+            let before = self.row(&(Arc::clone(database), row.id));
+            cost(&row.sealed).saturating_sub(before.map_or(0, |sealed| cost(sealed)))
+        });
+        is_next && self.bytes + growth.sum::<u64>() <= DATABASE_BYTES_MAX
+    }
+}
+
+fn cost(sealed: &[u8]) -> u64 {
+    sealed.len() as u64 + ROW_OVERHEAD
+}
+
+impl State {
+    /// Samba's cluster databases. Empty unless nodes run `clusterd`.
+    #[must_use]
+    pub fn databases(&self) -> &Databases {
+        &self.databases
+    }
+
+    pub(super) fn change_databases(&mut self, change: &DatabaseChange) -> Outcome {
+        let cluster = &self.databases.cluster;
+        match change {
+            DatabaseChange::Join { node, instance, view, key_id } => {
+                let is_welcome = match cluster.origin {
+                    Some(_) => cluster.key_id == *key_id && cluster.members.iter().all(|it| it.node != *node),
+                    None => cluster.members.is_empty(),
+                };
+                if is_welcome && cluster.view == *view && self.protects() {
+                    self.join_databases(*node, *instance, key_id);
+                }
+            }
+            DatabaseChange::Evict { node, by, view } => {
+                if cluster.view == *view && (cluster.member(*by).is_some() || !self.is_service_up(*node)) {
+                    self.evict_from_databases(*node);
+                    self.remove_evicted();
+                }
+            }
+            DatabaseChange::Commit { member, transaction } => {
+                if cluster.has(*member) && self.databases.accepts(transaction) {
+                    self.commit(transaction);
+                }
+            }
+            DatabaseChange::Initialize { member } => {
+                if cluster.has(*member) && cluster.origin.is_none() {
+                    self.revise().origin = Some(*member);
+                }
+            }
+        }
+        Outcome::Updated
+    }
+
+    fn join_databases(&mut self, node: NodeId, instance: Instance, key_id: &[u8]) {
+        if self.databases.cluster.origin.is_none() {
+            // An earlier first member may have committed a part of its contents.
+            let Databases { cluster, newest, rows, .. } = std::mem::take(&mut self.databases);
+            self.changes.transactions.extend(newest.into_keys());
+            self.changes.rows.extend(rows.into_keys());
+            self.databases.cluster = DatabaseCluster { key_id: key_id.to_vec(), ..cluster };
+        }
+        let cluster = self.revise();
+        cluster.view += 1;
+        cluster.members.push(DatabaseMember { node, instance, joined_at: cluster.view, is_evicted: false });
+    }
+
+    pub(super) fn evict_from_databases(&mut self, node: NodeId) {
+        if self.databases.cluster.member(node).is_some() {
+            self.revise().members.iter_mut().for_each(|member| member.is_evicted |= member.node == node);
+        }
+    }
+
+    /// Removes the evicted members whose SMB services are down.
+    pub(super) fn remove_evicted(&mut self) {
+        let mut members = self.databases.cluster.members.clone();
+        members.retain(|member| !member.is_evicted || self.is_service_up(member.node));
+        if members != self.databases.cluster.members {
+            let cluster = self.revise();
+            (cluster.members, cluster.view) = (members, cluster.view + 1);
+        }
+    }
+
+    fn commit(&mut self, transaction: &Transaction) {
+        let database = &transaction.database;
+        for row in &transaction.rows {
+            let key = (Arc::clone(database), row.id);
+            self.changes.rows.insert(key.clone());
+            self.databases.set_row(key, (!row.is_deleted).then(|| Arc::clone(&row.sealed)));
+        }
+        self.changes.transactions.insert(Arc::clone(database));
+        self.databases.newest.insert(Arc::clone(database), transaction.clone());
+        self.revise();
+    }
+
+    fn revise(&mut self) -> &mut DatabaseCluster {
+        self.changes.database_cluster = true;
+        self.databases.cluster.revision += 1;
+        &mut self.databases.cluster
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{Arbiter, Command, Incarnation, Limits, LogId, Millis, Silence, Timestamp};
+
+    struct Log(State);
+
+    impl Log {
+        /// Nodes 1 and 2 are members, and their SMB services are up.
+        fn serving() -> Self {
+            let mut log = Self(State::new(Limits::DEFAULT));
+            for node in [1, 2] {
+                log.join(node, b"key");
+                let instance = Instance([node; 16]);
+                log.change(DatabaseChange::Initialize { member: instance });
+                let (node, arbiter) = (NodeId(node.into()), Arbiter::SmbCluster);
+                log.apply(&Command::RegisterNode { node, instance, arbiter });
+            }
+            log
+        }
+
+        fn apply(&mut self, command: &Command) {
+            let index = self.0.applied().map_or(0, |applied| applied.index + 1);
+            self.0.apply(LogId { term: 1, index }, Timestamp(0), command);
+            assert!(State::from_records(Limits::DEFAULT, self.0.records()).as_ref() == Ok(&self.0));
+        }
+
+        fn change(&mut self, change: DatabaseChange) {
+            self.apply(&Command::ChangeDatabases(change));
+        }
+
+        fn join(&mut self, node: u8, key_id: &[u8]) {
+            let (instance, view) = (Instance([node; 16]), self.0.databases.cluster.view);
+            self.change(DatabaseChange::Join {
+                node: NodeId(node.into()),
+                instance,
+                view,
+                key_id: key_id.into(),
+            });
+        }
+
+        fn evict(&mut self, node: u64, by: u64) {
+            let view = self.0.databases.cluster.view;
+            self.change(DatabaseChange::Evict { node: NodeId(node), by: NodeId(by), view });
+        }
+
+        fn down(&mut self, node: u64, is_silent: bool) {
+            let silence =
+                is_silent.then_some(Silence { lasted: Millis(1), leader: NodeId(1), led_for: Millis(1) });
+            self.apply(&Command::NodeDown { node: NodeId(node), incarnation: Incarnation(1), silence });
+        }
+
+        /// Stores a row of `len` bytes, or deletes it. Returns whether that had an effect.
+        fn commit(&mut self, member: u8, sequence: u64, row: u8, len: u64) -> bool {
+            let before = self.0.databases.cluster.revision;
+            let rows =
+                vec![SealedRow { id: [row; 16], sealed: vec![0; len as usize].into(), is_deleted: len == 0 }];
+            let transaction = Transaction { database: "passdb.tdb".into(), sequence, id: 7, rows };
+            self.change(DatabaseChange::Commit { member: Instance([member; 16]), transaction });
+            self.0.databases.cluster.revision != before
+        }
+
+        fn members(&self) -> Vec<(u64, bool)> {
+            self.0.databases.cluster.members.iter().map(|it| (it.node.0, it.is_evicted)).collect()
+        }
+    }
+
+    #[test]
+    fn an_evicted_member_stays_until_its_smbd_is_fenced_and_can_evict_nobody() {
+        let mut log = Log::serving();
+        log.evict(2, 1);
+        log.evict(1, 2);
+        log.join(2, b"key");
+        assert_eq!(log.members(), [(1, false), (2, true)]);
+        assert!(!log.commit(2, 1, 1, 10));
+        log.down(2, false);
+        assert_eq!(log.members(), [(1, false)]);
+    }
+
+    #[test]
+    fn a_member_outlives_its_smbd_but_not_its_node() {
+        let mut log = Log::serving();
+        log.down(1, false);
+        // A late verdict about the same incarnation.
+        log.down(1, true);
+        log.down(2, true);
+        assert_eq!(log.members(), [(1, false)]);
+    }
+
+    #[test]
+    fn a_join_needs_the_key_and_the_current_view() {
+        let mut log = Log::serving();
+        log.join(3, b"other");
+        let (node, instance) = (NodeId(3), Instance([3; 16]));
+        log.change(DatabaseChange::Join { node, instance, view: 1, key_id: b"key".into() });
+        assert_eq!(log.members().len(), 2);
+    }
+
+    #[test]
+    fn a_transaction_must_be_the_next_one_and_fit_the_budget() {
+        let (mut log, all) = (Log::serving(), DATABASE_BYTES_MAX - ROW_OVERHEAD);
+        for (sequence, row, len, expected) in [
+            (2, 1, 10, false),
+            (1, 1, all, true),
+            (1, 1, 10, false),
+            (2, 2, 10, false),
+            (2, 1, all, true),
+            (3, 1, 0, true),
+            (4, 2, 10, true),
+        ] {
+            assert_eq!(log.commit(1, sequence, row, len), expected, "{sequence} {row} {len}");
+        }
+        assert_eq!(log.0.databases.bytes(), 10 + ROW_OVERHEAD);
+    }
+
+    #[test]
+    fn incomplete_initial_contents_are_discarded() {
+        let mut log = Log(State::new(Limits::DEFAULT));
+        log.join(1, b"key");
+        assert!(log.commit(1, 1, 1, 10));
+        log.join(2, b"key");
+        assert_eq!(log.members(), [(1, false)]);
+        log.evict(1, 2);
+        log.join(2, b"key");
+        assert_eq!((log.members(), log.0.databases.bytes()), (vec![(2, false)], 0));
+    }
+}

@@ -1,0 +1,332 @@
+//! Runs `clusterd`'s protocol for one volatile record under a model checker, and with random schedules.
+//!
+//! Members claim, change and vacuum the record. They die at any step, and any suffix of their messages is
+//! lost. Verdicts and joins reach each member at any later time. A record has one bit for each member, which
+//! stands for that member's opens, and a mark that stands for a rename.
+//!
+//! Left out: fencing (a member is dead before its verdict), and several records.
+
+#![cfg(test)]
+
+#[path = "../../../samba/clusterd/src/protocol.rs"]
+mod protocol;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use protocol::{Input, Machine, MemberId, Message, Record, Role, Step, View};
+use stateright::{Checker, HasDiscoveries, Model, Property, UniformChooser};
+
+/// Bit `n` is the entry of member `n`.
+type Value = u32;
+const MARK: Value = 1;
+
+/// Messages on their way, each with the sender's view.
+type Channel = VecDeque<(u64, Message<Value>)>;
+
+/// How often each event may still happen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Budget {
+    claims: u8,
+    changes: u8,
+    vacuums: u8,
+    deaths: u8,
+    joins: u8,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Cluster {
+    members: u64,
+    /// These members, one after the other, have added or removed their entry before the search begins.
+    history: &'static [MemberId],
+    budget: Budget,
+    writes_through: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Member {
+    view: u64,
+    clock: u64,
+    machine: Machine<Value>,
+    record: Option<Record<Value>>,
+    wants: bool,
+    must_poll: bool,
+    /// A process holds the chain lock, and waits until this value is written through.
+    storing: Option<Value>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct World {
+    /// The members of each view, as bits.
+    views: Vec<Value>,
+    living: BTreeMap<MemberId, Member>,
+    /// By sender and receiver.
+    channels: BTreeMap<(MemberId, MemberId), Channel>,
+    /// The entries of the living, and the mark if one of them relies on it.
+    truth: Value,
+    left: Budget,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Action {
+    Deliver(MemberId, MemberId),
+    /// Applies the next view, or skips to the newest.
+    Learn(MemberId, u64),
+    Poll(MemberId),
+    FinishStore(MemberId),
+    Verdict(MemberId),
+    Want(MemberId),
+    /// Flips these bits.
+    Change(MemberId, Value),
+    Vacuum(MemberId),
+    Die(MemberId),
+    Join,
+}
+
+fn ids(bits: Value) -> impl Iterator<Item = MemberId> {
+    (1..32).filter(move |id| bits & 1 << id != 0)
+}
+
+impl World {
+    fn alive(&self) -> Value {
+        self.living.keys().map(|id| 1 << id).sum()
+    }
+
+    fn newest_view(&self) -> (u64, Value) {
+        (self.views.len() as u64 - 1, self.views[self.views.len() - 1])
+    }
+
+    fn member(&mut self, id: MemberId) -> &mut Member {
+        self.living.get_mut(&id).unwrap()
+    }
+
+    fn view_of(&self, own: MemberId) -> View {
+        let number = self.living[&own].view;
+        View { number, own, peers: ids(self.views[number as usize] & !(1 << own)).collect() }
+    }
+
+    fn owned(&self) -> impl Iterator<Item = &Record<Value>> {
+        self.living.values().filter_map(|member| member.record.as_ref()).filter(|record| record.is_owned())
+    }
+
+    /// The actions that happen sooner or later.
+    fn progress(&self) -> Vec<Action> {
+        let (newest, members) = self.newest_view();
+        let mut actions: Vec<_> = ids(members & !self.alive()).map(Action::Verdict).collect();
+        for (&id, member) in &self.living {
+            if member.storing.is_some() {
+                let sent = self.channels.range((id, 0)..(id + 1, 0)).flat_map(|(_, messages)| messages);
+                let is_waiting = sent.into_iter().any(|(_, it)| matches!(it, Message::Overwrite { .. }));
+                actions.extend((!is_waiting).then_some(Action::FinishStore(id)));
+            } else if member.must_poll {
+                actions.push(Action::Poll(id));
+            } else {
+                actions.extend((member.view + 1..=newest).map(|view| Action::Learn(id, view)));
+                let ready = self.channels.iter().filter(|((_, to), it)| *to == id && it[0].0 <= member.view);
+                actions.extend(ready.map(|((from, _), _)| Action::Deliver(*from, id)));
+            }
+        }
+        actions
+    }
+
+    fn send(&mut self, view: &View, messages: Vec<(MemberId, Message<Value>)>) {
+        for (to, message) in messages.into_iter().filter(|(to, _)| self.living.contains_key(to)) {
+            self.channels.entry((view.own, to)).or_default().push_back((view.number, message));
+        }
+    }
+
+    fn step(&mut self, id: MemberId, input: Input<Value>) {
+        let (view, mut outgoing) = (self.view_of(id), Vec::new());
+        let Member { clock, machine, record, wants, must_poll, .. } = self.member(id);
+        let is_claimed =
+            machine.step(input, &mut Step { view: &view, clock, record, outgoing: &mut outgoing }).is_some();
+        (*wants, *must_poll) = (*wants && !is_claimed, is_claimed && !machine.is_idle());
+        self.send(&view, outgoing);
+    }
+
+    fn change(&mut self, id: MemberId, bits: Value, writes_through: bool) {
+        let (view, Record { rsn, role, value }) =
+            (self.view_of(id), self.living[&id].record.clone().unwrap());
+        // Samba removes the entries of dead processes, and deletes the record with its last entry.
+        let removed = self.views[..=view.number as usize].iter().fold(0, |all, it| all | it)
+            & !self.views[view.number as usize];
+        let value = Some((value ^ bits) & !removed).filter(|value| *value != MARK).unwrap_or(0);
+        self.member(id).storing = Some(value);
+        if writes_through && role == Role::SharingOwner {
+            self.send(
+                &view,
+                view.peers.iter().map(|peer| (*peer, Message::Overwrite { rsn, value })).collect(),
+            );
+        } else {
+            self.finish_store(id);
+        }
+    }
+
+    fn finish_store(&mut self, id: MemberId) {
+        let Member { storing, record, .. } = self.member(id);
+        let (value, record) = (storing.take().unwrap(), record.as_mut().unwrap());
+        let changed = std::mem::replace(&mut record.value, value) ^ value;
+        self.truth = self.truth ^ (changed & 1 << id) | (changed & value & MARK);
+    }
+
+    fn apply(&mut self, action: Action, writes_through: bool) {
+        let (newest, members) = self.newest_view();
+        match action {
+            Action::Deliver(from, to) => {
+                let (_, message) = self.channels.get_mut(&(from, to)).unwrap().pop_front().unwrap();
+                if self.view_of(to).peers.contains(&from) {
+                    self.step(to, Input::Receive(from, message));
+                }
+            }
+            Action::Learn(id, view) => {
+                self.member(id).view = view;
+                self.step(id, Input::Poll);
+            }
+            Action::Poll(id) => self.step(id, Input::Poll),
+            Action::FinishStore(id) => self.finish_store(id),
+            Action::Verdict(id) => self.views.push(members & !(1 << id)),
+            Action::Want(id) => {
+                self.member(id).wants = true;
+                self.step(id, Input::Want);
+            }
+            Action::Change(id, bits) => self.change(id, bits, writes_through),
+            Action::Vacuum(id) => self.step(id, Input::Vacuum),
+            Action::Die(id) => {
+                self.living.remove(&id);
+                self.truth &= !(1 << id);
+            }
+            Action::Join => {
+                self.views.push(members | 1 << (newest + 1));
+                self.living.insert(newest + 1, Member { view: newest + 1, ..Member::default() });
+            }
+        }
+        self.truth = if self.truth == MARK { 0 } else { self.truth };
+        self.channels.retain(|(_, to), messages| !messages.is_empty() && self.living.contains_key(to));
+    }
+}
+
+impl Model for Cluster {
+    type State = World;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<World> {
+        let (living, channels) = Default::default();
+        let mut world = World { views: vec![0], living, channels, truth: 0, left: self.budget };
+        let history = self.history.iter().flat_map(|id| [Action::Want(*id), Action::Change(*id, 1 << id)]);
+        for action in (0..self.members).map(|_| Action::Join).chain(history) {
+            world.apply(action, self.writes_through);
+            while let Some(next) = world.progress().pop() {
+                world.apply(next, self.writes_through);
+            }
+        }
+        world.living.values_mut().for_each(|member| member.wants = false);
+        vec![world]
+    }
+
+    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
+        actions.extend(world.progress());
+        let Budget { claims, changes, vacuums, deaths, joins } = world.left;
+        let mut allow = |is_possible: bool, action| actions.extend(is_possible.then_some(action));
+        // In a long run, deaths and joins are spread out. Otherwise a random schedule would begin with them.
+        allow(joins > 0 && claims <= 4 * joins, Action::Join);
+        for (&id, member) in &world.living {
+            allow(deaths > 0 && claims <= 4 * deaths && world.living.len() > 1, Action::Die(id));
+            match member.record.as_ref().filter(|record| record.is_owned()).map(|record| record.value) {
+                _ if member.storing.is_some() => {}
+                None => allow(claims > 0 && !member.wants, Action::Want(id)),
+                Some(value) => {
+                    allow(changes > 0, Action::Change(id, 1 << id));
+                    allow(
+                        changes > 0 && self.writes_through && value != 0 && value & MARK == 0,
+                        Action::Change(id, MARK),
+                    );
+                    allow(vacuums > 0 && value == 0 && member.machine.is_idle(), Action::Vacuum(id));
+                }
+            }
+        }
+    }
+
+    fn next_state(&self, world: &World, action: Action) -> Option<World> {
+        let mut world = world.clone();
+        match action {
+            Action::Want(_) => world.left.claims -= 1,
+            Action::Change(..) => world.left.changes -= 1,
+            Action::Vacuum(_) => world.left.vacuums -= 1,
+            Action::Die(_) => world.left.deaths -= 1,
+            Action::Join => world.left.joins -= 1,
+            _ => {}
+        }
+        world.apply(action, self.writes_through);
+        Some(world)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always("one owner", |_, world: &World| world.owned().count() <= 1),
+            Property::always("no entry or mark is lost", |_, world: &World| {
+                world.owned().all(|it| world.truth & !it.value == 0)
+            }),
+            Property::always("no removed entry comes back", |_, world: &World| {
+                world.owned().all(|it| it.value & world.alive() & !world.truth == 0)
+            }),
+            Property::always("every request ends", |_, world: &World| {
+                world.living.values().all(|it| it.machine.is_idle() && !it.wants)
+                    || !world.progress().is_empty()
+            }),
+        ]
+    }
+}
+
+/// Tries every schedule within the bounds. The budget is claims, changes, vacuums, deaths and joins.
+fn check_all(members: u64, history: &'static [MemberId], [claims, changes, vacuums, deaths, joins]: [u8; 5]) {
+    for writes_through in [false, true] {
+        let cluster = Cluster {
+            members,
+            history,
+            budget: Budget { claims, changes, vacuums, deaths, joins },
+            writes_through,
+        };
+        let checker = cluster.checker().finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
+        eprintln!("{} states: {cluster:?}", checker.unique_state_count());
+        checker.assert_properties();
+    }
+}
+
+/// Tries random schedules with larger bounds. `HOLDFAST_SEED` chooses others.
+fn simulate(steps: usize) {
+    let seed = std::env::var("HOLDFAST_SEED").map_or(0, |seed| seed.parse().expect("a number"));
+    for (members, writes_through) in [(2, false), (3, false), (3, true), (4, false), (5, true)] {
+        let budget = Budget { claims: 20, changes: 60, vacuums: 20, deaths: 4, joins: 3 };
+        let checker = Cluster { members, history: &[], budget, writes_through }.checker();
+        let checker = checker.finish_when(HasDiscoveries::AnyFailures).target_state_count(steps);
+        checker.spawn_simulation(seed, UniformChooser).join().assert_properties();
+    }
+}
+
+#[test]
+fn claims_compete_while_a_member_dies() {
+    check_all(3, &[1], [3, 1, 0, 1, 0]);
+}
+
+#[test]
+fn claims_compete_while_a_member_joins() {
+    check_all(2, &[1, 2], [2, 1, 0, 1, 1]);
+}
+
+#[test]
+fn a_death_during_vacuuming_uncovers_no_older_copy() {
+    check_all(3, &[1, 2, 2, 1, 3, 3], [2, 1, 1, 1, 0]);
+}
+
+#[test]
+fn random_schedules() {
+    simulate(200_000);
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn larger_bounds() {
+    check_all(3, &[1, 2, 2, 1, 3, 3], [3, 2, 1, 1, 0]);
+    check_all(3, &[1, 2, 2, 1, 3, 3], [1, 1, 1, 2, 1]);
+    check_all(4, &[1, 2], [2, 1, 0, 1, 0]);
+    simulate(5_000_000);
+}

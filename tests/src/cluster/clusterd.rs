@@ -1,0 +1,121 @@
+//! The `clusterd`s of a cluster. One that ends by itself is started again, as by a service manager.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use samba::ctdb::Connection;
+
+use super::{Cluster, ClusterError, Node, READY_TIMEOUT, RUN_AS, RUN_AS_HOLDFAST, node_id, prepare};
+use crate::{machines::Machine, process::ProcessGroup};
+
+/// A `clusterd` that has not joined does not answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// One node's `clusterd`, running or not.
+#[derive(Debug)]
+pub struct Clusterd {
+    /// Samba's `ctdbd socket`.
+    pub socket: PathBuf,
+    /// The file with its key.
+    pub key: PathBuf,
+    /// `None` before its first start, and after it was killed.
+    pub process: Option<ProcessGroup>,
+}
+
+impl Clusterd {
+    pub(super) fn prepare(dir: &Path, run_dir: &Path) -> Result<Self, ClusterError> {
+        let key = dir.join("clusterd.key");
+        let written = fs::write(&key, [7; 32])
+            .and_then(|()| fs::set_permissions(&key, fs::Permissions::from_mode(0o600)));
+        written.map_err(prepare(&key))?;
+        Ok(Self { socket: run_dir.join("ctdbd.socket"), key, process: None })
+    }
+
+    /// Its section of the configuration.
+    pub(super) fn section(&self) -> String {
+        format!(
+            "[samba.clusterd]\nkey = {:?}\ndata_dir = {:?}\n",
+            self.key,
+            self.key.with_file_name("databases")
+        )
+    }
+
+    pub(super) fn serves(&self) -> bool {
+        Connection::open(&self.socket, ANSWER_TIMEOUT).is_ok()
+    }
+}
+
+impl Node {
+    pub(super) fn clusterd_process(&self) -> Option<&ProcessGroup> {
+        self.clusterd.as_ref()?.process.as_ref()
+    }
+}
+
+impl Cluster {
+    /// A node's `clusterd`.
+    ///
+    /// # Panics
+    /// If the cluster has none.
+    pub fn clusterd(&self, node: usize) -> &Clusterd {
+        self.nodes[node].clusterd.as_ref().expect("this cluster was started without clusterd")
+    }
+
+    /// Kills a node's `clusterd` with SIGKILL.
+    pub fn kill_clusterd(&mut self, node: usize) {
+        self.nodes[node].clusterd.iter_mut().for_each(|clusterd| clusterd.process = None);
+    }
+
+    /// Starts a node's `clusterd` unless it is running, and does not wait. It logs to its sidecar's log.
+    pub fn start_clusterd(&mut self, node: usize) -> Result<(), ClusterError> {
+        let Node { clusterd: Some(clusterd), machine, config, log, .. } = &mut self.nodes[node] else {
+            return Ok(());
+        };
+        if clusterd.process.as_mut().is_some_and(ProcessGroup::is_running) {
+            return Ok(());
+        }
+        let mut command = Machine::command(machine.as_ref(), &self.program);
+        command.env(RUN_AS, RUN_AS_HOLDFAST).args(["clusterd", "--config"]).arg(config);
+        command.stderr(fs::File::options().create(true).append(true).open(&*log).map_err(prepare(log))?);
+        let process = clusterd.process.insert(ProcessGroup::spawn(command)?);
+        self.wires.iter().for_each(|wires| wires.note_process(node, process.pid()));
+        Ok(())
+    }
+
+    pub(super) fn restart_evicted(&mut self) -> Result<(), ClusterError> {
+        for node in 0..self.len() {
+            if self.nodes[node].clusterd_process().is_some() && !self.nodes[node].is_paused {
+                self.start_clusterd(node)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a node's `clusterd`, if it has one, and waits until it serves.
+    pub async fn join_databases(&mut self, node: usize) -> Result<(), ClusterError> {
+        self.start_clusterd(node)?;
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while let Some(clusterd) = &self.nodes[node].clusterd {
+            let nodes = self.status(node).await.map(|status| status.nodes).unwrap_or_default();
+            if nodes.iter().any(|it| it.node_id == node_id(node) && it.shares_databases) && clusterd.serves()
+            {
+                break;
+            }
+            self.look_again(deadline, &format!("the clusterd of node {node}")).await?;
+        }
+        Ok(())
+    }
+
+    /// Imports the users of the site, as an administrator does those of an existing server.
+    pub(super) async fn import_users(&mut self) -> Result<(), ClusterError> {
+        for node in self.members() {
+            self.start_sidecar(node)?;
+            self.start_clusterd(node)?;
+        }
+        self.join_databases(0).await?;
+        self.run(0, &["databases", "import", &self.site().user_database().to_string_lossy()]).await.map(drop)
+    }
+}

@@ -1,0 +1,105 @@
+//! Faults of sidecars, of `clusterd`s and of links.
+
+use std::{fs, time::Duration};
+
+use harness::{
+    cluster::{Cluster, node_id},
+    smb_client::NtStatus,
+};
+use proto::pb::ops::v1::StatusResponse;
+use samba::{CtdbError, ctdb::Connection, records::ServerId};
+use tokio::time::timeout;
+
+use super::{TIMEOUT, assert_refused, options};
+use crate::ctdb::failover::{ConnectedClient, alone};
+
+async fn until_warning(cluster: &mut Cluster, text: &str) {
+    let has_it = |status: &StatusResponse| status.warnings.concat().contains(text);
+    assert!(!cluster.wait_until(text, 0, has_it).await.unwrap().is_protected);
+}
+
+#[test(Samba, Long)]
+async fn a_restart_of_the_sidecar_ends_no_client() {
+    let mut cluster = Cluster::start(options().with_time_for_sidecars().with_tls()).await.unwrap();
+    let (one, other) =
+        (ConnectedClient::connect(&cluster, 1).await, ConnectedClient::connect(&cluster, 2).await);
+    let (plain, durable) = (one.share.create(alone("plain")).await.unwrap(), one.open("durable").await);
+
+    cluster.kill_sidecar(1).unwrap();
+
+    // Records move meanwhile.
+    assert_refused(other.share.create(alone("plain")).await, NtStatus::SHARING_VIOLATION);
+    cluster.start_sidecar(1).unwrap();
+    durable.write(0, b"still mine").await.unwrap();
+    plain.close().await.unwrap();
+    other.share.create(alone("plain")).await.unwrap();
+    let status = cluster.wait_for_protection(1).await.unwrap();
+    assert!(status.nodes.iter().all(|node| node.incarnation == 1 && node.shares_databases), "{status:?}");
+}
+
+#[test(Samba, Long)]
+async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
+    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    let mut owner = ConnectedClient::connect(&cluster, 2).await;
+    let (open, plain) = (owner.open("file").await, owner.share.create(alone("plain")).await.unwrap());
+    let other = ConnectedClient::connect(&cluster, 0).await;
+    let pid = cluster.smbd(2).pid().unwrap().try_into().unwrap();
+    let smbd = ServerId { pid, task_id: 0, vnn: node_id(2) as u32, unique_id: u64::MAX };
+    let socket = cluster.clusterd(0).socket.clone();
+    let exists = |timeout| Connection::open(&socket, timeout)?.process_exists(smbd);
+    assert!(exists(TIMEOUT).unwrap());
+
+    cluster.clusterd(2).process.as_ref().unwrap().pause();
+
+    assert!(matches!(exists(Duration::from_millis(500)), Err(CtdbError::Timeout { .. })));
+    // Its smbd needs no clusterd for this file, so it must be fenced before another client gets the file.
+    other.share.create(alone("plain")).await.unwrap();
+    plain.write(0, b"late").await.unwrap_err();
+    assert!(!exists(TIMEOUT).unwrap());
+    owner.reconnect(&cluster, 1).await;
+    let open = owner.reclaim(&open).await;
+
+    cluster.kill_clusterd(1);
+
+    owner.reconnect(&cluster, 0).await;
+    owner.reclaim(&open).await;
+    until_warning(&mut cluster, "its clusterd is not running").await;
+    fs::write(&cluster.clusterd(1).key, [8; 32]).unwrap();
+    cluster.start_clusterd(1).unwrap();
+    until_warning(&mut cluster, "its clusterd has the wrong key").await;
+    let refused = cluster.run(0, &["settings", "set", "observe=true"]).await.unwrap_err();
+    assert!(refused.to_string().contains("needs fencing"), "{refused}");
+}
+
+#[test(Samba, Long)]
+async fn one_of_two_nodes_that_cannot_reach_each_other_leaves_until_they_can() {
+    let mut cluster = Cluster::start(options().patient().with_wires()).await.unwrap();
+    let mut clients =
+        [ConnectedClient::connect(&cluster, 1).await, ConnectedClient::connect(&cluster, 2).await];
+    let opens = [clients[0].open("one").await, clients[1].open("two").await];
+
+    cluster.cut_link(1, 2);
+
+    let ended = futures::future::select_all(clients.iter().map(|client| Box::pin(client.session.ended())));
+    let evicted = timeout(TIMEOUT, ended).await.unwrap().1;
+    clients[evicted].reconnect(&cluster, 0).await;
+    clients[evicted].reclaim(&opens[evicted]).await;
+    until_warning(&mut cluster, "its clusterd waits for that of node").await;
+    clients[1 - evicted].open("new").await;
+
+    cluster.mend_link(1, 2);
+
+    cluster.start_all().await.unwrap();
+    opens[1 - evicted].write(0, b"still mine").await.unwrap();
+}
+
+#[test(Samba, Long)]
+async fn a_change_of_the_clustering_in_smb_conf_is_reported() {
+    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    let smb_conf = cluster.smbd(1).config_file();
+
+    fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap() + "\n[global]\nclustering = no\n").unwrap();
+
+    until_warning(&mut cluster, "the clustering in its smb.conf has changed").await;
+    until_warning(&mut cluster, "the clustering of Samba").await;
+}

@@ -1,0 +1,201 @@
+//! Long runs. `HOLDFAST_ROUNDS` changes the number of deaths or of opens.
+
+use std::{
+    cell::Cell,
+    fs,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use futures::future::{join_all, select_all};
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    net,
+    smb_client::{Client, CreateRequest, LockElement, NtStatus, SmbError},
+    smbtorture::{self, Verdict},
+};
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+    time::sleep,
+};
+
+use super::{TIMEOUT, options, until_vacuumed};
+use crate::ctdb::failover::{ConnectedClient, alone};
+
+fn rounds(default: usize) -> usize {
+    std::env::var("HOLDFAST_ROUNDS").map_or(default, |rounds| rounds.parse().unwrap())
+}
+
+/// Takes a file or a byte again and again, until the connection ends. `grants` counts for all competitors.
+async fn compete(
+    client: &Client,
+    server: SocketAddr,
+    is_byte: bool,
+    grants: &Cell<u64>,
+) -> Result<(), SmbError> {
+    let share = client.connect(server).await?.tree_connect(r"\\cluster\share").await?;
+    let bytes = share.create(CreateRequest::new("bytes")).await?;
+    loop {
+        let taken = match is_byte {
+            true => bytes.lock(&[LockElement::exclusive(0, 1)]).await.map(|()| None),
+            false => share.create(alone("file")).await.map(Some),
+        };
+        let is_conflict = |error: &SmbError| {
+            matches!(error.status(), Some(NtStatus::LOCK_NOT_GRANTED | NtStatus::SHARING_VIOLATION))
+        };
+        if !taken.as_ref().is_err_and(is_conflict) {
+            let file = taken?;
+            // A response of a node that has died since may be read late. An echo shows that this one is not.
+            share.session().echo().await?;
+            let own = grants.replace(grants.get() + 1) + 1;
+            sleep(Duration::from_millis(5)).await;
+            let has_rival = grants.get() != own;
+            share.session().echo().await?;
+            assert!(!has_rival, "two holders");
+            match file {
+                Some(file) => file.close().await?,
+                None => bytes.lock(&[LockElement::unlock(0, 1)]).await?,
+            }
+        }
+        sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[test(EverySamba, Manual, Alone)]
+async fn a_file_and_a_byte_never_have_two_holders_while_nodes_die() {
+    let mut cluster = Cluster::start(options().with_wires()).await.unwrap();
+    let (grants, credentials) = ([Cell::new(0), Cell::new(0)], cluster.credentials());
+    let servers = [0, 1, 2].map(|node| cluster.smb_address(node));
+    let competitor = async |number: usize| {
+        let (kind, server) = (number % 2, servers[number % 3]);
+        loop {
+            let error = compete(&Client::new(credentials.clone()), server, kind == 1, &grants[kind])
+                .await
+                .unwrap_err();
+            assert!(error.status().is_none(), "{error}");
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let deaths = async {
+        for round in 0..rounds(1000) {
+            let victim = rand::random_range(0..3);
+            sleep(Duration::from_millis(rand::random_range(100..300))).await;
+            match round % 4 {
+                0 => cluster.pause(victim),
+                1 => cluster.cut_off(victim),
+                2 => cluster.kill_clusterd(victim),
+                _ => cluster.kill(victim).unwrap(),
+            }
+            cluster
+                .wait_until("the verdict", (victim + 1) % 3, |status| !status.nodes[victim].up)
+                .await
+                .unwrap();
+            cluster.resume(victim);
+            cluster.rejoin(victim);
+            let (before, started) = (grants.clone(), Instant::now());
+            cluster.kill_smbd(victim).unwrap();
+            cluster.start_all().await.unwrap();
+            while grants.iter().zip(&before).any(|(now, before)| now == before) {
+                assert!(started.elapsed() < TIMEOUT, "no progress in round {round}");
+                cluster.restart_fenced().await;
+                sleep(Duration::from_millis(10)).await;
+            }
+        }
+    };
+    tokio::select! {
+        _ = select_all((0..6).map(|number| Box::pin(competitor(number)))) => unreachable!(),
+        () = deaths => eprintln!("grants of the file and of the byte: {:?}", grants.each_ref().map(Cell::get)),
+    }
+    for node in 0..3 {
+        let log = fs::read_to_string(cluster.smbd(node).config_file().with_file_name("log")).unwrap()
+            + &cluster.sidecar_log(node);
+        assert_eq!(log.lines().find(|line| line.to_lowercase().contains("panic")), None);
+    }
+}
+
+#[test(Samba, Manual)]
+async fn the_databases_are_empty_again_after_a_million_opens() {
+    const CLIENTS: usize = 6;
+    let cluster = Cluster::start(options().patient()).await.unwrap();
+    let open_all = async |number: usize| {
+        let client = ConnectedClient::connect(&cluster, number % 3).await;
+        for _ in 0..rounds(1_000_000).div_ceil(CLIENTS) {
+            let request = CreateRequest::new(rand::random_range(0..5000).to_string());
+            client.share.create(request).await.unwrap().close().await.unwrap();
+        }
+        client.session.drop_connection().await;
+    };
+    join_all((0..CLIENTS).map(open_all)).await;
+    until_vacuumed(&cluster).await;
+}
+
+#[test(EverySamba, Manual, Alone)]
+async fn ten_handles_come_back_and_survivors_open_files_after_each_kind_of_death() {
+    let mut cluster = Cluster::start(options().with_wires().with_tls()).await.unwrap();
+    for round in 0..rounds(9) {
+        let (victim, fault) = (round % 3, ["SIGKILL", "SIGSTOP", "cut link"][round / 3 % 3]);
+        let mut owner = ConnectedClient::connect(&cluster, victim).await;
+        let survivor = ConnectedClient::connect(&cluster, (victim + 1) % 3).await;
+        let opens =
+            join_all((0..10).map(async |number| owner.open(&format!("{round} {number}")).await)).await;
+        let started = Instant::now();
+        match fault {
+            "SIGKILL" => cluster.kill(victim).unwrap(),
+            "SIGSTOP" => cluster.pause(victim),
+            _ => cluster.cut_off(victim),
+        }
+        let reclaim = async {
+            owner.reconnect(&cluster, (victim + 2) % 3).await;
+            (join_all(opens.iter().map(|open| owner.reclaim(open))).await, started.elapsed())
+        };
+        let open = async { (survivor.open(&round.to_string()).await, started.elapsed()) };
+        let ((opens, reclaimed), (open, opened)) = tokio::join!(reclaim, open);
+        eprintln!("{fault}: ten handles after {reclaimed:.0?}, a survivor's open after {opened:.0?}");
+        for open in opens.iter().chain([&open]) {
+            open.close().await.unwrap();
+        }
+        cluster.kill(victim).unwrap();
+        cluster.rejoin(victim);
+        cluster.start_all().await.unwrap();
+        cluster.wait_for_protection(victim).await.unwrap();
+    }
+}
+
+/// Runs tests with each connection at the next node. `None` stands for a test that hangs.
+async fn torture(options: ClusterOptions, tests: &[String]) -> Vec<(Option<Verdict>, Option<String>)> {
+    let cluster = Cluster::start(options.with_time_for_sidecars()).await.unwrap();
+    let (address, nodes) = (net::free_endpoint(), [0, 1, 2].map(|node| cluster.smb_address(node)));
+    let listener = TcpListener::bind(address).await.unwrap();
+    tokio::spawn(async move {
+        for node in nodes.into_iter().cycle() {
+            let (mut client, mut server) =
+                (listener.accept().await.unwrap().0, TcpStream::connect(node).await.unwrap());
+            [&client, &server].into_iter().for_each(|stream| stream.set_nodelay(true).unwrap());
+            tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    let mut results = Vec::new();
+    for test in tests {
+        let report = smbtorture::run(&cluster.site(), address, test, 3 * TIMEOUT).await.ok();
+        results
+            .push(report.map_or((None, None), |it| (Some(it.verdict), smbtorture::explanation(&it.output))));
+    }
+    results
+}
+
+#[test(EverySamba, Ctdb, Smbtorture, Manual)]
+async fn smbtorture_across_nodes_has_the_same_results_as_with_ctdbd() {
+    let suites = std::env::var("HOLDFAST_SUITES");
+    let suites =
+        suites.as_deref().unwrap_or("lease. lock. oplock. sharemode. durable-open. durable-v2-open.");
+    let list = |suite| smbtorture::list(&crate::samba(), &format!("smb2.{suite}")).unwrap();
+    let tests: Vec<_> = suites.split(' ').flat_map(list).collect();
+    let (ours, theirs) = tokio::join!(torture(options(), &tests), torture(options().unprotected(), &tests));
+    let passed = ours.iter().filter(|(verdict, _)| *verdict == Some(Verdict::Success)).count();
+    eprintln!("{passed} of {} pass", tests.len());
+    let different =
+        tests.iter().zip(ours.iter().zip(&theirs)).filter(|(_, (ours, theirs))| ours.0 != theirs.0);
+    let different: Vec<_> = different.map(|it| format!("{it:?}")).collect();
+    assert!(different.is_empty() && passed > 0, "with clusterd, and with ctdbd:\n{}", different.join("\n"));
+}

@@ -1,0 +1,63 @@
+//! Samba clusters in which `clusterd` takes the place of ctdbd. The scenes of `ctdb::failover` run here too.
+
+mod databases;
+mod faults;
+mod load;
+mod persistent_handles;
+mod records;
+
+use std::{process::Stdio, time::Duration};
+
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    smb_client::{NtStatus, SmbError},
+};
+use tokio::{io::AsyncWriteExt, process::Command, time};
+
+use crate::{PROGRAM, samba};
+
+/// Means "it hangs".
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn options() -> ClusterOptions {
+    ClusterOptions::all_active(PROGRAM, samba())
+}
+
+/// Runs a program of Samba on a node, and returns what it has printed.
+async fn tool(
+    cluster: &Cluster,
+    node: usize,
+    program: &'static str,
+    arguments: &[&str],
+    input: &str,
+) -> String {
+    let mut command = Command::new(cluster.site().tools().program(program).unwrap());
+    command.arg("--configfile").arg(cluster.smbd(node).config_file()).args(arguments).kill_on_drop(true);
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).await.unwrap();
+    let output = time::timeout(TIMEOUT, child.wait_with_output()).await.unwrap().unwrap();
+    assert!(output.status.success(), "{program} {arguments:?}: {output:?}\n{}", cluster.sidecar_log(node));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+#[track_caller]
+fn assert_refused<T>(result: Result<T, SmbError>, expected: NtStatus) {
+    assert_eq!(result.err().and_then(|error| error.status()), Some(expected));
+}
+
+/// The number of volatile records on all nodes.
+async fn records(cluster: &Cluster) -> f64 {
+    let of_nodes = (0..cluster.len()).map(|node| cluster.metric(node, "holdfast_clusterd_records"));
+    futures::future::join_all(of_nodes).await.iter().sum()
+}
+
+/// Waits until only the records of idle `smbd`s and a few sessions are left.
+async fn until_vacuumed(cluster: &Cluster) {
+    const AT_REST_MAX: f64 = 40.0;
+    let vacuumed = async {
+        while records(cluster).await > AT_REST_MAX {
+            time::sleep(Duration::from_millis(500)).await;
+        }
+    };
+    assert!(time::timeout(TIMEOUT, vacuumed).await.is_ok(), "{} records", records(cluster).await);
+}

@@ -1,0 +1,102 @@
+//! Samba 4.25's persistent handles. `ctdb::without_holdfast` has them on ctdbd.
+
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    samba::{SHARE, SmbdOptions},
+    smb_client::{CreateOptions, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened},
+    volume::FileSystem,
+};
+
+use super::{assert_refused, options};
+use crate::ctdb::failover::{ConnectedClient, alone};
+
+fn continuously_available() -> ClusterOptions {
+    ClusterOptions { smbd: SmbdOptions::default().continuously_available(), ..options().patient() }
+}
+
+async fn open(client: &ConnectedClient, request: CreateRequest) -> Opened {
+    let open = client.share.create(request.persistent()).await.unwrap();
+    assert!(open.response().durable_v2.is_some_and(|it| it.persistent), "{:?}", open.response());
+    open
+}
+
+#[test(SambaVersion("4.25"), Ext4)]
+async fn all_kinds_survive_a_node_and_then_all_nodes_with_their_data() {
+    let options = continuously_available().with_volume(SHARE, FileSystem::Ext4);
+    let mut cluster =
+        Cluster::start(options.with_share_option("holdfast:durability", "relaxed")).await.unwrap();
+    let (mut owner, other) =
+        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 2).await);
+    other.share.create(CreateRequest::new("shared")).await.unwrap();
+    let mut opens = Vec::new();
+    for request in [
+        alone("no lease"),
+        CreateRequest::new("read lease").with_lease(Lease::request(LeaseState::READ)),
+        CreateRequest::new("shared"),
+        CreateRequest { options: CreateOptions::DIRECTORY_FILE, ..CreateRequest::new("directory") },
+    ] {
+        opens.push(open(&owner, request).await);
+    }
+
+    cluster.kill(0).unwrap();
+
+    assert_refused(other.share.create(alone("no lease")).await, NtStatus::FILE_NOT_AVAILABLE);
+    owner.reconnect(&cluster, 1).await;
+    for open in &mut opens {
+        *open = owner.share.create(open.reconnect_request()).await.unwrap();
+    }
+    opens.push(open(&owner, alone("new")).await);
+    for written in [0, 4] {
+        opens[written].write(0, b"data").await.unwrap();
+    }
+
+    cluster.kill_all().unwrap();
+    cluster.lose_page_cache().unwrap();
+    cluster.start_all().await.unwrap();
+
+    owner.reconnect(&cluster, 0).await;
+    for open in &mut opens {
+        *open = owner.share.create(open.reconnect_request()).await.unwrap();
+    }
+    for written in [0, 4] {
+        assert_eq!(opens[written].read(0, 4).await.unwrap(), b"data");
+    }
+    cluster.wait_until("a spare node", 0, |status| status.failure_tolerance == 1).await.unwrap();
+}
+
+/// Whether a lock holds while its client is away, and whether closed handles stay closed.
+async fn lock_and_close(options: ClusterOptions) -> [bool; 2] {
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let (mut owner, other) =
+        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 2).await);
+    let theirs = other.share.create(CreateRequest::new("locked")).await.unwrap();
+    let locked = open(&owner, CreateRequest::new("locked")).await;
+    locked.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+    // The other node keeps a copy of the second record.
+    let closed = [open(&owner, alone("closed")).await, open(&owner, alone("seen")).await];
+    other.share.create(alone("seen")).await.unwrap_err();
+    for open in closed {
+        open.close().await.unwrap();
+    }
+
+    cluster.kill(0).unwrap();
+
+    cluster.ctdb_recovered().await.unwrap();
+    let is_held =
+        theirs.write(0, b"x").await.is_err() && theirs.lock(&[LockElement::exclusive(0, 1)]).await.is_err();
+    let are_closed =
+        other.share.create(alone("closed")).await.is_ok() && other.share.create(alone("seen")).await.is_ok();
+    owner.reconnect(&cluster, 1).await;
+    let locked = owner.share.create(locked.reconnect_request()).await.unwrap();
+    [is_held && locked.lock(&[LockElement::unlock(0, 1)]).await.is_ok(), are_closed]
+}
+
+#[test(SambaVersion("4.25"))]
+async fn a_lock_holds_during_a_failover_and_a_closed_handle_stays_closed() {
+    assert_eq!(lock_and_close(continuously_available()).await, [true; 2]);
+}
+
+#[test(SambaVersion("4.25"), Manual)]
+async fn with_ctdbd_a_lock_is_lost_and_a_closed_handle_comes_back() {
+    assert_eq!(lock_and_close(continuously_available().unprotected()).await, [false; 2]);
+}

@@ -1,0 +1,121 @@
+//! Clients of different nodes use the same files.
+
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    smb_client::{Break, CreateRequest, Lease, LeaseState, LockElement, NtStatus},
+};
+
+use super::{TIMEOUT, assert_refused, options, records, tool, until_vacuumed};
+use crate::ctdb::failover::{self, ConnectedClient, alone};
+
+#[test(EverySamba, Long)]
+async fn share_modes_leases_locks_and_tools_work_across_nodes() {
+    let mut cluster = Cluster::start(options().patient().with_tls()).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+    let (one, other) =
+        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
+
+    let exclusive = one.share.create(alone("exclusive")).await.unwrap();
+    assert_refused(other.share.create(alone("exclusive")).await, NtStatus::SHARING_VIOLATION);
+    assert!(tool(&cluster, 2, "smbstatus", &["--locks"], "").await.contains("exclusive"));
+    let smbd = format!("1:{}", cluster.smbd(0).pid().unwrap());
+    assert!(tool(&cluster, 2, "smbcontrol", &[&smbd, "ping"], "").await.contains("PONG"));
+    exclusive.close().await.unwrap();
+
+    let (mut breaks, first) = (one.session.breaks(), one.open("leased").await);
+    let acknowledge = async {
+        let Some(Break::Lease { key, new, .. }) = breaks.next(TIMEOUT).await else { panic!("no break") };
+        one.share.acknowledge_lease_break(key, new).await.unwrap();
+    };
+    let (second, ()) = tokio::join!(other.open("leased"), acknowledge);
+    assert_eq!(second.lease_state(), LeaseState::READ_HANDLE);
+    tokio::try_join!(first.close(), second.close()).unwrap();
+
+    // The reader has cached the file's locks each time.
+    let writer = one.share.create(CreateRequest::new("locked")).await.unwrap();
+    let reader = other.share.create(CreateRequest::new("locked")).await.unwrap();
+    writer.write(0, b"data").await.unwrap();
+    for _ in 0..20 {
+        reader.read(0, 1).await.unwrap();
+        writer.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+        assert_refused(reader.read(0, 1).await, NtStatus::FILE_LOCK_CONFLICT);
+        writer.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
+    }
+    tokio::try_join!(reader.close(), writer.close()).unwrap();
+
+    let (started, entries) =
+        (std::time::Instant::now(), cluster.status(0).await.unwrap().applied_index.unwrap());
+    for number in 0..100 {
+        let request = CreateRequest::new(format!("file {number}"));
+        let opens = tokio::try_join!(one.share.create(request.clone()), other.share.create(request)).unwrap();
+        tokio::try_join!(opens.0.close(), opens.1.close()).unwrap();
+    }
+    // Each node commits a canary every second.
+    let entries = cluster.status(0).await.unwrap().applied_index.unwrap() - entries;
+    assert!(entries < 20 + 4 * started.elapsed().as_secs(), "ordinary opens have made {entries} log entries");
+    assert!(records(&cluster).await > 100.0);
+    until_vacuumed(&cluster).await;
+}
+
+#[test(Samba, Long)]
+async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
+    failover::clients_find_their_files(Cluster::start(options().patient()).await.unwrap()).await;
+}
+
+/// Node 0 marks one file for deletion and renames another, while node 1 has both open. Then it dies. Returns
+/// whether each change has lasted.
+async fn changes_of_a_dead_node(options: ClusterOptions) -> [bool; 2] {
+    let mut cluster = Cluster::start(options.patient()).await.unwrap();
+    let (dying, holder) =
+        (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
+    let lease = Lease::request(LeaseState::READ);
+    let marked = holder.share.create(CreateRequest::new("marked")).await.unwrap();
+    holder.share.create(CreateRequest::new("old").with_lease(lease)).await.unwrap();
+    let theirs = dying.share.create(CreateRequest::new("marked")).await.unwrap();
+    theirs.set_delete_pending(true).await.unwrap();
+    theirs.close().await.unwrap();
+    let theirs = dying.share.create(CreateRequest::new("old")).await.unwrap();
+    theirs.rename("new", false).await.unwrap();
+    theirs.close().await.unwrap();
+
+    cluster.kill(0).unwrap();
+
+    cluster.ctdb_recovered().await.unwrap();
+    marked.close().await.unwrap();
+    let is_renamed = holder.share.create(CreateRequest::new("new").with_lease(lease)).await.is_ok();
+    [!cluster.site().share_dir().join("marked").exists(), is_renamed]
+}
+
+#[test(EverySamba, Long)]
+async fn a_delete_mark_and_a_rename_outlive_their_node() {
+    assert_eq!(changes_of_a_dead_node(options()).await, [true; 2]);
+}
+
+#[test(Samba, Ctdb, Manual)]
+async fn with_ctdbd_a_delete_mark_and_a_rename_are_rolled_back() {
+    assert_eq!(changes_of_a_dead_node(options().unprotected()).await, [false; 2]);
+}
+
+/// The other client waits for the record when the node is declared down. Samba 4.17 has a sticky write time
+/// only in the share modes, so that client sees whether the orphan was there first.
+#[test(EverySamba, Long)]
+async fn an_orphan_is_in_its_record_before_another_client_gets_that() {
+    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    let (mut owner, other) =
+        (ConnectedClient::connect(&cluster, 2).await, ConnectedClient::connect(&cluster, 1).await);
+    let write_time = async |client: &ConnectedClient| {
+        let open = client.share.create(failover::stat("file")).await.unwrap();
+        let time = open.response().last_write_time;
+        open.close().await.map(|()| time).unwrap()
+    };
+    let open = owner.open("file").await;
+    open.set_last_write_time(1_000_000_000).await.unwrap();
+    open.write(0, b"data").await.unwrap();
+    let sticky = write_time(&owner).await;
+
+    cluster.kill(2).unwrap();
+
+    assert_eq!(write_time(&other).await, sticky);
+    owner.reconnect(&cluster, 0).await;
+    owner.reclaim(&open).await;
+}
