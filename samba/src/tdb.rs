@@ -91,6 +91,7 @@ struct Libtdb {
     store: unsafe extern "C" fn(Context, TdbData, TdbData, c_int) -> c_int,
     delete: unsafe extern "C" fn(Context, TdbData) -> c_int,
     traverse_read: unsafe extern "C" fn(Context, TraverseFn, *mut c_void) -> c_int,
+    check: unsafe extern "C" fn(Context, *const c_void, *const c_void) -> c_int,
     transaction_start: unsafe extern "C" fn(Context) -> c_int,
     transaction_commit: unsafe extern "C" fn(Context) -> c_int,
     transaction_cancel: unsafe extern "C" fn(Context) -> c_int,
@@ -124,6 +125,7 @@ impl Libtdb {
                 store: *library.get(b"tdb_store\0").map_err(failed)?,
                 delete: *library.get(b"tdb_delete\0").map_err(failed)?,
                 traverse_read: *library.get(b"tdb_traverse_read\0").map_err(failed)?,
+                check: *library.get(b"tdb_check\0").map_err(failed)?,
                 transaction_start: *library.get(b"tdb_transaction_start\0").map_err(failed)?,
                 transaction_commit: *library.get(b"tdb_transaction_commit\0").map_err(failed)?,
                 transaction_cancel: *library.get(b"tdb_transaction_cancel\0").map_err(failed)?,
@@ -308,6 +310,11 @@ impl TdbFile {
     /// [`LibtdbError`] if the file cannot be opened for writing, or is damaged.
     pub fn read_persistent(libtdb: &Tdb, path: &Path) -> Result<Vec<RawRecord>, LibtdbError> {
         let mut file = Self::open_as(libtdb, path, 0, libc::O_RDWR)?;
+        // A traverse silently skips the records of a damaged chain.
+        // SAFETY: the context is open, and the callback may be null.
+        if unsafe { (libtdb.0.check)(file.context.as_ptr(), std::ptr::null(), std::ptr::null()) } != 0 {
+            return Err(file.failed("verify the file", file.last_error()));
+        }
         // A traverse alone lets a commit pass between two chains. Closing the file cancels the transaction.
         file.call("start a transaction", libtdb.0.transaction_start)?;
         file.records()
@@ -557,7 +564,7 @@ pub enum LibtdbError {
         path: PathBuf,
     },
     /// The database cannot be opened.
-    #[error("cannot open {}; this process must be root or smbd's own user", path.display())]
+    #[error("cannot open {}; it must be a tdb file, and this process root or smbd's own user", path.display())]
     Open {
         /// The database.
         path: PathBuf,

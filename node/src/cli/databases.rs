@@ -50,7 +50,12 @@ pub(super) fn run(command: &Databases) -> anyhow::Result<()> {
     let (paths, _) = Config::load(&common.config)?.clusterd()?;
     let databases = match command {
         Databases::Import { replace, sources, .. } => transfer::import(&paths, sources, *replace)?,
-        Databases::Export { ctdb_node, directory, .. } => transfer::export(&paths, directory, *ctdb_node)?,
+        Databases::Export { ctdb_node, directory, .. } => {
+            if !transfer::has_joined(&paths) {
+                eprintln!("warning: clusterd does not serve here, so other nodes may have newer databases");
+            }
+            transfer::export(&paths, directory, *ctdb_node)?
+        }
     };
     let databases = databases.into_iter();
     let text = match common.output {

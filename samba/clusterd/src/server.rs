@@ -200,6 +200,9 @@ impl Server {
                 () = &mut timer => {
                     if Instant::now() >= tick_at {
                         tick_at = Instant::now() + TICK;
+                        // No new client could connect. The next start creates the socket again.
+                        let socket = self.paths.samba_socket();
+                        ensure!(socket.exists(), "another program has removed {}", socket.display());
                         self.records.tick()?;
                         self.tick_clients();
                         self.tick_peers(&network);

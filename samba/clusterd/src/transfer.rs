@@ -51,7 +51,9 @@ pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Res
         .context("clusterd does not serve: start holdfast-clusterd, and see `holdfast status`")?;
     let (mut imported, mut transactions) = (Vec::<Transferred>::new(), Vec::new());
     for file in files {
-        let (name, mut new) = Contents::read(&libtdb, &file)?;
+        ensure!(file.is_file(), "{} is not a regular file", file.display());
+        let (name, mut new) =
+            Contents::read(&libtdb, &file).context("nothing is imported; use another copy")?;
         ensure!(
             imported.iter().all(|(other, _)| *other != name),
             "there are two files for {name}: name only one"
@@ -72,7 +74,7 @@ pub fn import(paths: &Paths, sources: &[PathBuf], replaces: bool) -> anyhow::Res
         let records = packet::list(part.stored().iter().map(|it| packet::record(0, &it.key, &it.value)));
         let committed = clusterd.commit(&packet::joined(&[id.0], &[&records]));
         committed
-            .context("the import is incomplete: see the log of clusterd, and repeat it with --replace")?;
+            .context("the import is incomplete: see `holdfast status` and clusterd's log, and repeat it with --replace")?;
     }
     Ok(imported)
 }
@@ -89,6 +91,12 @@ fn files_in(source: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+/// Whether this node's `clusterd` has joined. If not, its copies may lack changes. Blocks for up to 2 s.
+#[must_use]
+pub fn has_joined(paths: &Paths) -> bool {
+    Connection::open(&paths.samba_socket(), Duration::from_secs(2)).is_ok()
+}
+
 /// Writes this node's copies of the databases into a new directory: for a plain Samba, or for the CTDB node
 /// with the number `ctdb_node`. Needs no running process.
 ///
@@ -97,8 +105,8 @@ fn files_in(source: &Path) -> std::io::Result<Vec<PathBuf>> {
 /// If this node has no copies, the directory exists, or a file cannot be read or written.
 pub fn export(paths: &Paths, directory: &Path, ctdb_node: Option<u32>) -> anyhow::Result<Vec<Transferred>> {
     let libtdb = Tdb::load()?;
-    let mut databases = persistent::read_current(&libtdb, paths)?;
-    databases.retain(|_, contents| !contents.records.is_empty());
+    // Empty ones too, so that a restore removes later records.
+    let databases = persistent::read_current(&libtdb, paths)?;
     ensure!(!databases.is_empty(), "{} has no databases", paths.current().display());
     let created = DirBuilder::new().mode(0o700).create(directory);
     created.with_context(|| format!("cannot create the new directory {}", directory.display()))?;

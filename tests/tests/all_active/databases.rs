@@ -3,6 +3,7 @@
 use std::{
     fs,
     io::Read,
+    os::unix::fs::FileExt,
     path::Path,
     pin::pin,
     process::{Command, Stdio},
@@ -113,6 +114,15 @@ async fn databases_are_imported_and_exported_whole() {
     cluster.run(0, &["databases", "import", &path("")]).await.unwrap();
 
     cluster.run(1, &["databases", "export", "--ctdb-node", "0", &path("ctdb")]).await.unwrap();
+    // This overwrites the heads of the hash chains.
+    fs::File::options()
+        .write(true)
+        .open(path("idmap2.tdb"))
+        .unwrap()
+        .write_all_at(&[0; 20_000], 200)
+        .unwrap();
+    let refused = cluster.run(0, &["databases", "import", "--replace", &path("")]).await.unwrap_err();
+    assert!(refused.to_string().contains("verify the file"), "{refused}");
     write(&[RawRecord { key: b"other".into(), value: b"record".into() }]);
     let refused = cluster.run(0, &["databases", "import", &path("")]).await.unwrap_err();
     assert!(refused.to_string().contains("idmap2.tdb has records"), "{refused}");

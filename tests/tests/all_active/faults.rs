@@ -59,6 +59,8 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     owner.reconnect(&cluster, 1).await;
     let open = owner.reclaim(&open).await;
 
+    fs::remove_file(&cluster.clusterd(1).socket).unwrap();
+    timeout(TIMEOUT, owner.session.ended()).await.unwrap();
     cluster.kill_clusterd(1);
 
     owner.reconnect(&cluster, 0).await;

@@ -151,7 +151,7 @@ async fn ten_handles_come_back_and_survivors_open_files_after_each_kind_of_death
         };
         let open = async { (survivor.open(&round.to_string()).await, started.elapsed()) };
         let ((opens, reclaimed), (open, opened)) = tokio::join!(reclaim, open);
-        eprintln!("{fault}: ten handles after {reclaimed:.0?}, a survivor's open after {opened:.0?}");
+        eprintln!("{fault}: ten handles after {reclaimed:.2?}, a survivor's open after {opened:.2?}");
         for open in opens.iter().chain([&open]) {
             open.close().await.unwrap();
         }
