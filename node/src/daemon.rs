@@ -392,7 +392,7 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     spawn_lasting("certificate-renewal", stop.clone().run_until_cancelled_owned(renew));
     spawn_lasting("node-hooks", hooks.follow_nodes(stop.clone()));
     let judge = Arc::clone(parts);
-    let addresses = Arc::clone(&parts.own_addresses).run(move |node| judge.can_take_over(node), stop.clone());
+    let addresses = Arc::clone(&parts.own_addresses).run(move || judge.able_to_take_over(), stop.clone());
     spawn_lasting("public-addresses", addresses);
     spawn_lasting("failure-detector", leader_tasks::declare_nodes_down(raft(), stop.clone()));
     spawn_lasting("idle-clients", Arc::clone(&parts.idle_clients).run(replica.clone(), lease, stop.clone()));

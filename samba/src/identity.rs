@@ -88,6 +88,12 @@ impl Tools {
         self.wbinfo(&format!("--sid-to-gid={sid}")).ok()?.trim().parse().ok()
     }
 
+    /// The uid of a user. `None` if winbindd has no Unix account for the user, or does not answer.
+    #[must_use]
+    pub fn uid(&self, sid: &str) -> Option<u32> {
+        self.wbinfo(&format!("--user-sidinfo={sid}")).ok()?.split(':').nth(2)?.parse().ok()
+    }
+
     fn wbinfo(&self, argument: &str) -> Result<String, CommandError> {
         process::output(self.directory.join("wbinfo").as_os_str(), &[OsStr::new(argument)], TIMEOUT)
     }
@@ -97,6 +103,16 @@ impl Tools {
         let arguments: Vec<_> = arguments.iter().map(OsStr::new).chain(configfile).collect();
         process::output(self.directory.join(tool).as_os_str(), &arguments, TIMEOUT)
     }
+}
+
+/// Looks an id up in the NSS database `passwd` or `group`, as `smbd` does at a logon. This runs `getent`,
+/// because a running process may not notice changes of `nsswitch.conf`.
+///
+/// # Errors
+///
+/// If the id is unknown, or `getent` cannot be run or times out.
+pub fn look_up(database: &str, id: u32) -> Result<(), CommandError> {
+    process::output(OsStr::new("getent"), &[database, &id.to_string()].map(OsStr::new), TIMEOUT).map(drop)
 }
 
 /// Tells machine passwords apart. Nothing in it is derived from the password.

@@ -46,9 +46,9 @@ impl Parts {
         *exchanged_at = Some(Instant::now());
     }
 
-    /// Whether a node could take over clients with their handles.
-    pub(crate) fn can_take_over(&self, node: NodeId) -> bool {
-        self.verdict().nodes.iter().any(|it| it.node_id == node.0 && it.can_take_over)
+    /// The nodes that could take over clients with their handles.
+    pub(crate) fn able_to_take_over(&self) -> Vec<NodeId> {
+        self.verdict().nodes.iter().filter(|it| it.can_take_over).map(|it| NodeId(it.node_id)).collect()
     }
 
     /// Computes the verdict from the newest reports, without waiting for any node.

@@ -28,6 +28,11 @@ pub(crate) enum Refusal {
         /// This program's version.
         ours: u16,
     },
+    /// The nodes would grant conflicting opens.
+    #[error(
+        "the clustering in smb.conf has changed since holdfast was started: restart holdfast, and then smbd"
+    )]
+    Clustering,
     /// The process ids in Samba's records would refer to other processes here, or to none.
     #[error(
         "smbd runs in a different PID namespace from holdfast (its process {theirs} is {ours} here), \

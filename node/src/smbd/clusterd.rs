@@ -345,6 +345,11 @@ impl Clusterd {
             finding(if is_serving { Cost::Protection } else { Cost::Service }, text)
         } else if !is_serving {
             finding(Cost::Service, "its clusterd has not joined the others yet")
+        } else if let Some(path) = &status.modified_file {
+            let text = format!(
+                "another program has changed or removed {path}: drain the node, and restart holdfast-clusterd, which rebuilds the file"
+            );
+            finding(Cost::Protection, text)
         } else if state.databases().bytes() > DATABASE_BYTES_MAX / 5 * 4 {
             finding(Cost::Attention, "the persistent databases are 80 % full: delete users or id mappings")
         } else if status.version != env!("HOLDFAST_VERSION") {

@@ -231,6 +231,7 @@ impl Registrar {
             match self.running().filter(|running| running.instance.0 == hello.instance) {
                 Some(incarnation) => incarnation,
                 None if !admission::descends_from(pid, hello.main_process) => return not_descended(),
+                None if self.has_other_clustering(hello) => return Err(Refusal::Clustering),
                 None => {
                     let registered = tokio::select! {
                         biased;
@@ -249,6 +250,14 @@ impl Registrar {
                 not_descended()
             }
         }
+    }
+
+    /// Whether a newly started `smbd` differs from this sidecar in whether the nodes share their opens.
+    fn has_other_clustering(&self, hello: &Hello) -> bool {
+        let replica = &self.context.replica;
+        let shares_opens = self.smbd.shares.config().clustering.as_ref().is_some_and(|it| it.shares_opens);
+        shares_opens == self.smbd.topology.is_only_writer()
+            && replica.read(|state| state.node(replica.id()).is_none_or(|it| it.instance.0 != hello.instance))
     }
 
     /// Makes an `smbd` without a lease hold its clients while a quorum exists and the registration can
@@ -363,7 +372,9 @@ impl Registrar {
         let Registered { owner, proposer, .. } = registered;
         // From now on the member is not removed before this incarnation is fenced. It may have been before.
         if self.context.clusterd.as_ref().is_some_and(|clusterd| !clusterd.is_member()) {
-            warn!("refusing smbd: the clusterd of this node is not a member");
+            warn!(
+                "refusing smbd: the clusterd of this node has not joined the others; see `holdfast status`"
+            );
             self.remember_ended(instance);
             self.context.lease.end(owner);
             proposer.ended().cancel();

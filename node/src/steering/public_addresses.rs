@@ -182,7 +182,7 @@ impl OwnAddresses {
 
     /// Keeps the interfaces in line with the replicated state and acquires free addresses, until `stop` is
     /// cancelled. The addresses outlive this task by a few seconds, so they survive a sidecar restart.
-    pub async fn run(self: Arc<Self>, can_take_over: impl Fn(NodeId) -> bool, stop: CancellationToken) {
+    pub async fn run(self: Arc<Self>, able_to_take_over: impl Fn() -> Vec<NodeId>, stop: CancellationToken) {
         if self.configured.is_empty() {
             return stop.cancelled().await;
         }
@@ -190,7 +190,7 @@ impl OwnAddresses {
             () = stop.cancelled() => {}
             never = self.keep_up_to_date() => match never {},
             never = self.look_for_duplicates() => match never {},
-            never = self.spread(can_take_over) => match never {},
+            never = self.spread(able_to_take_over) => match never {},
         }
     }
 
@@ -353,7 +353,7 @@ impl OwnAddresses {
     }
 
     /// Passes addresses without clients on to better nodes.
-    async fn spread(&self, can_take_over: impl Fn(NodeId) -> bool) -> Infallible {
+    async fn spread(&self, able_to_take_over: impl Fn() -> Vec<NodeId>) -> Infallible {
         // Each incarnation gets an address only once, because it may be unable to use it.
         let mut offered = BTreeSet::new();
         loop {
@@ -364,13 +364,7 @@ impl OwnAddresses {
             if !self.replica.read(are_all_active) {
                 continue;
             }
-            let able: Vec<_> = self
-                .replica
-                .members()
-                .entries()
-                .map(|it| NodeId(it.id))
-                .filter(|it| can_take_over(*it))
-                .collect();
+            let able = able_to_take_over();
             let next = |used: &BTreeSet<IpAddr>| {
                 let is_wanted = |address: &IpAddr, from, to: Owner| {
                     Some(from) == own

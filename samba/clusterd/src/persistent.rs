@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -167,9 +167,33 @@ pub(crate) fn kill_blocking_reader() {
     }
 }
 
+/// This node's file of a persistent database. No other program may write it.
+pub(crate) struct LocalCopy {
+    file: TdbFile,
+    path: PathBuf,
+    /// The stamp after this process's last write. `None` once another program has changed the file.
+    stamp: Option<(u64, i64, i64)>,
+}
+
+impl LocalCopy {
+    pub(crate) fn new(file: TdbFile, path: PathBuf) -> Self {
+        Self { file, stamp: stamp(&path), path }
+    }
+
+    /// Whether another program has written, replaced or removed the file.
+    pub(crate) fn is_modified(&self) -> bool {
+        self.stamp.is_none() || self.stamp != stamp(&self.path)
+    }
+}
+
+/// The inode and the write time. Not the change time, which a backup or a relabelling may set.
+fn stamp(path: &Path) -> Option<(u64, i64, i64)> {
+    fs::metadata(path).ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()))
+}
+
 /// A committed change that is not in its file yet.
 pub(crate) struct Write {
-    pub(crate) file: Arc<Mutex<TdbFile>>,
+    pub(crate) file: Arc<Mutex<LocalCopy>>,
     pub(crate) transaction: pb::Transaction,
     pub(crate) replaces_all: bool,
 }
@@ -193,7 +217,10 @@ impl Write {
             .iter_mut()
             .filter(|it| it.value.len() == frame::CTDB_HEADER_LEN)
             .for_each(|it| it.value.clear());
-        let committed = file.lock().unwrap_or_else(PoisonError::into_inner).commit(&stored, replaces_all);
+        let mut copy = file.lock().unwrap_or_else(PoisonError::into_inner);
+        let was_modified = copy.is_modified();
+        let committed = copy.file.commit(&stored, replaces_all);
+        copy.stamp = stamp(&copy.path).filter(|_| !was_modified);
         committed.context("cannot write a persistent database; is its file system full?")?;
         Ok(Written { database, records: contents.records, replaces_all })
     }

@@ -32,7 +32,7 @@ use crate::connection::{Connection, Frames, Task, codec};
 use crate::handshake::{Identity, Network};
 use crate::key::Key;
 use crate::packet::{DatabaseId, check_name, database_id};
-use crate::persistent::{self, Written};
+use crate::persistent::{self, LocalCopy, Written};
 use crate::records::Records;
 
 /// The interval of heartbeats and of status reports. Silence is counted in ticks, so a pause of this process
@@ -87,7 +87,7 @@ struct Database {
     path: PathBuf,
     flags: OpenFlags,
     /// `None` for a volatile database, whose file is in [`Records`].
-    persistent: Option<Arc<Mutex<TdbFile>>>,
+    persistent: Option<Arc<Mutex<LocalCopy>>>,
 }
 
 /// Where the reply to a control goes.
@@ -278,7 +278,7 @@ impl Server {
             let path = directory.join(format!("{name}.{}", self.pnn()));
             let (file, mut persistent) = (TdbFile::create(&self.libtdb, &path, flags)?, None);
             match is_persistent {
-                true => persistent = Some(Arc::new(Mutex::new(file))),
+                true => persistent = Some(Arc::new(Mutex::new(LocalCopy::new(file, path.clone())))),
                 false => self.records.attach(id, file),
             }
             self.databases.insert(id, Database { name: name.to_owned(), path, flags, persistent });

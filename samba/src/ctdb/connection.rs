@@ -560,7 +560,9 @@ pub enum CtdbError {
         operation: &'static str,
     },
     /// There was no reply in time. The cluster may be recovering, or a node may be hung.
-    #[error("cannot {operation}: request to ctdbd timed out; check `ctdb status` for a recovery")]
+    #[error(
+        "cannot {operation}: request to ctdbd timed out; see `holdfast status`, or `ctdb status` under CTDB"
+    )]
     Timeout {
         /// What was tried.
         operation: &'static str,

@@ -1,6 +1,6 @@
 //! Faults of sidecars, of `clusterd`s and of links.
 
-use std::{fs, time::Duration};
+use std::{fs, process::Command, time::Duration};
 
 use harness::{
     cluster::{Cluster, node_id},
@@ -104,4 +104,27 @@ async fn a_change_of_the_clustering_in_smb_conf_is_reported() {
 
     until_warning(&mut cluster, "the clustering in its smb.conf has changed").await;
     until_warning(&mut cluster, "the clustering of Samba").await;
+    cluster.kill_smbd(1).unwrap();
+    cluster.smbd_mut(1).start().await.unwrap();
+    cluster.wait_for_log(1, "has changed since holdfast was started").await.unwrap();
+}
+
+#[test(Samba, Long)]
+async fn an_edited_or_removed_database_is_named_by_status_and_doctor_and_is_rebuilt() {
+    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+    let copy = |node, name| cluster.config_file(node).with_file_name("databases/current").join(name);
+
+    assert!(Command::new("tdbtool").arg(copy(1, "passdb.tdb.2")).arg("erase").status().unwrap().success());
+    fs::remove_file(copy(2, "passdb.tdb.3")).unwrap();
+
+    for (node, text) in [(1, "passdb.tdb.2: drain"), (2, "passdb.tdb.3: drain")] {
+        until_warning(&mut cluster, text).await;
+        let doctor = cluster.holdfast(node, &["doctor"]).output().unwrap();
+        assert!(String::from_utf8_lossy(&doctor.stdout).contains("another program"), "{doctor:?}");
+        cluster.kill(node).unwrap();
+        cluster.start_all().await.unwrap();
+        ConnectedClient::connect(&cluster, node).await;
+    }
+    cluster.wait_for_protection(0).await.unwrap();
 }

@@ -50,6 +50,13 @@ async fn lose_winbindd(samba: SambaTools, machines: &[Arc<Machine>]) {
     let serving = node_with_address(&mut cluster, 0, address, |_| true).await;
     let others = [1, 2].map(|step| (serving + step) % 3);
 
+    let wbinfo = is_down[others[0]].with_file_name("wbinfo");
+    let working = fs::read(&wbinfo).unwrap();
+    write_program(&wbinfo, "echo administrator:x:1900500:1900513");
+    let is_named = |status: &StatusResponse| status.warnings.concat().contains("getent passwd 1900500");
+    assert!(!cluster.wait_until("a warning of NSS", serving, is_named).await.unwrap().is_protected);
+    fs::write(&wbinfo, working).unwrap();
+
     others.iter().for_each(|node| fs::write(&is_down[*node], "").unwrap());
     let is_named =
         |status: &StatusResponse| status.warnings.concat().matches("winbindd does not answer").count() == 2;

@@ -40,6 +40,7 @@ fn wrong_members_are_named_and_kerberos_clients_survive_a_power_cut() {
         domain.other_ids_are_named();
         domain.other_options_are_named();
         domain.a_stopped_winbindd_is_named();
+        domain.a_missing_nss_module_is_named();
         domain.handles_survive_a_power_cut();
     });
 }
@@ -239,6 +240,15 @@ impl Domain {
         self.assert_unprotected(&["winbindd does not answer"]);
         assert_eq!(readiness(), "503");
         assert!(!self.standby_accepts_a_ticket());
+        self.repair();
+    }
+
+    fn a_missing_nss_module_is_named(&self) {
+        let files2 = &self.machines[1];
+        files2.run("sed -i.before 's/ winbind//' /etc/nsswitch.conf");
+        self.assert_unprotected(&["/etc/nsswitch.conf"]);
+        assert!(!self.standby_accepts_a_ticket());
+        files2.run("mv /etc/nsswitch.conf.before /etc/nsswitch.conf");
         self.repair();
     }
 

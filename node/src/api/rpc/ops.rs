@@ -388,10 +388,9 @@ impl Ops for OpsService {
                 "the nodes are not all active, so an address moves only with its shares: drain its node",
             ));
         }
-        let (mut response, verdict) = (pb::RebalanceAddressesResponse::default(), self.parts.verdict());
-        let is_wanted = |_: &_, _, to: statedb::Owner| {
-            verdict.nodes.iter().any(|it| it.node_id == to.node.0 && it.can_take_over)
-        };
+        let (mut response, able) =
+            (pb::RebalanceAddressesResponse::default(), self.parts.able_to_take_over());
+        let is_wanted = |_: &_, _, to: statedb::Owner| able.contains(&to.node);
         let configured = &self.parts.config.cluster.public_addresses;
         // Bounded, because a node gives an address up again if it cannot use it.
         for _ in 0..2 * configured.len() {

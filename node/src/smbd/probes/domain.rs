@@ -3,7 +3,7 @@
 use chrono::DateTime;
 use proto::pb::ops::v1::{Cost, Finding};
 use samba::config::{Domain, SambaConfig};
-use samba::identity::{Logon, PasswordOrigin, Tools};
+use samba::identity::{self, Logon, PasswordOrigin, Tools};
 
 use crate::steering::public_addresses::Fitness;
 use crate::support::error_chain::chain;
@@ -27,6 +27,9 @@ const ID_MAPPING: Kind = Kind {
 /// The RID of the group Domain Users, which every domain has (MS-DTYP 2.4.2.4).
 const DOMAIN_USERS: u32 = 513;
 
+/// The RID of the user Administrator.
+const ADMINISTRATOR: u32 = 500;
+
 pub(super) struct Member {
     tools: Tools,
     /// With DFS, each server may have a name and a machine account of its own.
@@ -42,7 +45,7 @@ impl Member {
 
     pub(super) fn probe(&mut self, config: &SambaConfig) -> (Fitness, Found) {
         let Some(domain) = &config.domain else { return (Fitness::Fit, Found::default()) };
-        let (fitness, failure) = logon(&self.tools);
+        let (mut fitness, failure) = logon(&self.tools);
         let known_sid = self.domain_sid.take();
         if failure.is_none() {
             self.domain_sid = known_sid.or_else(|| self.tools.domain_sid().ok());
@@ -50,6 +53,17 @@ impl Member {
         let mut found = Found::from(failure);
         // Equal options can still give different ids: `autorid` allocates ranges, and old ids stay cached.
         let gid = self.domain_sid.as_ref().and_then(|sid| self.tools.gid(&format!("{sid}-{DOMAIN_USERS}")));
+        let uid = self.domain_sid.as_ref().and_then(|sid| self.tools.uid(&format!("{sid}-{ADMINISTRATOR}")));
+        // With the backend `ad`, the administrator usually has no uid.
+        if let Some((database, id)) = uid.map(|uid| ("passwd", uid)).or(gid.map(|gid| ("group", gid)))
+            && identity::look_up(database, id).is_err()
+        {
+            let text = format!(
+                "`getent {database} {id}` does not find an account that winbindd has, so users of the domain cannot log on: install libnss-winbind, and add winbind to passwd and group in /etc/nsswitch.conf"
+            );
+            found.findings.push(finding(Cost::Protection, text));
+            fitness = Fitness::LastResort;
+        }
         let gid = gid.map(|gid| ("of the group Domain Users", gid.to_string()));
         found.facts.push(ID_MAPPING.facts([("in smb.conf", domain.idmap.clone())].into_iter().chain(gid)));
         // Under CTDB, all nodes share the machine password and the allocated ids.

@@ -132,8 +132,10 @@ impl Server {
                 self.reply(caller, Some(&[]));
             }
             Request::Attach { name, is_persistent } => {
-                let attached =
-                    self.attach(name, is_persistent).inspect_err(|error| error!("{error:#}")).is_ok();
+                let attached = self
+                    .attach(name, is_persistent)
+                    .inspect_err(|error| error!("cannot attach a database: {error:#}"))
+                    .is_ok();
                 self.reply(caller, attached.then_some(&database_id(name).to_ne_bytes()));
             }
             // Samba removes the opens and locks of a dead process. So a silent member gets the benefit of the

@@ -38,12 +38,14 @@ pub(super) struct Sidecar {
     writing: (usize, Duration),
     /// The rest of the initial contents.
     initial: VecDeque<DatabaseChange>,
+    /// A persistent database that another program has changed.
+    modified_file: Option<String>,
 }
 
 impl Sidecar {
     pub(super) fn new(jobs: mpsc::Sender<Job>) -> Self {
         let (connection, has_updated, origin, sequences, writing, initial) = Default::default();
-        Self { connection, has_updated, origin, sequences, jobs, writing, initial }
+        Self { connection, has_updated, origin, sequences, jobs, writing, initial, modified_file: None }
     }
 
     fn run(&self, job: impl FnOnce() -> anyhow::Result<Event> + Send + 'static) {
@@ -82,7 +84,14 @@ impl Server {
         }
     }
 
-    fn report(&self) {
+    fn report(&mut self) {
+        // A file that is being written is checked next time.
+        let modified = self.databases.values().find(|database| {
+            database.persistent.as_ref().is_some_and(|copy| copy.try_lock().is_ok_and(|it| it.is_modified()))
+        });
+        if let Some(database) = modified {
+            self.sidecar.modified_file = Some(database.path.display().to_string());
+        }
         self.tell_sidecar(ToSidecar::Status(pb::Status {
             instance: self.identity.instance.0.into(),
             key_id: self.identity.key.id(),
@@ -93,6 +102,7 @@ impl Server {
             peers: self.peer_statuses(),
             records: self.records.len() as u64,
             claims: self.records.claims,
+            modified_file: self.sidecar.modified_file.clone(),
         }));
     }
 
@@ -194,7 +204,7 @@ impl Server {
         self.update_peers(&before.members);
         let DatabaseCluster { view, members, origin, .. } = &self.cluster;
         if let Some(own) = own.filter(|_| *view != before.view) {
-            info!(view, nodes = ?members.iter().map(|it| it.node.0).collect::<Vec<_>>(), "membership changed");
+            info!(view, nodes = ?members.iter().map(|it| it.node.0).collect::<Vec<_>>(), "the set of clusterds has changed");
             let peers = members.iter().map(|it| it.joined_at).filter(|it| *it != own.joined_at).collect();
             self.records.set_view(View { number: *view, own: own.joined_at, peers }, members.clone())?;
             if origin.is_none() {
