@@ -2,7 +2,7 @@
 //!
 //! **Commit before response.** `smbd` blocks in its store until the sidecar replies, and only then responds
 //! to its client. The sidecar replies after the commit, except for a CLOSE, whose response promises nothing
-//! that a failure could break.
+//! that a failure could break. In a `relaxed` share, the shim may defer the request for a new open.
 //!
 //! This module handles the open's own record: a new open, a claim, the loss of a client, a close. Its
 //! submodules handle the records that several opens share, and the state that is in no record. Changes that
@@ -27,7 +27,9 @@ use frame::{Database, RecordKey, Reply};
 use futures::{StreamExt, TryStreamExt, stream};
 use samba::records::{OpenGlobal, open_global_key};
 use samba::{CaptureResult, OpenImage};
-use statedb::{CreateOptions, DurableFileId, OpenDescription, Outcome, Rejection, Request, Subject};
+use statedb::{
+    CreateOptions, DurableFileId, OpenDescription, Outcome, Rejection, Request, ShareName, Subject,
+};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
@@ -281,6 +283,26 @@ impl Capture {
             debug!(durable_file_id = %id, "refusing the reclaim of an open that the cluster has closed");
             return Err(closed());
         }
+        let reply = self.protect_new(share, value, process, new_open, connection).await;
+        if !matches!(reply, Ok(Reply::Proceed) | Err(Refused::Connection(_))) {
+            // If the request was deferred, the client already has the open, and takes it for durable.
+            connection.forget_records();
+            if self.stored_open(id, connection).await?.is_some_and(|stored| stored.durable) {
+                self.opens.degraded.found(vec![id]);
+            }
+        }
+        reply
+    }
+
+    /// Commits a new open, or replies that it cannot be durable.
+    async fn protect_new(
+        &self,
+        share: ShareName,
+        value: &[u8],
+        process: u32,
+        new_open: NewOpen,
+        connection: &mut SmbdConnection,
+    ) -> Result<Reply, Refused> {
         // A process cannot read a record that another process has locked, and that process may be waiting for
         // this file. So the records are fetched before the file is locked.
         let image = self.image_of_new(value, connection).await?;
@@ -290,7 +312,7 @@ impl Capture {
         let file_state = Some(file_state::from_smbd(new_open.file_state));
         let description =
             OpenDescription { create_options, client_address, file_state, ..image.describe(share) };
-        let subject = Some(Subject::from(&description));
+        let (id, subject) = (description.durable_file_id, Some(Subject::from(&description)));
         let Err(refused) = self.granted(description, process).await else { return Ok(Reply::Proceed) };
         let Some(reason) = refused.cannot_protect() else { return Err(refused) };
         self.opens
@@ -348,6 +370,8 @@ impl Capture {
         }
         // Track the open again: the reconciler may have dropped it from the filter before it was granted.
         self.opens.key_filter.track(&description);
+        // A restarted sidecar may have found the record of a deferred open before its request.
+        self.opens.degraded.ended(&[description.durable_file_id]);
         self.opens.index().insert(LocalOpen::committed(description, Some(process)));
         Ok(())
     }

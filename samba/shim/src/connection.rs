@@ -25,6 +25,7 @@
 #![expect(unsafe_code, reason = "sockets are C interfaces")]
 
 pub(crate) mod client;
+pub(crate) mod deferred;
 
 use std::ffi::c_int;
 use std::mem;
@@ -73,6 +74,11 @@ const HELLO_ID: u32 = 0;
 ///
 /// A [passive](fence::is_passive) process sends no request, and always gets `Proceed`.
 pub(crate) fn ask(request: &Request, expected: Vec<Record>) -> Option<Reply> {
+    deferred::send_all();
+    ask_now(request, expected)
+}
+
+fn ask_now(request: &Request, expected: Vec<Record>) -> Option<Reply> {
     if !fence::is_passive() {
         let reply = ask_sidecar(request, expected);
         // The mode may have changed meanwhile.
@@ -172,6 +178,7 @@ pub(crate) fn keep_connected() {
 /// Initialises the connection state of this process, and drops any connection inherited by fork.
 pub(crate) fn begin() {
     let Some(process) = instance::current() else { return };
+    deferred::begin();
     // SAFETY: called at the start of this process, by its only thread.
     let connection = unsafe { CONNECTION.take_over() };
     connection.disconnect();

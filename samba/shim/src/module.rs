@@ -47,7 +47,7 @@ use std::sync::{Once, OnceLock};
 
 pub(crate) use self::create_contexts::is_reclaim;
 pub(crate) use self::create_file::{
-    NewOpen, is_in_progress as create_is_in_progress, new_open, open_is_refused, open_is_stored,
+    NewOpen, is_in_progress as create_is_in_progress, may_defer, new_open, open_is_refused, open_is_stored,
     withhold_durability,
 };
 pub(crate) use self::files::closes_only_open;

@@ -20,6 +20,7 @@ use frame::{CtdbFlags, Database, DatabaseFile, Record, RecordKey, Reply, Request
 use self::concern::TdbWrite;
 use crate::abi::libtdb::{self, Context, Data, Parser};
 use crate::abi::{databases, keeping_errno, version};
+use crate::connection::deferred;
 use crate::fence::instance;
 use crate::{connection, fence, module};
 
@@ -420,6 +421,7 @@ fn instead_of(
     const DONE: c_int = 0;
 
     databases::set_refused(database, None);
+    keeping_errno(|| deferred::before_change(database, key, module::closes_only_open));
     if fence::is_passive() {
         fence::serves_passively();
         keeping_errno(|| notices::tell(database, key, change, request));
@@ -430,6 +432,12 @@ fn instead_of(
     }
     keeping_errno(|| {
         let reply = match copy_of(key).and_then(request).ok_or(TdbError::Oom).and_then(relevant_change) {
+            Ok(Some(request @ Request::StoreOpen { .. })) if module::create_is_in_progress() => {
+                let records = expected_records(database, key, change);
+                let may_defer =
+                    records.iter().any(|it| it.database == Database::Locking && module::may_defer(&it.key));
+                deferred::grant(request, records, may_defer)
+            }
             Ok(Some(request)) => connection::ask(&request, expected_records(database, key, change)),
             Ok(None) => return None,
             Err(tdb_error) => Some(Reply::Refuse { tdb_error }),

@@ -416,6 +416,13 @@ impl Fsp {
         self.get(|fsp| fsp.access_mask)
     }
 
+    /// Whether the oplock or lease has SMB2_LEASE_WRITE_CACHING (MS-SMB2 2.2.13.2.8). Reads `leases.tdb`, so
+    /// the caller must not hold the lock of a record.
+    pub(crate) fn has_write_caching(self) -> bool {
+        // SAFETY: the handle exists.
+        unsafe { fsp_lease_type(self) & 0x04 != 0 }
+    }
+
     /// Keeps a value until Samba frees the handle.
     pub(crate) fn keep<T>(self, value: T) {
         // SAFETY: Samba allocates handles with talloc.
@@ -544,6 +551,7 @@ real! {
     fn fsp_get_pathref_fd(fsp: Fsp) -> c_int, else -1;
     fn fsp_set_fd(fsp: Fsp, fd: c_int) -> (), else ();
     fn create_internal_fsp(conn: Conn, name: Name, fsp: &mut Option<Fsp>) -> Status, else INTERNAL_ERROR;
+    fn fsp_lease_type(fsp: Fsp) -> u32, else 0;
     fn fd_close(fsp: Fsp) -> Status, else INTERNAL_ERROR;
     fn file_free(request: Opaque, fsp: Fsp) -> (), else ();
     fn close_file_free(request: Opaque, fsp: &mut Option<Fsp>, how: Close) -> Status, else INTERNAL_ERROR;

@@ -18,13 +18,15 @@ use frame::FileState;
 use super::unsynced::{self, Part};
 use super::{deletion, durability, files, sticky_time, tree_connect};
 use crate::abi::cookie::DurableFlag;
-use crate::abi::smbd::{self, Close, Conn, Flag, Fsp, Name};
+use crate::abi::smbd::{self, Close, Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
 use crate::abi::version;
 use crate::abi::vfs::{self, Handle, Word};
 use crate::abi::{Opaque, set_errno};
+use crate::fence;
 
-/// FILE_CREATED, a CreateAction (MS-SMB2 2.2.14).
+/// FILE_OPENED and FILE_CREATED, two CreateActions (MS-SMB2 2.2.14).
+const OPENED: c_int = 1;
 const CREATED: c_int = 2;
 
 /// FILE_OPEN and FILE_OPEN_IF, the CreateDispositions that keep the data of a file (MS-SMB2 2.2.13).
@@ -46,8 +48,10 @@ pub(crate) struct NewOpen {
 thread_local! {
     /// The id of the open whose record this process stored most recently.
     static STORED: Cell<u32> = const { Cell::new(0) };
-    /// The handle whose CREATE has just created its file.
-    static CREATOR: Cell<Option<Fsp>> = const { Cell::new(None) };
+    /// The handle of the last CREATE, and its CreateAction.
+    static ACTION: Cell<Option<(Fsp, c_int)>> = const { Cell::new(None) };
+    /// The file of the open that most recently became durable, if its report may be deferred.
+    static DEFERRABLE: Cell<Option<FileId>> = const { Cell::new(None) };
     /// The open that most recently became durable. Its handle is set only until its CREATE ends.
     static NEW_OPEN: Cell<Option<(NewOpen, Option<Fsp>)>> = const { Cell::new(None) };
     /// The id and the `durable` flag of the open that most recently became durable.
@@ -100,6 +104,13 @@ pub(crate) fn withhold_durability(open: u32) -> bool {
 /// Whether a CREATE has made its open durable, and has not ended yet.
 pub(crate) fn is_in_progress() -> bool {
     NEW_OPEN.get().is_some_and(|(_, fsp)| fsp.is_some())
+}
+
+/// Whether the current CREATE may respond before the cluster knows its open, of the file with this key.
+pub(crate) fn may_defer(key: &[u8]) -> bool {
+    // Only the cluster can tell whether the open conflicts with a tracked one.
+    DEFERRABLE.get().is_some_and(|file| file.key() == key)
+        && fence::page().is_some_and(|page| !page.may_track_file(key))
 }
 
 /// Cleans up after a CREATE whose open has become durable.
@@ -170,7 +181,8 @@ pub(super) unsafe extern "C" fn create_file(
     // SAFETY: Samba sets `result` if the call succeeds.
     let opened = (status == SUCCESS && of_client.is_some()).then(|| unsafe { result.read() }).flatten();
     // SAFETY: Samba sets `action` if the call succeeds, unless the pointer is null.
-    let creator = opened.filter(|_| unsafe { action.as_ref() } == Some(&CREATED));
+    let action = opened.and_then(|_| unsafe { action.as_ref() }).copied();
+    let creator = opened.filter(|_| action == Some(CREATED));
     if let Some(fsp) = opened.filter(|fsp| fsp.access() & MAY_WRITE != 0 || !KEEP_DATA.contains(&disposition))
         && creator.is_none()
         && let Err(status) = deletion::check_open(fsp.conn(), fsp.name(), true)
@@ -182,7 +194,7 @@ pub(super) unsafe extern "C" fn create_file(
     if let Some(fsp) = creator {
         [Part::Inode, Part::Entry].into_iter().for_each(|part| unsynced::note(fsp.file_id(), part));
     }
-    CREATOR.set(creator);
+    ACTION.set(opened.zip(action));
     status
 }
 
@@ -198,18 +210,23 @@ pub(super) unsafe extern "C" fn durable_cookie(
     if status != SUCCESS {
         return status;
     }
+    let (tree_id, deletes_file) = (fsp.conn().tree_id(), fsp.has(Flag::InitialDeleteOnClose));
+    DEFERRABLE.set(None);
     let file_state = match tree_connect::entered_for_durable_open(fsp.conn()) {
         Ok(Some(mut share)) => {
             // Samba gives a persistent handle back even if it was dirty.
             // SAFETY: the open is being made.
             share.is_relaxed &= !unsafe { DurableFlag::before(cookie as _).is_persistent() };
-            durability::protect(fsp, STORED.get(), share, CREATOR.get() == Some(fsp)).ok()
+            let has_changed_nothing = ACTION.get() == Some((fsp, OPENED)) && !deletes_file;
+            if share.is_relaxed && has_changed_nothing && fsp.has_write_caching() {
+                DEFERRABLE.set(Some(fsp.file_id()));
+            }
+            durability::protect(fsp, STORED.get(), share, ACTION.get() == Some((fsp, CREATED))).ok()
         }
         Ok(None) => Some(FileState::default()),
         Err(_) => None,
     };
     let Some(file_state) = file_state else { return UNEXPECTED_IO_ERROR };
-    let (tree_id, deletes_file) = (fsp.conn().tree_id(), fsp.has(Flag::InitialDeleteOnClose));
     NEW_OPEN.set(Some((NewOpen { tree_id, deletes_file, file_state }, Some(fsp))));
     DURABLE.set(Some((STORED.get(), DurableFlag::before(cookie as _))));
     SUCCESS

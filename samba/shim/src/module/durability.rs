@@ -435,6 +435,8 @@ fn sync_waiting(file: FileId) {
 /// Starts the sync for a FLUSH, as a talloc child of `parent`. After the sync, the opens of the file are
 /// clean. Returns `flush` to the caller if the file is not protected.
 pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Waiter> {
+    // A flushed handle must survive its node.
+    connection::deferred::send_all();
     let base = flush.fsp.base().unwrap_or(flush.fsp);
     let file = base.file_id();
     let is_dirty = files::with(file, |known| known.announced.is_dirty) == Some(true);

@@ -1,0 +1,142 @@
+//! In a `relaxed` share, an open that has changed nothing is replicated after its response.
+
+use std::{fs, time::Duration};
+
+use harness::smb_client::{CreateRequest, LockElement, NtStatus};
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, eventually, set_mode, sharing},
+    samba,
+};
+
+/// A request that takes longer has waited for the paused sidecar. This is shorter than the service lease.
+const BLOCKED_AFTER: Duration = Duration::from_millis(500);
+
+/// A client that can open the existing file `path`. The first open of a process is never deferred.
+async fn client_with(scene: &Scene, path: &str) -> Visitor {
+    make(scene, path);
+    let client = scene.client().await;
+    client.open(&format!("before {path}")).await.close().await.unwrap();
+    client
+}
+
+fn make(scene: &Scene, path: &str) {
+    fs::write(scene.path(path), OLD).unwrap();
+    set_mode(&scene.path(path), 0o666);
+}
+
+#[test(EverySamba, Long)]
+async fn a_short_open_costs_no_request_in_a_relaxed_share_only() {
+    const FILES: u32 = 200;
+    for mode in [Mode::Strict, Mode::Relaxed] {
+        let scene = Scene::start(mode, &samba()).await;
+        let client = client_with(&scene, "file").await;
+        let asked = || scene.cluster.metric(0, "holdfast_smbd_wait_seconds_count");
+        let before = asked().await;
+        for path in (0..FILES).map(|number| number.to_string()) {
+            make(&scene, &path);
+            let open = client.open(&path).await;
+            assert_eq!(open.read(0, 100).await.unwrap(), OLD);
+            open.close().await.unwrap();
+        }
+        // On a busy machine, many opens last longer than the delay.
+        let asked = asked().await - before;
+        assert_eq!(asked < f64::from(2 * FILES), mode == Mode::Relaxed, "{mode:?}: {asked} requests");
+        eventually("no opens", async || scene.handles().is_empty()).await;
+    }
+}
+
+/// Plain Samba is the control: it keeps the same opens after a lost connection.
+#[test(EverySamba, Long)]
+async fn an_idle_a_locked_and_a_disconnected_open_survive() {
+    for mode in [Mode::Plain, Mode::Relaxed] {
+        let mut scene = Scene::start(mode, &samba()).await;
+        let idle = client_with(&scene, "idle").await;
+        let (leaving, locking) = (client_with(&scene, "left").await, client_with(&scene, "locked").await);
+        let (unused, left) = (idle.open("idle").await, leaving.open("left").await);
+        leaving.tree.session().drop_connection().await;
+        eventually("two opens", async || mode == Mode::Plain || scene.handles() == ["idle", "left"]).await;
+        let locked = locking.open("locked").await;
+        locked.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
+
+        scene.fail([&idle, &locking]).await;
+
+        let locked = scene.again(&locking).await.reclaim(&locked).await.unwrap();
+        locked.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
+        scene.again(&idle).await.reclaim(&unused).await.unwrap();
+        scene.again(&leaving).await.reclaim(&left).await.unwrap();
+    }
+}
+
+#[test(Samba, Long, Alone)]
+async fn nothing_but_an_exclusive_open_of_an_existing_file_is_answered_before_its_commit() {
+    let scene = Scene::start(Mode::Relaxed, &samba()).await;
+    for step in ["open", "create", "share", "write", "lock", "flush", "rename", "delete"] {
+        let client = client_with(&scene, step).await;
+        let take_step = async {
+            let request = match step {
+                "create" => CreateRequest::durable_v2_with_lease("new"),
+                "share" => sharing(step),
+                _ => CreateRequest::durable_v2_with_lease(step),
+            };
+            let open = client.durable(request).await;
+            match step {
+                "write" => open.write(0, NEW).await.map(drop),
+                "lock" => open.lock(&[LockElement::exclusive(0, 1)]).await,
+                "flush" => open.flush().await,
+                "rename" => open.rename("renamed", false).await,
+                "delete" => open.set_delete_pending(true).await,
+                _ => Ok(()),
+            }
+        };
+        scene.cluster.pause_sidecar(0);
+        assert_eq!(timeout(BLOCKED_AFTER, take_step).await.is_ok(), step == "open", "{step}");
+        scene.cluster.resume_sidecar(0);
+        sleep(BLOCKED_AFTER).await;
+    }
+}
+
+#[test(Samba, Long)]
+async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with_an_error() {
+    let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let (reader, writer) = (client_with(&scene, "read").await, client_with(&scene, "written").await);
+    let written = writer.open("written").await;
+    written.write(0, NEW).await.unwrap();
+    // Longer than the delay, and shorter than the time until the background sync.
+    sleep(Duration::from_millis(50)).await;
+    scene.cluster.pause_sidecar(0);
+    let read = reader.open("read").await;
+
+    scene.fail([]).await;
+
+    for (client, open) in [(reader, read), (writer, written)] {
+        let client = scene.again(&client).await;
+        assert_eq!(client.reclaim(&open).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
+        client.open(open.path()).await;
+    }
+}
+
+#[test(Samba, Long)]
+async fn a_deferred_open_beyond_the_budget_is_reported_and_the_next_one_is_not_durable() {
+    let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
+    scene.cluster.run(0, &["settings", "set", "user_bytes_max=1048576"]).await.unwrap();
+    let (client, mut opens) = (scene.client().await, Vec::new());
+    for path in (0..5000).map(|number| number.to_string()) {
+        make(&scene, &path);
+        let open = client.tree.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap();
+        if !open.is_durable() {
+            break;
+        }
+        opens.push(open);
+    }
+
+    let unprotected = opens.len() - scene.handles().len();
+    assert!((1..200).contains(&unprotected), "{unprotected} of {}", opens.len());
+    assert_eq!(scene.cluster.metric(0, "holdfast_unprotected_opens").await, unprotected as f64);
+    assert!(!scene.cluster.status(0).await.unwrap().is_protected);
+    for open in opens {
+        open.close().await.unwrap();
+    }
+    scene.cluster.wait_for_protection(0).await.unwrap();
+}
