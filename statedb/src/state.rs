@@ -187,7 +187,7 @@ pub struct State {
     changes: Changes,
     events: Vec<Event>,
     transitions: Vec<Transition>,
-    has_revoked: bool,
+    revoked: BTreeSet<FileKey>,
 
     /// The files whose waiting requests are decided again at the end of the current command. Empty between
     /// commands.
@@ -241,7 +241,7 @@ impl State {
             changes: Changes::default(),
             events: Vec::new(),
             transitions: Vec::new(),
-            has_revoked: false,
+            revoked: BTreeSet::new(),
             files_to_recheck: BTreeSet::new(),
         }
     }
@@ -579,7 +579,7 @@ impl State {
         // A break lowers a lease but never removes it. So if the lease is gone, Samba has begun a CLOSE,
         // which does not count as a revocation.
         if has_lease || before.oplock.lease().is_none() {
-            self.note_caching(before.caching_after_reclaim(), caching);
+            self.note_caching(before.file, before.caching_after_reclaim(), caching);
         }
     }
 

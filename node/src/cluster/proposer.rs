@@ -187,11 +187,12 @@ impl Proposer {
             let refused = Outcome::Rejected(Rejection::DiskFull);
             return Ok(ProposalResponse::Decided((self.newest_applied(LogId::default()), refused)));
         }
+        let file = self.raft.read(|state| state.only_file_of(&request));
         let outstanding = Outstanding::begin(self, &request);
         Ok(match self.first_response(outstanding.sequence, &request).await? {
             FirstResponse::Decided(decided) => {
                 outstanding.end();
-                self.wait_for_disks(self.raft.revocations_synced(decided.0)).await?;
+                self.wait_for_disks(self.raft.revocations_synced(decided.0, file)).await?;
                 ProposalResponse::Decided(decided)
             }
             FirstResponse::Waits(end) => ProposalResponse::Waiting(Waiting { outstanding, request, end }),
@@ -351,7 +352,7 @@ impl Waiting<'_> {
             }
         };
         self.outstanding.end();
-        proposer.wait_for_disks(proposer.raft.revocations_synced(decided.0)).await?;
+        proposer.wait_for_disks(proposer.raft.revocations_synced(decided.0, None)).await?;
         Ok(decided)
     }
 }

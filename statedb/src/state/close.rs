@@ -105,7 +105,11 @@ impl State {
         self.transitions.push(Transition::of(&open, TransitionKind::Closed { reason, loss }));
         // A client's own CLOSE is not a revocation, because the client will not reclaim the open.
         if reason.is_some() || loss != Loss::Nothing {
-            self.note_caching(open.description.caching_after_reclaim(), LeaseState::NONE);
+            self.note_caching(
+                open.description.file,
+                open.description.caching_after_reclaim(),
+                LeaseState::NONE,
+            );
         }
         if let Some(reason) = reason {
             // Do not send the event to an incarnation that this command declares down.
@@ -134,12 +138,12 @@ impl State {
     pub(super) fn disconnect_open(&mut self, id: DurableFileId, keeper: Option<Owner>) -> Option<Timestamp> {
         let open = self.opens.get(id)?;
         if deletes_its_file(open) || !open.description.outlives_its_connection() || loses_its_locks(open) {
-            let caching = open.description.caching_after_reclaim();
+            let (file, caching) = (open.description.file, open.description.caching_after_reclaim());
             if deletes_its_file(open) {
                 let (description, arbiter) = (open.description.clone(), open.arbiter);
                 self.set_delete_pending(&description, arbiter);
             }
-            self.note_caching(caching, LeaseState::NONE);
+            self.note_caching(file, caching, LeaseState::NONE);
             self.close_open(id, None);
             return None;
         }
@@ -214,10 +218,10 @@ impl State {
         let caching = self.opens.edit(id, |description| {
             let before = description.caching_after_reclaim();
             edit(description);
-            (before, description.caching_after_reclaim())
+            (description.file, before, description.caching_after_reclaim())
         });
-        if let Some((before, after)) = caching {
-            self.note_caching(before, after);
+        if let Some((file, before, after)) = caching {
+            self.note_caching(file, before, after);
             self.changes.opens.insert(id);
         }
     }

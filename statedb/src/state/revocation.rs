@@ -5,7 +5,9 @@
 //! client would reclaim its open with a stale cache. So the node needs to know which entries must be synced.
 //! No rule of the state depends on this.
 
-use crate::state::{LeaseState, OpenDescription, State};
+use std::collections::BTreeSet;
+
+use crate::state::{Arbiter, FileKey, LeaseState, OpenDescription, Request, State};
 
 impl OpenDescription {
     /// The caching that the client would get back if it lost its connection now and reclaimed the open.
@@ -15,14 +17,40 @@ impl OpenDescription {
 }
 
 impl State {
-    /// Whether any entry since the last call has revoked caching that a client could have reclaimed.
-    pub fn take_revocation(&mut self) -> bool {
-        std::mem::take(&mut self.has_revoked)
+    /// The files for which entries since the last call have revoked caching that a client could have
+    /// reclaimed.
+    pub fn take_revocations(&mut self) -> BTreeSet<FileKey> {
+        std::mem::take(&mut self.revoked)
+    }
+
+    /// The only file whose revocations matter to a request. `None` if any may: a tree connect leads to all
+    /// files, and a request that the cluster decides may also break the lease of a directory.
+    #[must_use]
+    pub fn only_file_of(&self, request: &Request) -> Option<FileKey> {
+        let of_open =
+            |id| self.open(id).filter(|it| it.arbiter != Arbiter::Cluster).map(|it| it.description.file);
+        match request {
+            Request::Grant(open) => Some(open.file),
+            Request::FileChanging(report) => Some(report.file),
+            Request::FileSynced(report) => Some(report.file),
+            Request::Claim(claim) | Request::Reclaim(claim) => of_open(claim.durable_file_id),
+            Request::GrantClaim { open, .. } | Request::Disconnect(open) | Request::Close(open) => {
+                of_open(*open)
+            }
+            Request::Update(update) => {
+                let locked = update.locks.iter().map(|change| of_open(change.open));
+                let files = update.opens.iter().map(|open| Some(open.file)).chain(locked);
+                files.reduce(|one, other| one.filter(|_| one == other))?
+            }
+            _ => None,
+        }
     }
 
     /// Notes a change of [`OpenDescription::caching_after_reclaim`].
-    pub(super) fn note_caching(&mut self, before: LeaseState, after: LeaseState) {
-        self.has_revoked |= !before.is_within(after);
+    pub(super) fn note_caching(&mut self, file: FileKey, before: LeaseState, after: LeaseState) {
+        if !before.is_within(after) {
+            self.revoked.insert(file);
+        }
     }
 }
 
@@ -50,7 +78,7 @@ mod tests {
             let command = Command::FromSmbServer { origin, request };
             let outcome = state.apply(LogId { term: 1, index }, Timestamp(0), &command);
             assert!(!matches!(outcome, Outcome::Rejected(_)), "{command}: {outcome}");
-            state.take_revocation()
+            !state.take_revocations().is_empty()
         })
     }
 

@@ -5,14 +5,13 @@
 //! may then change the file. If a power failure of most machines loses the entry, the first client reclaims
 //! its oplock or lease, and trusts a stale cache.
 //!
-//! So from that entry on, no request is answered until a quorum has synced the entry. The commit of a barrier
-//! proves the sync, as does the commit of any later entry that always waits for the disks. The requests of
-//! other clients and nodes wait, too, because they find nothing to revoke any more, and may change the same
-//! file.
+//! So from that entry on, no request for the file is answered until a quorum has synced the entry. The commit
+//! of a barrier proves the sync, as does the commit of any later entry that always waits for the disks. The
+//! requests of other clients and nodes wait, too, because they find nothing to revoke any more.
 
 use std::time::Duration;
 
-use statedb::{Command, LogId};
+use statedb::{Command, FileKey, LogId};
 
 use super::RaftNode;
 
@@ -21,10 +20,10 @@ use super::RaftNode;
 const APPLY_TIMEOUT: Duration = Duration::from_millis(20);
 
 impl RaftNode {
-    /// Waits until a quorum has synced all cache revocations up to the entry `decided`. Usually none is
-    /// unsynced. Returns false if this node is shutting down.
-    pub async fn revocations_synced(&self, decided: LogId) -> bool {
-        let unsynced = || self.applied.unsynced_revocation(decided.index);
+    /// Waits until a quorum has synced the cache revocations of a file, or of all files, up to the entry
+    /// `decided`. Usually none is unsynced. Returns false if this node is shutting down.
+    pub async fn revocations_synced(&self, decided: LogId, file: Option<FileKey>) -> bool {
+        let unsynced = || self.applied.unsynced_revocation(decided.index, file);
         let sync = async || {
             let _ = tokio::time::timeout(APPLY_TIMEOUT, self.applied_through(decided.index)).await;
             match unsynced() {

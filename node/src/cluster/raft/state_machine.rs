@@ -156,9 +156,10 @@ struct Machine {
     /// The time of day at cluster time 0, in ms since 1970, computed from the newest entry. 0 if unknown. It
     /// changes when cluster time stands still, or when a wall clock is set.
     unix_origin_ms: u64,
-    /// The index of the newest entry that has revoked caching. `None` once a quorum is known to have synced
-    /// that entry ([`super::revocations`]).
-    unsynced_revocation: Option<u64>,
+    /// For each inode, the index of the newest entry that has revoked caching, until a quorum is known to have
+    /// synced it ([`super::revocations`]). The key `None` stands for unknown files. The streams of a file
+    /// share its inode.
+    unsynced_revocations: BTreeMap<Option<u64>, u64>,
 }
 
 /// Why the stored copy cannot be used.
@@ -226,11 +227,17 @@ impl AppliedState {
     }
 
     /// The index up to which a quorum must sync the log, so that no revocation up to `index` can be lost.
-    /// `None` if no sync is needed. Entries that are not applied here yet count as revocations.
-    pub(super) fn unsynced_revocation(&self, index: u64) -> Option<u64> {
+    /// `None` if no sync is needed. Entries that are not applied here yet count as revocations. With a `file`,
+    /// the revocations of other files are ignored.
+    pub(super) fn unsynced_revocation(&self, index: u64, file: Option<statedb::FileKey>) -> Option<u64> {
         let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
+        let unsynced = &machine.unsynced_revocations;
+        let newest = match file {
+            Some(file) => unsynced.get(&Some(file.inode)).or(unsynced.get(&None)),
+            None => unsynced.values().max(),
+        };
         match machine.state.applied().is_some_and(|applied| applied.index >= index) {
-            true => machine.unsynced_revocation.map(|revocation| revocation.min(index)),
+            true => newest.map(|revocation| index.min(*revocation)),
             false => Some(index),
         }
     }
@@ -487,8 +494,13 @@ impl StateMachine {
             }
             Payload::Normal(proposed) => Some(self.apply_command(machine, log_id, proposed, effects)),
         };
-        let revocation = machine.state.take_revocation().then_some(log_id.index);
-        machine.unsynced_revocation = revocation.or(machine.unsynced_revocation).filter(|_| !is_synced);
+        let revoked = machine.state.take_revocations();
+        match is_synced {
+            true => machine.unsynced_revocations.clear(),
+            false => {
+                machine.unsynced_revocations.extend(revoked.iter().map(|it| (Some(it.inode), log_id.index)))
+            }
+        }
         outcome
     }
 
@@ -593,14 +605,14 @@ impl SnapshotState {
 impl Machine {
     fn new(state: State, history: ReplicatedHistory, membership: StoredMembership) -> Self {
         // A loaded state does not show whether its newest entries revoked caching, so assume that they did.
-        let unsynced_revocation = state.applied().map(|applied| applied.index);
+        let unsynced_revocations = state.applied().map(|applied| (None, applied.index)).into_iter().collect();
         Self {
             state,
             history,
             membership,
             time_since: Instant::now(),
             unix_origin_ms: 0,
-            unsynced_revocation,
+            unsynced_revocations,
         }
     }
 

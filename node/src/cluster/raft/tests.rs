@@ -877,7 +877,7 @@ async fn ask(
 
 /// The write of the third client breaks nothing any more. But a power failure must not undo the break.
 #[tokio::test]
-async fn after_a_break_no_request_is_answered_until_a_majority_has_synced_it() {
+async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_synced_it() {
     let cluster = Cluster::new().await;
     let node = &cluster.running[&cluster.follower().await].node;
     cluster.register(node.identity.id, 1).await;
@@ -890,13 +890,16 @@ async fn after_a_break_no_request_is_answered_until_a_majority_has_synced_it() {
     let leader = cluster.node(cluster.leader().await);
     let has_unsynced_break = || {
         let applied = leader.read(State::applied).expect("it has entries");
-        leader.applied.unsynced_revocation(applied.index).is_some()
+        leader.applied.unsynced_revocation(applied.index, Some(FILE)).is_some()
     };
     assert!(!has_unsynced_break());
     assert_eq!(ask(leader, 1, 3, [write(2)]).await, [Outcome::Proceed]);
     assert!(has_unsynced_break());
 
     let proposer = Proposer::start(Arc::clone(node), owner(1), 4, CancellationToken::new());
+    let applied = leader.read(State::applied).expect("it has entries");
+    assert!(leader.revocations_synced(applied, Some(FileKey { inode: FILE.inode + 1, ..FILE })).await);
+    assert!(has_unsynced_break(), "a request for another file has waited for the disks");
     let (_, outcome) = within(async || proposer.propose(write(3)).await).await.expect("it is answered");
     assert_eq!(outcome, Outcome::Proceed);
     assert!(!has_unsynced_break());

@@ -392,8 +392,8 @@ impl State {
 
     pub(crate) fn put_break(&mut self, target: BreakTarget, in_progress: Break) {
         // Note the revocation here, because tightening a break in progress changes no open.
-        let can_be_reclaimed = self.opens_of(target).any(|open| open.description.outlives_its_connection());
-        self.has_revoked |= can_be_reclaimed;
+        let reclaimable = self.opens_of(target).find(|open| open.description.outlives_its_connection());
+        self.revoked.extend(reclaimable.map(|open| open.description.file));
         self.breaks.insert(target, in_progress);
         self.changes.breaks.insert(target);
     }

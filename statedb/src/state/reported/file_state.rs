@@ -51,7 +51,7 @@ impl State {
                 continue;
             }
             if is_stale && !description.file_state.is_some_and(|known| known.is_stale) {
-                self.note_caching(description.caching_after_reclaim(), LeaseState::NONE);
+                self.note_caching(report.file, description.caching_after_reclaim(), LeaseState::NONE);
             }
             if is_stale || relation != Relation::Unknown {
                 self.edit_open(id, |open| {
