@@ -386,6 +386,7 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     let service::Context { replica, lease, history, hooks, .. } = parts.smbd.clone();
     spawn_lasting("leader-tasks", leader_tasks::run(raft(), stop.clone()));
     spawn_lasting("canaries", stop.clone().run_until_cancelled_owned(raft().send_canaries()));
+    spawn_lasting("leader-follows-load", leader_tasks::follow_load(raft(), stop.clone()));
     spawn_lasting("drained-leader", leader_tasks::hand_over_while_drained(raft(), stop.clone()));
     spawn_lasting("reports", stop.clone().run_until_cancelled_owned(exchange::run(Arc::clone(parts))));
     let renew = renewal::run(parts.transport.clone(), raft());

@@ -1,19 +1,20 @@
 //! The leader's tasks: it declares nodes down, orphans their opens, expires opens and breaks, and requests
-//! state digests. A drained leader transfers its leadership.
+//! state digests. It transfers its leadership if it is drained, or if another node has the load.
 //!
 //! One log entry handles a bounded number of opens, because all requests wait while it is applied. Other
 //! requests are applied between these entries. If the leader dies, the next one continues: the state shows
 //! what is left to do.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use statedb::{Command, NodeId, NodeState, Outcome, Owner, Silence};
+use statedb::{Command, NodeId, NodeState, Outcome, Owner, Silence, State};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::cluster::liveness::Leading;
+use crate::cluster::liveness::{Leading, PeerStatus};
 use crate::cluster::raft::RaftNode;
 
 /// The leader checks the state for due work at most this often, however many entries it applies.
@@ -25,6 +26,13 @@ const HAND_OVER_INTERVAL: Duration = Duration::from_millis(200);
 /// How many times per heartbeat interval the leader checks for overdue nodes. So a verdict is late by at most
 /// half an interval.
 const CHECKS_PER_HEARTBEAT: u32 = 2;
+
+/// The load is measured over this time, so it moves the leadership no more often.
+const LOAD_WINDOW: Duration = Duration::from_secs(10);
+
+/// The fewest entries in a window that are worth a transfer. A transfer pauses commits for about 0.2 s, and
+/// forwarding costs each request about 0.2 ms.
+const LOAD_MIN: u64 = 1000;
 
 /// Runs `step` again and again while this node is the leader, until `stop` is cancelled.
 async fn while_leader<F: Future>(raft: &RaftNode, stop: CancellationToken, step: impl Fn() -> F) {
@@ -112,12 +120,61 @@ pub async fn hand_over_while_drained(raft: Arc<RaftNode>, stop: CancellationToke
         }
         // The leadership goes only to a named successor. An open election could elect another drained node,
         // or split the vote, and a cluster without a leader soon fences all its SMB services.
-        let Some(successor) = raft.leading().and_then(|_| raft.successor()) else { return };
+        let Some(successor) = raft.leading().and_then(|_| raft.successor(|_| true)) else { return };
         if let Err(error) = raft.transfer_leadership(Some(successor)).await {
             debug!(%error, "failed to transfer the leadership of this drained node");
         }
     })
     .await;
+}
+
+/// Transfers the leadership to a node that makes most requests, which are then no longer forwarded. Runs
+/// until `stop` is cancelled.
+pub async fn follow_load(raft: Arc<RaftNode>, stop: CancellationToken) {
+    while_leader(&raft, stop, || async {
+        // An election is an avoidable risk while any node has a fault.
+        let healthy_term = || {
+            let is_healthy = |it: &PeerStatus| it.is_reachable && !it.is_stalled && !it.is_recovering;
+            raft.leading()
+                .map(|leading| leading.term)
+                .filter(|_| raft.liveness().peers().iter().all(is_healthy))
+        };
+        let (term, before) = (healthy_term(), raft.read(Load::of));
+        sleep(LOAD_WINDOW).await;
+        let busiest =
+            raft.read(Load::of).busiest_since(&before).filter(|_| term.is_some() && healthy_term() == term);
+        let Some(successor) = raft.successor(|node| Some(node) == busiest) else { return };
+        info!(node_id = %successor, "transferring the leadership to the node that makes most requests");
+        if let Err(error) = raft.transfer_leadership(Some(successor)).await {
+            debug!(%error, "failed to transfer the leadership");
+        }
+    })
+    .await;
+}
+
+/// Counters of the applied entries, and of the requests of each SMB service that is up.
+struct Load {
+    entries: u64,
+    requests: BTreeMap<Owner, u64>,
+}
+
+impl Load {
+    fn of(state: &State) -> Self {
+        let up = state.nodes().filter(|(_, node)| node.state == NodeState::Up);
+        let requests =
+            up.map(|(node, it)| (Owner { node, incarnation: it.incarnation }, it.first_outstanding));
+        Self { entries: state.applied().map_or(0, |applied| applied.index), requests: requests.collect() }
+    }
+
+    /// The node whose requests were two thirds of the entries, if these were at least [`LOAD_MIN`].
+    fn busiest_since(&self, before: &Self) -> Option<NodeId> {
+        let entries = self.entries.saturating_sub(before.entries);
+        let mut busy = self.requests.iter().filter(|(owner, now)| {
+            before.requests.get(owner).is_some_and(|then| now.saturating_sub(*then) > entries / 3 * 2)
+        });
+        // A restarted sidecar skips sequence numbers, so two nodes can seem to be the busiest.
+        busy.next().filter(|_| entries >= LOAD_MIN && busy.next().is_none()).map(|(owner, _)| owner.node)
+    }
 }
 
 /// Declares unreachable nodes down, until `stop` is cancelled.
@@ -169,5 +226,27 @@ fn silence(raft: &RaftNode, leading: &Leading, node: NodeId) -> Silence {
         lasted: lasted.unwrap_or_else(|| raft.timeouts().now().node_down_after()).into(),
         leader: raft.id(),
         led_for: leading.since.elapsed().into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_high_load_of_one_node_moves_the_leadership() {
+        let owners = [1, 2].map(|id| Owner { node: NodeId(id), incarnation: statedb::Incarnation(1) });
+        let load = |entries, requests: [u64; 2]| Load {
+            entries,
+            requests: owners.into_iter().zip(requests).collect(),
+        };
+        for (entries, requests, busiest) in [
+            (3000, [100, 2800], Some(NodeId(2))),
+            (3000, [1200, 1700], None),
+            (900, [0, 870], None),
+            (3000, [4096, 2800], None),
+        ] {
+            assert_eq!(load(entries, requests).busiest_since(&load(0, [0, 0])), busiest, "{requests:?}");
+        }
     }
 }

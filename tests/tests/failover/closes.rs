@@ -59,6 +59,20 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
     assert!((1.0..=2.0 + time.as_secs_f64() / 0.125).contains(&asked), "{asked} times in {time:?}");
 }
 
+#[test(Samba, Long, Alone)]
+async fn the_leadership_follows_the_load_and_no_request_fails() {
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba()).patient()).await.unwrap();
+    let follower = (cluster.leader().await.unwrap() + 1) % 3;
+    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), follower).await.unwrap();
+    let started = std::time::Instant::now();
+    while cluster.leader().await.unwrap() != follower {
+        assert!(started.elapsed() < Duration::from_secs(60), "the leadership stays");
+        for _ in 0..100 {
+            share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap().close().await.unwrap();
+        }
+    }
+}
+
 /// The share moves to the next client's node although the CLOSE is not committed yet when the last tree
 /// connect ends.
 #[test(Samba, Long)]

@@ -1,4 +1,4 @@
-//! Transfers the leadership to another node at an operator's request.
+//! Transfers the leadership to another node.
 //!
 //! The leader names its successor in its heartbeats, and steps down one heartbeat later. When the leader
 //! lease is over, the successor campaigns before all others ([`crate::cluster::liveness`]).
@@ -49,13 +49,13 @@ pub enum HandOverError {
 }
 
 impl RaftNode {
-    /// The best successor of this leader: a voter that is neither drained nor stalled, and has nearly the
-    /// whole log.
-    pub(crate) fn successor(&self) -> Option<NodeId> {
+    /// The best successor of this leader among the wanted nodes: a voter that is neither drained nor stalled,
+    /// and has nearly the whole log.
+    pub(crate) fn successor(&self, is_wanted: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let newest = self.read(State::applied)?.index;
         let heard = self.liveness.peers().into_iter().filter(|peer| peer.is_reachable && !peer.is_stalled);
         let voters = self.voters().ids();
-        let heard = heard.map(|peer| peer.node).filter(|node| voters.contains(&node.0));
+        let heard = heard.map(|peer| peer.node).filter(|node| voters.contains(&node.0) && is_wanted(*node));
         let heard: Vec<_> = self.read(|state| heard.filter(|node| !state.is_drained(*node)).collect());
         best_successor(heard.into_iter().map(|node| (node, self.acknowledged_by(node.0))), newest)
     }
@@ -74,7 +74,7 @@ impl RaftNode {
             }
             _ => {}
         }
-        let to = to.or_else(|| self.successor());
+        let to = to.or_else(|| self.successor(|_| true));
         // The peers need a quorum of their own, because this node abstains from the next election.
         if !self.liveness.others_form_quorum() {
             return Err(HandOverError::NoMajority);
