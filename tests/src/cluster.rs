@@ -168,6 +168,8 @@ pub struct ClusterOptions {
     /// Whether the nodes reach each other through relays, so that [`Cluster::cut_off`] works. Relays delay
     /// every message a little, and CTDB has no cluster lock then.
     pub wires: bool,
+    /// How long data takes through the wires, in each direction.
+    pub wire_delay: Duration,
     /// The machines of the nodes. Otherwise all nodes run on this one. Needs [TLS](Self::tls).
     pub machines: Vec<Arc<Machine>>,
     /// The public addresses: a list of tables, as in the configuration. Only the nodes on
@@ -215,6 +217,7 @@ impl ClusterOptions {
             protected: true,
             tls: false,
             wires: false,
+            wire_delay: Duration::ZERO,
             machines: Vec::new(),
             public_addresses: String::new(),
             disks: Disks::USUAL,
@@ -481,7 +484,7 @@ impl Cluster {
             Volume::mount(*file_system, &at).map(|volume| (share.clone(), volume)).map_err(prepare(&at))
         });
         let volumes = volumes.collect::<Result<_, _>>()?;
-        let mut wires = options.wires.then(RelayNetwork::default);
+        let mut wires = options.wires.then(|| RelayNetwork::with_delay(options.wire_delay));
         let addresses = Addresses::new(&options, wires.as_mut())?;
         let authority = options.tls.then(|| Authority::at(&dir.path().join("pki")));
         if let Some(authority) = &authority {

@@ -12,21 +12,24 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::{Ipv4Addr, SocketAddr},
+    os::fd::AsFd,
     sync::{Arc, Mutex},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use futures::{
     FutureExt,
     future::{self, BoxFuture, Shared},
 };
+use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream},
     net::{
         TcpListener, TcpSocket, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
+        unix::pipe,
     },
-    sync::watch,
+    sync::{mpsc, watch},
     task::{self, AbortHandle, JoinSet},
 };
 
@@ -51,6 +54,7 @@ pub struct RelayNetwork {
     /// The node of each process id, for relays with [`Callers::Processes`].
     processes: Arc<Mutex<BTreeMap<i32, usize>>>,
     relays: Vec<AbortHandle>,
+    delay: Duration,
 }
 
 /// The cuts at present.
@@ -105,6 +109,11 @@ pub struct Caller {
 }
 
 impl RelayNetwork {
+    /// Relays that hold all data for this long, in each direction.
+    pub fn with_delay(delay: Duration) -> Self {
+        Self { cuts: <_>::default(), processes: <_>::default(), relays: Vec::new(), delay }
+    }
+
     /// Creates a relay: other nodes reach `node`, which listens at `target`, through `address`. Call it in a
     /// Tokio runtime.
     pub fn lead_to(
@@ -123,6 +132,7 @@ impl RelayNetwork {
             callers,
             processes: Arc::clone(&self.processes),
             cuts: self.cuts.subscribe(),
+            delay: self.delay,
         };
         let task = tokio::spawn(Arc::new(relay).run(TcpListener::from_std(listener)?));
         self.relays.push(task.abort_handle());
@@ -186,6 +196,7 @@ struct Relay {
     callers: Callers,
     processes: Arc<Mutex<BTreeMap<i32, usize>>>,
     cuts: watch::Receiver<Cuts>,
+    delay: Duration,
 }
 
 impl Relay {
@@ -219,7 +230,8 @@ impl Relay {
                 (future::ready(Origin::Node(caller.node)).boxed(), Some(caller.shown_as))
             }
         };
-        let mut wire = Wire { from: from.shared(), to: self.node, cuts: self.cuts.clone() };
+        let mut wire =
+            Wire { from: from.shared(), to: self.node, cuts: self.cuts.clone(), delay: self.delay };
         wire.mended(0).await;
         let Ok(target) = self.call(shown_as).await else {
             // As if the port were closed: a reset, not an orderly close.
@@ -284,6 +296,7 @@ struct Wire {
     from: Shared<BoxFuture<'static, Origin>>,
     to: usize,
     cuts: watch::Receiver<Cuts>,
+    delay: Duration,
 }
 
 impl Wire {
@@ -307,7 +320,15 @@ impl Wire {
     }
 
     /// Forwards data in one direction until the sender closes or the receiver fails.
-    async fn carry(mut self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
+    async fn carry(self, from: OwnedReadHalf, to: OwnedWriteHalf) {
+        if self.delay.is_zero() {
+            return self.forward(from, to).await;
+        }
+        let (near, far) = tokio::io::duplex(BUFFER_LEN);
+        let _ = tokio::join!(delayed(from, near, self.delay), self.forward(far, to));
+    }
+
+    async fn forward(mut self, mut from: impl AsyncRead + Unpin, mut to: OwnedWriteHalf) {
         let mut buffer = vec![0; BUFFER_LEN];
         loop {
             let read = from.read(&mut buffer).await;
@@ -320,6 +341,33 @@ impl Wire {
         }
         let _ = to.shutdown().await;
     }
+}
+
+/// Copies each piece of data `delay` after its arrival. Later pieces are in flight meanwhile.
+async fn delayed(mut from: OwnedReadHalf, mut to: DuplexStream, delay: Duration) -> io::Result<()> {
+    // The timers of tokio have a resolution of a millisecond.
+    let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC)?;
+    let mut expirations = pipe::Receiver::from_owned_fd_unchecked(timer.as_fd().try_clone_to_owned()?)?;
+    let (arrivals, mut in_flight) = mpsc::channel(64);
+    let receive = async move {
+        let mut buffer = vec![0; BUFFER_LEN];
+        while let Ok(len @ 1..) = from.read(&mut buffer).await
+            && arrivals.send((Instant::now() + delay, buffer[..len].to_vec())).await.is_ok()
+        {}
+        Ok(())
+    };
+    let send = async move {
+        while let Some((due_at, data)) = in_flight.recv().await {
+            let left: Duration = due_at - Instant::now();
+            if !left.is_zero() {
+                timer.set(Expiration::OneShot(left.into()), TimerSetTimeFlags::empty())?;
+                expirations.read_u64().await?;
+            }
+            to.write_all(&data).await?;
+        }
+        Ok(())
+    };
+    future::try_join(receive, send).await.map(drop)
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Number of files that the client has open.
-const FILES: usize = 3;
+const FILES: usize = 10;
 
 /// Time limit for one session setup. CTDB keeps the client waiting during its recovery, so a shorter limit
 /// would make the client start over just before the end. Real clients are patient too.

@@ -3,9 +3,9 @@
 //! A [`Comparison`] is such a pair. Both servers run at the same time and get requests in turn, so other load
 //! on the machine affects them equally.
 
+mod everyday;
 mod failover;
 mod peers;
-mod writes;
 
 use std::{fmt, fs, io, net::SocketAddr, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 
@@ -18,9 +18,9 @@ use crate::{
     smb_client::{Client, CreateRequest, Credentials, SmbError, Tree},
 };
 
+pub use everyday::{EverydayBenchmark, Workload};
 pub use failover::{FailoverBenchmark, Fault, TrialResult};
 pub use peers::{Commits, Peers, PeersError};
-pub use writes::{Workload, WriteBenchmark};
 
 /// The version of Samba that has its own persistent handles.
 const PERSISTENT_SINCE: &str = "4.25";
@@ -132,7 +132,7 @@ enum Server {
     Cluster { cluster: Box<Cluster>, node: usize },
 }
 
-/// The processes whose processor time [`Pair::processor_times`] returns.
+/// The processes whose work [`Pair::work`] returns.
 pub const WORKERS: [&str; 3] = ["smbd", "its sidecar", "the other sidecars"];
 
 /// The two servers of a comparison. Dropping it ends them.
@@ -200,9 +200,13 @@ impl Pair {
         })
     }
 
-    /// The processor time that each server has used so far, for each of [`WORKERS`].
-    pub fn processor_times(&self) -> [[Duration; WORKERS.len()]; 2] {
-        [0, 1].map(|server: usize| self.servers[server].processor_times())
+    /// For each server and each of [`WORKERS`]: the µs of processor time and the wake-ups so far.
+    pub fn work(&self) -> [[[f64; 2]; WORKERS.len()]; 2] {
+        let of_all = |pids: Vec<i32>| {
+            let time: Duration = pids.iter().copied().map(processor_time).sum();
+            [time.as_secs_f64() * 1e6, pids.into_iter().map(wake_ups).sum()]
+        };
+        self.servers.each_ref().map(|server| server.processes().map(of_all))
     }
 
     /// The CREATE for a handle that should survive, for each server.
@@ -223,24 +227,22 @@ impl Server {
         Ok(Self::One(Box::new((site, smbd))))
     }
 
-    /// Clients use a node that does not lead, like most clients.
+    /// Clients use the leader. The leadership would soon move to their node anyway.
     async fn cluster(options: ClusterOptions) -> Result<Self, BenchmarkError> {
         let protected = options.protected;
         let mut cluster = Cluster::start(options).await?;
-        let leader = if protected { cluster.leader().await? } else { 0 };
-        let node = (leader + 1) % cluster.len();
+        let node = if protected { cluster.leader().await? } else { 1 };
         Ok(Self::Cluster { cluster: Box::new(cluster), node })
     }
 
-    fn processor_times(&self) -> [Duration; WORKERS.len()] {
-        let of_all = |pids: Vec<i32>| pids.into_iter().map(processor_time).sum();
+    /// The processes of each of [`WORKERS`].
+    fn processes(&self) -> [Vec<i32>; WORKERS.len()] {
         match self {
-            Self::One(one) => [of_all(one.1.processes()), Duration::ZERO, Duration::ZERO],
+            Self::One(one) => [one.1.processes(), Vec::new(), Vec::new()],
             Self::Cluster { cluster, node } => {
                 let others = (0..cluster.len()).filter(|other| other != node);
                 let others = others.flat_map(|other| cluster.sidecar_processes(other)).collect();
-                let smbd = cluster.smbd(*node).processes();
-                [of_all(smbd), of_all(cluster.sidecar_processes(*node)), of_all(others)]
+                [cluster.smbd(*node).processes(), cluster.sidecar_processes(*node), others]
             }
         }
     }
@@ -263,4 +265,18 @@ impl Server {
             }
         }
     }
+}
+
+/// How often the threads of a process have slept.
+fn wake_ups(pid: i32) -> f64 {
+    let of_thread = |thread: fs::DirEntry| {
+        let status = fs::read_to_string(thread.path().join("status")).ok()?;
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?
+            .trim()
+            .parse::<f64>()
+            .ok()
+    };
+    fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().filter_map(of_thread).sum()
 }

@@ -5,8 +5,8 @@
 //!   so that other load on the machine affects both.
 //! - *Throughput*: how many files are opened and closed each second on many connections with one request in
 //!   flight each, on the same two servers in turn.
-//! - *Writes*: small writes, a large copy and many small files, with each `holdfast:durability` and on plain
-//!   `smbd` with and without `sync always`; on this disk, and with slow syncs.
+//! - *Everyday*: each [`Workload`] with each `holdfast:durability`, and on plain `smbd` with and without
+//!   `sync always`; on loopback and on a slower network, for one client and for many.
 //! - *Failover*: the node that serves the client and leads the cluster gets SIGKILL, again and again. The
 //!   time is from the signal until the client has reclaimed and checked all its files on another node.
 //! - *Deaths*: the same for other nodes and signals, and the time of CTDB's own recovery.
@@ -19,7 +19,7 @@
 use std::{
     error::Error,
     fs,
-    num::NonZeroUsize,
+    num::{NonZeroU32, NonZeroUsize},
     path::PathBuf,
     process::ExitCode,
     time::{Duration, Instant},
@@ -29,7 +29,7 @@ use clap::{Parser, ValueEnum};
 use futures::future::try_join_all;
 use harness::{
     benchmark::{
-        Commits, Comparison, FailoverBenchmark, Fault, Pair, Peers, WORKERS, Workload, WriteBenchmark,
+        Commits, Comparison, EverydayBenchmark, FailoverBenchmark, Fault, Pair, Peers, WORKERS, Workload,
     },
     cluster::Disks,
     failover_demo::FailoverDemo,
@@ -59,15 +59,18 @@ struct Arguments {
     /// How often to inject each fault into each cluster; 0 skips this part.
     #[arg(long, value_name = "N", default_value_t = 10)]
     deaths: usize,
-    /// How often to repeat each kind of writing on each server; 0 skips this part.
-    #[arg(long, value_name = "N", default_value_t = 3)]
-    repeats: usize,
-    /// The size of the large file in that part.
-    #[arg(long, value_name = "MIB", default_value_t = 1024)]
-    copy_size: u32,
-    /// Number of small files in that part.
-    #[arg(long, value_name = "N", default_value_t = 1000)]
+    /// Number of small files in everyday work, whose other sizes follow from it; 0 skips this part.
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
     files: u32,
+    /// The kinds of everyday work.
+    #[arg(long, value_name = "WORK", value_enum, value_delimiter = ',', default_values_t = Workload::value_variants().to_vec())]
+    workloads: Vec<Workload>,
+    /// The numbers of clients that share that work.
+    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1,16")]
+    clients: Vec<NonZeroU32>,
+    /// The round trips between all machines for that work, in µs; 0 is plain loopback.
+    #[arg(long, value_name = "US", value_delimiter = ',', default_value = "0,300")]
+    round_trips: Vec<u64>,
     /// Run only these parts.
     #[arg(long, value_name = "PART", value_enum, value_delimiter = ',')]
     only: Vec<Part>,
@@ -89,7 +92,7 @@ struct Arguments {
         requires = "peers"
     )]
     in_progress: Vec<NonZeroUsize>,
-    /// Let every sync of the sidecars' files take this much longer.
+    /// Let every sync of the sidecars' files take this much longer, and in everyday work also those of smbd.
     #[arg(long, value_name = "MS", default_value_t = 0)]
     sync_delay: u64,
     /// Let every commit wait for the disks, as without `[node] memory_dir`.
@@ -111,8 +114,8 @@ enum Part {
     Latency,
     /// Many connections.
     Throughput,
-    /// Writes with each holdfast:durability.
-    Writes,
+    /// Everyday work with each holdfast:durability.
+    Everyday,
     /// The phases of a failover after the death of the leader.
     Failover,
     /// The time from several faults to the reclaim. Runs only if it is selected, or with --side-by-side.
@@ -204,9 +207,10 @@ async fn measure_comparison(
         let time = Duration::from_secs(arguments.seconds);
         figures["per_second"] = throughput(&pair, arguments.connections, time).await?;
     }
-    if arguments.wants(Part::Writes) && arguments.repeats > 0 && comparison == Comparison::Holdfast {
-        for (name, sync_delay) in [("this_disk", Duration::ZERO), ("slow_syncs", SLOW_SYNC)] {
-            figures["writes"][name] = writes(arguments, tools, sync_delay).await?;
+    if arguments.wants(Part::Everyday) && arguments.files > 0 && comparison == Comparison::Holdfast {
+        for &micros in &arguments.round_trips {
+            figures["everyday"][micros.to_string()] =
+                everyday(arguments, tools, Duration::from_micros(micros)).await?;
         }
     }
     let mut lost = 0;
@@ -313,7 +317,7 @@ async fn latency(pair: &Pair, samples: usize) -> Result<Value, Box<dyn Error>> {
         }
     }
 
-    println!("Latency in ms, {samples} samples each, in turn. Clients use a node that does not lead.\n");
+    println!("Latency in ms, {samples} samples each, in turn.\n");
     println!("    {:<22} {:>18} {:>18} {:>10}", "", SERVERS[0], SERVERS[1], "added");
     println!("    {:<22} {:>9}{:>9} {:>9}{:>9} {:>10}", "", "p50", "p99", "p50", "p99", "p50");
     let mut document = json!({ "samples": samples });
@@ -357,10 +361,10 @@ async fn throughput(pair: &Pair, connections: usize, time: Duration) -> Result<V
     );
     println!("    {:<22} {:>18} {:>18} {:>10}", "", SERVERS[0], SERVERS[1], "ratio");
     let mut document = json!({ "connections": connections, "seconds": time.as_secs() });
-    let mut work: [Vec<u128>; 2] = Default::default();
+    let mut work = pair.work();
     for (kind, durable) in KINDS {
         let (mut done, mut elapsed) = ([0_usize; 2], [Duration::ZERO; 2]);
-        let worked_before = pair.processor_times();
+        let worked_before = pair.work();
         while elapsed.iter().any(|elapsed| *elapsed < time) {
             for (server, shares) in shares.iter().enumerate() {
                 let started = Instant::now();
@@ -388,75 +392,52 @@ async fn throughput(pair: &Pair, connections: usize, time: Duration) -> Result<V
         println!("    {kind:<22} {without:>18.0} {with:>18.0} {ratio:>10.2}");
         document[kind] = json!({ "without": without, "with": with, "ratio": ratio });
         if durable {
-            let worked = pair.processor_times();
-            work = [0, 1].map(|server: usize| {
-                let spent = worked[server].iter().zip(worked_before[server]);
-                spent
-                    .map(|(now, before)| now.saturating_sub(before).as_micros() / done[server].max(1) as u128)
-                    .collect()
-            });
+            work = pair.work();
+            for ((now, before), done) in work.iter_mut().zip(worked_before).zip(done) {
+                let both = now.as_flattened_mut().iter_mut().zip(before.as_flattened());
+                both.for_each(|(now, before)| *now = (*now - before).max(0.0) / done.max(1) as f64);
+            }
         }
     }
-    println!("\nProcessor time for each durable create + close, in µs.\n");
+    println!("\nFor each durable create + close: µs of processor time, and wake-ups.\n");
     println!("    {:<22} {:>18} {:>18}", "", SERVERS[0], SERVERS[1]);
     for (number, worker) in WORKERS.into_iter().enumerate() {
-        let [without, with] = [0, 1].map(|server: usize| work[server][number]);
-        println!("    {worker:<22} {without:>18} {with:>18}");
-        document["processor_us"][worker] = json!({ "without": without, "with": with });
+        let [without, with] = work.map(|of_server| of_server[number]);
+        println!(
+            "    {worker:<22} {:>11.0}{:>7.1} {:>11.0}{:>7.1}",
+            without[0], without[1], with[0], with[1]
+        );
+        document["processor_us"][worker] = json!({ "without": without[0], "with": with[0] });
+        document["wake_ups"][worker] = json!({ "without": without[1], "with": with[1] });
     }
     println!();
     Ok(document)
 }
 
-/// How much longer a sync takes on the slow disk of [`writes`].
-const SLOW_SYNC: Duration = Duration::from_millis(5);
-
-/// The target of `relaxed` for writes into one file: this part of the rate of plain `smbd`.
-const RELAXED_TARGET: f64 = 0.9;
-
-async fn writes(
+async fn everyday(
     arguments: &Arguments,
     tools: &SambaTools,
-    sync_delay: Duration,
+    round_trip: Duration,
 ) -> Result<Value, Box<dyn Error>> {
-    let disks = Disks { sync_delay, ..arguments.disks() };
-    let benchmark = WriteBenchmark::start(std::env::current_exe()?, tools, disks).await?;
-    let (repeats, delay_ms) = (arguments.repeats, sync_delay.as_millis());
-    println!("Writes through durable opens, median of {repeats}. Each sync is delayed by {delay_ms} ms.\n");
-    let names = WriteBenchmark::SHARES.map(|name| format!("{name:>12}")).concat();
-    println!("    {:<26}{names}   {:<25}relaxed / plain", "", "strict / sync_always");
-    let mut document = json!({
-        "repeats": repeats, "sync_delay_ms": delay_ms,
-        "copy_mib": arguments.copy_size, "files": arguments.files,
-    });
-    for workload in [
-        Workload::SmallWrites(TURN),
-        Workload::Copy(arguments.copy_size),
-        Workload::SmallFiles(arguments.files),
-    ] {
-        let rates = benchmark.rates(workload, repeats).await?;
-        let [plain, sync_always, strict, relaxed] = rates;
-        let (strict, relaxed) = (strict / sync_always, relaxed / plain);
-        let at_least = |ratio: f64, target: f64| Some((format!("≥ {target}"), ratio >= target));
-        let (strict_target, relaxed_target) = match workload {
-            Workload::SmallWrites(_) => (at_least(strict, 1.0), at_least(relaxed, RELAXED_TARGET)),
-            Workload::Copy(_) => (Some(("> 1".to_owned(), strict > 1.0)), at_least(relaxed, RELAXED_TARGET)),
-            Workload::SmallFiles(_) => (at_least(strict, 1.0), None),
-        };
-        let figures = &mut document[workload.key()];
-        for (name, rate) in WriteBenchmark::SHARES.into_iter().zip(rates) {
-            figures[name] = json!(rate);
+    let benchmark =
+        EverydayBenchmark::start(std::env::current_exe()?, tools, arguments.disks(), round_trip).await?;
+    let (files, round_trip_ms) = (arguments.files, benchmark.round_trip.as_secs_f64() * 1000.0);
+    println!("Everyday work with {files} files: ms for each file, open, save, MiB or page, and ÷ plain.");
+    println!("One round trip takes {round_trip_ms:.3} ms. That is the lower bound of a commit.\n");
+    println!("    {:<15}clients{}", "", EverydayBenchmark::SHARES.map(|name| format!("{name:>17}")).concat());
+    let mut document = json!({ "files": files, "round_trip_ms": round_trip_ms });
+    for &workload in &arguments.workloads {
+        let name = workload.to_possible_value().expect("none is hidden").get_name().to_owned();
+        for clients in &arguments.clients {
+            let times = benchmark.times(workload, files, clients.get()).await?;
+            print!("    {name:<15}{clients:>7}");
+            for (share, time) in EverydayBenchmark::SHARES.into_iter().zip(times) {
+                let (ms, ratio) = (time.as_secs_f64() * 1000.0, time.div_duration_f64(times[0]));
+                print!("{ms:>10.3}{ratio:>7.2}");
+                document[&name][clients.to_string()][share] = json!({ "ms": ms, "to_plain": ratio });
+            }
+            println!();
         }
-        let ratios =
-            [("strict_to_sync_always", strict, strict_target), ("relaxed_to_plain", relaxed, relaxed_target)];
-        let [strict, relaxed] = ratios.map(|(name, ratio, target)| {
-            figures[name] = json!({ "ratio": ratio });
-            let Some((target, is_met)) = target else { return format!("{ratio:.2}") };
-            figures[name] = json!({ "ratio": ratio, "target": target, "met": is_met });
-            format!("{ratio:.2} ({target}: {})", if is_met { "met" } else { "MISSED" })
-        });
-        let rates = rates.map(|rate| format!("{rate:>12.0}")).concat();
-        println!("    {workload:<26}{rates}   {strict:<25}{relaxed}");
     }
     println!();
     Ok(document)
