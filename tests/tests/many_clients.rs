@@ -21,12 +21,12 @@ async fn two_nodes_die_in_turn_with_a_thousand_clients_and_no_other_node_loses_i
     lose_nodes(1000, 2).await;
 }
 
-/// The clients of the control have no files, because plain Samba would lose them.
+/// The clients of the control open their files anew.
 async fn lose_nodes(clients: usize, deaths: usize) {
     for cluster in ClusterOptions::with_samba(PROGRAM, samba()).plain_and_protected() {
         let report = many_clients::run(Options {
             clients,
-            opens_each: if cluster.protected { 3 } else { 0 },
+            opens_each: 3,
             entering: Duration::from_secs(2),
             deaths,
             cluster,

@@ -77,7 +77,7 @@ struct Arguments {
     /// Run one Samba cluster, with clusterd in the place of ctdbd.
     #[arg(long, conflicts_with = "ctdb")]
     all_active: bool,
-    /// Run without Holdfast: the control, which has to fail.
+    /// Run without Holdfast: the control, which has to fail. With --clients, they open their files anew.
     #[arg(long)]
     unprotected: bool,
     /// The seed of the schedule; by default a random one.

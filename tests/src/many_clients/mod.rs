@@ -8,7 +8,8 @@
 //!
 //! How soon the clients are back depends on this machine, and on Samba: each session setup takes `smbd`
 //! several milliseconds of processor time. So the report contains the processor times, and the same test
-//! without Holdfast ([`ClusterOptions::unprotected`]) shows the share of the session setups.
+//! without Holdfast ([`ClusterOptions::unprotected`]) shows what plain `smbd` needs for the same logons and
+//! opens.
 
 mod machine;
 mod report;
@@ -178,7 +179,7 @@ async fn gather(cluster: &Cluster, home: usize, options: &Options) -> Result<Vec
     let credentials = Arc::new(cluster.credentials());
     let machines = (0..options.clients).map(|number| {
         let client = Client::new((*credentials).clone());
-        Machine::arrive(client, number, options.opens_each, address, &share)
+        Machine::arrive(client, number, options.opens_each, address, &share, options.cluster.protected)
     });
     stream::iter(machines)
         .buffer_unordered(LOGINS_AT_A_TIME)
