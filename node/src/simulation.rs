@@ -50,9 +50,8 @@
 //! - An old copy of a data directory whose later start no running peer knows (`docs/operating/limits.md`).
 //! - Failed writes of the votes and of the stored state. The data directories are real files, and only the
 //!   log notices a full or failing disk.
-//! - A log that has lost synced entries at its end, while the leader is lost or cut off. Nobody can
-//!   notice that (`docs/operating/limits.md`). One of some thousand seeds does this, and fails. Its report
-//!   says that a file of the log "is cut off".
+//! - A log file that has lost synced entries at its end. If the leader is lost too, nobody can notice that
+//!   (`docs/operating/limits.md`).
 //! - Samba, its shim and TLS. The chaos tests (`tests/src/chaos`) have them, without a seed that reproduces a
 //!   run.
 

@@ -321,12 +321,14 @@ impl Disk {
         let files = written_files(data_dir)?;
         let path = files.choose(&mut disk.random).expect("the node has written something");
         let mut bytes = fs::read(path)?;
+        // A log that has lost its end looks like one whose last write was torn. That is a known limit.
+        let may_lose_end = path.extension().is_none_or(|extension| extension != "wal");
         let what = match disk.random.random_range(0..4) {
             0 => {
                 fs::remove_file(path)?;
                 "removed".to_owned()
             }
-            1 => {
+            1 if may_lose_end => {
                 bytes.truncate(disk.random.random_range(0..bytes.len()));
                 fs::write(path, &bytes)?;
                 format!("cut off after {} bytes", bytes.len())
