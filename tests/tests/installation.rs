@@ -3,7 +3,16 @@
 //!
 //! The three machines are copies of this one with a systemd of their own (`tests/machine/boot`).
 
-use std::{path::Path, process::Command};
+use std::{
+    fs,
+    path::Path,
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use harness::{
     samba::{SambaSite, SambaTools},
@@ -19,6 +28,10 @@ use crate::{
 
 #[test(Samba, Smbclient, Networks, Systemd, Alone)]
 fn the_guides_lead_from_the_package_to_a_protected_file_and_back() {
+    with_addresses(install_and_use(samba()));
+}
+
+fn with_addresses(test: impl Future<Output = ()>) {
     // This thread, and everything that it starts, gets a network of its own.
     unshare(CloneFlags::CLONE_NEWNET).expect("root makes namespaces; a container needs CAP_SYS_ADMIN");
     // The last address is for a machine that gets another one.
@@ -26,8 +39,76 @@ fn the_guides_lead_from_the_package_to_a_protected_file_and_back() {
     let addresses: String = addresses.map(|address| format!("ip address add {address}/24 dev lo;")).collect();
     let network = format!("ip link set lo up; {addresses}");
     assert!(Command::new("sh").args(["-ec", &network]).status().unwrap().success());
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(install_and_use(samba()));
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    runtime.block_on(test);
+}
+
+/// HOLDFAST_EARLIER_PACKAGE is the absolute path of a .deb of an earlier commit.
+#[test(Manual, Samba, Smbclient, Networks, Systemd, Alone)]
+fn an_upgrade_from_an_earlier_package_loses_no_handle_of_a_busy_client() {
+    let earlier = std::env::var("HOLDFAST_EARLIER_PACKAGE").expect("set HOLDFAST_EARLIER_PACKAGE");
+    with_addresses(async {
+        let site = SambaSite::new(samba()).unwrap();
+        fs::copy(earlier, site.dir().join("holdfast_earlier.deb")).unwrap();
+        let (machines, _) = install(&site);
+        steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
+        fs::remove_file(site.dir().join("holdfast_earlier.deb")).unwrap();
+        package(site.dir());
+        let (writes, is_done) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
+        let client =
+            tokio::spawn(keep_writing(Client::new(site.credentials()), writes.clone(), is_done.clone()));
+        let until_written = || {
+            let before = writes.load(Ordering::SeqCst);
+            until("the client writes", || (writes.load(Ordering::SeqCst) > before + 100).then_some(()));
+        };
+        let upgrade = steps("operating.md", "Upgrade").remove(0).block.replace("holdfast status", "");
+
+        for (machine, id) in machines.iter().zip(1..) {
+            until_written();
+            let (before, serves) = (machine.run("sha256sum /usr/sbin/holdfast"), id < 3);
+            serves.then(|| machine.run(&format!("holdfast nodes drain {id}")));
+            machine.run(&upgrade);
+            let undrain = || machine.output(&format!("holdfast nodes undrain {id}")).status.success();
+            until("the node is undrained", || (!serves || undrain()).then_some(()));
+            machine.until_healthy();
+            assert_ne!(machine.run("sha256sum /usr/sbin/holdfast"), before);
+        }
+
+        until_written();
+        is_done.store(true, Ordering::SeqCst);
+        assert_eq!(client.await.unwrap(), 2, "the client has moved with each drain");
+    });
+}
+
+/// Appends to twenty files in turn, and moves to the other file server whenever its connection ends. Checks
+/// all writes at the end, and returns the number of moves.
+async fn keep_writing(client: Client, writes: Arc<AtomicU64>, is_done: Arc<AtomicBool>) -> usize {
+    const FILES: u64 = 20;
+    let (mut moves, mut opens) = (0, Vec::new());
+    let (_, share) = connect(&client, MACHINES[0].1).await;
+    for file in 0..FILES {
+        opens.push(share.create(CreateRequest::durable_v2_with_lease(file.to_string())).await.unwrap());
+    }
+    while !is_done.load(Ordering::SeqCst) {
+        let number = writes.load(Ordering::SeqCst);
+        if opens[(number % FILES) as usize].write(number / FILES * 8, &number.to_be_bytes()).await.is_ok() {
+            writes.store(number + 1, Ordering::SeqCst);
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            continue;
+        }
+        moves += 1;
+        let (_, share) = connect(&client, MACHINES[moves % 2].1).await;
+        for open in &mut opens {
+            *open = reclaim(&share, open).await.unwrap();
+        }
+    }
+    for number in 0..writes.load(Ordering::SeqCst) {
+        assert_eq!(
+            opens[(number % FILES) as usize].read(number / FILES * 8, 8).await.unwrap(),
+            number.to_be_bytes()
+        );
+    }
+    moves
 }
 
 /// Waits until the link of the server that is `asked` leads a Linux client to `expected`. `smbclient` has the
@@ -97,13 +178,12 @@ fn restart_and_stop(machine: &Machine) {
     until("it protects again", || machine.output("holdfast status").status.success().then_some(()));
 }
 
-async fn install_and_use(samba: SambaTools) {
-    let site = SambaSite::new(samba).unwrap();
-    package(site.dir());
-    let mut machines = MACHINES.map(|machine| Machine::boot(machine, site.dir()));
+/// Installs the package in the directory of the site. Also returns the lines that were added to smb.conf.
+fn install(site: &SambaSite) -> ([Machine; 3], String) {
+    let machines = MACHINES.map(|machine| Machine::boot(machine, site.dir()));
     let [files1, files2, _] = &machines;
     for machine in [files1, files2] {
-        machine.serve(&site, "");
+        machine.serve(site, "");
     }
 
     let mut options = String::new();
@@ -112,7 +192,7 @@ async fn install_and_use(samba: SambaTools) {
         if step.block.contains("durable handles = yes") {
             options = step.block;
             for machine in [files1, files2] {
-                machine.configure_samba(&site, &options);
+                machine.configure_samba(site, &options);
             }
             continue;
         }
@@ -122,6 +202,15 @@ async fn install_and_use(samba: SambaTools) {
             assert_eq!(files1.main_pid("smbd"), smbd, "installing the package does not restart smbd");
         }
     }
+
+    (machines, options)
+}
+
+async fn install_and_use(samba: SambaTools) {
+    let site = SambaSite::new(samba).unwrap();
+    package(site.dir());
+    let (mut machines, options) = install(&site);
+    let files1 = &machines[0];
 
     // While Holdfast observes, smbd needs no sidecar.
     let smbd = files1.main_pid("smbd");
