@@ -2,6 +2,8 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use harness::{samba::SHARE, volume::FileSystem};
+
 use crate::{
     data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene},
     samba,
@@ -54,5 +56,23 @@ async fn a_file_that_the_client_has_made_sparse_is_reclaimed_as_such() {
         let client = scene.again(&client).await;
         let sparse = client.reclaim(&sparse).await.unwrap();
         assert_eq!(sparse.response().attributes.0 & SPARSE_FILE, SPARSE_FILE, "{mode:?}");
+    }
+}
+
+/// Before 4.23, the file has the time of its last write until the CLOSE.
+#[test(Samba, Ext4)]
+async fn a_power_cut_after_the_close_keeps_a_sticky_write_time() {
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start_with(mode, &samba(), |it| it.with_volume(SHARE, FileSystem::Ext4)).await;
+        let client = scene.client().await;
+        let open = client.open("file").await;
+        open.set_last_write_time(LONG_AGO).await.unwrap();
+        open.write(0, NEW).await.unwrap();
+        open.close().await.unwrap();
+
+        scene.cut_power([&client]).await;
+
+        let is_kept = scene.path("file").metadata().is_ok_and(|file| file.mtime() == i64::from(LONG_AGO));
+        assert_eq!(is_kept, mode == Mode::Strict, "{mode:?}");
     }
 }

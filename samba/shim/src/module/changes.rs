@@ -119,7 +119,7 @@ fn change_entry(directory: Fsp, name: Name, operation: impl FnOnce() -> c_int) -
 unsafe extern "C" fn fntimes(handle: Handle, fsp: Fsp, times: &FileTimes) -> c_int {
     // The sticky flag distinguishes a client's write time from Samba's own update. The exception is a
     // disconnect, where Samba itself sets the sticky time again.
-    let is_of_samba = (!fsp.has(Flag::WriteTimeForced) || files::is_disconnecting(fsp))
+    let is_of_samba = (!files::has_sticky_time(fsp) || files::is_disconnecting(fsp))
         && [times.atime, times.create_time].iter().all(|time| time.tv_nsec == TIME_OMITTED);
     let change = if is_of_samba { Change::WriteTime } else { Change::Metadata };
     // SAFETY: passed through.

@@ -116,6 +116,14 @@ pub(super) fn is_disconnecting(fsp: Fsp) -> bool {
         == Some(true)
 }
 
+/// Whether the client has set the write time through this handle. In a CLOSE, Samba before 4.23 clears its
+/// flag before it gives the file that time again.
+pub(super) fn has_sticky_time(fsp: Fsp) -> bool {
+    let was_sticky = |open: &Open| open.fsp == fsp && open.reported.is_write_time_sticky;
+    fsp.has(Flag::WriteTimeForced)
+        || with(fsp.file_id(), |known| known.opens.iter().any(was_sticky)) == Some(true)
+}
+
 impl File {
     pub(super) fn open_ids(&self) -> Vec<u32> {
         self.opens.iter().map(|open| open.id).collect()
