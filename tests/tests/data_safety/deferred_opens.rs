@@ -1,8 +1,12 @@
 //! In a `relaxed` share, an open that has changed nothing is replicated after its response.
 
-use std::{fs, time::Duration};
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
-use harness::smb_client::{CreateRequest, LockElement, NtStatus};
+use harness::smb_client::{AccessMask, CreateRequest, FileAttributes, LockElement, NtStatus};
+use proto::pb::ops::v1::StatusResponse;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -26,7 +30,7 @@ fn make(scene: &Scene, path: &str) {
     set_mode(&scene.path(path), 0o666);
 }
 
-#[test(EverySamba, Long)]
+#[test(EverySamba, Long, Alone)]
 async fn a_short_open_costs_no_request_in_a_relaxed_share_only() {
     const FILES: u32 = 200;
     for mode in [Mode::Strict, Mode::Relaxed] {
@@ -40,9 +44,9 @@ async fn a_short_open_costs_no_request_in_a_relaxed_share_only() {
             assert_eq!(open.read(0, 100).await.unwrap(), OLD);
             open.close().await.unwrap();
         }
-        // On a busy machine, many opens last longer than the delay.
+        // On a busy machine, some opens last longer than the delay.
         let asked = asked().await - before;
-        assert_eq!(asked < f64::from(2 * FILES), mode == Mode::Relaxed, "{mode:?}: {asked} requests");
+        assert_eq!(asked < f64::from(FILES), mode == Mode::Relaxed, "{mode:?}: {asked} requests");
         eventually("no opens", async || scene.handles().is_empty()).await;
     }
 }
@@ -91,7 +95,11 @@ async fn nothing_but_an_exclusive_open_of_an_existing_file_is_answered_before_it
             }
         };
         scene.cluster.pause_sidecar(0);
-        assert_eq!(timeout(BLOCKED_AFTER, take_step).await.is_ok(), step == "open", "{step}");
+        assert_eq!(
+            timeout(BLOCKED_AFTER, take_step).await.map(Result::unwrap).is_ok(),
+            step == "open",
+            "{step}"
+        );
         scene.cluster.resume_sidecar(0);
         sleep(BLOCKED_AFTER).await;
     }
@@ -120,23 +128,68 @@ async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with
 #[test(Samba, Long)]
 async fn a_deferred_open_beyond_the_budget_is_reported_and_the_next_one_is_not_durable() {
     let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
-    scene.cluster.run(0, &["settings", "set", "user_bytes_max=1048576"]).await.unwrap();
+    scene.cluster.run(0, &["settings", "set", "user_bytes_max=50000"]).await.unwrap();
     let (client, mut opens) = (scene.client().await, Vec::new());
-    for path in (0..5000).map(|number| number.to_string()) {
+    for path in (0..100).map(|number| number.to_string()) {
         make(&scene, &path);
         let open = client.tree.create(CreateRequest::durable_v2_with_lease(path)).await.unwrap();
         if !open.is_durable() {
             break;
         }
+        open.flush().await.unwrap();
         opens.push(open);
     }
 
-    let unprotected = opens.len() - scene.handles().len();
-    assert!((1..200).contains(&unprotected), "{unprotected} of {}", opens.len());
-    assert_eq!(scene.cluster.metric(0, "holdfast_unprotected_opens").await, unprotected as f64);
-    assert!(!scene.cluster.status(0).await.unwrap().is_protected);
-    for open in opens {
-        open.close().await.unwrap();
+    assert_eq!(scene.handles().len(), opens.len() - 1);
+    let is_named = |status: &StatusResponse| status.warnings.concat().contains("1 of its durable handles");
+    assert_eq!(scene.cluster.wait_until("a warning", 0, is_named).await.unwrap().failure_tolerance, 0);
+    opens.pop().unwrap().close().await.unwrap();
+    scene.cluster.wait_until("no warning", 0, |status| !is_named(status)).await.unwrap();
+}
+
+/// An open without access to the data breaks no lease. The paused sidecar makes the window long enough.
+#[test(Samba, Long)]
+async fn another_client_may_set_attributes_before_the_commit() {
+    let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let (client, other) = (client_with(&scene, "file").await, client_with(&scene, "other").await);
+    sleep(BLOCKED_AFTER).await;
+    scene.cluster.pause_sidecar(0);
+    let open = client.open("file").await;
+    let request =
+        CreateRequest { desired_access: AccessMask::WRITE_ATTRIBUTES, ..CreateRequest::new("file") };
+    let theirs = other.tree.create(request).await.unwrap();
+    theirs.set_attributes(FileAttributes::HIDDEN).await.unwrap();
+    theirs.close().await.unwrap();
+    scene.cluster.resume_sidecar(0);
+    eventually("the commit", async || scene.handles() == ["file"]).await;
+    sleep(BLOCKED_AFTER).await;
+    open.flush().await.unwrap();
+
+    scene.fail([]).await;
+
+    scene.again(&client).await.reclaim(&open).await.unwrap();
+}
+
+/// `smbd` runs its due timers between two requests. So an open is committed once `smbd` has answered two
+/// requests that were sent after the delay, however slow the machine is.
+#[test(Samba, Long)]
+async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
+    const DELAY: Duration = Duration::from_millis(6);
+    let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let (client, mut opens) = (scene.client().await, Vec::new());
+    for path in (0..rand::random_range(50..100)).map(|number| number.to_string()) {
+        make(&scene, &path);
+        sleep(Duration::from_millis(rand::random_range(0..8))).await;
+        opens.push((Instant::now(), client.open(&path).await, Instant::now()));
     }
-    scene.cluster.wait_for_protection(0).await.unwrap();
+
+    scene.fail([]).await;
+
+    let (client, (sent_at, ..)) = (scene.again(&client).await, &opens[opens.len() - 2]);
+    for (_, open, granted_at) in &opens {
+        match client.reclaim(open).await {
+            Ok(open) => assert_eq!(open.read(0, 100).await.unwrap(), OLD),
+            Err(status) => assert!(*sent_at < *granted_at + DELAY, "{}: {status}", open.path()),
+        }
+    }
 }

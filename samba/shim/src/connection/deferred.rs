@@ -9,7 +9,7 @@
 //! - A deferred open has write caching. So no other client gets at the file's data before this process has
 //!   handled a break, which stores one of the open's records.
 //! - The request is sent before this process changes one of these records, and before any other request. So
-//!   the cluster sees the same requests in the same order as without the delay.
+//!   this process sends the same requests in the same order as without the delay.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -22,6 +22,9 @@ use crate::abi::tevent::Events;
 
 /// Long enough for a client on a LAN to read a small file and to close it.
 const DELAY: Duration = Duration::from_millis(5);
+
+/// The most opens that one process defers. Each waits for the commits of the earlier ones.
+const QUEUE_LEN_MAX: usize = 4;
 
 struct Deferred {
     request: Request,
@@ -50,7 +53,8 @@ pub(super) fn begin() {
 /// Like [`super::ask`], for the store that makes an open durable. If `may_defer` is set, the reply may be
 /// `Proceed` although the request has not been sent yet.
 pub(crate) fn grant(request: Request, records: Vec<Record>, may_defer: bool) -> Option<Reply> {
-    if may_defer && IS_ACCEPTING.get() && start_timer(DELAY) {
+    let has_room = QUEUE.with(|queue| queue.borrow().len() < QUEUE_LEN_MAX);
+    if may_defer && has_room && IS_ACCEPTING.get() && start_timer(DELAY) {
         let due_at = Instant::now() + DELAY;
         QUEUE.with(|queue| queue.borrow_mut().push_back(Deferred { request, records, due_at }));
         return Some(Reply::Proceed);
@@ -77,6 +81,11 @@ pub(crate) fn before_change(database: Database, key: &[u8], is_closing: impl Fn(
     if must_send {
         send_all();
     }
+}
+
+/// Whether the file with this key has a deferred open.
+pub(crate) fn has_file(key: &[u8]) -> bool {
+    QUEUE.with(|queue| queue.borrow().iter().flat_map(|open| &open.records).any(|record| record.key == key))
 }
 
 /// Sends all deferred requests, and waits for their commits.

@@ -227,6 +227,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
         Err(_) => None,
     };
     let Some(file_state) = file_state else { return UNEXPECTED_IO_ERROR };
+    DEFERRABLE.get().into_iter().for_each(durability::check_later);
     NEW_OPEN.set(Some((NewOpen { tree_id, deletes_file, file_state }, Some(fsp))));
     DURABLE.set(Some((STORED.get(), DurableFlag::before(cookie as _))));
     SUCCESS

@@ -529,6 +529,28 @@ fn end_settling(file: FileId, changes: u64, stamp: FileStamp, synced: Synced) {
     }
 }
 
+/// Looks later for changes that other processes make before the cluster tracks a file. They may set times and
+/// attributes without a break. Unless such a change is reported, the reclaim is refused.
+pub(super) fn check_later(file: FileId) {
+    files::with(file, |known| known.was_untracked = true);
+    poll_later();
+}
+
+fn adopt_untracked_changes() {
+    let mut changed = Vec::new();
+    files::all(|files| {
+        for (file, known) in files.iter_mut().filter(|(_, known)| known.was_untracked) {
+            known.was_untracked = connection::deferred::has_file(&file.key());
+            if known.was_untracked {
+                poll_later();
+            } else if !known.is_unreported() && unsynced::changes(*file, Part::Inode).is_some() {
+                changed.push(*file);
+            }
+        }
+    });
+    changed.into_iter().for_each(|file| _ = note_change(file, Change::Metadata));
+}
+
 fn poll_later() {
     if !IS_POLLING.get() {
         IS_POLLING.set(Events::main().is_some_and(|events| events.after(POLL_INTERVAL, poll)));
@@ -537,6 +559,7 @@ fn poll_later() {
 
 fn poll() {
     IS_POLLING.set(false);
+    adopt_untracked_changes();
     let changed: Vec<_> = files::all(|files| {
         let is_changed =
             |known: &File| known.is_unreported() || !known.waiting.is_empty() || known.background.is_some();

@@ -43,6 +43,8 @@ pub(super) struct File {
     /// Whether changes are synced before they are acknowledged.
     pub(super) is_strict: bool,
     pub(super) announced: Announced,
+    /// Whether other processes may have changed the file while its open was deferred.
+    pub(super) was_untracked: bool,
     /// The largest observed lead of the storage's clock over this machine's clock.
     pub(super) clock_ahead_ns: i64,
     /// The write time that was last reported to the cluster.
