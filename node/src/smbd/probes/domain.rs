@@ -2,6 +2,7 @@
 
 use chrono::DateTime;
 use proto::pb::ops::v1::{Cost, Finding};
+use samba::CommandError;
 use samba::config::{Domain, SambaConfig};
 use samba::identity::{self, Logon, PasswordOrigin, Tools};
 
@@ -56,7 +57,7 @@ impl Member {
         let uid = self.domain_sid.as_ref().and_then(|sid| self.tools.uid(&format!("{sid}-{ADMINISTRATOR}")));
         // With the backend `ad`, the administrator usually has no uid.
         if let Some((database, id)) = uid.map(|uid| ("passwd", uid)).or(gid.map(|gid| ("group", gid)))
-            && identity::look_up(database, id).is_err()
+            && let Err(CommandError::Failed { .. }) = identity::look_up(database, id)
         {
             let text = format!(
                 "`getent {database} {id}` does not find an account that winbindd has, so users of the domain cannot log on: install libnss-winbind, and add winbind to passwd and group in /etc/nsswitch.conf"
