@@ -27,7 +27,8 @@ const HAND_OVER_INTERVAL: Duration = Duration::from_millis(200);
 /// half an interval.
 const CHECKS_PER_HEARTBEAT: u32 = 2;
 
-/// The load is measured over this time, so it moves the leadership no more often.
+/// The load is measured over this time. A node must have it in two windows in a row, so that a burst moves
+/// nothing.
 const LOAD_WINDOW: Duration = Duration::from_secs(10);
 
 /// The fewest entries in a window that are worth a transfer. A transfer pauses commits for about 0.2 s, and
@@ -132,17 +133,10 @@ pub async fn hand_over_while_drained(raft: Arc<RaftNode>, stop: CancellationToke
 /// until `stop` is cancelled.
 pub async fn follow_load(raft: Arc<RaftNode>, stop: CancellationToken) {
     while_leader(&raft, stop, || async {
-        // An election is an avoidable risk while any node has a fault.
-        let healthy_term = || {
-            let is_healthy = |it: &PeerStatus| it.is_reachable && !it.is_stalled && !it.is_recovering;
-            raft.leading()
-                .map(|leading| leading.term)
-                .filter(|_| raft.liveness().peers().iter().all(is_healthy))
-        };
-        let (term, before) = (healthy_term(), raft.read(Load::of));
-        sleep(LOAD_WINDOW).await;
-        let busiest =
-            raft.read(Load::of).busiest_since(&before).filter(|_| term.is_some() && healthy_term() == term);
+        let busiest = busiest_in_next_window(&raft).await;
+        if busiest.is_none() || busiest_in_next_window(&raft).await != busiest {
+            return;
+        }
         let Some(successor) = raft.successor(|node| Some(node) == busiest) else { return };
         info!(node_id = %successor, "transferring the leadership to the node that makes most requests");
         if let Err(error) = raft.transfer_leadership(Some(successor)).await {
@@ -150,6 +144,24 @@ pub async fn follow_load(raft: Arc<RaftNode>, stop: CancellationToken) {
         }
     })
     .await;
+}
+
+/// Measures the load. `None` also if an election is an avoidable risk: while a node has a fault, or clients
+/// reclaim their opens.
+async fn busiest_in_next_window(raft: &RaftNode) -> Option<NodeId> {
+    let calm_term = || {
+        let is_healthy = |peer: &PeerStatus| peer.is_reachable && !peer.is_stalled && !peer.is_recovering;
+        let has_orphans = raft.read(|state| {
+            let kept: usize =
+                Load::of(state).requests.keys().map(|owner| state.open_counts(*owner).kept).sum();
+            state.disconnected_len() > kept
+        });
+        let is_calm = !has_orphans && raft.liveness().peers().iter().all(is_healthy);
+        raft.leading().filter(|_| is_calm).map(|leading| leading.term)
+    };
+    let (term, before) = (calm_term(), raft.read(Load::of));
+    sleep(LOAD_WINDOW).await;
+    raft.read(Load::of).busiest_since(&before).filter(|_| term.is_some() && calm_term() == term)
 }
 
 /// Counters of the applied entries, and of the requests of each SMB service that is up.

@@ -66,7 +66,7 @@ async fn the_leadership_follows_the_load_and_no_request_fails() {
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), follower).await.unwrap();
     let started = std::time::Instant::now();
     while cluster.leader().await.unwrap() != follower {
-        assert!(started.elapsed() < Duration::from_secs(60), "the leadership stays");
+        assert!(started.elapsed() < Duration::from_secs(120), "the leadership stays");
         for _ in 0..100 {
             share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap().close().await.unwrap();
         }
