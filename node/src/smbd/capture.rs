@@ -380,16 +380,18 @@ impl Capture {
     ///
     /// `smbd` deletes a file before it reports that the last open is closed. Until then, another node may
     /// create a file that gets the same inode, in another share of the same file system. So a grant that
-    /// conflicts with an open of a file to be deleted is retried.
+    /// conflicts with an open of a file to be deleted is retried. Any other conflict is retried once, because
+    /// the other open's CLOSE may not be committed yet.
     async fn grant(&self, description: &OpenDescription) -> Result<Outcome, Refused> {
-        let deadline = Instant::now() + DELETED_FILE_CLOSE_TIMEOUT;
+        let (deadline, mut is_first) = (Instant::now() + DELETED_FILE_CLOSE_TIMEOUT, true);
         loop {
             let (_, outcome) = self.opens.propose(Request::Grant(Box::new(description.clone()))).await?;
             match outcome {
                 Outcome::Rejected(Rejection::SharingViolation { with })
-                    if Instant::now() < deadline && self.is_of_deleted_file(with) =>
+                    if std::mem::take(&mut is_first)
+                        || (Instant::now() < deadline && self.is_of_deleted_file(with)) =>
                 {
-                    debug!(durable_file_id = %description.durable_file_id, %with, "a new file has the inode of a deleted file; waiting for the opens of the deleted file to close");
+                    debug!(durable_file_id = %description.durable_file_id, %with, "waiting for a conflicting open of another node to close");
                     sleep(GRANT_RETRY_INTERVAL).await;
                 }
                 outcome => return Ok(outcome),
@@ -519,7 +521,7 @@ impl Capture {
         }
     }
 
-    /// Reports that `process` deletes the record of an open: closed by its client, expired or purged. If the
+    /// Reports that a process deletes the record of an open: closed by its client, expired or purged. If the
     /// process that served the open is dead, the open is disconnected instead: a dead process has closed
     /// nothing.
     ///
@@ -527,7 +529,12 @@ impl Capture {
     /// open becomes an orphan until it times out or another client wants the file. If only this sidecar
     /// exits, the next one sees from the missing record that the open is closed
     /// ([`Self::record_is_missing`]).
-    pub(crate) async fn open_deleted(&self, id: DurableFileId, process: u32) -> Result<(), Refused> {
+    pub(crate) async fn open_deleted(
+        &self,
+        id: DurableFileId,
+        connection: &mut SmbdConnection,
+    ) -> Result<(), Refused> {
+        let process = connection.pid();
         let served_by = self.opens.index().get(id).and_then(|local| local.process);
         let is_dead = |served_by: &u32| {
             ![process, UNKNOWN_PROCESS].contains(served_by) && is_ending_or_killed(*served_by)
@@ -547,10 +554,18 @@ impl Capture {
         let opens = Arc::clone(&self.opens);
         // If this node dies before the commit, the next node deletes a delete-on-close file. So such an open
         // is not marked as closing: the client must not create a new file with this name before the commit.
-        if opens.index().get(id).is_some_and(|local| !local.description.deletes_its_file()) {
+        let keeps_file = opens.index().get(id).is_some_and(|local| !local.description.deletes_its_file());
+        if keeps_file {
             opens.index().set_closing(id);
         }
+        // The file's next open needs this commit first. It may come at once if the client opens the file again
+        // and again, or if other nodes serve the file too.
+        let is_repeated = connection.last_closed.replace(file) == Some(file);
+        let may_wait = keeps_file && !is_repeated && opens.smbd.topology.is_only_writer();
         tasks::spawn("capture-close", async move {
+            if may_wait {
+                opens.until_next_change().await;
+            }
             let closed = opens.close(id).await;
             drop(in_order);
             if let Err(error @ (RequestError::Refused { .. } | RequestError::AnswerLost)) = closed {

@@ -459,6 +459,8 @@ pub(crate) struct SmbdConnection {
     client_address: Arc<str>,
     /// Whether the process is Samba's scavenger. `None` until first needed.
     is_scavenger: Option<bool>,
+    /// The file of the last open that the process has closed.
+    pub(super) last_closed: Option<FileKey>,
 }
 
 impl SmbdConnection {
@@ -475,6 +477,7 @@ impl SmbdConnection {
             expected,
             client_address: "".into(),
             is_scavenger: None,
+            last_closed: None,
         })
     }
 

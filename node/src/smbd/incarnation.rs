@@ -98,7 +98,7 @@ impl Incarnation {
                 return self.capture.open_stored(&value, new_open, connection).await;
             }
             ShimRequest::Unreported(_) => return Err(Refused::Unreported),
-            ShimRequest::DeleteOpen(open) => self.capture.open_deleted(open, process).await?,
+            ShimRequest::DeleteOpen(open) => self.capture.open_deleted(open, connection).await?,
             ShimRequest::ChangeShared { record, value } => {
                 opens.shared_record_changed(record, value.as_deref(), connection).await?;
             }

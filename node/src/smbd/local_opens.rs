@@ -8,6 +8,7 @@ mod index;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex as SyncMutex, MutexGuard};
+use std::time::Duration;
 
 use frame::{Database, RecordKey};
 use futures::{StreamExt, stream};
@@ -17,8 +18,8 @@ use statedb::{
     CloseReason, DurableFileId, FileKey, ImageDigest, Open, OpenDescription, OpenState, Outcome, Rejection,
     Request, State, Subject, Update,
 };
-use tokio::sync::OwnedMutexGuard;
 use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{Notify, OwnedMutexGuard};
 use tracing::{debug, warn};
 
 use self::file_locks::FileLocks;
@@ -43,6 +44,10 @@ const UPDATE_BYTES_MAX: u64 = COMMAND_LEN_MAX as u64 / 4;
 /// How many opens of a refused update are retried concurrently, each in its own request.
 const RETRIED_AT_ONCE: usize = 64;
 
+/// How long a CLOSE waits for another request, to share its commit. Timers of tokio may take a millisecond
+/// longer.
+const CLOSE_DELAY_MAX: Duration = Duration::from_millis(1);
+
 /// The placeholder for a process that is not known yet. No process has this id.
 pub(super) const UNKNOWN_PROCESS: u32 = 0;
 
@@ -57,6 +62,8 @@ pub(crate) struct LocalOpens {
     index: SyncMutex<OpenIndex>,
     file_locks: FileLocks,
     group_commit: GroupCommit,
+    /// Notified when a change of any file begins.
+    change_begins: Notify,
 }
 
 impl LocalOpens {
@@ -81,7 +88,17 @@ impl LocalOpens {
         }
         let file_locks = FileLocks::default();
         let (index, group_commit) = (SyncMutex::new(index), GroupCommit::default());
-        Self { proposer, replica, smbd, key_filter, degraded, index, file_locks, group_commit }
+        Self {
+            proposer,
+            replica,
+            smbd,
+            key_filter,
+            degraded,
+            index,
+            file_locks,
+            group_commit,
+            change_begins: Notify::new(),
+        }
     }
 
     /// Proposes one of the frequent requests (CREATE, LOCK, CLOSE) and waits for its outcome. The request may
@@ -390,7 +407,13 @@ impl LocalOpens {
 
     /// Locks a file, so that its changes reach the log in their order.
     pub(super) async fn lock_file(&self, file: FileKey) -> OwnedMutexGuard<()> {
+        self.change_begins.notify_waiters();
         self.file_locks.lock(file).await
+    }
+
+    /// Waits a moment for the next change. What is proposed then shares its messages with that change.
+    pub(super) async fn until_next_change(&self) {
+        let _ = tokio::time::timeout(CLOSE_DELAY_MAX, self.change_begins.notified()).await;
     }
 
     /// Waits until all changes that are in progress have reached the log.
