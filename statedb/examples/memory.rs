@@ -1,5 +1,5 @@
-//! The memory that an open takes without its image, after some opens were closed and others added:
-//! `cargo run --release -p holdfast-statedb --example memory`.
+//! The memory that an open takes without its image, and the time to apply its CREATE and its CLOSE:
+//! `cargo run --release -p holdfast-statedb --example memory [OPENS]`.
 
 #![expect(unsafe_code, reason = "an allocator is unsafe to implement")]
 #![expect(clippy::print_stdout, reason = "it prints its measurement")]
@@ -12,26 +12,32 @@ use population::{Kind, Population};
 #[path = "../benches/population/mod.rs"]
 mod population;
 
-/// The number of opens: the default limit of a cluster.
-const OPENS: usize = 1_000_000;
+/// How many opens are closed and replaced by others before the memory is counted.
+const REPLACED: u32 = 100_000;
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting { live: AtomicUsize::new(0) };
 
+#[expect(clippy::disallowed_methods, reason = "it measures time")]
 fn main() {
+    let opens = std::env::args().nth(1).map_or(1_000_000, |opens| opens.parse().expect("a number of opens"));
     for kind in [Kind::Create, Kind::Grant] {
         let before = ALLOCATOR.live.load(Ordering::Relaxed);
-        let mut population = Population::new(kind, OPENS, 0);
-        for _ in 0..OPENS / 10 {
+        let mut population = Population::new(kind, opens, 0);
+        let started = std::time::Instant::now();
+        for _ in 0..REPLACED {
             let open = population.request_open();
             population.apply(&open);
             let close = population.request_close();
             population.apply(&close);
             population.forget_changes();
         }
-        let state = population.state;
+        let (state, time) = (population.state, started.elapsed() / REPLACED);
         let taken = ALLOCATOR.live.load(Ordering::Relaxed) - before;
-        println!("{kind:?}: {} bytes for each of {} opens", taken / state.opens_len(), state.opens_len());
+        println!(
+            "{opens} opens, {kind:?}: {} bytes each; {time:.1?} to open and close one",
+            taken / state.opens_len()
+        );
     }
 }
 

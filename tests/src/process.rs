@@ -27,8 +27,8 @@ use nix::{
 };
 
 /// Time limit for a group to end after SIGKILL. It takes milliseconds, unless a process is stuck in the
-/// kernel.
-const REAP_TIMEOUT: Duration = Duration::from_secs(10);
+/// kernel, or a thousand processes end on a busy machine.
+const REAP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Pause between two polls of a process that should end.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);

@@ -144,15 +144,16 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Starts both. The sidecars have these disks.
+    /// Starts both. A cluster has this many nodes, whose sidecars have these disks.
     pub async fn start(
         comparison: Comparison,
         program: PathBuf,
         given: &SambaTools,
         disks: Disks,
+        nodes: usize,
     ) -> Result<Self, BenchmarkError> {
         let tools = comparison.tools(given)?;
-        let cluster = |options| Server::cluster(ClusterOptions { disks, ..options });
+        let cluster = |options| Server::cluster(ClusterOptions { disks, nodes, ..options });
         let one = |options| Server::one(tools.clone(), options);
         let servers = match comparison {
             Comparison::Holdfast => [

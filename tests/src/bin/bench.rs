@@ -56,6 +56,9 @@ struct Arguments {
     /// Number of connections for that count.
     #[arg(long, value_name = "N", default_value_t = 16)]
     connections: usize,
+    /// Number of nodes for the latency and for that count.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=8))]
+    nodes: u8,
     /// How often to inject each fault into each cluster; 0 skips this part.
     #[arg(long, value_name = "N", default_value_t = 10)]
     deaths: usize,
@@ -199,11 +202,13 @@ async fn measure_comparison(
 ) -> Result<u64, Box<dyn Error>> {
     let program = std::env::current_exe()?;
     if arguments.wants(Part::Latency) && arguments.creates > 0 {
-        let pair = Pair::start(comparison, program.clone(), tools, arguments.disks()).await?;
+        let pair = Pair::start(comparison, program.clone(), tools, arguments.disks(), arguments.nodes.into())
+            .await?;
         figures["latency_ms"] = latency(&pair, arguments.creates).await?;
     }
     if arguments.wants(Part::Throughput) && arguments.seconds > 0 {
-        let pair = Pair::start(comparison, program.clone(), tools, arguments.disks()).await?;
+        let pair = Pair::start(comparison, program.clone(), tools, arguments.disks(), arguments.nodes.into())
+            .await?;
         let time = Duration::from_secs(arguments.seconds);
         figures["per_second"] = throughput(&pair, arguments.connections, time).await?;
     }
