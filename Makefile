@@ -1,7 +1,8 @@
 # What a developer runs. `make check test-long test-packages` is the gate.
-# It writes nothing outside target/.
+# The gate writes nothing outside target/.
 
-.PHONY: quick check lint test test-long test-production fix fuzz planted-bugs docs demo deb release test-packages
+.PHONY: quick check lint test test-long test-production fix fuzz planted-bugs evidence docs demo
+.PHONY: deb release test-packages
 
 # After each small change: without the simulator, the model checker and the clusters of the Raft adapter.
 quick: lint
@@ -41,6 +42,11 @@ fuzz:
 # Plants bugs in a copy of the sources, and checks that the tests catch them. BUGS="one another" names some.
 planted-bugs:
 	tests/planted-bugs/run $(BUGS)
+
+# Runs the long checks and the benchmarks, and writes their results into the documents. It continues after an
+# interruption. RUNS="bench-* storm" names some.
+evidence:
+	set -f; tests/evidence $(RUNS)
 
 fix:
 	cargo fmt --all

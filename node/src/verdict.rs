@@ -140,7 +140,7 @@ impl Verdict {
             return format!("Every durable handle is protected: {failures}.");
         }
         format!(
-            "Durable handles are protected except while they are dirty, in shares without write-through{relaxed_shares}: {failures}."
+            "Durable handles are protected except while they are new or dirty, in shares without write-through{relaxed_shares}: {failures}."
         )
     }
 

@@ -237,7 +237,8 @@ fn wide_lines(path: &str, text: &str) -> Vec<String> {
     let may_be_wide = |line: &str| {
         let is_table = path.ends_with(".md") && line.starts_with('|');
         let is_code = path.ends_with(".rs") && !is_comment(line);
-        is_table || is_code || line.contains("://")
+        // `tests/evidence` writes the output of programs into that page.
+        is_table || is_code || path.ends_with("results.md") || line.contains("://")
     };
     let is_wide = |line: &&str| line.chars().count() > COLUMNS && !may_be_wide(line);
     text.lines().filter(is_wide).map(str::to_owned).collect()

@@ -558,8 +558,8 @@ impl Capture {
         if keeps_file {
             opens.index().set_closing(id);
         }
-        // The file's next open needs this commit first. It may come at once if the client opens the file again
-        // and again, or if other nodes serve the file too.
+        // The file's next open needs this commit first. It may come at once if the client opens the file
+        // again and again, or if other nodes serve the file too.
         let is_repeated = connection.last_closed.replace(file) == Some(file);
         let may_wait = keeps_file && !is_repeated && opens.smbd.topology.is_only_writer();
         tasks::spawn("capture-close", async move {

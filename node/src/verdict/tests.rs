@@ -180,7 +180,9 @@ fn a_share_without_write_through_is_not_called_protected() {
     let verdict = judge(&[node(1), reporting(2, relaxed), node(3)]);
     assert_eq!((verdict.is_protected(), verdict.failure_tolerance), (false, 1));
     assert!(
-        verdict.summary().contains("except while they are dirty, in shares without write-through (data)")
+        verdict
+            .summary()
+            .contains("except while they are new or dirty, in shares without write-through (data)")
     );
     assert!(!verdict.public_summary().contains("data"));
 }

@@ -156,9 +156,9 @@ struct Machine {
     /// The time of day at cluster time 0, in ms since 1970, computed from the newest entry. 0 if unknown. It
     /// changes when cluster time stands still, or when a wall clock is set.
     unix_origin_ms: u64,
-    /// For each inode, the index of the newest entry that has revoked caching, until a quorum is known to have
-    /// synced it ([`super::revocations`]). The key `None` stands for unknown files. The streams of a file
-    /// share its inode.
+    /// For each inode, the index of the newest entry that has revoked caching, until a quorum is known to
+    /// have synced it ([`super::revocations`]). The key `None` stands for unknown files. The streams of a
+    /// file share its inode.
     unsynced_revocations: BTreeMap<Option<u64>, u64>,
 }
 
@@ -227,8 +227,8 @@ impl AppliedState {
     }
 
     /// The index up to which a quorum must sync the log, so that no revocation up to `index` can be lost.
-    /// `None` if no sync is needed. Entries that are not applied here yet count as revocations. With a `file`,
-    /// the revocations of other files are ignored.
+    /// `None` if no sync is needed. Entries that are not applied here yet count as revocations. With a
+    /// `file`, the revocations of other files are ignored.
     pub(super) fn unsynced_revocation(&self, index: u64, file: Option<statedb::FileKey>) -> Option<u64> {
         let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
         let unsynced = &machine.unsynced_revocations;

@@ -181,7 +181,7 @@ pub(super) unsafe extern "C" fn create_file(
     // SAFETY: Samba sets `result` if the call succeeds.
     let opened = (status == SUCCESS && of_client.is_some()).then(|| unsafe { result.read() }).flatten();
     // SAFETY: Samba sets `action` if the call succeeds, unless the pointer is null.
-    let action = opened.and_then(|_| unsafe { action.as_ref() }).copied();
+    let action = (opened.is_some() && !action.is_null()).then(|| unsafe { action.read() });
     let creator = opened.filter(|_| action == Some(CREATED));
     if let Some(fsp) = opened.filter(|fsp| fsp.access() & MAY_WRITE != 0 || !KEEP_DATA.contains(&disposition))
         && creator.is_none()
