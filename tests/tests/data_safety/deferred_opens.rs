@@ -10,7 +10,7 @@ use proto::pb::ops::v1::StatusResponse;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, eventually, set_mode, sharing},
+    data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, close_reason, eventually, set_mode, sharing},
     samba,
 };
 
@@ -118,11 +118,13 @@ async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with
 
     scene.fail([]).await;
 
-    for (client, open) in [(reader, read), (writer, written)] {
+    for (client, open) in [(reader, &read), (writer, &written)] {
         let client = scene.again(&client).await;
-        assert_eq!(client.reclaim(&open).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
+        assert_eq!(client.reclaim(open).await.err(), Some(NtStatus::OBJECT_NAME_NOT_FOUND));
         client.open(open.path()).await;
     }
+    // Not only because the file has changed: after a power cut, it would look as before.
+    assert_eq!(close_reason(&scene.finished_failover().await, &written), "dirty");
 }
 
 #[test(Samba, Long)]
