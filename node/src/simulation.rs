@@ -78,9 +78,10 @@ const SEEDS: Range<u64> = 48..51;
 /// change of the code lets a seed do something else, `make planted-bugs` fails, and another one has to be
 /// found.
 ///
+/// - 2: `break-not-synced`
 /// - 8: `entries-not-in-tail`, `purged-before-stored`
 /// - 152: `vote-for-a-peer`
-const REGRESSIONS: [u64; 2] = [8, 152];
+const REGRESSIONS: [u64; 3] = [2, 8, 152];
 
 /// How long a simulated cluster has faults, in seconds of its own time.
 const FAULTS_FOR_S: u64 = 10;

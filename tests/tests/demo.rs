@@ -155,6 +155,8 @@ fn the_benchmark_of_everyday_work_runs_with_delayed_round_trips() {
     assert!(output.status.success(), "{output:?}");
     let figures: serde_json::Value = serde_json::from_reader(json).unwrap();
     let figures = &figures["holdfast"]["everyday"]["2000"];
+    // However slow the relays are by themselves, they add a fifth of the round trip.
+    assert!(figures["round_trip_ms"].as_f64() > Some(0.4), "{figures:#}");
     // A save has seven round trips, and two clients save at the same time.
     assert!(figures["save-document"]["2"]["plain"]["ms"].as_f64() > Some(1.4), "{figures:#}");
 }

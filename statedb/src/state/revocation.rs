@@ -94,6 +94,23 @@ mod tests {
     }
 
     #[test]
+    fn a_request_has_only_one_file_if_all_its_opens_are_known_to_have_it() {
+        let (state, one) = (State::new(Limits::DEFAULT), description(1));
+        let other =
+            OpenDescription { file: FileKey { inode: one.file.inode + 1, ..one.file }, ..description(2) };
+        for (request, file) in [
+            (Request::Grant(Box::new(other.clone())), Some(other.file)),
+            (Request::Update(vec![one.clone(), one.clone()].into()), Some(one.file)),
+            (Request::Update(vec![one.clone(), other, one.clone()].into()), None),
+            (Request::Close(one.durable_file_id), None),
+            (Request::ServeShare(one.share), None),
+            (Request::Create(Box::new(create(1, Oplock::None))), None),
+        ] {
+            assert_eq!(state.only_file_of(&request), file, "{request:?}");
+        }
+    }
+
+    #[test]
     fn a_reported_break_and_a_purge_revoke_and_the_close_by_a_client_does_not() {
         let open = OpenDescription { oplock: lease(1, RWH), ..description(1) };
         let changed = |change: fn(&mut OpenDescription)| {
