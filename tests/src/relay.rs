@@ -38,6 +38,9 @@ use crate::{net, process};
 /// Maximum number of bytes forwarded at once.
 const BUFFER_LEN: usize = 64 << 10;
 
+/// The most pieces that a delayed connection holds: 4 MiB, more than loopback carries in a millisecond.
+const IN_FLIGHT_MAX: usize = 64;
+
 /// The most bytes at once that pass a link which drops large packets.
 const SMALL_LEN_MAX: usize = 1400;
 
@@ -348,7 +351,7 @@ async fn delayed(mut from: OwnedReadHalf, mut to: DuplexStream, delay: Duration)
     // The timers of tokio have a resolution of a millisecond.
     let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC)?;
     let mut expirations = pipe::Receiver::from_owned_fd_unchecked(timer.as_fd().try_clone_to_owned()?)?;
-    let (arrivals, mut in_flight) = mpsc::channel(64);
+    let (arrivals, mut in_flight) = mpsc::channel(IN_FLIGHT_MAX);
     let receive = async move {
         let mut buffer = vec![0; BUFFER_LEN];
         while let Ok(len @ 1..) = from.read(&mut buffer).await

@@ -138,7 +138,7 @@ pub async fn follow_load(raft: Arc<RaftNode>, stop: CancellationToken) {
             return;
         }
         let Some(successor) = raft.successor(|node| Some(node) == busiest) else { return };
-        info!(node_id = %successor, "transferring the leadership to the node that makes most requests");
+        info!(node_id = %successor, "transferring Raft leadership to the node with the highest request rate");
         if let Err(error) = raft.transfer_leadership(Some(successor)).await {
             debug!(%error, "failed to transfer the leadership");
         }

@@ -134,7 +134,7 @@ impl Server {
             Request::Attach { name, is_persistent } => {
                 let attached = self
                     .attach(name, is_persistent)
-                    .inspect_err(|error| error!("cannot attach a database: {error:#}"))
+                    .inspect_err(|error| error!(database = name, "cannot attach a database: {error:#}"))
                     .is_ok();
                 self.reply(caller, attached.then_some(&database_id(name).to_ne_bytes()));
             }

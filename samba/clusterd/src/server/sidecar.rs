@@ -204,7 +204,7 @@ impl Server {
         self.update_peers(&before.members);
         let DatabaseCluster { view, members, origin, .. } = &self.cluster;
         if let Some(own) = own.filter(|_| *view != before.view) {
-            info!(view, nodes = ?members.iter().map(|it| it.node.0).collect::<Vec<_>>(), "the set of clusterds has changed");
+            info!(view, nodes = ?members.iter().map(|it| it.node.0).collect::<Vec<_>>(), "clusterd membership changed");
             let peers = members.iter().map(|it| it.joined_at).filter(|it| *it != own.joined_at).collect();
             self.records.set_view(View { number: *view, own: own.joined_at, peers }, members.clone())?;
             if origin.is_none() {
