@@ -389,7 +389,10 @@ async fn random_requests_get_the_answers_of_plain_samba() {
         }
     }
     wait_for_metric(&protected.cluster, 0, CONNECTED_OPENS, 1.0).await;
-    if protected.smbd_log().matches("PANIC").count() > plain.smbd_log().matches("PANIC").count() {
+    // One line for each process. Samba 4.25's use after free in smbXsrv_open_close ends in SIGSEGV or in a
+    // failed assertion, which logs a second "PANIC".
+    let crashes = |side: &Side| side.smbd_log().matches("PANIC (pid ").count();
+    if crashes(&protected) > crashes(&plain) {
         protected.fail("smbd has panicked");
     }
     let mut cluster = protected.cluster;
