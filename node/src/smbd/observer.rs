@@ -198,6 +198,7 @@ impl Observer {
         let mut opens = self.opens();
         if opens.waiting_bytes < WAITING_BYTES_MAX {
             opens.add(Arc::new(open), Some(Instant::now()));
+            self.changed.notify_one();
         } else {
             observed.counts().held += 1;
         }

@@ -10,7 +10,7 @@ mod messages;
 mod notices;
 mod nt_status;
 mod own_opens;
-mod recent;
+pub(crate) mod recent;
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 

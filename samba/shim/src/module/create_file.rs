@@ -13,7 +13,7 @@ use std::cell::Cell;
 use std::ffi::c_int;
 use std::ptr;
 
-use frame::FileState;
+use frame::{Database, FileState};
 
 use super::unsynced::{self, Part};
 use super::{deletion, durability, files, sticky_time, tree_connect};
@@ -24,6 +24,7 @@ use crate::abi::version;
 use crate::abi::vfs::{self, Handle, Word};
 use crate::abi::{Opaque, set_errno};
 use crate::fence;
+use crate::records::recent;
 
 /// FILE_OPENED and FILE_CREATED, two CreateActions (MS-SMB2 2.2.14).
 const OPENED: c_int = 1;
@@ -211,6 +212,8 @@ pub(super) unsafe extern "C" fn durable_cookie(
         return status;
     }
     let (tree_id, deletes_file) = (fsp.conn().tree_id(), fsp.has(Flag::InitialDeleteOnClose));
+    // A Samba with directory leases has stored the share modes of a new file's parent last.
+    recent::note(Database::Locking, &fsp.file_id().key());
     DEFERRABLE.set(None);
     let file_state = match tree_connect::entered_for_durable_open(fsp.conn()) {
         Ok(Some(mut share)) => {

@@ -1,7 +1,8 @@
 //! The keys of the share-mode record and the lease record that this process stored most recently.
 //!
 //! These records almost always belong to the next open that becomes durable, and the sidecar needs them. So
-//! they are sent with the request, which saves a round trip. A wrong guess costs that round trip.
+//! they are sent with the request, which saves a round trip. A wrong guess costs that round trip. In observe
+//! mode, the sidecar cannot ask, and misses the open.
 
 use std::cell::RefCell;
 
@@ -31,7 +32,7 @@ thread_local! {
     static RECENT: RefCell<Recent> = const { RefCell::new(Recent { file: NONE, lease: NONE }) };
 }
 
-/// Remembers the key of a record that is about to be stored.
+/// Remembers the key of a record that is about to be stored, or that a new open uses.
 pub(crate) fn note(database: Database, key: &[u8]) {
     let mut bytes = [0; KEY_MAX];
     let Some(start) = bytes.get_mut(..key.len()) else { return };
