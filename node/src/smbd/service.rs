@@ -39,6 +39,9 @@ use crate::support::{os, tasks};
 /// Pause after a connection could not be accepted.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Each tick wakes a real-time thread in every process of `smbd`, of which a node may have thousands.
+const FENCE_TICK_MIN: Duration = Duration::from_millis(100);
+
 /// How long a shutdown waits for pending commits. Without a quorum they would never complete.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -385,10 +388,10 @@ async fn serve_requests(
 fn open_page(run_dir: &Path, context: &Context) -> Result<KeyFilter, SmbServiceError> {
     let self_fence_after = context.replica.timeouts().now().self_fence_after();
     let limits = frame::Limits {
-        // The fence ticks ten times in each lease. That is often enough for a process to survive if its fence
-        // thread is starved for most of a lease, and rare enough for a thousand processes. Near the end of a
-        // shorter lease, the shim checks more often.
-        fence_tick_ns: u64::try_from(self_fence_after.as_nanos() / 10).unwrap_or(u64::MAX),
+        // The fence ticks up to ten times in each lease, so that a process survives if its fence thread is
+        // starved for most of a lease. Near the end of a lease, the shim checks more often.
+        fence_tick_ns: u64::try_from(FENCE_TICK_MIN.max(self_fence_after / 10).as_nanos())
+            .unwrap_or(u64::MAX),
     };
     let page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits)?;
     context.lease.show_in(page.lease());
