@@ -208,6 +208,12 @@ impl OpenFlags {
     /// For a database whose transactions are not synced.
     pub const UNSYNCED: Self = Self(Self::PERSISTENT.0 | TDB_NOSYNC);
 
+    /// The same flags for a process that only commits. libtdb would map the file anew for each transaction.
+    #[must_use]
+    pub fn unmapped(self) -> Self {
+        Self(self.0 | TDB_NOMMAP)
+    }
+
     /// For a volatile database of a cluster.
     #[must_use]
     pub fn volatile(libtdb: &Tdb) -> Self {

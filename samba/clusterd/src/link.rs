@@ -16,6 +16,10 @@ pub(crate) struct Link {
     pub(crate) revision: u64,
     /// Whether the next batch is sent even without messages.
     pub(crate) is_heartbeat_due: bool,
+    /// The revision and the idle flag of the last sent batch.
+    sent_revision: u64,
+    sent_idle: bool,
+    is_peer_idle: bool,
     received: u64,
     acknowledged: u64,
     /// The messages after the acknowledged ones. Bounded, because a silent peer is evicted.
@@ -33,8 +37,10 @@ impl Link {
         (self.sent, self.is_heartbeat_due) = (0, true);
     }
 
-    /// The next batch to send, if any. `revision` is the one in this member's files.
-    pub(crate) fn next_batch(&mut self, revision: u64) -> Option<Batch> {
+    /// The next batch to send, if any. `revision` is the one in this member's files, and `is_idle` says that
+    /// it has no transaction in progress. Only a peer that is not idle gets each revision at once. Otherwise
+    /// a transaction would cost a batch for each pair of members.
+    pub(crate) fn next_batch(&mut self, revision: u64, is_idle: bool) -> Option<Batch> {
         let (first, mut len) = (self.acknowledged + self.sent as u64, 0);
         let fits = |message: &&PeerMessage| {
             let has_room = len < BATCH_LEN;
@@ -43,8 +49,14 @@ impl Link {
         };
         let messages: Vec<_> = self.outbox.range(self.sent..).take_while(fits).cloned().collect();
         self.sent += messages.len();
-        let is_due = std::mem::take(&mut self.is_heartbeat_due) || !messages.is_empty();
-        is_due.then_some(Batch { received: self.received, revision, first, messages })
+        let is_due = std::mem::take(&mut self.is_heartbeat_due)
+            || !messages.is_empty()
+            || (self.sent_idle && !is_idle)
+            || (!self.is_peer_idle && self.sent_revision != revision);
+        is_due.then(|| {
+            (self.sent_revision, self.sent_idle) = (revision, is_idle);
+            Batch { received: self.received, revision, first, messages, is_idle }
+        })
     }
 
     /// `None` if the batch leaves a gap, or acknowledges messages that were never sent.
@@ -54,7 +66,8 @@ impl Link {
         let acknowledged = acknowledged.filter(|count| *count <= self.outbox.len())?;
         self.outbox.drain(..acknowledged);
         self.sent = self.sent.saturating_sub(acknowledged);
-        (self.acknowledged, self.revision) = (batch.received, batch.revision);
+        (self.acknowledged, self.revision, self.is_peer_idle) =
+            (batch.received, batch.revision, batch.is_idle);
         let new = batch.messages.into_iter().skip(repeated);
         self.received += new.len() as u64;
         self.inbox.extend(new);
@@ -67,6 +80,22 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn only_a_peer_with_a_transaction_gets_each_revision_at_once() {
+        let (mut writer, mut other) = (Link::default(), Link::default());
+        writer.reconnected();
+        other.receive(writer.next_batch(0, true).unwrap()).unwrap();
+        assert_eq!(other.next_batch(1, true), None);
+
+        other.receive(writer.next_batch(0, false).unwrap()).unwrap();
+
+        for revision in [1, 2] {
+            writer.receive(other.next_batch(revision, true).unwrap()).unwrap();
+            assert_eq!(writer.revision, revision);
+            assert_eq!([other.next_batch(revision, true), writer.next_batch(revision, false)], [None, None]);
+        }
+    }
 
     proptest! {
         #[test]
@@ -81,7 +110,7 @@ mod tests {
                         links[end].send(PeerMessage { id: sent[end], ..PeerMessage::default() });
                         sent[end] += 1;
                     }
-                    2 | 3 => wires[end].extend(links[end].next_batch(0)),
+                    2 | 3 => wires[end].extend(links[end].next_batch(0, true)),
                     4 | 5 => prop_assert!(wires[end].pop_front().is_none_or(|it| links[1 - end].receive(it).is_some())),
                     _ => {
                         wires = Default::default();

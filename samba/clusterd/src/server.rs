@@ -78,6 +78,8 @@ pub struct Server {
     sidecar: sidecar::Sidecar,
     /// The proposals without a decision. Those without a caller are this process's own.
     proposals: BTreeMap<u64, (DatabaseChange, Option<Caller>)>,
+    /// Whether there was a proposal since the last tick. More are likely to follow.
+    has_proposed: bool,
     /// The committed transactions, each with the revision that all members must reach before the reply.
     committed: VecDeque<(u64, Caller)>,
 }
@@ -179,6 +181,7 @@ impl Server {
             questions: BTreeMap::new(),
             sidecar: sidecar::Sidecar::new(jobs),
             proposals: BTreeMap::new(),
+            has_proposed: false,
             committed: VecDeque::new(),
         };
         server.serve(inbox, network).await
@@ -276,7 +279,8 @@ impl Server {
                 }
             };
             let path = directory.join(format!("{name}.{}", self.pnn()));
-            let (file, mut persistent) = (TdbFile::create(&self.libtdb, &path, flags)?, None);
+            let own_flags = if is_persistent { flags.unmapped() } else { flags };
+            let (file, mut persistent) = (TdbFile::create(&self.libtdb, &path, own_flags)?, None);
             match is_persistent {
                 true => persistent = Some(Arc::new(Mutex::new(LocalCopy::new(file, path.clone())))),
                 false => self.records.attach(id, file),

@@ -73,7 +73,7 @@ impl Server {
     /// Follows a new revision. `before` are the previous members.
     pub(super) fn update_peers(&mut self, before: &[DatabaseMember]) {
         for member in self.cluster.members.iter().filter(|member| member.instance != self.identity.instance) {
-            self.peers.entry(member.instance).or_default().link.is_heartbeat_due = true;
+            self.peers.entry(member.instance).or_default();
         }
         for member in before {
             if self.cluster.members.iter().all(|other| other.instance != member.instance) {
@@ -159,9 +159,10 @@ impl Server {
                 self.on_message(*sender, message)?;
             }
         }
+        let is_idle = !self.has_proposed && self.proposals.is_empty() && self.committed.is_empty();
         for Peer { link, connection, .. } in self.peers.values_mut() {
             while let Some(connection) = connection
-                && let Some(batch) = link.next_batch(self.cluster.revision)
+                && let Some(batch) = link.next_batch(self.cluster.revision, is_idle)
             {
                 connection.send(batch.encode_to_vec());
             }

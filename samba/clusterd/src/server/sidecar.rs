@@ -66,6 +66,7 @@ impl Server {
     }
 
     pub(super) fn tick_sidecar(&mut self) {
+        self.has_proposed = false;
         if self.sidecar.connection.as_ref().is_some_and(|connection| connection.queued() == 0) {
             self.report();
         }
@@ -110,6 +111,7 @@ impl Server {
         let id = self.next_id();
         self.send_proposal(id, &change);
         self.proposals.insert(id, (change, caller));
+        self.has_proposed = true;
     }
 
     fn send_proposal(&self, id: u64, change: &DatabaseChange) {
