@@ -1,5 +1,7 @@
 //! The probe of a domain member: whether users can log on here, and are the same users as on other nodes.
 
+use std::fs;
+
 use chrono::DateTime;
 use proto::pb::ops::v1::{Cost, Finding};
 use samba::CommandError;
@@ -55,13 +57,7 @@ impl Member {
         // Equal options can still give different ids: `autorid` allocates ranges, and old ids stay cached.
         let gid = self.domain_sid.as_ref().and_then(|sid| self.tools.gid(&format!("{sid}-{DOMAIN_USERS}")));
         let uid = self.domain_sid.as_ref().and_then(|sid| self.tools.uid(&format!("{sid}-{ADMINISTRATOR}")));
-        // With the backend `ad`, the administrator usually has no uid.
-        if let Some((database, id)) = uid.map(|uid| ("passwd", uid)).or(gid.map(|gid| ("group", gid)))
-            && let Err(CommandError::Failed { .. }) = identity::look_up(database, id)
-        {
-            let text = format!(
-                "`getent {database} {id}` does not find an account that winbindd has, so users of the domain cannot log on: install libnss-winbind, and add winbind to passwd and group in /etc/nsswitch.conf"
-            );
+        if let Some(text) = nss_problem(uid, gid) {
             found.findings.push(finding(Cost::Protection, text));
             fitness = Fitness::LastResort;
         }
@@ -127,4 +123,52 @@ fn logon(tools: &Tools) -> (Fitness, Option<Finding>) {
         ),
     };
     (fitness, Some(finding(cost, text)))
+}
+
+/// Why NSS does not have winbindd's accounts. `uid` and `gid` are those of accounts that winbindd has.
+fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<String> {
+    const MISSING: &str = "so users of the domain cannot log on: install libnss-winbind, and add winbind to passwd and group in /etc/nsswitch.conf";
+    // With the backend `ad`, the administrator usually has no uid. Then no user is known to look up.
+    if uid.is_none()
+        && fs::read_to_string("/etc/nsswitch.conf").is_ok_and(|it| has_only_groups_of_winbind(&it))
+    {
+        return Some(format!("NSS asks winbindd for groups only, {MISSING}"));
+    }
+    let (database, id) = uid.map(|uid| ("passwd", uid)).or(gid.map(|gid| ("group", gid)))?;
+    Some(match identity::look_up(database, id).err()? {
+        CommandError::Failed { .. } => {
+            format!("`getent {database} {id}` does not find an account that winbindd has, {MISSING}")
+        }
+        error => format!(
+            "it is unknown whether users of the domain can log on ({}): try `getent {database} {id}`",
+            chain(&error)
+        ),
+    })
+}
+
+/// Whether an nsswitch.conf(5) takes groups from winbindd, but users only from this machine.
+fn has_only_groups_of_winbind(nsswitch: &str) -> bool {
+    let sources = |database: &'static str| {
+        let lines = nsswitch.lines().filter_map(|line| line.split('#').next()?.split_once(':'));
+        lines.filter(move |(name, _)| name.trim() == database).flat_map(|(_, list)| list.split_whitespace())
+    };
+    sources("group").any(|it| it == "winbind")
+        && !sources("passwd").any(|it| ["winbind", "sss", "ldap"].contains(&it))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn winbind_for_groups_without_a_source_of_users_is_found() {
+        for (passwd, is_found) in
+            [("files", true), ("files # winbind", true), ("files\twinbind", false), ("sss", false)]
+        {
+            let nsswitch =
+                format!("#passwd: winbind\npasswd: {passwd}\ngroup: files [SUCCESS=merge] winbind");
+            assert_eq!(has_only_groups_of_winbind(&nsswitch), is_found, "{passwd}");
+        }
+        assert!(!has_only_groups_of_winbind("passwd: files\ngroup: files"));
+    }
 }
