@@ -46,18 +46,15 @@ impl RaftNode {
         let mut served = JoinSet::new();
         loop {
             tokio::select! {
-                            peer_stream = peer_streams.recv() => match peer_stream {
-                                Some((stream, caller)) => {
-                                    // A connection that is already broken is dropped.
-                                    if let Ok(stream) = stream.resume() {
-                                        let serve = serve(Arc::clone(&self), stream, caller);
-            served.spawn(tasks::supervised("peer-stream", serve));
-                                    }
-                                }
-                                None => return,
-                            },
-                            Some(_) = served.join_next() => {}
-                        }
+                peer_stream = peer_streams.recv() => {
+                    let Some((stream, caller)) = peer_stream else { return };
+                    // A connection that is already broken is dropped.
+                    if let Ok(stream) = stream.resume() {
+                        served.spawn(tasks::supervised("peer-stream", serve(Arc::clone(&self), stream, caller)));
+                    }
+                }
+                Some(_) = served.join_next() => {}
+            }
         }
     }
 }
