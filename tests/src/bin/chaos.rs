@@ -24,7 +24,8 @@ use serde_json::{Value, json};
 #[command(name = "chaos")]
 struct Arguments {
     /// Instead of random faults: this many clients, each with its own connection and smbd process. Their node
-    /// dies, and all of them reconnect to the next one at once.
+    /// dies, and all of them reconnect to the next one at once. This runs on plain smbds, where the clients open
+    /// their files anew, and then with each --durability.
     #[arg(long, value_name = "N", conflicts_with_all = RANDOM_ONLY)]
     clients: Option<usize>,
     /// Instead of random faults: this many opens, created over gRPC without Samba. They are listed, loaded by
@@ -77,7 +78,7 @@ struct Arguments {
     /// Run one Samba cluster, with clusterd in the place of ctdbd.
     #[arg(long, conflicts_with = "ctdb")]
     all_active: bool,
-    /// Run without Holdfast: the control, which has to fail. With --clients, they open their files anew.
+    /// Run without Holdfast: the control, which has to fail.
     #[arg(long)]
     unprotected: bool,
     /// The seed of the schedule; by default a random one.
@@ -102,11 +103,11 @@ struct Arguments {
 
 /// Arguments that apply only to random faults.
 const RANDOM_ONLY: [&str; 10] =
-    ["only", "drain", "gray", "resize", "upgrade_from", "upgrade", "users", "shares", "durability", "seed"];
+    ["only", "drain", "gray", "resize", "upgrade_from", "upgrade", "users", "shares", "unprotected", "seed"];
 
 /// Arguments that need Samba.
 const SAMBA_ONLY: [&str; 9] =
-    ["clients", "rounds", "opens", "samba", "ctdb", "all_active", "unprotected", "evidence", "log_level"];
+    ["clients", "rounds", "opens", "samba", "ctdb", "all_active", "durability", "evidence", "log_level"];
 
 /// Default number of files that each client holds with --clients.
 const OPENS_EACH: usize = 4;
@@ -174,18 +175,33 @@ async fn reconnecting_clients(
     arguments: &Arguments,
     clients: usize,
 ) -> Result<(bool, Value), Box<dyn Error>> {
-    let report = many_clients::run(many_clients::Options {
-        clients,
-        opens_each: arguments.opens.map_or(OPENS_EACH, |opens| opens / clients.max(1)),
-        entering: ENTERING,
-        deaths: arguments.rounds.unwrap_or(2),
-        cluster: arguments.cluster()?,
-        evidence: arguments.evidence(&format!("clients-{clients}-{}", std::process::id())),
-        verbose: true,
-    })
-    .await?;
-    println!("{report}");
-    Ok((report.all_kept(), report.json()))
+    let storm = async |name: &str, cluster| {
+        let report = many_clients::run(many_clients::Options {
+            clients,
+            opens_each: arguments.opens.map_or(OPENS_EACH, |opens| opens / clients.max(1)),
+            entering: ENTERING,
+            deaths: arguments.rounds.unwrap_or(2),
+            cluster,
+            evidence: arguments.evidence(&format!("clients-{clients}-{}", std::process::id())).join(name),
+            verbose: true,
+        });
+        report.await.inspect(|report| println!("{name}: {report}"))
+    };
+    let plain = storm("plain", arguments.cluster()?.unprotected()).await?;
+    // In its slower rounds, plain smbd is idle while the clients beyond its backlog wait to retransmit.
+    let fastest = plain.back_p99_ms().fold(f64::NAN, f64::min);
+    let (mut all_kept, mut document) = (true, json!({ "plain": plain.json() }));
+    for mode in &arguments.durability {
+        let name = format!("{mode:?}").to_lowercase();
+        let report =
+            storm(&name, arguments.cluster()?.with_share_option("holdfast:durability", &name)).await?;
+        let ratios: Vec<_> = report.back_p99_ms().map(|ms| ms / fastest).collect();
+        println!("{name}: all files back, p99 ÷ that of the fastest plain round: {ratios:.2?}\n");
+        all_kept &= report.all_kept();
+        document[&name] = report.json();
+        document[&name]["p99_to_plain"] = json!(ratios);
+    }
+    Ok((all_kept, document))
 }
 
 async fn many_opens(arguments: &Arguments, opens: usize) -> Result<(bool, Value), Box<dyn Error>> {

@@ -110,6 +110,14 @@ impl Report {
         self.deaths.iter().all(NodeDeath::all_kept)
     }
 
+    /// For each death, the ms from the signal until 99 % of the returning clients had all their files.
+    pub fn back_p99_ms(&self) -> impl Iterator<Item = f64> {
+        self.deaths.iter().filter_map(|death| {
+            let [.., (_, back)] = death.times();
+            quantiles(&back).map(|[_, p99, _]| p99)
+        })
+    }
+
     /// The report as JSON.
     pub fn json(&self) -> Value {
         let deaths = self.deaths.iter().map(|death| {
