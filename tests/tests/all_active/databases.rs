@@ -91,6 +91,42 @@ async fn an_active_passive_pair_shares_its_users_and_keeps_them_without_a_quorum
     assert_password_is_changed(&cluster, 1).await;
 }
 
+/// The steps of `docs/operating/ctdb.md`, between two clusters.
+#[test(Samba, Ctdb, Long)]
+async fn users_secrets_and_the_registry_move_from_ctdb_and_back() {
+    let (mut ctdb, mut cluster) =
+        tokio::try_join!(Cluster::start(options().unprotected()), Cluster::start(options().patient()))
+            .unwrap();
+    let net = async |cluster: &Cluster, arguments: &[&str]| tool(cluster, 1, "net", arguments, "").await;
+    let directories =
+        [0, 1, 2].map(|node| ctdb.ctdbd(node).unwrap().volatile_dir().with_file_name("persistent"));
+    change_password(&ctdb, 0).await;
+    net(&ctdb, &["conf", "addshare", "before", "/"]).await;
+    let sid = net(&ctdb, &["getlocalsid"]).await;
+    assert_ne!(net(&cluster, &["getlocalsid"]).await, sid);
+    ctdb.kill_all().unwrap();
+    (0..3).for_each(|node| cluster.kill_smbd(node).unwrap());
+
+    cluster.run(0, &["databases", "import", "--replace", directories[0].to_str().unwrap()]).await.unwrap();
+
+    cluster.start_all().await.unwrap();
+    assert_password_is_changed(&cluster, 2).await;
+    assert_eq!(net(&cluster, &["getlocalsid"]).await, sid);
+    net(&cluster, &["conf", "addshare", "meanwhile", "/"]).await;
+    cluster.kill_all().unwrap();
+
+    for (node, directory) in directories.iter().enumerate() {
+        fs::remove_dir_all(directory).unwrap();
+        let export = ["databases", "export", "--ctdb-node", &node.to_string(), directory.to_str().unwrap()];
+        cluster.run(node, &export).await.unwrap();
+    }
+
+    ctdb.start_all().await.unwrap();
+    assert_password_is_changed(&ctdb, 2).await;
+    assert_eq!(net(&ctdb, &["getlocalsid"]).await, sid);
+    assert_eq!(net(&ctdb, &["conf", "listshares"]).await, "before\nmeanwhile\n");
+}
+
 #[test(Samba, Long)]
 async fn databases_are_imported_and_exported_whole() {
     let mut cluster = Cluster::start(options().patient()).await.unwrap();

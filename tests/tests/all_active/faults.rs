@@ -3,7 +3,7 @@
 use std::{fs, process::Command, time::Duration};
 
 use harness::{
-    cluster::{Cluster, node_id},
+    cluster::{Cluster, Release, node_id},
     smb_client::NtStatus,
 };
 use proto::pb::ops::v1::StatusResponse;
@@ -35,6 +35,32 @@ async fn a_restart_of_the_sidecar_ends_no_client() {
     other.share.create(alone("plain")).await.unwrap();
     let status = cluster.wait_for_protection(1).await.unwrap();
     assert!(status.nodes.iter().all(|node| node.incarnation == 1 && node.shares_databases), "{status:?}");
+}
+
+/// The steps of `docs/operating/all-active.md`. The client is always at the node that is upgraded.
+#[test(Samba, Long)]
+async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
+    let mut cluster = Cluster::start(options().with_time_for_sidecars()).await.unwrap();
+    let mut owner = ConnectedClient::connect(&cluster, 0).await;
+    let mut open = owner.open("file").await;
+
+    for node in 0..3 {
+        cluster.install(node, Release::Next).await.unwrap();
+        open.write(node as u64, b"x").await.unwrap();
+        cluster.wait_for_protection(node).await.unwrap();
+        cluster.drain(node).await.unwrap();
+        timeout(TIMEOUT, owner.session.ended()).await.unwrap();
+        owner.reconnect(&cluster, (node + 1) % 3).await;
+        open = owner.reclaim(&open).await;
+        cluster.kill_smbd(node).unwrap();
+        cluster.kill_clusterd(node);
+        cluster.start_node(node).await.unwrap();
+        cluster.undrain(node).await.unwrap();
+    }
+
+    cluster.wait_for_version(Release::Next.newest_version().unwrap()).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+    assert_eq!(open.read(0, 9).await.unwrap(), b"xxx");
 }
 
 #[test(Samba, Long)]

@@ -97,25 +97,34 @@ async fn with_ctdbd_a_delete_mark_and_a_rename_are_rolled_back() {
 }
 
 /// The other client waits for the record when the node is declared down. Samba 4.17 has a sticky write time
-/// only in the share modes, so that client sees whether the orphan was there first.
-#[test(EverySamba, Long)]
+/// only in the share modes, so that client sees whether the orphan was there first. A single orphan
+/// would be placed sooner than the client gets the record anyway.
+#[test(EverySamba, Long, Alone)]
 async fn an_orphan_is_in_its_record_before_another_client_gets_that() {
     let mut cluster = Cluster::start(options().patient()).await.unwrap();
     let (mut owner, other) =
         (ConnectedClient::connect(&cluster, 2).await, ConnectedClient::connect(&cluster, 1).await);
-    let write_time = async |client: &ConnectedClient| {
-        let open = client.share.create(failover::stat("file")).await.unwrap();
+    let write_time = async |client: &ConnectedClient, path: &str| {
+        let open = client.share.create(failover::stat(path)).await.unwrap();
         let time = open.response().last_write_time;
         open.close().await.map(|()| time).unwrap()
     };
-    let open = owner.open("file").await;
-    open.set_last_write_time(1_000_000_000).await.unwrap();
-    open.write(0, b"data").await.unwrap();
-    let sticky = write_time(&owner).await;
+    let mut opens = Vec::new();
+    for number in 0..60 {
+        let open = owner.open(&number.to_string()).await;
+        open.set_last_write_time(1_000_000_000).await.unwrap();
+        open.write(0, b"data").await.unwrap();
+        opens.push(open);
+    }
+    let sticky = write_time(&owner, "0").await;
 
     cluster.kill(2).unwrap();
 
-    assert_eq!(write_time(&other).await, sticky);
+    for open in opens.iter().rev() {
+        assert_eq!(write_time(&other, open.path()).await, sticky, "{}", open.path());
+    }
     owner.reconnect(&cluster, 0).await;
-    owner.reclaim(&open).await;
+    for open in &opens {
+        owner.reclaim(open).await;
+    }
 }

@@ -25,6 +25,7 @@ use crate::{
         FaithfulClient, LIST_TIMEOUT, TIMEOUT, at_all_addresses, connect, on_machines, started_by, until,
         write_program,
     },
+    no_harm::budgets::{CONNECTED_OPENS, wait_for_metric},
     samba,
 };
 
@@ -301,5 +302,16 @@ fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
         let client = clients.iter_mut().find(|client| moved.contains(&client.address.to_string())).unwrap();
         client.follow(&cluster).await;
         assert!(is_spread(&cluster.status(0).await.unwrap()) && machines[2].has_address(client.address));
+
+        // The old node ends the process of a client that does not follow its address.
+        sleep(LIST_TIMEOUT).await;
+        cluster.drain(2).await.unwrap();
+        client.follow(&cluster).await;
+        cluster.undrain(2).await.unwrap();
+        sleep(LIST_TIMEOUT).await;
+        cluster.wait_until("the node back", 0, |status| status.nodes[2].can_take_over).await.unwrap();
+        wait_for_metric(&cluster, 0, CONNECTED_OPENS, 3.0).await;
+        cluster.run(0, &["addresses", "rebalance"]).await.unwrap();
+        wait_for_metric(&cluster, 0, CONNECTED_OPENS, 2.0).await;
     });
 }

@@ -20,7 +20,7 @@ const MIB: u64 = 1024 * 1024;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The metric that counts connected opens of the usual kind.
-pub(super) const CONNECTED_OPENS: &str = "holdfast_opens{durability=\"durable-v2\",state=\"connected\"}";
+pub(crate) const CONNECTED_OPENS: &str = "holdfast_opens{durability=\"durable-v2\",state=\"connected\"}";
 
 /// Makes a directory whose path has 3,750 characters, and returns that path as a client writes it.
 pub(super) fn deep_directory(site: &SambaSite) -> String {
@@ -49,7 +49,7 @@ fn printed(cluster: &Cluster, verb: &[&str]) -> String {
     String::from_utf8(cluster.holdfast(0, verb).output().unwrap().stdout).unwrap()
 }
 
-pub(super) async fn wait_for_metric(cluster: &Cluster, node: usize, series: &str, value: f64) {
+pub(crate) async fn wait_for_metric(cluster: &Cluster, node: usize, series: &str, value: f64) {
     let deadline = Instant::now() + TIMEOUT;
     while cluster.metric(node, series).await != value {
         assert!(Instant::now() < deadline, "{series} of node {node} does not become {value}");

@@ -1,6 +1,6 @@
 //! Holdfast is never worse than plain Samba.
 
-mod budgets;
+pub(crate) mod budgets;
 mod observing;
 mod random_requests;
 mod strangers;

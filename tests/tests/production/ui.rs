@@ -97,3 +97,21 @@ async fn follow(machines: &[Arc<Machine>]) {
     browser.shows("#events", &[&format!("{second} is drained")]).await;
     browser.shows(&row(1), &["drained"]).await;
 }
+
+#[test(Samba, Networks, Packages(&["chromium", "fonts-liberation"]), Manual)]
+fn the_page_names_a_missing_clusterd() {
+    on_machines(3, async |machines| {
+        let mut browser = Browser::start().await;
+        let options = ClusterOptions::all_active(PROGRAM, samba()).patient().on(machines);
+        let mut cluster = Cluster::start(options).await.unwrap();
+        let page = Page::open(&cluster, 2);
+        browser.open(&page.url()).await;
+        browser.shows("#verdict", &["Every durable handle is protected"]).await;
+        browser.shows(&row(0), &["member"]).await;
+
+        cluster.kill_clusterd(0);
+
+        browser.shows("#verdict", &["NOT EVERY"]).await;
+        browser.shows("body", &["its clusterd is not running"]).await;
+    });
+}
