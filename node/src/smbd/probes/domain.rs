@@ -57,9 +57,9 @@ impl Member {
         // Equal options can still give different ids: `autorid` allocates ranges, and old ids stay cached.
         let gid = self.domain_sid.as_ref().and_then(|sid| self.tools.gid(&format!("{sid}-{DOMAIN_USERS}")));
         let uid = self.domain_sid.as_ref().and_then(|sid| self.tools.uid(&format!("{sid}-{ADMINISTRATOR}")));
-        if let Some(text) = nss_problem(uid, gid) {
+        if let Some((degraded, text)) = nss_problem(uid, gid) {
             found.findings.push(finding(Cost::Protection, text));
-            fitness = Fitness::LastResort;
+            fitness = degraded;
         }
         let gid = gid.map(|gid| ("of the group Domain Users", gid.to_string()));
         found.facts.push(ID_MAPPING.facts([("in smb.conf", domain.idmap.clone())].into_iter().chain(gid)));
@@ -125,35 +125,45 @@ fn logon(tools: &Tools) -> (Fitness, Option<Finding>) {
     (fitness, Some(finding(cost, text)))
 }
 
-/// Why NSS does not have winbindd's accounts. `uid` and `gid` are those of accounts that winbindd has.
-fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<String> {
-    const MISSING: &str = "so users of the domain cannot log on: install libnss-winbind, and add winbind to passwd and group in /etc/nsswitch.conf";
-    // With the backend `ad`, the administrator usually has no uid. Then no user is known to look up.
-    if uid.is_none()
-        && fs::read_to_string("/etc/nsswitch.conf").is_ok_and(|it| has_only_groups_of_winbind(&it))
-    {
-        return Some(format!("NSS asks winbindd for groups only, {MISSING}"));
-    }
+/// Why NSS does not have winbindd's accounts. `uid` and `gid` are those of accounts that winbindd has, so
+/// there is no problem to report while winbindd fails.
+fn nss_problem(uid: Option<u32>, gid: Option<u32>) -> Option<(Fitness, String)> {
     let (database, id) = uid.map(|uid| ("passwd", uid)).or(gid.map(|gid| ("group", gid)))?;
-    Some(match identity::look_up(database, id).err()? {
-        CommandError::Failed { .. } => {
-            format!("`getent {database} {id}` does not find an account that winbindd has, {MISSING}")
+    let nsswitch = || fs::read_to_string("/etc/nsswitch.conf").unwrap_or_default();
+    let cause = match identity::look_up(database, id) {
+        // With the backend `ad`, the administrator usually has no uid. Then no user is known to look up.
+        Ok(()) if uid.is_none() && has_only_groups_of_winbind(&nsswitch()) => {
+            "NSS asks winbindd for groups only".to_owned()
         }
-        error => format!(
-            "it is unknown whether users of the domain can log on ({}): try `getent {database} {id}`",
-            chain(&error)
-        ),
-    })
+        Ok(()) => return None,
+        Err(CommandError::Failed { .. }) => {
+            format!("`getent {database} {id}` does not find an account that winbindd has")
+        }
+        Err(error) => {
+            let text = format!(
+                "it is unknown whether users of the domain can log on ({}): try `getent {database} {id}`",
+                chain(&error)
+            );
+            return Some((Fitness::Fit, text));
+        }
+    };
+    let text = format!(
+        "{cause}, so users of the domain cannot log on: install libnss-winbind, and add winbind to passwd and group in /etc/nsswitch.conf"
+    );
+    Some((Fitness::LastResort, text))
 }
 
 /// Whether an nsswitch.conf(5) takes groups from winbindd, but users only from this machine.
 fn has_only_groups_of_winbind(nsswitch: &str) -> bool {
-    let sources = |database: &'static str| {
+    // The prefix also matches `passwd_compat`.
+    let sources = |prefix: &'static str| {
         let lines = nsswitch.lines().filter_map(|line| line.split('#').next()?.split_once(':'));
-        lines.filter(move |(name, _)| name.trim() == database).flat_map(|(_, list)| list.split_whitespace())
+        lines
+            .filter(move |(name, _)| name.trim().starts_with(prefix))
+            .flat_map(|(_, list)| list.split_whitespace())
     };
     sources("group").any(|it| it == "winbind")
-        && !sources("passwd").any(|it| ["winbind", "sss", "ldap"].contains(&it))
+        && sources("passwd").all(|it| ["files", "compat", "systemd"].contains(&it))
 }
 
 #[cfg(test)]
