@@ -197,7 +197,7 @@ pub enum ChangeCount {
     None,
 }
 
-/// The flags with which a database was first opened. All other processes have to use the same.
+/// The flags with which a database was first opened. All processes must agree on hashing and locking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenFlags(pub c_int);
 

@@ -111,6 +111,15 @@ pub enum Release {
 }
 
 impl Release {
+    /// Its program, and the value of [`RUN_AS`] for it. `current` is the program under test.
+    fn program<'a>(&'a self, current: &'a Path) -> (&'a Path, &'static str) {
+        match self {
+            Self::Current => (current, RUN_AS_HOLDFAST),
+            Self::Next => (current, RUN_AS_NEXT_RELEASE),
+            Self::Build(program) => (program, RUN_AS_HOLDFAST),
+        }
+    }
+
     /// The newest cluster version that it supports. `None` if that is unknown.
     pub fn newest_version(&self) -> Option<ClusterVersion> {
         match self {
@@ -786,11 +795,7 @@ impl Cluster {
         }
         let output = fs::File::options().create(true).append(true).open(&*log).map_err(prepare(log))?;
         let errors = output.try_clone().map_err(prepare(log))?;
-        let (program, run_as) = match release {
-            Release::Current => (&self.program, RUN_AS_HOLDFAST),
-            Release::Next => (&self.program, RUN_AS_NEXT_RELEASE),
-            Release::Build(program) => (&*program, RUN_AS_HOLDFAST),
-        };
+        let (program, run_as) = release.program(&self.program);
         let mut command = Machine::command(machine.as_ref(), program);
         command.env(RUN_AS, run_as).args(["run", "--config"]).arg(config);
         slow_disk::delay_syncs(&mut command, self.sync_delay, &log.with_file_name(SYNCS_HANG));

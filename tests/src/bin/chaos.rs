@@ -189,7 +189,7 @@ async fn reconnecting_clients(
     };
     let plain = storm("plain", arguments.cluster()?.unprotected()).await?;
     // In its slower rounds, plain smbd is idle while the clients beyond its backlog wait to retransmit.
-    let fastest = plain.back_p99_ms().fold(f64::NAN, f64::min);
+    let fastest = plain.back_p99_ms().reduce(f64::min).ok_or("no client has returned to the plain smbd")?;
     let (mut all_kept, mut document) = (true, json!({ "plain": plain.json() }));
     for mode in &arguments.durability {
         let name = format!("{mode:?}").to_lowercase();

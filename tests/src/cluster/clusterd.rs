@@ -9,7 +9,7 @@ use std::{
 
 use samba::ctdb::Connection;
 
-use super::{Cluster, ClusterError, Node, READY_TIMEOUT, RUN_AS, RUN_AS_HOLDFAST, node_id, prepare};
+use super::{Cluster, ClusterError, Node, READY_TIMEOUT, RUN_AS, node_id, prepare};
 use crate::{machines::Machine, process::ProcessGroup};
 
 /// A `clusterd` that has not joined does not answer.
@@ -71,14 +71,16 @@ impl Cluster {
 
     /// Starts a node's `clusterd` unless it is running, and does not wait. It logs to its sidecar's log.
     pub fn start_clusterd(&mut self, node: usize) -> Result<(), ClusterError> {
-        let Node { clusterd: Some(clusterd), machine, config, log, .. } = &mut self.nodes[node] else {
+        let Node { clusterd: Some(clusterd), machine, config, log, release, .. } = &mut self.nodes[node]
+        else {
             return Ok(());
         };
         if clusterd.process.as_mut().is_some_and(ProcessGroup::is_running) {
             return Ok(());
         }
-        let mut command = Machine::command(machine.as_ref(), &self.program);
-        command.env(RUN_AS, RUN_AS_HOLDFAST).args(["clusterd", "--config"]).arg(config);
+        let (program, run_as) = release.program(&self.program);
+        let mut command = Machine::command(machine.as_ref(), program);
+        command.env(RUN_AS, run_as).args(["clusterd", "--config"]).arg(config);
         command.stderr(fs::File::options().create(true).append(true).open(&*log).map_err(prepare(log))?);
         let process = clusterd.process.insert(ProcessGroup::spawn(command)?);
         self.wires.iter().for_each(|wires| wires.note_process(node, process.pid()));
