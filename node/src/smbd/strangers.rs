@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use samba::config::ShareSection;
 use samba::running;
@@ -20,8 +20,12 @@ use crate::support::os;
 /// Pause between two searches.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the results of a search are cached, such as the `smb.conf` of another `smbd` (a *stranger*).
+/// How long the results of a search for other `smbd`s (*strangers*) are cached.
 const REMEMBERED_FOR: Duration = Duration::from_secs(10);
+
+/// A stranger's `smb.conf` is read again when it changes, and after this time, because it may include other
+/// files. A share that is in use is found without it.
+const CONFIG_CACHED_FOR: Duration = Duration::from_secs(60);
 
 /// How many strangers are examined. Under inetd there is one for each client, and each costs a `testparm`.
 const STRANGERS_MAX: usize = 8;
@@ -47,8 +51,9 @@ struct Watch {
     config: SambaConfig,
     shares: Arc<Shares>,
     search: Search,
-    /// The directories of the shares of each stranger.
-    directories: BTreeMap<u32, Vec<PathBuf>>,
+    /// By a stranger's pid and the write time of its `smb.conf`: when that was read, and the directories of
+    /// its shares.
+    directories: BTreeMap<(u32, Option<SystemTime>), (Instant, Vec<PathBuf>)>,
     since: Instant,
 }
 
@@ -56,7 +61,8 @@ impl Watch {
     fn look(&mut self) -> Vec<String> {
         if self.since.elapsed() >= REMEMBERED_FOR {
             self.search.forget();
-            (self.directories, self.since) = (BTreeMap::new(), Instant::now());
+            self.directories.retain(|_, (read_at, _)| read_at.elapsed() < CONFIG_CACHED_FOR);
+            self.since = Instant::now();
         }
         let (config, mut strangers) = (self.shares.config(), self.search.find());
         let own = running::pid_in(&config.pid_directory);
@@ -69,8 +75,10 @@ impl Watch {
         let protected: Vec<_> =
             protected.filter_map(|share| Some((&share.name, Lineage::of(&directory_of(share))?))).collect();
         let sentence = |stranger: &Stranger| {
-            let configured = self.directories.entry(stranger.pid);
-            let configured = configured.or_insert_with(|| directories_of(stranger, &self.config.testparm));
+            let smb_conf = stranger.smb_conf().unwrap_or_else(|| stranger.path(Path::new(DEFAULT_SMB_CONF)));
+            let key = (stranger.pid, smb_conf.metadata().and_then(|file| file.modified()).ok());
+            let read = || (Instant::now(), directories_of(stranger, &smb_conf, &self.config.testparm));
+            let (_, configured) = self.directories.entry(key).or_insert_with(read);
             let configured: Vec<_> = configured.iter().filter_map(|path| Lineage::of(path)).collect();
             // The directories in use also reveal shares that are not in its smb.conf, such as usershares.
             let used: Vec<_> =
@@ -95,8 +103,7 @@ fn directory_of(share: &ShareSection) -> PathBuf {
 }
 
 /// The directories of a stranger's shares. None if its configuration cannot be read.
-fn directories_of(stranger: &Stranger, testparm: &Path) -> Vec<PathBuf> {
-    let smb_conf = stranger.smb_conf().unwrap_or_else(|| stranger.path(Path::new(DEFAULT_SMB_CONF)));
-    let shares = samba::config::SambaConfig::read(testparm, &smb_conf).map(|config| config.shares);
+fn directories_of(stranger: &Stranger, smb_conf: &Path, testparm: &Path) -> Vec<PathBuf> {
+    let shares = samba::config::SambaConfig::read(testparm, smb_conf).map(|config| config.shares);
     shares.iter().flatten().map(|share| stranger.path(&directory_of(share))).collect()
 }
