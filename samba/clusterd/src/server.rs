@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::convert::Infallible;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::net::IpAddr;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -193,6 +193,9 @@ impl Server {
         mut network: Network,
     ) -> anyhow::Result<Infallible> {
         let (mut events, mut tick_at) = (Vec::new(), Instant::now());
+        let socket = self.paths.samba_socket();
+        let inode = || socket.metadata().ok().map(|file| file.ino());
+        let own = inode().unwrap_or_default();
         let mut timer = std::pin::pin!(sleep_until(tick_at));
         loop {
             tokio::select! {
@@ -204,8 +207,7 @@ impl Server {
                     if Instant::now() >= tick_at {
                         tick_at = Instant::now() + TICK;
                         // No new client could connect. The next start creates the socket again.
-                        let socket = self.paths.samba_socket();
-                        ensure!(socket.exists(), "another program has removed {}", socket.display());
+                        ensure!(inode() == Some(own), "another program has removed or replaced {}", socket.display());
                         self.records.tick()?;
                         self.tick_clients();
                         self.tick_peers(&network);
