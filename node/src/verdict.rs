@@ -40,6 +40,8 @@ pub(crate) struct Evidence<'a> {
     pub(crate) has_quorum: bool,
     /// Whether the cluster is in observe mode. In that mode, every node with a current report is ready.
     pub(crate) observes: bool,
+    /// Whether the nodes share their opens. Such a cluster has no standby.
+    pub(crate) are_all_active: bool,
     pub(crate) disk_sync_max: Duration,
     /// The result of [`facts::compare`] for these reports.
     pub(crate) differences: &'a [Difference],
@@ -66,8 +68,15 @@ pub(crate) struct Verdict {
 
 impl Verdict {
     pub(crate) fn of(evidence: Evidence<'_>) -> Self {
-        let Evidence { mut nodes, has_quorum, observes, disk_sync_max, differences, free_addresses } =
-            evidence;
+        let Evidence {
+            mut nodes,
+            has_quorum,
+            observes,
+            are_all_active,
+            disk_sync_max,
+            differences,
+            free_addresses,
+        } = evidence;
         let mut all = Vec::from_iter((!has_quorum).then(|| without_quorum(&nodes)));
         let applied = nodes.iter().filter_map(|node| node.report.as_ref()?.applied_index);
         let newest = applied.max().unwrap_or_default();
@@ -79,13 +88,13 @@ impl Verdict {
         let is_starting = !nodes.iter().any(|node| node.up);
         for node in &mut nodes {
             let mut own = findings_about(node, newest, disk_sync_max);
-            own.extend((!is_starting).then(|| standby(node, moves_addresses)).flatten());
+            own.extend((!is_starting).then(|| standby(node, moves_addresses, are_all_active)).flatten());
             let shared = differences().filter(|difference| difference.nodes.contains(&node.node_id));
             let shared = shared.map(|difference| &difference.finding);
             let findings: Vec<_> = own.iter().chain(shared).collect();
             judge_node(node, has_quorum, &findings);
             node.is_ready |= observes && has_reported(node);
-            node.can_take_over &= node.up || !moves_addresses;
+            node.can_take_over &= node.up || !(moves_addresses || are_all_active);
             all.append(&mut own);
         }
         all.extend(differences().map(|difference| difference.finding.clone()));
@@ -218,13 +227,16 @@ fn without_quorum(nodes: &[NodeStatus]) -> Finding {
 
 /// The finding for a standby: a file server whose `smbd` is stopped while another node serves. A standby can
 /// take over only if a cluster manager starts its `smbd`.
-fn standby(node: &NodeStatus, moves_addresses: bool) -> Option<Finding> {
+fn standby(node: &NodeStatus, moves_addresses: bool, are_all_active: bool) -> Option<Finding> {
     let id = node.node_id;
     if node.up || !is_file_server(node) {
         return None;
     }
     Some(match moves_addresses {
         true => finding(Cost::Attention, format!("node {id} cannot take a public address: start its Samba")),
+        false if are_all_active => {
+            finding(Cost::Attention, format!("node {id} cannot take clients over: start its Samba"))
+        }
         false => {
             finding(Cost::Nothing, format!("node {id} is a standby: it takes over when its Samba is started"))
         }

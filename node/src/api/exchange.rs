@@ -15,6 +15,7 @@ use super::parts::Parts;
 use super::reports::Received;
 use crate::cluster::liveness::PeerStatus;
 use crate::cluster::members::{Member, Standing};
+use crate::steering::public_addresses::are_all_active;
 use crate::steering::public_addresses::config::key;
 use crate::verdict::{Evidence, Verdict};
 
@@ -76,6 +77,7 @@ impl Parts {
             nodes,
             has_quorum: liveness.has_quorum(),
             observes: !self.raft.read(State::protects),
+            are_all_active: self.raft.read(are_all_active),
             disk_sync_max: self.raft.timeouts().now().disk_sync_max(),
             differences: &differences,
             free_addresses,

@@ -33,6 +33,12 @@ pub(crate) enum Refusal {
         "the clustering in smb.conf has changed since holdfast was started: restart holdfast, and then smbd"
     )]
     Clustering,
+    /// Neither node would see the opens of the other.
+    #[error(
+        "the smbd of node {0} runs with another clustering: give all file servers the same, and stop Samba \
+         on all of them for a change"
+    )]
+    MixedClustering(statedb::NodeId),
     /// The process ids in Samba's records would refer to other processes here, or to none.
     #[error(
         "smbd runs in a different PID namespace from holdfast (its process {theirs} is {ours} here), \

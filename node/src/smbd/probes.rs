@@ -149,11 +149,12 @@ fn options(
     let changed = (config.clustering.as_ref() != at_start).then(|| {
         finding(Cost::Service, "the clustering in its smb.conf has changed: stop Samba, and restart holdfast")
     });
+    let unusable = shares.error().map(|error| finding(Cost::Protection, chain(&*error).to_string()));
     let overlaps = config.unprotected_overlaps(shares.unprotected());
     let findings =
         overlaps.map(|overlap| finding(Cost::Attention, format!("{overlap}: {}", Overlap::ADVICE)));
     Found {
-        findings: findings.chain(changed).collect(),
+        findings: findings.chain(changed).chain(unusable).collect(),
         facts: vec![SERVER_OPTION.facts(of_server), SHARE.facts(of_shares), TOPOLOGY.facts([("", topology)])],
     }
 }

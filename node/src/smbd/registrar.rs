@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use frame::NodeSlot;
 use proto::pb::ops::v1::{Cost, Finding};
-use statedb::{Instance, NodeState, Owner};
+use samba::config::ConfigError;
+use statedb::{Arbiter, Instance, NodeState, Owner};
 use tokio::sync::{Mutex, watch};
 use tracing::{debug, error, info, warn};
 
@@ -231,11 +232,14 @@ impl Registrar {
             match self.running().filter(|running| running.instance.0 == hello.instance) {
                 Some(incarnation) => incarnation,
                 None if !admission::descends_from(pid, hello.main_process) => return not_descended(),
-                None if self.has_other_clustering(hello) => return Err(Refusal::Clustering),
                 None => {
+                    let register = async {
+                        self.check_clustering(hello).await?;
+                        Ok::<_, Refusal>(self.replace_current(hello).await)
+                    };
                     let registered = tokio::select! {
                         biased;
-                        registered = self.replace_current(hello) => registered,
+                        registered = register => registered?,
                         never = self.hold_clients() => match never {},
                     };
                     let Some(incarnation) = registered else { return Ok(None) };
@@ -252,12 +256,33 @@ impl Registrar {
         }
     }
 
-    /// Whether a newly started `smbd` differs from this sidecar in whether the nodes share their opens.
-    fn has_other_clustering(&self, hello: &Hello) -> bool {
-        let replica = &self.context.replica;
-        let shares_opens = self.smbd.shares.config().clustering.as_ref().is_some_and(|it| it.shares_opens);
-        shares_opens == self.smbd.topology.is_only_writer()
-            && replica.read(|state| state.node(replica.id()).is_none_or(|it| it.instance.0 != hello.instance))
+    /// Refuses a newly started `smbd` that differs from this sidecar, or from a running `smbd`, in whether the
+    /// nodes share their opens.
+    async fn check_clustering(&self, hello: &Hello) -> Result<(), Refusal> {
+        let (replica, SmbdSetup { shares, topology, .. }) = (&self.context.replica, &*self.smbd);
+        if replica.read(|state| state.node(replica.id()).is_some_and(|it| it.instance.0 == hello.instance)) {
+            return Ok(());
+        }
+        let is_changed = || {
+            let shares_opens = shares.config().clustering.as_ref().is_some_and(|it| it.shares_opens);
+            shares_opens == topology.is_only_writer()
+                || matches!(shares.error().as_deref(), Some(ConfigError::PartlyClustered { .. }))
+        };
+        let other = replica.read(|state| {
+            let mut others =
+                state.nodes().filter(|(id, it)| *id != replica.id() && it.state == NodeState::Up);
+            others
+                .find(|(_, it)| ![topology.arbiter(), Arbiter::Cluster].contains(&it.arbiter))
+                .map(|(id, _)| id)
+        });
+        if let Some(node) = other {
+            return Err(Refusal::MixedClustering(node));
+        }
+        // Without serving nodes, nothing else prevents conflicts, so an edit of the last seconds matters.
+        if !topology.has_serving_nodes() && !is_changed() {
+            shares.refresh().await;
+        }
+        if is_changed() { Err(Refusal::Clustering) } else { Ok(()) }
     }
 
     /// Makes an `smbd` without a lease hold its clients while a quorum exists and the registration can

@@ -45,6 +45,8 @@ pub(crate) struct Shares {
 #[derive(Debug)]
 struct Known {
     config: Arc<SambaConfig>,
+    /// Why the last reading has failed. Then `config` is older.
+    error: Option<Arc<ConfigError>>,
     /// The shares that clients have used.
     used: BTreeSet<ShareName>,
     /// The sections of `used` shares that have had problems, each with the name of one of its shares.
@@ -62,7 +64,8 @@ impl Shares {
         problems: Arc<Problems>,
     ) -> Result<Self, ConfigError> {
         let read = SambaConfig::read(&config.testparm, &config.smb_conf)?;
-        let known = Known { config: Arc::new(read), used: BTreeSet::new(), troubled: BTreeMap::new() };
+        let known =
+            Known { config: Arc::new(read), error: None, used: BTreeSet::new(), troubled: BTreeMap::new() };
         Ok(Self {
             testparm: config.testparm.clone(),
             smb_conf: config.smb_conf.clone(),
@@ -76,6 +79,11 @@ impl Shares {
     /// The configuration that was read last.
     pub(crate) fn config(&self) -> Arc<SambaConfig> {
         Arc::clone(&self.known().config)
+    }
+
+    /// Why `smb.conf` is unusable now. `None` also if it is missing, as on a standby without the storage.
+    pub(crate) fn error(&self) -> Option<Arc<ConfigError>> {
+        self.known().error.clone()
     }
 
     /// The shares that the administrator has excluded from protection, and `IPC$`.
@@ -160,20 +168,25 @@ impl Shares {
     /// Rereads `smb.conf` periodically, until `stop` is cancelled.
     pub(crate) async fn watch(self: Arc<Self>, stop: CancellationToken) {
         self.report(&self.known());
-        let mut has_failed = false;
         while stop.run_until_cancelled(timeout(READ_INTERVAL, self.new_share.notified())).await.is_some() {
-            let (began_at, shares) = (Instant::now(), Arc::clone(&self));
-            // Not on a thread of the runtime: a restart of the sidecar must not wait for `testparm`.
-            let (sender, read) = oneshot::channel();
-            if thread::Builder::new().spawn(move || drop(sender.send(shares.read_again()))).is_err() {
-                continue;
-            }
-            let read = read.await.expect("the thread has not panicked");
-            if let Some(error) = read.as_ref().err().filter(|_| !has_failed) {
-                warn!(error = %chain(error), "cannot read the share options of smb.conf; using the previous ones");
-            }
-            has_failed = read.is_err();
+            let began_at = Instant::now();
+            self.refresh().await;
             stop.run_until_cancelled(sleep(began_at.elapsed() * PAUSE_FACTOR)).await;
+        }
+    }
+
+    /// Reads `smb.conf` now.
+    pub(crate) async fn refresh(self: &Arc<Self>) {
+        let ((sender, error), shares) = (oneshot::channel(), Arc::clone(self));
+        let read = move || drop(sender.send(shares.read_again().err().filter(|_| shares.smb_conf.exists())));
+        // Not on a thread of the runtime: a restart of the sidecar must not wait for `testparm`.
+        if thread::Builder::new().spawn(read).is_err() {
+            return;
+        }
+        let error = error.await.expect("the thread has not panicked").map(Arc::new);
+        let before = std::mem::replace(&mut self.known().error, error.clone());
+        if let (None, Some(error)) = (before, error) {
+            warn!(error = %chain(&*error), "cannot read the share options of smb.conf; using the previous ones");
         }
     }
 
@@ -238,7 +251,8 @@ mod tests {
         fs::write(&testparm, format!("#!/bin/sh\necho '[global]\n{usershares}{shares}'\n")).expect("written");
         fs::set_permissions(&testparm, fs::Permissions::from_mode(0o755)).expect("executable");
         let config = SambaConfig::read(&testparm, dir.path()).expect("a configuration");
-        let known = Known { config: Arc::new(config), used: BTreeSet::new(), troubled: BTreeMap::new() };
+        let known =
+            Known { error: None, config: Arc::new(config), used: BTreeSet::new(), troubled: BTreeMap::new() };
         let shares = Shares {
             testparm,
             smb_conf: dir.path().to_owned(),

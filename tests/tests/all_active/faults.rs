@@ -4,7 +4,7 @@ use std::{fs, process::Command, time::Duration};
 
 use harness::{
     cluster::{Cluster, Release, node_id},
-    smb_client::NtStatus,
+    smb_client::{Client, NtStatus},
 };
 use proto::pb::ops::v1::StatusResponse;
 use samba::{CtdbError, ctdb::Connection, records::ServerId};
@@ -85,7 +85,9 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     owner.reconnect(&cluster, 1).await;
     let open = owner.reclaim(&open).await;
 
-    fs::remove_file(&cluster.clusterd(1).socket).unwrap();
+    let replacement = cluster.clusterd(1).socket.with_extension("new");
+    fs::write(&replacement, "").unwrap();
+    fs::rename(replacement, &cluster.clusterd(1).socket).unwrap();
     timeout(TIMEOUT, owner.session.ended()).await.unwrap();
     cluster.kill_clusterd(1);
 
@@ -133,6 +135,38 @@ async fn a_change_of_the_clustering_in_smb_conf_is_reported() {
     cluster.kill_smbd(1).unwrap();
     cluster.smbd_mut(1).start().await.unwrap();
     cluster.wait_for_log(1, "has changed since holdfast was started").await.unwrap();
+}
+
+#[test(Samba, Long)]
+async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_spare() {
+    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+    let restart_with_local = async |cluster: &mut Cluster, node, databases: &[&str]| {
+        let smb_conf = cluster.smbd(node).config_file();
+        let lines: String = databases.iter().map(|name| format!("ctdb:{name} = no\n")).collect();
+        fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap() + "\n[global]\n" + &lines).unwrap();
+        cluster.start_sidecar(node).unwrap();
+        cluster.join_databases(node).await.unwrap();
+        cluster.smbd_mut(node).start().await.unwrap();
+    };
+
+    for node in [1, 2] {
+        cluster.kill_smbd(node).unwrap();
+    }
+    let are_named =
+        |it: &StatusResponse| it.warnings.concat().matches("cannot take clients over").count() == 2;
+    assert!(!cluster.wait_until("two warnings", 0, are_named).await.unwrap().is_protected);
+
+    restart_with_local(&mut cluster, 1, &["locking.tdb"]).await;
+    until_warning(&mut cluster, "ctdb:locking.tdb = no").await;
+
+    cluster.kill_sidecar(2).unwrap();
+    restart_with_local(&mut cluster, 2, &samba::config::DATABASES_OF_OPENS).await;
+    until_warning(&mut cluster, "runs with another clustering").await;
+
+    for node in [1, 2] {
+        assert!(cluster.connect(&Client::new(cluster.credentials()), node).await.is_err(), "node {node}");
+    }
 }
 
 #[test(Samba, Long)]
