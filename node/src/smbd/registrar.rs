@@ -256,7 +256,7 @@ impl Registrar {
         }
     }
 
-    /// Refuses a newly started `smbd` that differs from this sidecar, or from a running `smbd`, in whether the
+    /// Refuses a newly started `smbd` that differs from this sidecar or a running `smbd` in whether the
     /// nodes share their opens.
     async fn check_clustering(&self, hello: &Hello) -> Result<(), Refusal> {
         let (replica, SmbdSetup { shares, topology, .. }) = (&self.context.replica, &*self.smbd);

@@ -10,7 +10,7 @@ mod messages;
 mod notices;
 mod nt_status;
 mod own_opens;
-pub(crate) mod recent;
+mod recent;
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 
@@ -348,12 +348,16 @@ fn instead_of_storing(
     if let Some(open) = concern::global_id(key).filter(|_| database == Database::OpenGlobal) {
         own_opens::add(open);
         module::open_is_stored(open);
+        // A Samba with directory leases has stored the share modes of a new file's parent last.
+        if let Some(file) = module::new_open().file.filter(|_| module::create_is_in_progress()) {
+            recent::note(Database::Locking, &file.key());
+        }
     }
     instead_of(database, key, TdbWrite::Store { value_len }, |key| {
         let value = value()?;
         Some(match database {
             Database::OpenGlobal => {
-                let module::NewOpen { tree_id, deletes_file, file_state } = module::new_open();
+                let module::NewOpen { tree_id, deletes_file, file_state, .. } = module::new_open();
                 Request::StoreOpen { key, value, tree_id, deletes_file, file_state }
             }
             database => Request::Store { database, key, value },

@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 #[command(name = "chaos")]
 struct Arguments {
     /// Instead of random faults: this many clients, each with its own connection and smbd process. Their node
-    /// dies, and all of them reconnect to the next one at once. This runs on plain smbds, where the clients open
+    /// dies, and all of them reconnect to the next one at once. This runs on plain smbds, where they open
     /// their files anew, and then with each --durability.
     #[arg(long, value_name = "N", conflicts_with_all = RANDOM_ONLY)]
     clients: Option<usize>,

@@ -13,7 +13,7 @@ use std::cell::Cell;
 use std::ffi::c_int;
 use std::ptr;
 
-use frame::{Database, FileState};
+use frame::FileState;
 
 use super::unsynced::{self, Part};
 use super::{deletion, durability, files, sticky_time, tree_connect};
@@ -24,7 +24,6 @@ use crate::abi::version;
 use crate::abi::vfs::{self, Handle, Word};
 use crate::abi::{Opaque, set_errno};
 use crate::fence;
-use crate::records::recent;
 
 /// FILE_OPENED and FILE_CREATED, two CreateActions (MS-SMB2 2.2.14).
 const OPENED: c_int = 1;
@@ -44,6 +43,8 @@ pub(crate) struct NewOpen {
     /// Whether it was made with FILE_DELETE_ON_CLOSE.
     pub(crate) deletes_file: bool,
     pub(crate) file_state: FileState,
+    /// `None` for a reclaim.
+    pub(crate) file: Option<FileId>,
 }
 
 thread_local! {
@@ -212,8 +213,6 @@ pub(super) unsafe extern "C" fn durable_cookie(
         return status;
     }
     let (tree_id, deletes_file) = (fsp.conn().tree_id(), fsp.has(Flag::InitialDeleteOnClose));
-    // A Samba with directory leases has stored the share modes of a new file's parent last.
-    recent::note(Database::Locking, &fsp.file_id().key());
     DEFERRABLE.set(None);
     let file_state = match tree_connect::entered_for_durable_open(fsp.conn()) {
         Ok(Some(mut share)) => {
@@ -231,7 +230,7 @@ pub(super) unsafe extern "C" fn durable_cookie(
     };
     let Some(file_state) = file_state else { return UNEXPECTED_IO_ERROR };
     DEFERRABLE.get().into_iter().for_each(durability::check_later);
-    NEW_OPEN.set(Some((NewOpen { tree_id, deletes_file, file_state }, Some(fsp))));
+    NEW_OPEN.set(Some((NewOpen { tree_id, deletes_file, file_state, file: Some(fsp.file_id()) }, Some(fsp))));
     DURABLE.set(Some((STORED.get(), DurableFlag::before(cookie as _))));
     SUCCESS
 }
