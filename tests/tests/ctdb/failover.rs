@@ -542,7 +542,7 @@ async fn a_ctdbd_that_hangs_alone_takes_its_smbd_along() {
     other.share.create(alone("in use")).await.unwrap();
 }
 
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Long, Alone)]
 async fn a_close_that_was_never_committed_leaves_nothing_behind() {
     let tools = samba();
     let options = ClusterOptions::with_ctdb(PROGRAM, tools).with_time_for_sidecars();

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::{PROGRAM, samba};
 
-#[test(Samba, Long)]
+#[test(Samba, Long, Alone)]
 async fn a_close_that_was_never_committed_leaves_nothing_behind() {
     let tools = samba();
     let options = ClusterOptions::with_samba(PROGRAM, tools).with_time_for_sidecars();
