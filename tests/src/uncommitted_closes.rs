@@ -30,6 +30,8 @@ pub async fn check(mut cluster: Cluster) {
     let [with_sidecar, with_node] = ["closed before the sidecar dies", "closed before the node dies"];
     let first = share.create(request(with_sidecar)).await.unwrap();
     let second = share.create(request(with_node)).await.unwrap();
+    // smbd reports a new file when it has been idle for a second. Without a quorum, that blocks the CLOSE.
+    sleep(Duration::from_secs(2)).await;
 
     end_others(&mut cluster).await;
     first.close().await.unwrap();
