@@ -401,18 +401,20 @@ async fn a_deleted_file_leaves_no_lock_for_a_new_one_with_its_inode() {
     let cluster = cluster(tools).await;
     let [owner, other] = [(); 2].map(|()| Client::new(cluster.credentials()));
     let (session, share) = cluster.connect(&owner, 0).await.unwrap();
+    // This link stands for the new file, because it certainly has the same inode. It is made before the open,
+    // because a later change of the inode would cancel the deletion.
+    share.create(CreateRequest::new("next")).await.unwrap().close().await.unwrap();
+    let directory = cluster.site().share_dir();
+    fs::hard_link(directory.join("next"), directory.join("marked")).unwrap();
     let marked = share.create(CreateRequest::durable_v2_with_batch("marked")).await.unwrap();
     marked.lock(&[LockElement::exclusive(10, 5)]).await.unwrap();
     marked.set_delete_pending(true).await.unwrap();
-    // This link stands for the new file, because it certainly has the same inode.
-    let directory = cluster.site().share_dir();
-    fs::hard_link(directory.join("marked"), directory.join("next")).unwrap();
 
     let (_session, others_share) = cluster.connect(&other, 0).await.unwrap();
     cluster.smbd(0).kill_child(session.client_address()).await.unwrap();
     let deadline = Instant::now() + DETECTION_TIMEOUT;
     while directory.join("marked").exists() {
-        assert!(Instant::now() < deadline, "it is not deleted");
+        assert!(Instant::now() < deadline, "it is not deleted:\n{}", cluster.sidecar_log(0));
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let next = others_share.create(CreateRequest::durable_v2_with_batch("next")).await.unwrap();
