@@ -1158,13 +1158,17 @@ impl Cluster {
 
     /// Makes a node the leader.
     pub async fn lead(&mut self, node: usize) -> Result<(), ClusterError> {
-        let asked = self.leader().await?;
-        if asked == node {
-            return Ok(());
+        let deadline = Instant::now() + READY_TIMEOUT;
+        loop {
+            let asked = self.leader().await?;
+            if asked == node {
+                return Ok(());
+            }
+            // On a busy machine, the leader may refuse, or another node may win.
+            let request = TransferLeadershipRequest { node_id: Some(node_id(node)) };
+            let response = self.operator(asked).await?.transfer_leadership(request).await;
+            self.look_again(deadline, &format!("node {node} as the leader, after {response:?}")).await?;
         }
-        let request = TransferLeadershipRequest { node_id: Some(node_id(node)) };
-        let answer = self.operator(asked).await?.transfer_leadership(request).await;
-        answer.map(drop).map_err(|err| ClusterError::NoAnswer { node: asked, source: err.into() })
     }
 
     /// Waits until `wanted` holds for the status of a node, and returns that status.

@@ -38,7 +38,7 @@ use tokio_rustls::{
 };
 use tonic::{Code, Status, transport::Channel};
 
-use crate::PROGRAM;
+use crate::{PROGRAM, data_safety::scene::eventually};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -133,10 +133,9 @@ async fn each_role_has_its_rights(cluster: &Cluster) {
     let [operator, viewer, server] =
         ["operator-x", "viewer-x", "smb-server-x"].map(|name| certificate(cluster, name));
     change(connect(cluster, &operator).await).await.unwrap();
-    let log = cluster.sidecar_log(0);
     let expected = "audit: changing call who=operator-x from 127.0.0.1 \
                     what=\"/holdfast.ops.v1.Ops/ChangeSettings\" result=\"break_timeout_ms=30000\"";
-    assert!(log.contains(expected), "{log}");
+    eventually(expected, async || cluster.sidecar_log(0).contains(expected)).await;
 
     let viewer_channel = connect(cluster, &viewer).await;
     OpsClient::new(viewer_channel.clone()).status(StatusRequest::default()).await.unwrap();

@@ -12,7 +12,7 @@ use harness::{
 use proto::pb::ops::v1::{StatusRequest, StatusResponse};
 use tokio::time::{sleep, timeout};
 
-use crate::{PROGRAM, samba};
+use crate::{PROGRAM, data_safety::scene::eventually, samba};
 
 /// Time limit for every wait: far longer than anything here takes on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -81,7 +81,7 @@ async fn a_leader_whose_link_drops_large_packets_is_replaced_and_the_others_keep
     open(&share, "file").await;
     until_tolerance(&cluster, serving, 0).await;
     assert_ne!(cluster.leader().await.unwrap(), leader);
-    assert!(!is_ready(&cluster, leader).await);
+    eventually("an old leader that is not ready", async || !is_ready(&cluster, leader).await).await;
     assert_first_incarnations(&cluster, &[serving, other]).await;
 }
 

@@ -65,6 +65,7 @@ async fn a_handle_moves_to_a_node_that_was_added_after_it_was_opened() {
     assert_eq!(reclaim(&share, &open).await.unwrap().read(0, 4).await.unwrap(), b"data");
     let new = share.create(CreateRequest::durable_v2_with_lease("new")).await.unwrap();
     assert!(new.is_durable());
+    cluster.wait_until("both opens", 3, |status| status.opens == 2).await.unwrap();
     let opens = cluster.opens(3).await.unwrap();
     let mut slots: Vec<_> = opens.iter().map(|open| open.description.durable_file_id.0 % 8).collect();
     slots.sort_unstable();

@@ -3,13 +3,14 @@
 
 use std::{
     ffi::OsStr,
-    fs::{self, File, FileTimes, Permissions},
+    fs::{self, File, Permissions},
     os::unix::{
         ffi::OsStrExt,
         fs::{PermissionsExt, symlink},
     },
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    process::Command,
+    time::Duration,
 };
 
 use harness::{
@@ -51,8 +52,7 @@ impl Case {
 fn nothing(_: &Path) {}
 
 fn backed_up(file: &Path) {
-    let file = File::open(file).unwrap();
-    file.set_times(FileTimes::new().set_accessed(SystemTime::now())).unwrap();
+    assert!(Command::new("touch").arg("-a").arg(file).status().unwrap().success());
 }
 
 fn written_back(file: &Path) {

@@ -158,7 +158,8 @@ async fn no_handle_is_lost_when_a_node_is_drained() {
 
     drain_under_load(&mut cluster, one, other, |cluster| cluster.kill(one).unwrap()).await;
     cluster.start_node(one).await.unwrap();
-    let status = cluster.status(other).await.unwrap();
+    let status =
+        cluster.wait_until("the restarted node", other, |status| status.nodes[one].up).await.unwrap();
     assert!(
         status.nodes[one].up && status.nodes[one].drain.is_some(),
         "it is not drained any more: {status:?}"

@@ -174,7 +174,7 @@ async fn opens_in_shares_of_all_kinds_survive_a_lost_connection_to_one_smbd() {
     let mount_point = site.dir().join("files").join(MOUNTED);
     let mounted = Mounted::over(mount_point.clone());
     let opens = open_in_all(&session, &smbd).await;
-    session.drop_connection().await;
+    smbd.lose_client(&session).await.unwrap();
     drop(mounted);
 
     let _mounted_again = Mounted::over(mount_point);

@@ -85,6 +85,7 @@ async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let held = open(&share, "file").await;
+    cluster.wait_until("the open", 1, |status| status.opens == 1).await.unwrap();
     assert_handle_names_its_client(&cluster, 1);
 
     for (at, values) in [(1, SHORT), (2, LONG), (0, SHORT)] {

@@ -17,7 +17,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{PROGRAM, failover::cluster, samba};
+use crate::{PROGRAM, data_safety::scene::eventually, failover::cluster, samba};
 
 /// Another share.
 const SECOND_SHARE: &str = "second";
@@ -239,9 +239,12 @@ async fn two_nodes_do_not_both_grant_a_file_with_two_names() {
     // Without a conflict, both nodes grant opens.
     second.create(CreateRequest::durable_v2_with_lease("another file")).await.unwrap();
     held.close().await.unwrap();
+    eventually("the commit of the CLOSE", async || {
+        cluster.opens(1).await.unwrap().iter().all(|open| *open.description.path != *"file")
+    })
+    .await;
     second.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    // The first attempt may have come before the commit of the CLOSE.
-    assert!(cluster.status(1).await.unwrap().conflicts_refused <= 3);
+    assert_eq!(cluster.status(1).await.unwrap().conflicts_refused, 2);
 }
 
 /// A cluster with two shares. Its sidecars may be away for a moment, even on a busy machine.

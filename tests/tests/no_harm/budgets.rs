@@ -97,6 +97,7 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     }
     let counted = cluster.metric(0, "holdfast_degraded_opens_total{reason=\"user-budget\"}").await;
     assert_eq!(counted, others.len() as f64);
+    cluster.wait_for_log(0, "granting an open without durability").await.unwrap();
     let logged = cluster.sidecar_log(0).matches("granting an open without durability").count();
     assert!((1..others.len()).contains(&logged), "{logged} lines, although the log has a rate limit");
     let status = printed(&cluster, &["status"]);

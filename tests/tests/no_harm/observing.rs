@@ -8,8 +8,9 @@ use harness::{
     workload::reclaim,
 };
 use proto::pb::ops::v1::StatusResponse;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
+use super::budgets::wait_for_metric;
 use crate::{PROGRAM, samba};
 
 /// Longer than a [`ClusterOptions::patient`] cluster takes to fence a node and to declare it down.
@@ -35,14 +36,6 @@ fn set(cluster: &Cluster, node: usize, setting: &str) {
 
 fn says(status: &StatusResponse, text: &str) -> bool {
     status.warnings.concat().contains(text)
-}
-
-async fn wait_for_metric(cluster: &Cluster, node: usize, name: &str, value: f64) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while cluster.metric(node, name).await != value {
-        assert!(Instant::now() < deadline, "{name} is not {value}:\n{}", cluster.sidecar_log(node));
-        sleep(Duration::from_millis(50)).await;
-    }
 }
 
 #[test(EverySamba, Long)]

@@ -65,6 +65,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_set_access_time_may_differ_from_the_change_time_by_one_clock_tick() {
+        let stamp = FileStamp { size: 7, write_time_ns: 1, change_time_ns: 2 };
+        let known = FileState { synced: stamp, changing_until_ns: 0, is_dirty: false, root_device: 0 };
+        let stamp = FileStamp { change_time_ns: 1_000_000_000, ..stamp };
+        for (access_time_ns, expected) in
+            [(1_005_000_000, Ok(())), (1_020_000_000, Err(Refusal::FileChanged))]
+        {
+            assert_eq!(Found { stamp, access_time_ns }.compare(&known), expected);
+        }
+    }
+
+    #[test]
     fn a_file_is_accepted_only_in_a_state_that_its_client_knows_of() {
         const SECOND: i64 = 1_000_000_000;
         let stamp = |size, written: i64, changed: i64| FileStamp {
