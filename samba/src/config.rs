@@ -290,6 +290,12 @@ impl SambaConfig {
         })
     }
 
+    /// Whether the nodes share the databases of their opens.
+    #[must_use]
+    pub fn shares_opens(&self) -> bool {
+        self.clustering.as_ref().is_some_and(|clustering| clustering.shares_opens)
+    }
+
     /// The section from which smbd creates the share with this name: the share's own section, the template of
     /// usershares, or `[homes]`. `None` if no section applies, for example if `include` adds the share only
     /// for some clients.

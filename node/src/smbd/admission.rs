@@ -35,8 +35,8 @@ pub(crate) enum Refusal {
     Clustering,
     /// Neither node would see the opens of the other.
     #[error(
-        "the smbd of node {0} runs with another clustering: give all file servers the same, and stop Samba \
-         on all of them for a change"
+        "of this smbd and that of node {0}, one shares its opens with the cluster and one does not: give all \
+         file servers the same \"clustering\" and \"ctdb:\" options, and stop Samba on all of them for a change"
     )]
     MixedClustering(statedb::NodeId),
     /// The process ids in Samba's records would refer to other processes here, or to none.

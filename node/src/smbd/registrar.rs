@@ -263,10 +263,14 @@ impl Registrar {
         if replica.read(|state| state.node(replica.id()).is_some_and(|it| it.instance.0 == hello.instance)) {
             return Ok(());
         }
-        let is_changed = || {
-            let shares_opens = shares.config().clustering.as_ref().is_some_and(|it| it.shares_opens);
-            shares_opens == topology.is_only_writer()
-                || matches!(shares.error().as_deref(), Some(ConfigError::PartlyClustered { .. }))
+        let is_changed = || match shares.error().as_deref() {
+            Some(ConfigError::PartlyClustered { .. }) => true,
+            // Persistent handles without shared opens.
+            Some(ConfigError::Wrong { .. }) => !topology.is_only_writer(),
+            // A failed `testparm` is reported, but must not stop the service.
+            Some(ConfigError::Testparm(_)) | None => {
+                shares.config().shares_opens() == topology.is_only_writer()
+            }
         };
         let other = replica.read(|state| {
             let mut others =

@@ -47,10 +47,19 @@ struct Known {
     config: Arc<SambaConfig>,
     /// Why the last reading has failed. Then `config` is older.
     error: Option<Arc<ConfigError>>,
+    /// Whether the file was missing then.
+    is_missing: bool,
     /// The shares that clients have used.
     used: BTreeSet<ShareName>,
     /// The sections of `used` shares that have had problems, each with the name of one of its shares.
     troubled: BTreeMap<ShareName, ShareName>,
+}
+
+impl Known {
+    fn new(config: SambaConfig) -> Self {
+        let (error, is_missing, used, troubled) = Default::default();
+        Self { config: Arc::new(config), error, is_missing, used, troubled }
+    }
 }
 
 impl Shares {
@@ -63,9 +72,7 @@ impl Shares {
         config: &crate::smbd::config::SambaConfig,
         problems: Arc<Problems>,
     ) -> Result<Self, ConfigError> {
-        let read = SambaConfig::read(&config.testparm, &config.smb_conf)?;
-        let known =
-            Known { config: Arc::new(read), error: None, used: BTreeSet::new(), troubled: BTreeMap::new() };
+        let known = Known::new(SambaConfig::read(&config.testparm, &config.smb_conf)?);
         Ok(Self {
             testparm: config.testparm.clone(),
             smb_conf: config.smb_conf.clone(),
@@ -81,9 +88,11 @@ impl Shares {
         Arc::clone(&self.known().config)
     }
 
-    /// Why `smb.conf` is unusable now. `None` also if it is missing, as on a standby without the storage.
+    /// Why `smb.conf` is unusable now. A missing file is no error on a node that may be a standby without the
+    /// storage. If the nodes share their opens, there are no standbys.
     pub(crate) fn error(&self) -> Option<Arc<ConfigError>> {
-        self.known().error.clone()
+        let known = self.known();
+        known.error.clone().filter(|_| !known.is_missing || known.config.shares_opens())
     }
 
     /// The shares that the administrator has excluded from protection, and `IPC$`.
@@ -177,17 +186,18 @@ impl Shares {
 
     /// Reads `smb.conf` now.
     pub(crate) async fn refresh(self: &Arc<Self>) {
-        let ((sender, error), shares) = (oneshot::channel(), Arc::clone(self));
-        let read = move || drop(sender.send(shares.read_again().err().filter(|_| shares.smb_conf.exists())));
+        let ((sender, result), shares) = (oneshot::channel(), Arc::clone(self));
+        let read = move || drop(sender.send((shares.read_again(), !shares.smb_conf.exists())));
         // Not on a thread of the runtime: a restart of the sidecar must not wait for `testparm`.
         if thread::Builder::new().spawn(read).is_err() {
             return;
         }
-        let error = error.await.expect("the thread has not panicked").map(Arc::new);
-        let before = std::mem::replace(&mut self.known().error, error.clone());
-        if let (None, Some(error)) = (before, error) {
-            warn!(error = %chain(&*error), "cannot read the share options of smb.conf; using the previous ones");
+        let (result, is_missing) = result.await.expect("the thread has not panicked");
+        let mut known = self.known();
+        if let (None, Err(error)) = (&known.error, &result) {
+            warn!(error = %chain(error), "cannot reload smb.conf; keeping the previous options");
         }
+        (known.error, known.is_missing) = (result.err().map(Arc::new), is_missing);
     }
 
     /// Runs `testparm`, and reports the problems of the shares that clients have used. Blocks.
@@ -250,9 +260,7 @@ mod tests {
         fs::write(dir.path().join("usershare"), "").expect("written");
         fs::write(&testparm, format!("#!/bin/sh\necho '[global]\n{usershares}{shares}'\n")).expect("written");
         fs::set_permissions(&testparm, fs::Permissions::from_mode(0o755)).expect("executable");
-        let config = SambaConfig::read(&testparm, dir.path()).expect("a configuration");
-        let known =
-            Known { error: None, config: Arc::new(config), used: BTreeSet::new(), troubled: BTreeMap::new() };
+        let known = Known::new(SambaConfig::read(&testparm, dir.path()).expect("a configuration"));
         let shares = Shares {
             testparm,
             smb_conf: dir.path().to_owned(),

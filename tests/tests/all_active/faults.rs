@@ -138,6 +138,21 @@ async fn a_change_of_the_clustering_in_smb_conf_is_reported() {
 }
 
 #[test(Samba, Long)]
+async fn a_missing_smb_conf_is_reported_until_it_is_back() {
+    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+    let smb_conf = cluster.smbd(1).config_file();
+    let elsewhere = smb_conf.with_extension("elsewhere");
+
+    fs::rename(&smb_conf, &elsewhere).unwrap();
+
+    until_warning(&mut cluster, "the configuration of Samba cannot be read").await;
+    cluster.wait_for_log(1, "cannot reload smb.conf").await.unwrap();
+    fs::rename(&elsewhere, &smb_conf).unwrap();
+    cluster.wait_for_protection(0).await.unwrap();
+}
+
+#[test(Samba, Long)]
 async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_spare() {
     let mut cluster = Cluster::start(options().patient()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
@@ -162,7 +177,7 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
 
     cluster.kill_sidecar(2).unwrap();
     restart_with_local(&mut cluster, 2, &samba::config::DATABASES_OF_OPENS).await;
-    until_warning(&mut cluster, "runs with another clustering").await;
+    until_warning(&mut cluster, "one shares its opens with the cluster and one does not").await;
 
     for node in [1, 2] {
         assert!(cluster.connect(&Client::new(cluster.credentials()), node).await.is_err(), "node {node}");

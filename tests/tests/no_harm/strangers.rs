@@ -113,6 +113,8 @@ async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     harmless.start().await.unwrap();
     sleep(Duration::from_millis(2500)).await;
     assert!(!names_it(&cluster.status(0).await.unwrap()), "it has other files");
+    fs::write(&conf, fs::read_to_string(&conf).unwrap().replace(&to, &from)).unwrap();
+    cluster.wait_until("a report after the edit of its smb.conf", 0, names_it).await.unwrap();
     assert_undisturbed(&cluster, &share).await;
 }
 
