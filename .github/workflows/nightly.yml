@@ -34,7 +34,7 @@ jobs:
       - run: tests/roots/make ${{ matrix.version }}
       - run: tests/linux/make
       # The gate also runs the tests of the Samba root and of the Linux client, now that they exist.
-      - run: .ci/run
+      - run: HOLDFAST_SAMBA_ROOTS=/var/cache/holdfast/samba-roots .ci/run
       - run: cargo run --bin conformance -- --samba ${{ matrix.version }} --logs /tmp/conformance
       - run: cargo run --bin conformance -- --samba ${{ matrix.version }} --symbolic --short
       - uses: actions/upload-artifact@v4
