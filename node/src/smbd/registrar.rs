@@ -283,10 +283,17 @@ impl Registrar {
             return Err(Refusal::MixedClustering(node));
         }
         // Without serving nodes, nothing else prevents conflicts, so an edit of the last seconds matters.
-        if !topology.has_serving_nodes() && !is_changed() {
+        // Nor may a refusal rest on an old reading.
+        let instance = Instance(hello.instance);
+        if !self.has_ended(instance) && (!topology.has_serving_nodes() || is_changed()) {
             shares.refresh().await;
         }
-        if is_changed() { Err(Refusal::Clustering) } else { Ok(()) }
+        if is_changed() {
+            // It keeps the databases that it has opened, so it must exit even if smb.conf is corrected.
+            self.remember_ended(instance);
+            return Err(Refusal::Clustering);
+        }
+        Ok(())
     }
 
     /// Makes an `smbd` without a lease hold its clients while a quorum exists and the registration can
@@ -344,7 +351,7 @@ impl Registrar {
     /// instance is not affected if the new one has already ended.
     async fn replace_current(self: &Arc<Self>, hello: &Hello) -> Option<Arc<Incarnation>> {
         let instance = Instance(hello.instance);
-        if self.ended.lock().expect("no holder of this lock can panic").contains(&instance) {
+        if self.has_ended(instance) {
             return None;
         }
         let known = self
@@ -577,6 +584,10 @@ impl Registrar {
             incarnation.process_has_ended(pid).await;
         });
         Ok(())
+    }
+
+    fn has_ended(&self, instance: Instance) -> bool {
+        self.ended.lock().expect("no holder of this lock can panic").contains(&instance)
     }
 
     fn remember_ended(&self, instance: Instance) {

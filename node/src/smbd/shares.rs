@@ -187,14 +187,18 @@ impl Shares {
     /// Reads `smb.conf` now.
     pub(crate) async fn refresh(self: &Arc<Self>) {
         let ((sender, result), shares) = (oneshot::channel(), Arc::clone(self));
-        let read = move || drop(sender.send((shares.read_again(), !shares.smb_conf.exists())));
+        let read = move || {
+            drop(sender.send((shares.read_again(), matches!(shares.smb_conf.try_exists(), Ok(false)))))
+        };
         // Not on a thread of the runtime: a restart of the sidecar must not wait for `testparm`.
         if thread::Builder::new().spawn(read).is_err() {
             return;
         }
         let (result, is_missing) = result.await.expect("the thread has not panicked");
         let mut known = self.known();
-        if let (None, Err(error)) = (&known.error, &result) {
+        if let Err(error) = &result
+            && (known.error.is_none() || known.is_missing != is_missing)
+        {
             warn!(error = %chain(error), "cannot reload smb.conf; keeping the previous options");
         }
         (known.error, known.is_missing) = (result.err().map(Arc::new), is_missing);

@@ -11,7 +11,10 @@ use samba::{CtdbError, ctdb::Connection, records::ServerId};
 use tokio::time::timeout;
 
 use super::{TIMEOUT, assert_refused, options};
-use crate::ctdb::failover::{ConnectedClient, alone};
+use crate::{
+    ctdb::failover::{ConnectedClient, alone},
+    data_safety::scene::eventually,
+};
 
 async fn until_warning(cluster: &mut Cluster, text: &str) {
     let has_it = |status: &StatusResponse| status.warnings.concat().contains(text);
@@ -182,6 +185,14 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
     for node in [1, 2] {
         assert!(cluster.connect(&Client::new(cluster.credentials()), node).await.is_err(), "node {node}");
     }
+
+    // The refused smbd still has its own database open.
+    let smb_conf = cluster.smbd(1).config_file();
+    fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap().replace("ctdb:locking.tdb = no", ""))
+        .unwrap();
+    eventually("the exit of the refused smbd", async || cluster.smbd_mut(1).has_ended()).await;
+    cluster.start_node(1).await.unwrap();
+    ConnectedClient::connect(&cluster, 1).await;
 }
 
 #[test(Samba, Long)]
