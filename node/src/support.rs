@@ -11,3 +11,12 @@ pub(crate) mod ports;
 pub(crate) mod survey;
 pub mod tasks;
 pub mod tcp_table;
+
+/// Writes an executable shell script. A child writes it: a descriptor in this process could be inherited by
+/// the child of another test, and the script would then fail with ETXTBSY.
+#[cfg(test)]
+pub(crate) fn write_script(path: &std::path::Path, script: &str) {
+    let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod 755 "$0""#;
+    let status = std::process::Command::new("sh").args(["-c", write]).arg(path).arg(script).status();
+    assert!(status.expect("there is a shell").success());
+}

@@ -136,7 +136,7 @@ async fn open_and_drain(
     let (_session, share) = connect(client, files1.address).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("report")).await.unwrap();
     assert!(open.is_durable(), "{open:?}");
-    assert!(files2.run("holdfast handles").contains("/report"));
+    until("files2 knows the open", || files2.run("holdfast handles").contains("/report").then_some(()));
     wait_for_link(smbclient, machines, site, "files2", "files1");
 
     files1.run("holdfast nodes drain 1");

@@ -393,7 +393,7 @@ mod tests {
     fn hook(script: &str, mode: u32) -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("50-test");
-        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
+        crate::support::write_script(&path, script);
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
         (dir, path)
     }
@@ -413,7 +413,7 @@ mod tests {
     #[tokio::test]
     async fn a_hook_that_hangs_is_killed_with_all_that_it_has_started() {
         let (_dir, path) = hook("sleep 60 & echo $! >$0.pid; wait", 0o755);
-        let deadline = Instant::now() + Duration::from_millis(500);
+        let deadline = Instant::now() + Duration::from_secs(3);
         let (failure, _) = run(&path, &[], deadline, NodeId(1)).await.unwrap_err();
         assert!(failure.contains("not ended"), "{failure}");
         let started = fs::read_to_string(path.with_file_name("50-test.pid")).unwrap();

@@ -297,7 +297,7 @@ mod tests {
             Command::new("sleep").arg("60").stdin(std::os::fd::OwnedFd::from(server)).spawn().unwrap();
         let both = || [by_sockets(child.id()).unwrap(), by_table(child.id()).unwrap()];
         let is_served = both();
-        drop(client);
+        client.shutdown(std::net::Shutdown::Both).unwrap();
         let is_served_still = both();
         child.kill().unwrap();
         child.wait().unwrap();

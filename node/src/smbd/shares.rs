@@ -251,7 +251,6 @@ fn with_problems(config: &SambaConfig, share: &ShareName) -> Option<(ShareName, 
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::PermissionsExt;
 
     use super::*;
 
@@ -262,8 +261,7 @@ mod tests {
         let usershares = format!("usershare max shares = 1\nusershare path = {}\n", dir.path().display());
         let shares = "[data]\npath = /srv/data\n[scratch]\npath = /srv/scratch\n";
         fs::write(dir.path().join("usershare"), "").expect("written");
-        fs::write(&testparm, format!("#!/bin/sh\necho '[global]\n{usershares}{shares}'\n")).expect("written");
-        fs::set_permissions(&testparm, fs::Permissions::from_mode(0o755)).expect("executable");
+        crate::support::write_script(&testparm, &format!("echo '[global]\n{usershares}{shares}'"));
         let known = Known::new(SambaConfig::read(&testparm, dir.path()).expect("a configuration"));
         let shares = Shares {
             testparm,

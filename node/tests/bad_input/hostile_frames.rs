@@ -135,6 +135,7 @@ fn a_process_with_a_false_hello_is_refused_with_a_remedy() {
     assert_eq!(smbd.ask(&hello(this, this + 1, "")).expect("an answer"), refusal);
     let same = Smbd::connect(&site.run_dir).expect("it listens").ask(&hello(this, this, "4.17.0"));
     assert_eq!(same.expect("an answer"), Some(Reply::Welcome));
+    sidecar.wait_for_log("smbd is registered");
     assert_eq!(sidecar.log().matches("smbd is registered").count(), 1, "{}", sidecar.log());
 }
 

@@ -174,8 +174,8 @@ async fn opens_whose_client_was_lost_before_are_reclaimed_too(
     loop {
         let known = cluster.opens(1).await.unwrap();
         let is_own = |id| opens.iter().any(|granted| granted.open.file_id().persistent == id);
-        let mut own = known.iter().filter(|open| is_own(open.description.durable_file_id.0));
-        if own.all(|open| open.deadline().is_some()) {
+        let own = known.iter().filter(|open| is_own(open.description.durable_file_id.0));
+        if own.filter(|open| open.deadline().is_some()).count() == opens.len() {
             break;
         }
         assert!(Instant::now() < deadline, "{known:?}");

@@ -533,9 +533,10 @@ async fn nodes_with_empty_directories_rejoin_while_the_others_work() {
         cluster.kill(lost).await;
         cluster.restart_empty(lost).await;
         let leader = cluster.leader().await;
-        let (_, outcome) = within(async || cluster.node(leader).propose(register(100 + round)).await)
-            .await
-            .expect("two nodes are a majority");
+        let (_, outcome) =
+            within(async || cluster.node(leader).propose_until_answered(register(100 + round)).await)
+                .await
+                .expect("two nodes are a majority");
         assert!(matches!(outcome, Outcome::Registered { .. }), "{outcome}");
         cluster.rejoins(lost).await;
         assert!((100..=100 + round).all(|instance| registered(cluster.node(lost), instance).is_some()));
@@ -1120,7 +1121,9 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
     cluster.restart(wrong).await;
     let compare = async |cluster: &Cluster| {
         let leader = cluster.node(cluster.leader().await);
-        let (log_id, _) = leader.propose(Command::ComputeDigest).await.expect("a quorum");
+        let (log_id, _) = within(async || leader.propose_until_answered(Command::ComputeDigest).await)
+            .await
+            .expect("a quorum");
         cluster.applied_everywhere(log_id).await;
     };
     compare(&cluster).await;
@@ -1349,7 +1352,9 @@ async fn a_log_of_long_entries_is_purged_too() {
     let leader = cluster.leader().await;
     let reports =
         Command::RegisterNode { node: NodeId(58), instance: Instance([58; 16]), arbiter: Arbiter::SmbServer };
-    cluster.node(leader).propose(reports).await.expect("a quorum");
+    within(async || cluster.node(leader).propose_until_answered(reports.clone()).await)
+        .await
+        .expect("a quorum");
     let opens: Vec<_> = (1..=OPENS).map(description).collect();
     let grants = opens.iter().map(|open| Request::Grant(Box::new(open.clone())));
     assert!(ask(cluster.node(1), 58, 0, grants).await.iter().all(|outcome| *outcome == Outcome::Granted));
