@@ -29,8 +29,9 @@ use tokio::{
         tcp::{OwnedReadHalf, OwnedWriteHalf},
         unix::pipe,
     },
+    runtime::{Builder, Handle, Runtime},
     sync::{mpsc, watch},
-    task::{self, AbortHandle, JoinSet},
+    task::JoinSet,
 };
 
 use crate::{net, process};
@@ -50,13 +51,18 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long a connection lasts before its process is looked up, unless there is a cut.
 const LOOK_UP_AFTER: Duration = Duration::from_millis(200);
 
+/// That of a sidecar in a test. With a lower priority, the busy sidecars of other tests would delay the
+/// relays for seconds, and no TLS handshake would end in time.
+const NICENESS: i32 = -10;
+
 /// All relays of a cluster. Dropping it closes all connections through them.
 #[derive(Debug, Default)]
 pub struct RelayNetwork {
     cuts: watch::Sender<Cuts>,
     /// The node of each process id, for relays with [`Callers::Processes`].
     processes: Arc<Mutex<BTreeMap<i32, usize>>>,
-    relays: Vec<AbortHandle>,
+    /// Runs the relays. The first one starts it.
+    runtime: Option<Runtime>,
     delay: Duration,
 }
 
@@ -114,7 +120,7 @@ pub struct Caller {
 impl RelayNetwork {
     /// Relays that hold all data for this long, in each direction.
     pub fn with_delay(delay: Duration) -> Self {
-        Self { cuts: <_>::default(), processes: <_>::default(), relays: Vec::new(), delay }
+        Self { cuts: <_>::default(), processes: <_>::default(), runtime: None, delay }
     }
 
     /// Creates a relay: other nodes reach `node`, which listens at `target`, through `address`. Call it in a
@@ -136,9 +142,16 @@ impl RelayNetwork {
             processes: Arc::clone(&self.processes),
             cuts: self.cuts.subscribe(),
             delay: self.delay,
+            lookups: Handle::current(),
         };
-        let task = tokio::spawn(Arc::new(relay).run(TcpListener::from_std(listener)?));
-        self.relays.push(task.abort_handle());
+        // Without the privilege, the sidecars have the normal priority too.
+        let raise_priority = || _ = rustix::process::setpriority_process(None, NICENESS);
+        let start = || {
+            Builder::new_multi_thread().worker_threads(1).on_thread_start(raise_priority).enable_all().build()
+        };
+        let runtime = self.runtime.take().map_or_else(start, Ok)?;
+        let _entered = self.runtime.insert(runtime).enter();
+        tokio::spawn(Arc::new(relay).run(TcpListener::from_std(listener)?));
         Ok(())
     }
 
@@ -187,7 +200,7 @@ impl RelayNetwork {
 
 impl Drop for RelayNetwork {
     fn drop(&mut self) {
-        self.relays.iter().for_each(AbortHandle::abort);
+        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
     }
 }
 
@@ -200,6 +213,8 @@ struct Relay {
     processes: Arc<Mutex<BTreeMap<i32, usize>>>,
     cuts: watch::Receiver<Cuts>,
     delay: Duration,
+    /// Looks up processes, at the normal priority.
+    lookups: Handle,
 }
 
 impl Relay {
@@ -221,7 +236,7 @@ impl Relay {
             Callers::Processes => {
                 let relay = Arc::clone(&self);
                 let from = async move {
-                    let found = task::spawn_blocking(move || relay.process_with_end(address));
+                    let found = relay.lookups.clone().spawn_blocking(move || relay.process_with_end(address));
                     found.await.unwrap_or(Origin::Gone)
                 };
                 (from.boxed(), None)
