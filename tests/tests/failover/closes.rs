@@ -62,14 +62,23 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
 async fn the_leadership_follows_the_load_and_no_request_fails() {
     let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba()).patient()).await.unwrap();
     let follower = (cluster.leader().await.unwrap() + 1) % 3;
-    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), follower).await.unwrap();
-    let started = std::time::Instant::now();
-    while cluster.leader().await.unwrap() != follower {
-        assert!(started.elapsed() < Duration::from_secs(120), "the leadership stays");
-        for _ in 0..100 {
-            share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap().close().await.unwrap();
-        }
+    // On a slow machine, one client makes too few requests to be worth a transfer.
+    let mut clients = Vec::new();
+    for _ in 0..16 {
+        clients.push(cluster.connect(&Client::new(cluster.credentials()), follower).await.unwrap().1);
     }
+    let (started, mut opens) = (std::time::Instant::now(), 0);
+    while cluster.leader().await.unwrap() != follower {
+        assert!(started.elapsed() < Duration::from_secs(120), "the leadership stays after {opens} opens");
+        let work = clients.iter().enumerate().map(async |(number, share)| {
+            for _ in 0..10 {
+                let request = CreateRequest::durable_v2_with_lease(number.to_string());
+                share.create(request).await.unwrap().close().await.unwrap();
+            }
+        });
+        opens += 10 * futures::future::join_all(work).await.len();
+    }
+    eprintln!("{opens} opens in {:?}", started.elapsed());
 }
 
 /// The share moves to the next client's node although the CLOSE is not committed yet when the last tree
