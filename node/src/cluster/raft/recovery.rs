@@ -236,7 +236,7 @@ impl RaftNode {
     }
 
     /// Carries out [`Decision::Resume`].
-    async fn resume(&self, evicted: Vec<u64>, oldest_log: Option<Position>) -> Result<(), String> {
+    pub(super) async fn resume(&self, evicted: Vec<u64>, oldest_log: Option<Position>) -> Result<(), String> {
         for peer in evicted.iter().copied() {
             let written = self.voting.write(move |store| store.evict(peer)).await;
             written.map_err(|error| error.to_string())?;

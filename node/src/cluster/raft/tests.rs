@@ -732,6 +732,31 @@ async fn a_leader_that_was_left_behind_does_not_make_the_others_forget() {
     );
 }
 
+/// A peer would take a vote that names it for its own, although it has not campaigned.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_recovers_without_a_leader_votes_only_for_itself() {
+    let mut cluster = Cluster::new().await;
+    let leader = cluster.leader().await;
+    let id = leader % 3 + 1;
+    // The leader goes last, so that there is no election.
+    for other in [id % 3 + 1, leader] {
+        cluster.kill(other).await;
+    }
+    let node = cluster.node(id);
+    let term = node.term();
+
+    // Raft refuses the vote until the lease of the last leader is over.
+    within(async || {
+        while node.resume(Vec::new(), node.last_position()).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+
+    let vote = node.voting.store().vote().expect("it has voted");
+    assert!(vote.term > term && vote.voted_for == id, "{vote:?} of node {id}, after term {term}");
+}
+
 /// A request for a vote from a node with a very long log.
 fn ask_for_vote(term: u64, candidate: u64) -> openraft::raft::VoteRequest<TypeConfig> {
     let last_log_id = convert::log_id(LogId { term, index: 1_000 });
