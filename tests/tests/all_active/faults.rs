@@ -190,6 +190,8 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
     let smb_conf = cluster.smbd(1).config_file();
     fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap().replace("ctdb:locking.tdb = no", ""))
         .unwrap();
+    let is_reloaded = |it: &StatusResponse| !it.warnings.concat().contains("ctdb:locking.tdb = no");
+    cluster.wait_until("a reload of smb.conf", 1, is_reloaded).await.unwrap();
     eventually("the exit of the refused smbd", async || cluster.smbd_mut(1).has_ended()).await;
     cluster.start_node(1).await.unwrap();
     ConnectedClient::connect(&cluster, 1).await;
