@@ -257,7 +257,7 @@ async fn an_interrupted_write_does_not_replace_a_sticky_write_time() {
 }
 
 /// The write takes longer than one announcement reaches.
-#[test(Samba, Long)]
+#[test(Samba, Long, Alone)]
 async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
     let late = endless_write(Duration::from_secs(1));
     let mut scene = Scene::start_with(Mode::Strict, &samba(), |mut options| {
@@ -267,14 +267,6 @@ async fn a_slow_write_that_is_in_flight_at_the_death_costs_no_handle() {
     .await;
     let client = scene.client().await;
     let open = open_with_write_in_flight(&scene, &client).await;
-    // On a busy machine, the renewal may be late.
-    let file = scene.path(open.path()).metadata().unwrap();
-    let changed_ns = file.ctime() * 1_000_000_000 + file.ctime_nsec();
-    eventually("an announcement that covers the write", async || {
-        let opens = scene.cluster.opens(0).await.unwrap();
-        opens[0].description.file_state.is_some_and(|state| state.changing_until_ns >= changed_ns)
-    })
-    .await;
 
     scene.fail([&client]).await;
 

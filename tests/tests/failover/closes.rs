@@ -26,7 +26,7 @@ async fn cluster_on_slow_disks() -> Cluster {
 }
 
 /// Each answer of the sidecar costs the client time, so no SMB request may need more than one.
-#[test(Samba, Long)]
+#[test(Samba, Long, Alone)]
 async fn smbd_asks_once_for_each_request_of_a_client() {
     const ROUNDS: u32 = 10;
     const REQUESTS: u32 = 4;
@@ -48,14 +48,14 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
     }
     assert_eq!(asked().await - before, f64::from(ROUNDS * REQUESTS));
 
-    // One announcement covers the writes of 125 ms. A renewal during a write costs a second one.
+    // One announcement covers the writes of 125 ms.
     let open = share.create(CreateRequest::durable_v2_with_lease("file-0")).await.unwrap();
     let (before, started) = (asked().await, std::time::Instant::now());
     for _ in 0..200 {
         open.write(0, b"content").await.unwrap();
     }
     let (asked, time) = (asked().await - before, started.elapsed());
-    assert!((1.0..=2.0 + 2.0 * time.as_secs_f64() / 0.125).contains(&asked), "{asked} times in {time:?}");
+    assert!((1.0..=2.0 + time.as_secs_f64() / 0.125).contains(&asked), "{asked} times in {time:?}");
 }
 
 #[test(Samba, Long, Alone)]
