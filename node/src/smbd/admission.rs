@@ -6,8 +6,9 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use samba::config::DATABASES_OF_OPENS;
 use samba::proc_stat::ProcStat;
 use samba::running::{self, RunningSmbd};
 
@@ -78,6 +79,17 @@ pub(crate) fn has_other_smb_conf(main_process: u32, theirs: &Path, ours: &Path) 
     theirs.is_some() && theirs != id(ours)
 }
 
+/// A database of opens that a process has open, and that is local although the nodes share their opens, or
+/// the other way round. Samba decides that once, so `smb.conf` may say otherwise by now.
+pub(crate) fn wrongly_clustered_database(pid: u32, shares_opens: bool) -> Option<PathBuf> {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+    descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok()).find(|file| {
+        // The name of a clustered database ends with a dot and the node's number.
+        let name = if shares_opens { file.file_name() } else { file.file_stem() };
+        name.is_some_and(|name| DATABASES_OF_OPENS.iter().any(|database| name == *database))
+    })
+}
+
 /// Whether this node's PID file names a running `smbd` other than `main_process`. A restarted `smbd` writes
 /// the PID file before it connects.
 pub(crate) fn is_second_smbd(main_process: u32, pid_directory: &Path) -> bool {
@@ -96,6 +108,24 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn an_open_database_shows_whether_a_process_is_clustered() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, wrong_if_shared, wrong_if_separate) in
+            [("brlock.tdb", true, false), ("brlock.tdb.12", false, true), ("secrets.tdb.1", false, false)]
+        {
+            let file = fs::File::create(dir.path().join(name)).unwrap();
+            let mut child = Command::new("sleep").arg("60").stdin(file).spawn().unwrap();
+            let is_wrong = |shares_opens| {
+                wrongly_clustered_database(child.id(), shares_opens).is_some_and(|it| it.ends_with(name))
+            };
+            let found = (is_wrong(true), is_wrong(false));
+            child.kill().unwrap();
+            child.wait().unwrap();
+            assert_eq!(found, (wrong_if_shared, wrong_if_separate), "{name}");
+        }
+    }
 
     #[test]
     fn a_process_descends_from_itself_and_from_those_before_it() {

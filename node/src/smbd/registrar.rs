@@ -293,6 +293,12 @@ impl Registrar {
             self.remember_ended(instance);
             return Err(Refusal::Clustering);
         }
+        // smb.conf tells only about the databases that a starting smbd has yet to open.
+        if let Some(database) = admission::wrongly_clustered_database(hello.main_process, topology.is_ctdb())
+        {
+            warn!(?database, "ending smbd, which was started with other clustering options: restart Samba");
+            self.remember_ended(instance);
+        }
         Ok(())
     }
 

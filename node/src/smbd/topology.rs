@@ -55,7 +55,8 @@ impl Topology {
         }
     }
 
-    fn is_ctdb(&self) -> bool {
+    /// Whether the nodes share their opens, through ctdbd or `clusterd`.
+    pub(crate) fn is_ctdb(&self) -> bool {
         self.ctdbd_socket().is_some()
     }
 

@@ -177,6 +177,7 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
 
     restart_with_local(&mut cluster, 1, &["locking.tdb"]).await;
     until_warning(&mut cluster, "ctdb:locking.tdb = no").await;
+    cluster.wait_for_log(1, "has changed since holdfast was started").await.unwrap();
 
     cluster.kill_sidecar(2).unwrap();
     restart_with_local(&mut cluster, 2, &samba::config::DATABASES_OF_OPENS).await;
@@ -186,12 +187,13 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
         assert!(cluster.connect(&Client::new(cluster.credentials()), node).await.is_err(), "node {node}");
     }
 
-    // The refused smbd still has its own database open.
+    // The refused smbd still has its own database open, and a new sidecar does not know of the refusal.
+    cluster.kill_sidecar(1).unwrap();
     let smb_conf = cluster.smbd(1).config_file();
     fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap().replace("ctdb:locking.tdb = no", ""))
         .unwrap();
-    let is_reloaded = |it: &StatusResponse| !it.warnings.concat().contains("ctdb:locking.tdb = no");
-    cluster.wait_until("a reload of smb.conf", 1, is_reloaded).await.unwrap();
+    cluster.start_sidecar(1).unwrap();
+    cluster.wait_for_log(1, "started with other clustering options").await.unwrap();
     eventually("the exit of the refused smbd", async || cluster.smbd_mut(1).has_ended()).await;
     cluster.start_node(1).await.unwrap();
     ConnectedClient::connect(&cluster, 1).await;
