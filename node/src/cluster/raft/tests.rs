@@ -2,9 +2,7 @@
 //! loopback.
 
 use std::collections::BTreeMap;
-use std::fs::Permissions;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -1483,8 +1481,7 @@ async fn hooks_do_not_run_for_what_a_node_has_missed() {
 
     let dir = tempfile::tempdir().expect("a directory");
     let hook = dir.path().join("record");
-    std::fs::write(&hook, "#!/bin/sh\necho $2 >>$0.log\n").expect("a hook");
-    std::fs::set_permissions(&hook, Permissions::from_mode(0o755)).expect("it is ours");
+    crate::support::write_script(&hook, "echo $2 >>$0.log");
     cluster.restart(absent).await;
     let raft = crate::cluster::replica::Replica::of(&cluster.running[&absent].node);
     let hooks = Arc::new(Hooks::new(dir.path().to_owned(), dir.path(), raft));
