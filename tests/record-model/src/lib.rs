@@ -326,7 +326,9 @@ fn random_schedules() {
 #[ignore = "takes minutes"]
 fn larger_bounds() {
     check_all(3, &[1, 2, 2, 1, 3, 3], [3, 2, 1, 1, 0]);
-    check_all(3, &[1, 2, 2, 1, 3, 3], [1, 1, 1, 2, 1]);
+    // With two deaths and a join together, there are too many states. The random schedules have both.
+    check_all(3, &[1, 2, 2, 1, 3, 3], [1, 1, 1, 2, 0]);
+    check_all(3, &[1, 2, 2, 1, 3, 3], [1, 1, 1, 0, 1]);
     check_all(4, &[1, 2], [2, 1, 0, 1, 0]);
     simulate(5_000_000);
 }
