@@ -78,5 +78,5 @@ fi
 %config(noreplace) /etc/dnf/protected.d/holdfast.conf
 
 %changelog
-* Mon Dec 21 2026 The Holdfast developers <holdfast@users.noreply.github.com> - 0.1.0-1
+* Mon Dec 28 2026 The Holdfast developers <holdfast@users.noreply.github.com> - 0.1.0-1
 - The first version. CHANGELOG.md says what it does.
