@@ -80,13 +80,15 @@ pub(crate) fn has_other_smb_conf(main_process: u32, theirs: &Path, ours: &Path) 
 }
 
 /// A database of opens that a process has open, and that is local although the nodes share their opens, or
-/// the other way round. Samba decides that once, so `smb.conf` may say otherwise by now.
+/// the other way round. Samba decides that once, so `smb.conf` may say otherwise by now. `None` also if
+/// the kernel does not show the descriptors.
 pub(crate) fn wrongly_clustered_database(pid: u32, shares_opens: bool) -> Option<PathBuf> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
     descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok()).find(|file| {
         // The name of a clustered database ends with a dot and the node's number.
         let name = if shares_opens { file.file_name() } else { file.file_stem() };
-        name.is_some_and(|name| DATABASES_OF_OPENS.iter().any(|database| name == *database))
+        DATABASES_OF_OPENS
+            .contains(&name.unwrap_or_default().to_string_lossy().trim_end_matches(" (deleted)"))
     })
 }
 
@@ -117,8 +119,9 @@ mod tests {
         {
             let file = fs::File::create(dir.path().join(name)).unwrap();
             let mut child = Command::new("sleep").arg("60").stdin(file).spawn().unwrap();
+            fs::remove_file(dir.path().join(name)).unwrap();
             let is_wrong = |shares_opens| {
-                wrongly_clustered_database(child.id(), shares_opens).is_some_and(|it| it.ends_with(name))
+                wrongly_clustered_database(child.id(), shares_opens).is_some_and(|it| it.starts_with(&dir))
             };
             let found = (is_wrong(true), is_wrong(false));
             child.kill().unwrap();

@@ -235,6 +235,7 @@ impl Registrar {
                 None => {
                     let register = async {
                         self.check_clustering(hello).await?;
+                        self.check_open_databases(hello);
                         Ok::<_, Refusal>(self.replace_current(hello).await)
                     };
                     let registered = tokio::select! {
@@ -293,13 +294,21 @@ impl Registrar {
             self.remember_ended(instance);
             return Err(Refusal::Clustering);
         }
-        // smb.conf tells only about the databases that a starting smbd has yet to open.
-        if let Some(database) = admission::wrongly_clustered_database(hello.main_process, topology.is_ctdb())
-        {
-            warn!(?database, "ending smbd, which was started with other clustering options: restart Samba");
-            self.remember_ended(instance);
-        }
         Ok(())
+    }
+
+    /// Ends an `smbd` that was started with other clustering options than this sidecar, even if an earlier
+    /// sidecar has registered it. `smb.conf` tells only about the databases that `smbd` has yet to open.
+    fn check_open_databases(&self, hello: &Hello) {
+        let shares_opens = self.smbd.topology.is_ctdb();
+        if let Some(database) = admission::wrongly_clustered_database(hello.main_process, shares_opens) {
+            self.context.problems.report(format!(
+                "smbd was ended, because it was started with other clustering options and had {} open: \
+                 restart Samba",
+                database.display()
+            ));
+            self.remember_ended(Instance(hello.instance));
+        }
     }
 
     /// Makes an `smbd` without a lease hold its clients while a quorum exists and the registration can

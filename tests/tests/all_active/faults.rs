@@ -141,6 +141,20 @@ async fn a_change_of_the_clustering_in_smb_conf_is_reported() {
 }
 
 #[test(Samba, Long)]
+async fn a_sidecar_that_restarts_with_other_clustering_ends_its_smbd() {
+    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    let smb_conf = cluster.smbd(1).config_file();
+    let lines = samba::config::DATABASES_OF_OPENS.map(|name| format!("ctdb:{name} = no\n")).concat();
+    fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap() + "\n[global]\n" + &lines).unwrap();
+
+    cluster.kill_sidecar(1).unwrap();
+    cluster.start_sidecar(1).unwrap();
+
+    until_warning(&mut cluster, "started with other clustering options").await;
+    eventually("the exit of smbd", async || cluster.smbd_mut(1).has_ended()).await;
+}
+
+#[test(Samba, Long)]
 async fn a_missing_smb_conf_is_reported_until_it_is_back() {
     let mut cluster = Cluster::start(options().patient()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
