@@ -149,6 +149,8 @@ pub(crate) enum ShimRequest {
         /// Where the files of the share are.
         root: Root,
     },
+    /// Reports that the tree connect with this TreeId has no write-through.
+    Relaxed(u32),
     /// Reports that the tree connect with this TreeId has ended.
     LeaveShare(u32),
     /// May the record of an open be read?
@@ -252,6 +254,7 @@ impl ShimRequest {
                 let root = Root { directory, device, grants_durable_handles, follows_wide_links };
                 Some(Self::EnterShare { tree_id, root })
             }
+            Request::Relaxed { tree_id } => Some(Self::Relaxed(tree_id)),
             Request::LeaveShare { tree_id } => Some(Self::LeaveShare(tree_id)),
             Request::Look { database: Database::OpenGlobal, key } => {
                 open_of_key(&key).map(Self::BeforeOpenLookup)
@@ -417,9 +420,10 @@ fn name_of(request: &Request) -> &'static str {
         | Request::Unreported { .. }
         | Request::WriteThrough { .. } => "a store",
         Request::Locks { .. } => "a change of locks",
-        Request::TreeConnect { .. } | Request::EnterShare { .. } | Request::LeaveShare { .. } => {
-            "a tree connect"
-        }
+        Request::TreeConnect { .. }
+        | Request::EnterShare { .. }
+        | Request::Relaxed { .. }
+        | Request::LeaveShare { .. } => "a tree connect",
         Request::Delete { .. } => "a delete",
         Request::Look { .. } => "a lookup",
         Request::Break { .. } => "a break",

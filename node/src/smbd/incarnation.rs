@@ -132,6 +132,7 @@ impl Incarnation {
             ShimRequest::EnterShare { tree_id, root } => {
                 return Ok(self.enter_share(TreeConnect { process, tree_id }, &root).await?);
             }
+            ShimRequest::Relaxed(tree_id) => self.gate.note_relaxed(TreeConnect { process, tree_id }),
             ShimRequest::LeaveShare(tree_id) => self.gate.leave(&TreeConnect { process, tree_id }).await?,
             ShimRequest::WriteThrough(record, stored) => {
                 return Ok(self.ctdb.write_through(record, stored).await);

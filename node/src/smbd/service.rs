@@ -237,7 +237,8 @@ impl SmbService {
 
     /// The protected shares that acknowledge changes before they are on stable storage.
     pub(crate) fn relaxed_shares(&self) -> Vec<String> {
-        self.registrar.smbd.shares.relaxed()
+        let in_use = self.registrar.running().map(|running| running.gate.relaxed_shares());
+        self.registrar.smbd.shares.relaxed(&in_use.unwrap_or_default())
     }
 
     /// The [`drained_at`](statedb::Node::drained_at) of the drain that is complete on this node: all clients

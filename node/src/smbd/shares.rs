@@ -152,11 +152,18 @@ impl Shares {
         }
     }
 
-    /// The protected shares that acknowledge changes before they are on stable storage.
-    pub(crate) fn relaxed(&self) -> Vec<String> {
+    /// The protected shares that acknowledge changes before they are on stable storage. `in_use` are those
+    /// for which `smbd` has said so: it may follow an earlier `smb.conf`, or an `include` for one client.
+    pub(crate) fn relaxed(&self, in_use: &BTreeSet<ShareName>) -> Vec<String> {
+        /// Each user may have a share, and one name is enough for the verdict.
+        const IN_USE_MAX: usize = 16;
+        let config = self.config();
         let is_wanted =
             |section: &&ShareSection| section.is_relaxed && !self.is_named_unprotected(&section.name);
-        self.config().shares.iter().filter(is_wanted).map(|section| section.name.to_string()).collect()
+        let configured = config.shares.iter().filter(is_wanted).map(|section| &section.name);
+        let is_configured = |share: &ShareName| config.section_of(share).is_some_and(|it| is_wanted(&it));
+        let others = in_use.iter().take(IN_USE_MAX).filter(|share| !is_configured(share));
+        configured.chain(others).map(ToString::to_string).collect()
     }
 
     /// Whether another protected share may lead to files in these directories, judged by its path. Ignores a

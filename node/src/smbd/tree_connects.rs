@@ -23,6 +23,8 @@ pub(crate) struct TreeConnects {
     shares: BTreeMap<TreeConnect, ShareName>,
     /// The number of tree connects to each share. There are no entries with zero.
     numbers: BTreeMap<ShareName, usize>,
+    /// Those of `shares` that have no write-through.
+    relaxed: BTreeSet<TreeConnect>,
 }
 
 /// A tree connect, identified by its process and its TreeId.
@@ -76,6 +78,7 @@ impl TreeConnects {
     /// Removes a tree connect, and returns its share.
     pub(crate) fn remove(&mut self, connect: &TreeConnect) -> Option<ShareName> {
         let share = self.shares.remove(connect)?;
+        self.relaxed.remove(connect);
         match self.numbers.get_mut(&share) {
             Some(number) if *number > 1 => *number -= 1,
             _ => drop(self.numbers.remove(&share)),
@@ -92,6 +95,16 @@ impl TreeConnects {
     /// The share of a tree connect; `None` if it was not accepted here.
     pub(crate) fn share_of(&self, connect: &TreeConnect) -> Option<&ShareName> {
         self.shares.get(connect)
+    }
+
+    fn note_relaxed(&mut self, connect: TreeConnect) {
+        if self.shares.contains_key(&connect) {
+            self.relaxed.insert(connect);
+        }
+    }
+
+    fn relaxed_shares(&self) -> BTreeSet<ShareName> {
+        self.relaxed.iter().filter_map(|connect| self.share_of(connect)).cloned().collect()
     }
 
     /// Whether a share has tree connects.

@@ -43,7 +43,7 @@ use crate::file::{Deleted, Deletion, FileStamp, FileState, HandleState, Refusal}
 use crate::tdb::{Database, TdbError};
 
 /// The version of this protocol, checked in [`Request::Hello`].
-pub const PROTOCOL: u16 = 8;
+pub const PROTOCOL: u16 = 9;
 
 /// The request id of frames that get no reply.
 pub const NOTICE_ID: u32 = u32::MAX;
@@ -155,6 +155,12 @@ pub enum Request {
         grants_durable_handles: bool,
         /// Whether clients can follow links out of the directory (`wide links`).
         follows_wide_links: bool,
+    },
+    /// Reports that a tree connect has `holdfast:durability = relaxed`. It keeps that mode, whatever
+    /// `smb.conf` says later. Sent before its first CREATE, and again on each new connection.
+    Relaxed {
+        /// The TreeId.
+        tree_id: u32,
     },
     /// Reports the end of a tree connect, after its files are closed.
     LeaveShare {
@@ -481,6 +487,7 @@ messages!(Request {
     0x30 => TreeConnect { tree_id, share, is_home, is_smb1 },
     0x31 => EnterShare { tree_id, directory, device, grants_durable_handles, follows_wide_links },
     0x32 => LeaveShare { tree_id },
+    0x33 => Relaxed { tree_id },
 });
 
 messages!(Reply {
@@ -789,6 +796,7 @@ mod tests {
                 grants_durable_handles: true,
                 follows_wide_links: false,
             },
+            Request::Relaxed { tree_id: 9 },
             Request::LeaveShare { tree_id: 9 },
             Request::Delete { database: Database::TconGlobal, key: vec![1, 2, 3, 4] },
             Request::Look { database: Database::OpenGlobal, key: vec![9, 8, 7, 6] },

@@ -7,6 +7,7 @@ use harness::{
     smb_client::{CreateRequest, NtStatus, Opened},
     volume::FileSystem,
 };
+use proto::pb::ops::v1::StatusResponse;
 use tokio::time::sleep;
 
 use crate::{
@@ -54,6 +55,33 @@ async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
     assert_eq!(close_reason(&failover, &dirty), "dirty", "{failover:#}");
     let log = scene.cluster.sidecar_log(scene.node);
     assert_eq!(log.matches("path=dirty reason=dirty").count(), 1, "{log}");
+}
+
+#[test(Samba, Long)]
+async fn status_names_a_relaxed_tree_connect_whatever_smb_conf_says() {
+    let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let client = scene.client().await;
+    let cluster = &mut scene.cluster;
+    for node in 0..cluster.len() {
+        let smb_conf = cluster.smbd(node).config_file();
+        let text = fs::read_to_string(&smb_conf).unwrap();
+        fs::write(&smb_conf, text.replace("durability = relaxed", "durability = strict")).unwrap();
+    }
+    for node in 1..cluster.len() {
+        let is_reloaded = |status: &StatusResponse| {
+            status.nodes[node].report.as_ref().is_some_and(|report| report.relaxed_shares.is_empty())
+        };
+        cluster.wait_until("a reload of smb.conf", 0, is_reloaded).await.unwrap();
+    }
+
+    // The new sidecar has never seen the option, and the client is idle.
+    cluster.kill_sidecar(0).unwrap();
+    cluster.start_sidecar(0).unwrap();
+
+    let is_named = |status: &StatusResponse| status.failure_tolerance > 0 && status.relaxed_shares == [SHARE];
+    assert!(!cluster.wait_until("the relaxed share", 0, is_named).await.unwrap().is_protected);
+    client.tree.session().drop_connection().await;
+    cluster.wait_until("protection", 0, |status| status.is_protected).await.unwrap();
 }
 
 #[test(Samba, Long)]

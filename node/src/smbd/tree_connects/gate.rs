@@ -551,6 +551,16 @@ impl Gate {
         self.tree_connects().share_of(connect).cloned()
     }
 
+    /// Notes that a tree connect has no write-through. Ignores one that was not admitted.
+    pub(crate) fn note_relaxed(&self, connect: TreeConnect) {
+        self.tree_connects().note_relaxed(connect);
+    }
+
+    /// The shares that have tree connects without write-through.
+    pub(crate) fn relaxed_shares(&self) -> BTreeSet<ShareName> {
+        self.tree_connects().relaxed_shares()
+    }
+
     /// The shares that a process has entered.
     pub(crate) fn entered(&self, process: u32) -> BTreeSet<ShareName> {
         self.tree_connects().of(process)
