@@ -62,6 +62,30 @@ async fn only_valid_certificates_are_accepted_and_they_change_while_the_nodes_ru
     a_node_with_a_revoked_certificate_is_excluded(&mut cluster).await;
 }
 
+/// A flood of calls shows a higher limit only if the client is fast enough, so this test reads the limit.
+#[test(Long)]
+async fn http2_allows_a_viewer_few_streams_and_an_smb_server_many() {
+    /// The preface of a client, with an empty SETTINGS frame (RFC 9113, 3.4).
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    /// RFC 9113, 6.5.2.
+    const SETTINGS_MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
+
+    let cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM).patient().with_tls()).await.unwrap();
+    for (name, streams) in [("viewer-x", 32_u32), ("operator-x", 32), ("smb-server-x", 8192)] {
+        let mut stream = open(&cluster, Some(&certificate(&cluster, name))).await;
+        stream.write_all(PREFACE).await.unwrap();
+
+        // The first frame of a server is SETTINGS.
+        let mut header = [0; 9];
+        time::timeout(TIMEOUT, stream.read_exact(&mut header)).await.unwrap().unwrap();
+        let mut settings = vec![0; u16::from_be_bytes([header[1], header[2]]).into()];
+        time::timeout(TIMEOUT, stream.read_exact(&mut settings)).await.unwrap().unwrap();
+
+        let limit = settings.chunks(6).find_map(|it| it.strip_prefix(&SETTINGS_MAX_CONCURRENT_STREAMS));
+        assert_eq!(limit, Some(&streams.to_be_bytes()[..]), "{name}");
+    }
+}
+
 /// Makes a certificate that is valid until then, and returns its directory.
 fn issue(authority: &Authority, name: &str, until: SystemTime) -> PathBuf {
     authority.issue(&name.parse().unwrap(), until).unwrap()
