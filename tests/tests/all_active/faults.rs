@@ -127,17 +127,23 @@ async fn one_of_two_nodes_that_cannot_reach_each_other_leaves_until_they_can() {
 }
 
 #[test(Samba, Long)]
-async fn a_change_of_the_clustering_in_smb_conf_is_reported() {
+async fn a_change_of_the_clustering_in_smb_conf_is_reported_and_its_smbd_is_never_admitted() {
     let mut cluster = Cluster::start(options().patient()).await.unwrap();
     let smb_conf = cluster.smbd(1).config_file();
+    let correct = fs::read_to_string(&smb_conf).unwrap();
 
-    fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap() + "\n[global]\nclustering = no\n").unwrap();
+    fs::write(&smb_conf, format!("{correct}\n[global]\nclustering = no\n")).unwrap();
 
     until_warning(&mut cluster, "the clustering in its smb.conf has changed").await;
     until_warning(&mut cluster, "the clustering of Samba").await;
     cluster.kill_smbd(1).unwrap();
     cluster.smbd_mut(1).start().await.unwrap();
     cluster.wait_for_log(1, "has changed since holdfast was started").await.unwrap();
+
+    fs::write(&smb_conf, correct).unwrap();
+    let is_reloaded = |it: &StatusResponse| !it.warnings.concat().contains("its smb.conf has changed");
+    cluster.wait_until("a reload of smb.conf", 0, is_reloaded).await.unwrap();
+    eventually("the exit of the refused smbd", async || cluster.smbd_mut(1).has_ended()).await;
 }
 
 #[test(Samba, Long)]
