@@ -74,14 +74,10 @@ use crate::telemetry::{self, LogFormat};
 /// The seeds that `cargo test` runs. The first one runs twice, and one has faults of more than a minute.
 const SEEDS: Range<u64> = 48..51;
 
-/// Seeds that `cargo test` runs, too, because each of them shows a planted bug (`tests/planted-bugs`). If a
-/// change of the code lets a seed do something else, `make planted-bugs` fails, and another one has to be
-/// found.
-///
-/// - 2: `break-not-synced`
-/// - 8: `entries-not-in-tail`, `purged-before-stored`
-/// - 152: `vote-for-a-peer`
-const REGRESSIONS: [u64; 3] = [2, 8, 152];
+/// Seeds that `cargo test` runs, too, because each of them has shown a bug. Seed 8 finds the planted bugs
+/// `entries-not-in-tail` and `purged-before-stored`. If a change of the code lets it do something else,
+/// `make planted-bugs` fails, and another one has to be found.
+const REGRESSIONS: [u64; 4] = [2, 8, 152, 2_001_839];
 
 /// How long a simulated cluster has faults, in seconds of its own time.
 const FAULTS_FOR_S: u64 = 10;

@@ -5,6 +5,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use statedb::ClusterVersion;
 use statedb::store::log::Position;
 
@@ -137,6 +139,10 @@ pub(super) struct Table {
     elections: u32,
     /// When the newest of these elections began.
     newest_election_at: Option<LeaseInstant>,
+    /// The random part of the timeout of that election, in `0.0..1.0`.
+    jitter: f64,
+    /// Seeded with the id, because its numbers only have to differ from those of the peers.
+    random: StdRng,
     /// Whether this node has decided to campaign, but has not asked for votes yet.
     campaigns: bool,
     /// The stalled operations of this node.
@@ -170,6 +176,8 @@ impl Table {
             electable_since: None,
             elections: 0,
             newest_election_at: None,
+            jitter: 0.0,
+            random: StdRng::seed_from_u64(id),
             campaigns: false,
             stalls: Stalls::default(),
             unfit_since: None,
@@ -333,6 +341,7 @@ impl Table {
     fn election_begins(&mut self, now: LeaseInstant) {
         self.elections = self.elections.saturating_add(1);
         self.newest_election_at = Some(now);
+        self.jitter = self.random.random();
     }
 
     /// Notes that a peer has accepted a heartbeat of this leader, which was sent at `sent_at`.
@@ -381,8 +390,10 @@ impl Table {
     /// vote. The node with the newest entry campaigns first, because others might not be elected. An entry of
     /// a later term is newer, even if the log is shorter. Ties are broken in this order: a working disk and
     /// no recent failure as the leader; being the named successor; the most reachable nodes; the lowest id.
-    /// If the first node is not elected in time, the next one campaigns. All nodes see the same elections, so
-    /// two of them rarely campaign at the same time.
+    /// If the first node is not elected in time, the next one campaigns.
+    ///
+    /// Nodes with different links or memberships may disagree about this order. So after three failed
+    /// elections the timeout is random (Raft, 5.2): any node can be first, and a better one is more often.
     pub(super) fn should_campaign(&mut self, last: Option<Position>, now: LeaseInstant) -> bool {
         let preferred = self.preferred.filter(|(_, until)| now < *until).map(|(successor, _)| successor);
         let rank = |last, is_unfit: bool, hears: usize, id| {
@@ -413,11 +424,13 @@ impl Table {
         let timeout = ELECTION_LEASES * self.timeouts.leader_lease();
         let turn = match self.newest_election_at {
             None => *self.electable_since.get_or_insert(now) + timeout * better,
-            Some(newest_election_at) => {
-                let doublings = self.elections.saturating_sub(1) / 2;
-                let timeout = timeout * (1 << doublings.min(DOUBLINGS_MAX));
-                newest_election_at + timeout * (better + 1)
-            }
+            Some(newest_election_at) => match self.elections.saturating_sub(1) / 2 {
+                0 => newest_election_at + timeout * (better + 1),
+                doublings => {
+                    let timeout = timeout * (1 << doublings.min(DOUBLINGS_MAX));
+                    newest_election_at + timeout + (timeout * (better + 1)).mul_f64(self.jitter)
+                }
+            },
         };
         let is_due = now >= turn;
         if is_due {
@@ -638,30 +651,34 @@ mod tests {
     }
 
     #[test]
-    fn two_nodes_do_not_keep_standing_at_the_same_time() {
-        // Each vote arrives late, so that both nodes campaign at first.
-        const LATE: u64 = 150;
-        let (mut first, start) = table(1, 3);
-        let (mut second, _) = table(2, 3);
-        let (mut term, mut stood) = (5, Vec::new());
-        for millis in 0..10_000 {
-            let now = start + ms(millis);
-            for (id, table, other) in [(1, &mut first, 2), (2, &mut second, 1)] {
-                receives(table, other, voter(7), now);
-                if table.should_campaign(entry(7), now) {
-                    term += 1;
-                    assert!(table.may_vote(term, now));
-                    stood.push((millis, id, term));
+    fn each_node_gets_an_undisturbed_election_whatever_the_nodes_know_of_each_other() {
+        const LATENCY_MS: u64 = 150;
+        // For nodes 1 and 2: the newest entry that it assumes the other to have. Both have entry 7.
+        for (assumed, what) in [([7, 7], "same order"), ([6, 6], "each is first"), ([8, 8], "each is last")] {
+            let ((first, start), (second, _)) = (table(1, 3), table(2, 3));
+            let (mut tables, mut campaigns) = ([first, second], Vec::<(u64, u64, u64)>::new());
+            for millis in (0..120_000).step_by(10) {
+                let now = start + ms(millis);
+                for (table, assumed) in tables.iter_mut().zip(assumed) {
+                    receives(table, 3 - table.id, voter(assumed), now);
+                    for (.., term) in campaigns.iter().filter(|(at, ..)| at + LATENCY_MS == millis) {
+                        assert!(table.may_vote(*term, now));
+                    }
+                    if table.should_campaign(entry(7), now) {
+                        let term = table.term_min.expect("a term") + 1;
+                        assert!(table.may_vote(term, now));
+                        campaigns.push((millis, table.id, term));
+                    }
                 }
             }
-            for (_, id, term) in stood.iter().filter(|(at, ..)| at + LATE == millis) {
-                let other = if *id == 1 { &mut second } else { &mut first };
-                assert!(other.may_vote(*term, now));
-            }
+            let is_undisturbed = |three: &&[(u64, u64, u64)]| {
+                three.windows(2).all(|pair| pair[0].0 + 2 * LATENCY_MS < pair[1].0)
+            };
+            let undisturbed: Vec<_> = campaigns.windows(3).filter(is_undisturbed).map(|it| it[1]).collect();
+            let candidates: BTreeSet<_> = undisturbed.iter().map(|(_, id, _)| *id).collect();
+            assert_eq!(candidates, [1, 2].into(), "{what}: {campaigns:?}");
+            assert!(undisturbed[0].0 < 10_000, "{what}: {campaigns:?}");
         }
-        assert!((5..=15).contains(&stood.len()), "{} elections in 10 s", stood.len());
-        let undisturbed = stood.windows(2).filter(|pair| pair[0].0 + 2 * LATE < pair[1].0);
-        assert!(undisturbed.count() >= 4, "some elections last long enough: {stood:?}");
     }
 
     #[test]
