@@ -12,6 +12,8 @@ mod rows;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use proto::pb::ops::v1::{
     Failover, FailoverCause as Cause, FailoverOpen, FailoverStepKind as StepKind, Sample,
 };
@@ -23,7 +25,7 @@ use statedb::{
 };
 
 pub use self::failover::{OpenResult, opens_of};
-use self::failover::{described, note_step, note_transition, summary};
+use self::failover::{described, is_complete, note_step, note_transition, summary};
 use self::rows::Rows;
 
 /// How many failovers are retained: enough for some months, if every node is updated weekly.
@@ -85,7 +87,7 @@ pub enum FailoverProgress {
     Began(Cause),
     /// The open of the command's transition with this index was reclaimed or closed.
     Resolved(usize, OpenResult),
-    /// No open of this failover waits any more.
+    /// All opens of this failover are reclaimed or closed.
     Completed(Box<Failover>),
 }
 
@@ -186,13 +188,17 @@ impl ReplicatedHistory {
         }
         self.note_service(input.lost_clients.map(|_| input.index), state.has_service());
         self.note_sample(input.command, state);
+        let mut advanced = BTreeSet::new();
         for (index, transition) in input.transitions.iter().enumerate() {
             self.note_loss(transition);
-            if let Some((result, completed)) = self.note_in_failover(transition) {
+            if let Some((id, result)) = self.note_in_failover(transition) {
                 progress.push(FailoverProgress::Resolved(index, result));
-                progress.extend(completed.map(FailoverProgress::Completed));
+                advanced.insert(id);
             }
         }
+        let advanced = advanced.into_iter().filter_map(|id| self.failovers.get(id));
+        let completed = advanced.filter(|failover| is_complete(failover, state));
+        progress.extend(completed.map(|failover| FailoverProgress::Completed(Box::new(summary(failover)))));
         match input.command {
             Command::Observe(observation) => self.note_observation(observation),
             Command::RegisterNode { node, .. } => self.note_registration(*node),
@@ -271,9 +277,9 @@ impl ReplicatedHistory {
         }
     }
 
-    /// Adds a transition to its failover, if it has one. Returns the result for the open unless it waits now,
-    /// and the failover if this completes it.
-    fn note_in_failover(&mut self, transition: &Transition) -> Option<(OpenResult, Option<Box<Failover>>)> {
+    /// Adds a transition to its failover, if it has one. Returns the failover's id and the result for the
+    /// open, unless the open waits now.
+    fn note_in_failover(&mut self, transition: &Transition) -> Option<(u64, OpenResult)> {
         let from = match transition.kind {
             TransitionKind::Orphaned { from }
             | TransitionKind::Disconnected { from }
@@ -294,7 +300,7 @@ impl ReplicatedHistory {
             self.waiting.entry(transition.open.0 % WAITING_ROWS).failovers.insert(transition.open.0, id);
             return None;
         };
-        Some((result, (from.is_none() && failover.waiting == 0).then(|| Box::new(summary(failover)))))
+        Some((id, result))
     }
 
     /// Returns the failover in which the open was waiting, if any.

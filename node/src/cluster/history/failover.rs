@@ -2,7 +2,7 @@
 
 use proto::pb::events::v1 as events;
 use proto::pb::ops::v1::{Failover, FailoverOpen, FailoverStep as Step, FailoverStepKind as StepKind};
-use statedb::{CloseReason, Loss, NodeId, Transition, TransitionKind};
+use statedb::{CloseReason, Loss, NodeId, State, Transition, TransitionKind};
 
 /// How many opens are retained per failover.
 pub(super) const OPENS_MAX: usize = 256;
@@ -54,6 +54,12 @@ impl OpenResult {
 pub fn opens_of(failover: &Failover) -> u64 {
     let Failover { waiting, reclaimed, expired, purged, refused, not_durable, .. } = *failover;
     [waiting, reclaimed, expired, purged, refused, not_durable].into_iter().fold(0, u64::saturating_add)
+}
+
+/// Whether all opens are reclaimed or closed. They join the failover in batches, so `waiting` lacks those
+/// that the SMB service still has.
+pub(super) fn is_complete(failover: &Failover, state: &State) -> bool {
+    failover.waiting == 0 && failover.died.is_none_or(|died| state.open_counts(died.into()).is_empty())
 }
 
 /// The failover without its opens, and with its steps in time order.

@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use proto::pb::events::v1 as events;
-use statedb::{CloseReason, Incarnation, Limits, Millis, ShareName, Sid, Subject, fixtures};
+use statedb::{CloseReason, Incarnation, Limits, Millis, Oplock, Request, ShareName, Sid, Subject, fixtures};
 
 use super::failover::OPENS_MAX;
 use super::*;
@@ -132,6 +132,25 @@ fn a_failover_is_known_from_the_last_sign_of_life_to_the_last_handle() {
     let reason = |open| node.history.loss_of(DurableFileId(open)).map(FailoverOpen::reason);
     assert_eq!([2, 3].map(reason), [None, Some(events::CloseReason::Expired)]);
     assert_eq!(node.history.waiting, Rows::default());
+}
+
+#[test]
+fn a_failover_is_complete_only_after_its_last_batch() {
+    let (mut server, mut history) = (fixtures::OneServer::new(), ReplicatedHistory::default());
+    server.ask(Request::Create(Box::new(fixtures::create(1, Oplock::None))));
+    let from = fixtures::OWNER;
+    history.begin(7, from, Cause::Ended, None);
+    let mut completions = |kinds: &[TransitionKind], state: &State| {
+        let subject = Subject::from(&fixtures::description(1));
+        let transition = |&kind| Transition { open: fixtures::ID, kind, subject: subject.clone() };
+        let transitions: &Vec<_> = &kinds.iter().map(transition).collect();
+        let input =
+            Input { index: 8, unix_ms: 0, command: &Command::ExpireOpens, lost_clients: None, transitions };
+        history.apply(&input, state).iter().filter(|it| matches!(it, FailoverProgress::Completed(_))).count()
+    };
+    assert_eq!(completions(&[TransitionKind::Orphaned { from }, reclaimed(1)], &server.state), 0);
+    let not_durable = TransitionKind::Closed { reason: None, loss: Loss::SmbService(from) };
+    assert_eq!(completions(&[not_durable; 2], &State::new(Limits::DEFAULT)), 1);
 }
 
 #[test]
