@@ -327,6 +327,8 @@ impl Cluster {
         // It does not acknowledge early, so it knows that its log is complete.
         let trusts_its_log = self.has_fewer_voters(&node.log) || self.has(Flaw::TrustsItsDisk);
         node.log = node.log.first(synced);
+        // What has survived is on the disk, so another crash cannot lose it.
+        node.synced = synced;
         if self.has(Flaw::VotesAgain) {
             node.voted_in = node.log.last_term();
         }
