@@ -693,9 +693,10 @@ impl Chaos {
 }
 
 /// Whether all clients have their opens, the `evicted` ones through a connection that they made after `at`.
+/// The late clients keep leaving, so only [`Phase::Gather`] waits for their opens.
 fn has_come_back(states: &[ClientState], at: Instant, evicted: &[usize]) -> bool {
     let has_come_anew = |client: &usize| states[*client].connected.as_ref().is_some_and(|now| now.at > at);
-    states.iter().all(|state| state.settled) && evicted.iter().all(has_come_anew)
+    states.iter().all(|state| state.settled || state.comes_late) && evicted.iter().all(has_come_anew)
 }
 
 /// Puts all changes so far on stable storage, if a power cut may come. No client may be at work.
