@@ -132,7 +132,11 @@ impl Incarnation {
             ShimRequest::EnterShare { tree_id, root } => {
                 return Ok(self.enter_share(TreeConnect { process, tree_id }, &root).await?);
             }
-            ShimRequest::Relaxed(tree_id) => self.gate.note_relaxed(TreeConnect { process, tree_id }),
+            ShimRequest::Relaxed(tree_id) => {
+                if !self.gate.note_relaxed(TreeConnect { process, tree_id }) {
+                    return Ok(Reply::Skip);
+                }
+            }
             ShimRequest::LeaveShare(tree_id) => self.gate.leave(&TreeConnect { process, tree_id }).await?,
             ShimRequest::WriteThrough(record, stored) => {
                 return Ok(self.ctdb.write_through(record, stored).await);

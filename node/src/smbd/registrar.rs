@@ -390,8 +390,9 @@ impl Registrar {
             _ => {}
         }
         self.follow_version(hello);
-        if let Some(journal) = Journal::of(&self.smbd).filter(|_| !reattaches) {
-            journal.clear();
+        if !reattaches {
+            Journal::of(&self.smbd).iter().for_each(Journal::clear);
+            Journal::of_relaxed(&self.smbd).clear();
         }
         let tree_connects = match reattaches {
             true => self.earlier_tree_connects(hello.main_process).await,

@@ -1,6 +1,7 @@
 //! The SMB service of this node: prepares the run directory, starts the tasks, and accepts the processes of
 //! `smbd`.
 
+use std::collections::BTreeSet;
 use std::collections::HashSet;
 use std::fs::File;
 use std::io;
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use frame::{PageWriter, Reply, TdbError};
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
-use statedb::{DurableFileId, Owner, State};
+use statedb::{DurableFileId, Owner, ShareName, State};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -29,6 +30,7 @@ use super::mode::{Route, Switch};
 use super::orphans::databases::with_databases;
 use super::processes::is_ending;
 use super::registrar::Registrar;
+use super::tree_connects::Journal;
 use super::tree_connects::mounts::MountTable;
 use super::{admission, departed_addresses, probes, startup, storage, strangers, unprotected};
 use crate::steering::public_addresses::OwnAddresses;
@@ -64,6 +66,8 @@ pub(crate) struct SmbService {
     config: SambaConfig,
     /// See [`Self::strangers`].
     strangers: Arc<HealthWarning>,
+    /// The shares that had `relaxed` tree connects when the previous sidecar ended.
+    earlier_relaxed: BTreeSet<ShareName>,
     /// Locked as long as this service exists: a second sidecar must not write to the same page.
     _run_dir_lock: File,
 }
@@ -108,6 +112,9 @@ impl SmbService {
         let run_dir_lock = lock_run_dir(&samba.run_dir)?;
         let key_filter = Arc::new(open_page(&samba.run_dir, &context)?);
         let mounts = os::run_blocking(MountTable::read).await.map_err(SmbServiceError::Mounts)?;
+        // If this fails, the registrar reports it, and refuses the running `smbd`.
+        let journal = Journal::of_relaxed(&smbd);
+        let earlier_relaxed = os::run_blocking(move || journal.entries()).await.unwrap_or_default();
         let (registrar, reconciler) = Registrar::new(context, smbd, Arc::clone(&key_filter), mounts);
         // The reconciler is subscribed already, so it learns of every later change.
         let opens = registrar.context.replica.read(State::copy_opens);
@@ -119,6 +126,7 @@ impl SmbService {
             emptied_for: Arc::default(),
             config: samba.clone(),
             strangers: Arc::default(),
+            earlier_relaxed: earlier_relaxed.into_values().collect(),
             _run_dir_lock: run_dir_lock,
         };
         Ok((Arc::new(service), listener))
@@ -237,8 +245,13 @@ impl SmbService {
 
     /// The protected shares that acknowledge changes before they are on stable storage.
     pub(crate) fn relaxed_shares(&self) -> Vec<String> {
-        let in_use = self.registrar.running().map(|running| running.gate.relaxed_shares());
-        self.registrar.smbd.shares.relaxed(&in_use.unwrap_or_default())
+        let Registrar { context, smbd, .. } = &*self.registrar;
+        smbd.shares.relaxed(&match self.registrar.running() {
+            Some(running) => running.gate.relaxed_shares(),
+            // `smbd` serves under the previous sidecar's lease until it connects to this one.
+            None if context.lease.owner().borrow().is_some() => self.earlier_relaxed.clone(),
+            None => BTreeSet::new(),
+        })
     }
 
     /// The [`drained_at`](statedb::Node::drained_at) of the drain that is complete on this node: all clients

@@ -162,7 +162,7 @@ impl Shares {
             |section: &&ShareSection| section.is_relaxed && !self.is_named_unprotected(&section.name);
         let configured = config.shares.iter().filter(is_wanted).map(|section| &section.name);
         let is_configured = |share: &ShareName| config.section_of(share).is_some_and(|it| is_wanted(&it));
-        let others = in_use.iter().take(IN_USE_MAX).filter(|share| !is_configured(share));
+        let others = in_use.iter().filter(|share| !is_configured(share)).take(IN_USE_MAX);
         configured.chain(others).map(ToString::to_string).collect()
     }
 

@@ -42,15 +42,32 @@ impl TreeConnects {
     ///
     /// # Errors
     ///
-    /// If the database cannot be read.
+    /// If the database or a journal cannot be read.
     pub(crate) fn read(
         smbd: &SmbdSetup,
         main_process: u32,
         served: &BTreeSet<ShareName>,
     ) -> anyhow::Result<Self> {
-        if let Some(journal) = Journal::of(smbd) {
-            return Ok(journal.read(main_process, served)?);
+        let mut this = match Journal::of(smbd) {
+            Some(journal) => journal.read(main_process, served)?,
+            None => Self::from_records(smbd, main_process, served)?,
+        };
+        let relaxed = Journal::of_relaxed(smbd);
+        for connect in relaxed.entries()?.into_keys() {
+            if this.shares.contains_key(&connect) {
+                this.relaxed.insert(connect);
+            } else {
+                relaxed.remove(connect);
+            }
         }
+        Ok(this)
+    }
+
+    fn from_records(
+        smbd: &SmbdSetup,
+        main_process: u32,
+        served: &BTreeSet<ShareName>,
+    ) -> anyhow::Result<Self> {
         let (mut this, mut lives, mut is_protected) = (Self::default(), BTreeMap::new(), BTreeMap::new());
         for record in samba::tree_connects::read(&smbd.libtdb, &smbd.topology.0, smbd.layout()?)? {
             let share = ShareName::new(&record.share_name);
@@ -97,12 +114,6 @@ impl TreeConnects {
         self.shares.get(connect)
     }
 
-    fn note_relaxed(&mut self, connect: TreeConnect) {
-        if self.shares.contains_key(&connect) {
-            self.relaxed.insert(connect);
-        }
-    }
-
     fn relaxed_shares(&self) -> BTreeSet<ShareName> {
         self.relaxed.iter().filter_map(|connect| self.share_of(connect)).cloned().collect()
     }
@@ -128,15 +139,20 @@ impl TreeConnects {
     }
 }
 
-/// The tree connects of a Samba whose records are unknown, for a restarted sidecar. It is a directory in the
+/// A set of tree connects that a restarted sidecar cannot read from Samba's records. It is a directory in the
 /// run directory. Each tree connect has a file `PROCESS.TREE_ID`, which contains the name of its share.
 #[derive(Debug)]
 pub(crate) struct Journal(PathBuf);
 
 impl Journal {
-    /// `None` if the tree connects can be read from Samba's records.
+    /// All tree connects. `None` if the layout of Samba's records is known.
     pub(crate) fn of(smbd: &SmbdSetup) -> Option<Self> {
         smbd.layout().is_err().then(|| Self(smbd.run_dir.join(frame::PRIVATE_DIR).join("tree_connects")))
+    }
+
+    /// The tree connects without write-through.
+    pub(crate) fn of_relaxed(smbd: &SmbdSetup) -> Self {
+        Self(smbd.run_dir.join(frame::PRIVATE_DIR).join("relaxed"))
     }
 
     /// Removes the files of an earlier `smbd`.
@@ -160,24 +176,37 @@ impl Journal {
 
     /// Fails if this node serves shares but the directory is gone, because the shares may have clients.
     fn read(&self, main_process: u32, served: &BTreeSet<ShareName>) -> io::Result<TreeConnects> {
-        let mut connects = TreeConnects::default();
-        if served.is_empty() {
-            fs::create_dir_all(&self.0)?;
+        if !served.is_empty() {
+            fs::metadata(&self.0)?;
         }
-        let named = |name: &str| {
-            let (process, tree_id) = name.split_once('.')?;
-            Some(TreeConnect { process: process.parse().ok()?, tree_id: tree_id.parse().ok()? })
-        };
-        for file in fs::read_dir(&self.0)? {
-            let Some(connect) = file?.file_name().to_str().and_then(named) else { continue };
+        let mut connects = TreeConnects::default();
+        for (connect, share) in self.entries()? {
             match descends_from(connect.process, main_process) {
-                true => {
-                    connects.insert(connect, &ShareName::new(&fs::read_to_string(self.path_of(connect))?))
-                }
+                true => connects.insert(connect, &share),
                 false => self.remove(connect),
             }
         }
         Ok(connects)
+    }
+
+    /// The tree connects with their shares, including those that ended while no sidecar was running. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// If the directory exists, but cannot be read.
+    pub(crate) fn entries(&self) -> io::Result<BTreeMap<TreeConnect, ShareName>> {
+        let named = |name: &str| {
+            let (process, tree_id) = name.split_once('.')?;
+            Some(TreeConnect { process: process.parse().ok()?, tree_id: tree_id.parse().ok()? })
+        };
+        let mut entries = BTreeMap::new();
+        if fs::exists(&self.0)? {
+            for file in fs::read_dir(&self.0)? {
+                let Some(connect) = file?.file_name().to_str().and_then(named) else { continue };
+                entries.insert(connect, ShareName::new(&fs::read_to_string(self.path_of(connect))?));
+            }
+        }
+        Ok(entries)
     }
 }
 

@@ -157,7 +157,8 @@ pub enum Request {
         follows_wide_links: bool,
     },
     /// Reports that a tree connect has `holdfast:durability = relaxed`. It keeps that mode, whatever
-    /// `smb.conf` says later. Sent before its first CREATE, and again on each new connection.
+    /// `smb.conf` says later. Sent before its first CREATE. Unless the reply is [`Reply::Proceed`], the tree
+    /// connect is `strict`.
     Relaxed {
         /// The TreeId.
         tree_id: u32,

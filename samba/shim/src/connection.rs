@@ -198,11 +198,6 @@ pub(crate) fn begin() {
     let _ = hello.encode(HELLO_ID, &mut connection.hello);
 }
 
-/// A number that changes with each new connection, which may lead to a restarted sidecar.
-pub(crate) fn generation() -> u32 {
-    CONNECTED.times()
-}
-
 /// Signalled whenever the fence thread has connected.
 static CONNECTED: Event = Event::new();
 

@@ -78,10 +78,27 @@ async fn status_names_a_relaxed_tree_connect_whatever_smb_conf_says() {
     cluster.kill_sidecar(0).unwrap();
     cluster.start_sidecar(0).unwrap();
 
-    let is_named = |status: &StatusResponse| status.failure_tolerance > 0 && status.relaxed_shares == [SHARE];
-    assert!(!cluster.wait_until("the relaxed share", 0, is_named).await.unwrap().is_protected);
+    let status = cluster.wait_until("a spare", 0, |status| status.failure_tolerance > 0).await.unwrap();
+    assert!(!status.is_protected && status.relaxed_shares == [SHARE], "the first verdict: {status:?}");
+    client.open("after").await;
+    let status = cluster.status(0).await.unwrap();
+    assert_eq!(status.relaxed_shares, [SHARE], "smbd has connected to the new sidecar");
     client.tree.session().drop_connection().await;
     cluster.wait_until("protection", 0, |status| status.is_protected).await.unwrap();
+}
+
+#[test(Samba, Long)]
+async fn a_tree_connect_is_strict_if_the_sidecar_cannot_record_it_as_relaxed() {
+    let scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let journal =
+        scene.cluster.config_file(scene.node).with_file_name("run").join(frame::PRIVATE_DIR).join("relaxed");
+    let _ = fs::remove_dir_all(&journal);
+    fs::write(journal, "no directory").unwrap();
+    let client = scene.client().await;
+    let open = client.open("file").await;
+    open.write(0, NEW).await.unwrap();
+    assert!(!is_dirty(&scene, &open));
+    assert!(scene.cluster.sidecar_log(scene.node).contains("strict instead of relaxed"));
 }
 
 #[test(Samba, Long)]

@@ -502,7 +502,7 @@ impl Gate {
     /// Handles a tree disconnect. While this node is drained, its shares are released when the processes of
     /// their clients have exited (`smbd::drain`).
     pub(crate) async fn leave(&self, connect: &TreeConnect) -> Result<(), RequestError> {
-        self.journal.iter().for_each(|journal| journal.remove(*connect));
+        self.remove_from_journals(*connect);
         let left = self.tree_connects().remove(connect);
         if self.is_drained() {
             self.has_left_shares.send_replace(true);
@@ -513,9 +513,7 @@ impl Gate {
 
     /// Ends all tree connects of a process that has exited.
     pub(crate) async fn leave_all(&self, process: u32) -> Result<(), RequestError> {
-        if let Some(journal) = &self.journal {
-            self.tree_connects().of_process(process).for_each(|(connect, _)| journal.remove(*connect));
-        }
+        self.tree_connects().of_process(process).for_each(|(connect, _)| self.remove_from_journals(*connect));
         let left = self.tree_connects().remove_all(process);
         if self.is_drained() {
             self.has_left_shares.send_replace(true);
@@ -551,9 +549,22 @@ impl Gate {
         self.tree_connects().share_of(connect).cloned()
     }
 
-    /// Notes that a tree connect has no write-through. Ignores one that was not admitted.
-    pub(crate) fn note_relaxed(&self, connect: TreeConnect) {
-        self.tree_connects().note_relaxed(connect);
+    /// Records that a tree connect has no write-through. Returns false if that is not possible. The tree
+    /// connect must then use write-through, because the verdict assumes it.
+    pub(crate) fn note_relaxed(&self, connect: TreeConnect) -> bool {
+        let mut tree_connects = self.tree_connects();
+        let Some(share) = tree_connects.share_of(&connect) else { return false };
+        if let Err(error) = Journal::of_relaxed(&self.smbd).add(connect, share) {
+            warn!(%share, %error, run_dir = %self.smbd.run_dir.display(), "a tree connect is strict instead of relaxed: cannot record it in the run directory");
+            return false;
+        }
+        tree_connects.relaxed.insert(connect);
+        true
+    }
+
+    fn remove_from_journals(&self, connect: TreeConnect) {
+        self.journal.iter().for_each(|journal| journal.remove(connect));
+        Journal::of_relaxed(&self.smbd).remove(connect);
     }
 
     /// The shares that have tree connects without write-through.

@@ -64,16 +64,13 @@ struct TreeConnect {
     /// The incarnation under which the sidecar learned of this tree connect. `None` if this process was
     /// passive.
     known_to: Cell<Option<u64>>,
-    /// The [`connection::generation`] in which the sidecar learned that this tree connect is relaxed.
-    reported_in: Cell<Option<u32>>,
 }
 
 impl TreeConnect {
     fn new(conn: Conn, share: &CStr) -> Self {
         let (tree_id, share) = (conn.tree_id(), share.to_bytes().into());
         TREE_CONNECTS.with(|all| all.borrow_mut().insert(tree_id, conn));
-        let (known_to, reported_in) = Default::default();
-        Self { tree_id, share, gate: Cell::new(Gate::Unprotected), known_to, reported_in }
+        Self { tree_id, share, gate: Cell::new(Gate::Unprotected), known_to: Cell::default() }
     }
 
     /// Tells the sidecar of the tree connect, and waits for the storage.
@@ -87,20 +84,7 @@ impl TreeConnect {
             refusal => return Err(Unavailable::of(refusal.as_ref())),
         });
         self.known_to.set(fence::incarnation().filter(|_| !was_passive));
-        self.reported_in.set(None);
         Ok(())
-    }
-
-    /// Tells the sidecar if this tree connect is relaxed, unless it knows. No record of Samba has the mode.
-    fn report_durability(&self) {
-        let generation = Some(connection::generation());
-        if matches!(self.gate.get(), Gate::Entered(share) if share.is_relaxed)
-            && self.reported_in.get() != generation
-            && connection::ask(&Request::Relaxed { tree_id: self.tree_id }, Vec::new())
-                == Some(Reply::Proceed)
-        {
-            self.reported_in.set(generation);
-        }
     }
 
     /// Whether the tree connect has yet to be reported to the sidecar under the current incarnation.
@@ -197,10 +181,9 @@ fn tree_connect_of<'a>(conn: Conn) -> Option<&'a TreeConnect> {
 }
 
 /// Passes the gate again for each tree connect that the current incarnation does not know. Runs on a timer,
-/// so that it also covers idle clients. A restarted sidecar learns here which tree connects are relaxed.
+/// so that it also covers idle clients.
 fn poll_mode() {
     let all = TREE_CONNECTS.with(|all| all.borrow().clone());
-    all.values().filter_map(|conn| tree_connect_of(*conn)).for_each(TreeConnect::report_durability);
     let mut unknown =
         all.into_iter().filter(|(_, conn)| tree_connect_of(*conn).is_some_and(TreeConnect::is_unknown));
     if unknown.any(|(_, conn)| entered(conn).is_err()) {
@@ -310,12 +293,10 @@ fn enter(conn: Conn, gate: &Cell<Gate>, directory: &CStr) -> Result<Protected, U
         }
     };
     // An unknown value counts as `strict`, which is safe. `holdfast status` reports such a value.
-    let is_relaxed = conn.option(c"durability").to_bytes().eq_ignore_ascii_case(b"relaxed");
+    let is_relaxed = conn.option(c"durability").to_bytes().eq_ignore_ascii_case(b"relaxed")
+        && connection::ask(&Request::Relaxed { tree_id: conn.tree_id() }, Vec::new()) == Some(Reply::Proceed);
     let share = Protected { is_relaxed, root_device, grants_durable_handles };
     gate.set(Gate::Entered(share));
-    if let Some(connect) = tree_connect_of(conn) {
-        connect.report_durability();
-    }
     Ok(share)
 }
 
