@@ -465,10 +465,7 @@ impl Chaos {
         }
         let (at, evicted) = injected;
         self.all("all clients back", |states| has_come_back(states, at, &evicted)).await;
-        self.say(format!(
-            "             all are back after {:.3} s, also those that stay away on purpose",
-            at.elapsed().as_secs_f64()
-        ));
+        self.say(format!("             all are back after {:.3} s", at.elapsed().as_secs_f64()));
         Ok(())
     }
 

@@ -1,8 +1,10 @@
 //! The record of one failover: its steps, and what has become of its opens.
 
 use proto::pb::events::v1 as events;
-use proto::pb::ops::v1::{Failover, FailoverOpen, FailoverStep as Step, FailoverStepKind as StepKind};
-use statedb::{CloseReason, Loss, NodeId, State, Transition, TransitionKind};
+use proto::pb::ops::v1::{
+    Failover, FailoverCause, FailoverOpen, FailoverStep as Step, FailoverStepKind as StepKind,
+};
+use statedb::{CloseReason, Loss, NodeId, Owner, State, Transition, TransitionKind};
 
 /// How many opens are retained per failover.
 pub(super) const OPENS_MAX: usize = 256;
@@ -59,7 +61,10 @@ pub fn opens_of(failover: &Failover) -> u64 {
 /// Whether all opens are reclaimed or closed. They join the failover in batches, so `waiting` lacks those
 /// that the SMB service still has.
 pub(super) fn is_complete(failover: &Failover, state: &State) -> bool {
-    failover.waiting == 0 && failover.died.is_none_or(|died| state.open_counts(died.into()).is_empty())
+    let died = Owner::from(failover.died.unwrap_or_default());
+    let is_undrained = failover.cause() == FailoverCause::Drained
+        && state.node(died.node).is_none_or(|node| node.drained_at.is_none());
+    failover.waiting == 0 && (is_undrained || state.open_counts(died).is_empty())
 }
 
 /// The failover without its opens, and with its steps in time order.
