@@ -6,13 +6,13 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use frame::{PageWriter, Reply, TdbError};
 use samba::databases::{LocalDatabases, NonDurableOpen, PlaceError};
-use statedb::{DurableFileId, Owner, ShareName, State};
+use statedb::{DurableFileId, NodeState, Owner, ShareName, State};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -66,8 +66,8 @@ pub(crate) struct SmbService {
     config: SambaConfig,
     /// See [`Self::strangers`].
     strangers: Arc<HealthWarning>,
-    /// The shares that had `relaxed` tree connects when the previous sidecar ended.
-    earlier_relaxed: BTreeSet<ShareName>,
+    /// The shares that had `relaxed` clients when the previous sidecar ended. Empty once `smbd` is connected.
+    earlier_relaxed: Mutex<BTreeSet<ShareName>>,
     /// Locked as long as this service exists: a second sidecar must not write to the same page.
     _run_dir_lock: File,
 }
@@ -112,9 +112,12 @@ impl SmbService {
         let run_dir_lock = lock_run_dir(&samba.run_dir)?;
         let key_filter = Arc::new(open_page(&samba.run_dir, &context)?);
         let mounts = os::run_blocking(MountTable::read).await.map_err(SmbServiceError::Mounts)?;
-        // If this fails, the registrar reports it, and refuses the running `smbd`.
         let journal = Journal::of_relaxed(&smbd);
-        let earlier_relaxed = os::run_blocking(move || journal.entries()).await.unwrap_or_default();
+        let relaxed = match os::run_blocking(move || journal.entries()).await {
+            Ok(entries) => entries.into_values().collect(),
+            // `TreeConnects::read` reports the error.
+            Err(_) => smbd.shares.config().shares.iter().map(|section| section.name.clone()).collect(),
+        };
         let (registrar, reconciler) = Registrar::new(context, smbd, Arc::clone(&key_filter), mounts);
         // The reconciler is subscribed already, so it learns of every later change.
         let opens = registrar.context.replica.read(State::copy_opens);
@@ -126,7 +129,7 @@ impl SmbService {
             emptied_for: Arc::default(),
             config: samba.clone(),
             strangers: Arc::default(),
-            earlier_relaxed: earlier_relaxed.into_values().collect(),
+            earlier_relaxed: Mutex::new(relaxed),
             _run_dir_lock: run_dir_lock,
         };
         Ok((Arc::new(service), listener))
@@ -246,10 +249,15 @@ impl SmbService {
     /// The protected shares that acknowledge changes before they are on stable storage.
     pub(crate) fn relaxed_shares(&self) -> Vec<String> {
         let Registrar { context, smbd, .. } = &*self.registrar;
+        let node = context.replica.read(|state| state.node(context.replica.id()).map(|node| node.state));
+        let mut earlier = self.earlier_relaxed.lock().unwrap_or_else(PoisonError::into_inner);
         smbd.shares.relaxed(&match self.registrar.running() {
-            Some(running) => running.gate.relaxed_shares(),
-            // `smbd` serves under the previous sidecar's lease until it connects to this one.
-            None if context.lease.owner().borrow().is_some() => self.earlier_relaxed.clone(),
+            Some(running) => {
+                earlier.clear();
+                running.gate.relaxed_shares()
+            }
+            // `smbd` may serve before it has connected to a restarted sidecar.
+            None if node == Some(NodeState::Up) => earlier.clone(),
             None => BTreeSet::new(),
         })
     }

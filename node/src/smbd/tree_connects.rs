@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use statedb::ShareName;
+use tracing::warn;
 
 use super::admission::descends_from;
 use super::installation::SmbdSetup;
@@ -23,8 +24,9 @@ pub(crate) struct TreeConnects {
     shares: BTreeMap<TreeConnect, ShareName>,
     /// The number of tree connects to each share. There are no entries with zero.
     numbers: BTreeMap<ShareName, usize>,
-    /// Those of `shares` that have no write-through.
-    relaxed: BTreeSet<TreeConnect>,
+    /// For a process and a share: its first tree connect without write-through, until the process has left
+    /// the share. Only the first has a file in the journal, so that a client cannot fill the run directory.
+    relaxed: BTreeMap<(u32, ShareName), TreeConnect>,
 }
 
 /// A tree connect, identified by its process and its TreeId.
@@ -42,7 +44,7 @@ impl TreeConnects {
     ///
     /// # Errors
     ///
-    /// If the database or a journal cannot be read.
+    /// If the database cannot be read.
     pub(crate) fn read(
         smbd: &SmbdSetup,
         main_process: u32,
@@ -53,9 +55,14 @@ impl TreeConnects {
             None => Self::from_records(smbd, main_process, served)?,
         };
         let relaxed = Journal::of_relaxed(smbd);
-        for connect in relaxed.entries()?.into_keys() {
-            if this.shares.contains_key(&connect) {
-                this.relaxed.insert(connect);
+        let entries = relaxed.entries().unwrap_or_else(|error| {
+            warn!(%error, path = %relaxed.0.display(), "cannot read which tree connects are relaxed; all count as relaxed until their clients have left");
+            this.shares.clone()
+        });
+        for (connect, share) in entries {
+            let share = this.share_of(&connect).cloned().unwrap_or(share);
+            if this.has_entered(connect.process, &share) {
+                this.relaxed.insert((connect.process, share), connect);
             } else {
                 relaxed.remove(connect);
             }
@@ -95,7 +102,6 @@ impl TreeConnects {
     /// Removes a tree connect, and returns its share.
     pub(crate) fn remove(&mut self, connect: &TreeConnect) -> Option<ShareName> {
         let share = self.shares.remove(connect)?;
-        self.relaxed.remove(connect);
         match self.numbers.get_mut(&share) {
             Some(number) if *number > 1 => *number -= 1,
             _ => drop(self.numbers.remove(&share)),
@@ -115,7 +121,11 @@ impl TreeConnects {
     }
 
     fn relaxed_shares(&self) -> BTreeSet<ShareName> {
-        self.relaxed.iter().filter_map(|connect| self.share_of(connect)).cloned().collect()
+        self.relaxed.keys().map(|(_, share)| share.clone()).collect()
+    }
+
+    fn has_entered(&self, process: u32, share: &ShareName) -> bool {
+        self.of_process(process).any(|(_, entered)| entered == share)
     }
 
     /// Whether a share has tree connects.
@@ -150,7 +160,7 @@ impl Journal {
         smbd.layout().is_err().then(|| Self(smbd.run_dir.join(frame::PRIVATE_DIR).join("tree_connects")))
     }
 
-    /// The tree connects without write-through.
+    /// Tree connects without write-through: one for each process and share.
     pub(crate) fn of_relaxed(smbd: &SmbdSetup) -> Self {
         Self(smbd.run_dir.join(frame::PRIVATE_DIR).join("relaxed"))
     }
@@ -165,7 +175,7 @@ impl Journal {
         fs::write(self.path_of(connect), share.as_str())
     }
 
-    /// A file that cannot be removed only keeps its share at this node until the process exits.
+    /// A file that cannot be removed is ignored once its process has exited.
     fn remove(&self, connect: TreeConnect) {
         let _ = fs::remove_file(self.path_of(connect));
     }
@@ -177,7 +187,7 @@ impl Journal {
     /// Fails if this node serves shares but the directory is gone, because the shares may have clients.
     fn read(&self, main_process: u32, served: &BTreeSet<ShareName>) -> io::Result<TreeConnects> {
         if !served.is_empty() {
-            fs::metadata(&self.0)?;
+            fs::read_dir(&self.0)?;
         }
         let mut connects = TreeConnects::default();
         for (connect, share) in self.entries()? {
@@ -200,7 +210,7 @@ impl Journal {
             Some(TreeConnect { process: process.parse().ok()?, tree_id: tree_id.parse().ok()? })
         };
         let mut entries = BTreeMap::new();
-        if fs::exists(&self.0)? {
+        if self.0.is_dir() {
             for file in fs::read_dir(&self.0)? {
                 let Some(connect) = file?.file_name().to_str().and_then(named) else { continue };
                 entries.insert(connect, ShareName::new(&fs::read_to_string(self.path_of(connect))?));

@@ -89,16 +89,25 @@ async fn status_names_a_relaxed_tree_connect_whatever_smb_conf_says() {
 
 #[test(Samba, Long)]
 async fn a_tree_connect_is_strict_if_the_sidecar_cannot_record_it_as_relaxed() {
-    let scene = Scene::start(Mode::Relaxed, &samba()).await;
+    let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
     let journal =
         scene.cluster.config_file(scene.node).with_file_name("run").join(frame::PRIVATE_DIR).join("relaxed");
     let _ = fs::remove_dir_all(&journal);
-    fs::write(journal, "no directory").unwrap();
+    fs::write(&journal, "no directory").unwrap();
     let client = scene.client().await;
     let open = client.open("file").await;
     open.write(0, NEW).await.unwrap();
     assert!(!is_dirty(&scene, &open));
     assert!(scene.cluster.sidecar_log(scene.node).contains("strict instead of relaxed"));
+
+    // An unreadable journal costs no client its connection.
+    scene.cluster.kill_sidecar(scene.node).unwrap();
+    fs::remove_file(&journal).unwrap();
+    fs::create_dir_all(journal.join("1.1")).unwrap();
+    scene.cluster.start_sidecar(scene.node).unwrap();
+    client.open("after").await;
+    let is_logged = async || scene.cluster.sidecar_log(scene.node).contains("all count as relaxed");
+    eventually("a warning", is_logged).await;
 }
 
 #[test(Samba, Long)]

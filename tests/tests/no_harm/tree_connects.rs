@@ -198,7 +198,9 @@ async fn tens_of_thousands_of_tree_connects_take_no_more_space_than_in_plain_sam
 /// Samba's own records of the tree connects are in its lock directory, which is usually in `/run` too.
 async fn compare_the_space_of_tree_connects(connections: usize, of_connection: usize) {
     let mut used = Vec::new();
-    for options in (ClusterOptions { users: 2, ..options() }).plain_and_protected() {
+    // The sidecar records more of a relaxed share.
+    let relaxed = options().with_share_option("holdfast:durability", "relaxed");
+    for options in (ClusterOptions { users: 2, ..relaxed }).plain_and_protected() {
         let cluster = Cluster::start(options).await.unwrap();
         let ([greedy, other], path) = (two_users(&cluster), cluster.share(0));
         let dirs = [cluster.smbd(0).lock_dir(), configured(&cluster, 0, "run_dir")];

@@ -502,8 +502,9 @@ impl Gate {
     /// Handles a tree disconnect. While this node is drained, its shares are released when the processes of
     /// their clients have exited (`smbd::drain`).
     pub(crate) async fn leave(&self, connect: &TreeConnect) -> Result<(), RequestError> {
-        self.remove_from_journals(*connect);
+        self.journal.iter().for_each(|journal| journal.remove(*connect));
         let left = self.tree_connects().remove(connect);
+        left.iter().for_each(|share| self.forget_relaxed(connect.process, share));
         if self.is_drained() {
             self.has_left_shares.send_replace(true);
             return Ok(());
@@ -513,8 +514,11 @@ impl Gate {
 
     /// Ends all tree connects of a process that has exited.
     pub(crate) async fn leave_all(&self, process: u32) -> Result<(), RequestError> {
-        self.tree_connects().of_process(process).for_each(|(connect, _)| self.remove_from_journals(*connect));
+        if let Some(journal) = &self.journal {
+            self.tree_connects().of_process(process).for_each(|(connect, _)| journal.remove(*connect));
+        }
         let left = self.tree_connects().remove_all(process);
+        left.iter().for_each(|share| self.forget_relaxed(process, share));
         if self.is_drained() {
             self.has_left_shares.send_replace(true);
             return Ok(());
@@ -554,17 +558,29 @@ impl Gate {
     pub(crate) fn note_relaxed(&self, connect: TreeConnect) -> bool {
         let mut tree_connects = self.tree_connects();
         let Some(share) = tree_connects.share_of(&connect) else { return false };
-        if let Err(error) = Journal::of_relaxed(&self.smbd).add(connect, share) {
+        let key = (connect.process, share.clone());
+        if tree_connects.relaxed.contains_key(&key) {
+            return true;
+        }
+        let journal = Journal::of_relaxed(&self.smbd);
+        if let Err(error) = journal.add(connect, share) {
+            journal.remove(connect);
             warn!(%share, %error, run_dir = %self.smbd.run_dir.display(), "a tree connect is strict instead of relaxed: cannot record it in the run directory");
             return false;
         }
-        tree_connects.relaxed.insert(connect);
+        tree_connects.relaxed.insert(key, connect);
         true
     }
 
-    fn remove_from_journals(&self, connect: TreeConnect) {
-        self.journal.iter().for_each(|journal| journal.remove(connect));
-        Journal::of_relaxed(&self.smbd).remove(connect);
+    /// Undoes [`Self::note_relaxed`] if a process has no tree connect to a share any more.
+    fn forget_relaxed(&self, process: u32, share: &ShareName) {
+        let (mut tree_connects, key) = (self.tree_connects(), (process, share.clone()));
+        if let Some(&first) = tree_connects.relaxed.get(&key)
+            && !tree_connects.has_entered(process, share)
+        {
+            tree_connects.relaxed.remove(&key);
+            Journal::of_relaxed(&self.smbd).remove(first);
+        }
     }
 
     /// The shares that have tree connects without write-through.
