@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
@@ -39,12 +40,23 @@ pub struct Space {
     pub wanted: u64,
 }
 
-/// A guard that keeps [`refill`] from taking back the space that a store is about to use.
+/// The bytes that all current [`Room`]s were asked for. The stores write on separate threads, and must not
+/// count on the same free space.
+static CLAIMED: Mutex<u64> = Mutex::new(0);
+
+/// A guard that keeps [`refill`] and the other store from taking the space that a store is about to use.
 #[derive(Debug)]
 pub(super) struct Room {
     _locked: Option<File>,
+    claimed: u64,
     /// The bytes that the store can use.
     pub(super) bytes: u64,
+}
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        *CLAIMED.lock().unwrap_or_else(PoisonError::into_inner) -= self.claimed;
+    }
 }
 
 /// Creates the reserve of a data directory, or grows it back to its target size as far as space allows.
@@ -86,15 +98,18 @@ pub(super) fn available(dir: &Path, kept: Option<u64>) -> u64 {
 /// Frees space for a write of `bytes` bytes to the store in `dir`, by shrinking the reserve if necessary.
 pub(super) fn make_room(dir: &Path, bytes: u64) -> Room {
     let locked = open_beside(dir).filter(|file| file.lock_shared().is_ok());
+    let mut claimed = CLAIMED.lock().unwrap_or_else(PoisonError::into_inner);
+    *claimed += bytes;
     let free = free_in(dir);
+    let missing = claimed.saturating_sub(free);
     let release = |file: &File| {
         let len = file.metadata().ok()?.len();
-        let released = len.min(bytes - free);
+        let released = len.min(missing);
         file.set_len(len - released).ok().map(|()| released)
     };
     // Add the released bytes instead of calling statvfs again, which omits the blocks reserved for root.
-    let released = locked.as_ref().filter(|_| free < bytes).and_then(release).unwrap_or(0);
-    Room { _locked: locked, bytes: free.saturating_add(released) }
+    let released = locked.as_ref().filter(|_| missing > 0).and_then(release).unwrap_or(0);
+    Room { _locked: locked, claimed: bytes, bytes: free.saturating_add(released) }
 }
 
 /// Allocates the first `len` bytes of a file of the store in `dir`, without changing its size. Appends up to
@@ -130,4 +145,26 @@ fn open_beside(dir: &Path) -> Option<File> {
 /// The free bytes in `dir`. `u64::MAX` if unknown: the directory is not created yet, or the write will fail.
 fn free_in(dir: &Path) -> u64 {
     statvfs(dir).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_stores_do_not_count_on_the_same_free_space() {
+        let data_dir = tempfile::tempdir().expect("a directory");
+        let dir = data_dir.path().join("store");
+        std::fs::create_dir(&dir).expect("a directory");
+        let reserve = File::create(data_dir.path().join(FILE)).expect("a file");
+        reserve.set_len(MIB).expect("a sparse file");
+        let reserved = || reserve.metadata().expect("it is open").len();
+        let most = free_in(&dir) / 4 * 3;
+
+        drop(make_room(&dir, most));
+        let _first = make_room(&dir, most);
+        assert_eq!(reserved(), MIB, "one at a time fits");
+        let _second = make_room(&dir, most);
+        assert_eq!(reserved(), 0);
+    }
 }

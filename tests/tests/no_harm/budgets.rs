@@ -279,7 +279,8 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
 
 #[test(Samba, Mounts, Long)]
 async fn a_cluster_with_full_disks_serves_and_fails_over() {
-    let (mut cluster, disks) = start_on_small_disks(options(&[]), 192).await;
+    // The smallest disk that has the whole reserve.
+    let (mut cluster, disks) = start_on_small_disks(options(&[]), 256).await;
     let ([client, _], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();
@@ -302,11 +303,13 @@ async fn a_cluster_with_full_disks_serves_and_fails_over() {
     assert!(status.contains("no space for new opens"), "{status}");
 
     // Each change logs 250 KB. Together they are more than the first file of the log and the reserve hold.
-    for second in 0..300 {
+    for second in 0..400 {
         opens[0].set_last_write_time(1_000_000_000 + second).await.unwrap();
         sleep(Duration::from_millis(20)).await;
     }
-    assert!((0..cluster.len()).all(|node| cluster.sidecar_is_running(node)), "a sidecar has ended");
+    for node in 0..cluster.len() {
+        assert!(cluster.sidecar_is_running(node), "a sidecar has ended: {}", cluster.sidecar_log(node));
+    }
     cluster.kill(0).unwrap();
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     reclaim(&share, &kept).await.unwrap();
