@@ -234,7 +234,12 @@ impl ClusterOptions {
             users: 1,
             unprotected_shares: Vec::new(),
             smbd: SmbdOptions::default(),
-            timing: Vec::new(),
+            timing: vec![
+                ("heartbeat_interval_ms", 100),
+                ("leader_lease_ms", 600),
+                ("self_fence_after_ms", 2_500),
+                ("node_down_after_ms", 3_000),
+            ],
             limits: Vec::new(),
             log: "info".to_owned(),
             log_pipes: false,
@@ -299,17 +304,10 @@ impl ClusterOptions {
         Self { machines: machines.to_vec(), ..self }.with_tls()
     }
 
-    /// The same with longer times, for nodes that share two busy processors with other tests: no living node
-    /// is declared down. For tests of results, not of speed.
+    /// The same with a timeout of 0.6 s. Only for tests of short timeouts: a busy machine can fence a node.
     #[must_use]
-    pub fn patient(self) -> Self {
-        let timing = vec![
-            ("heartbeat_interval_ms", 100),
-            ("leader_lease_ms", 600),
-            ("self_fence_after_ms", 2_500),
-            ("node_down_after_ms", 3_000),
-        ];
-        Self { timing, ..self }
+    pub fn fast(self) -> Self {
+        Self { timing: Vec::new(), ..self }
     }
 
     /// The same with enough time to restart a sidecar on such a machine before its `smbd` is fenced.

@@ -44,7 +44,7 @@ async fn use_database(share: &Tree) -> Opened {
 #[test(Samba, Long)]
 async fn a_durable_open_survives_beside_hundreds_of_opens_and_thousands_of_locks() {
     let tools = samba();
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let durable = use_database(&share).await;
@@ -60,7 +60,7 @@ async fn a_durable_open_survives_beside_hundreds_of_opens_and_thousands_of_locks
 async fn all_clients_of_a_popular_file_get_their_handles_back() {
     // Older versions refuse to give a handle back while the file has another one.
     let tools = samba();
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let mut opens = Vec::new();

@@ -29,7 +29,7 @@ async fn assert_no_promise_is_broken(
         opens,
         shares,
         durability: vec![DurabilityMode::Strict, DurabilityMode::Relaxed],
-        cluster: options(tools).patient(),
+        cluster: options(tools),
         evidence: std::env::temp_dir().join(evidence),
         verbose: false,
     })
@@ -73,7 +73,7 @@ async fn assert_no_false_green(faults: &[Fault]) {
         opens: 20,
         shares: 1,
         durability: vec![DurabilityMode::Strict],
-        cluster: ClusterOptions::with_samba(PROGRAM, samba()).patient(),
+        cluster: ClusterOptions::with_samba(PROGRAM, samba()),
         evidence: std::env::temp_dir().join(format!("holdfast-chaos-test-{}-gray", std::process::id())),
         verbose: true,
     })

@@ -65,7 +65,7 @@ async fn reclaim(server: &SmbServer, machine: &SimulatedClient, granted: Vec<(Cr
 }
 
 async fn fill_all_disks(options: ClusterOptions) {
-    let mut cluster = Cluster::start(options.patient()).await.unwrap();
+    let mut cluster = Cluster::start(options).await.unwrap();
     // The nodes begin again with empty disks.
     cluster.kill_all().unwrap();
     let mut disks = Vec::new();

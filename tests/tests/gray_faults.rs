@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 /// A cluster, its leader, and its followers. The control of each test: without the fault, one more node may
 /// fail.
 async fn start() -> (Cluster, [usize; 3]) {
-    let options = ClusterOptions::with_samba(PROGRAM, samba()).patient().with_wires();
+    let options = ClusterOptions::with_samba(PROGRAM, samba()).with_wires();
     let mut cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     until_tolerance(&cluster, leader, 1).await;
@@ -137,7 +137,7 @@ async fn a_follower_whose_disk_hangs_is_no_spare() {
 /// A frozen file system blocks writes, and not only syncs.
 #[test(Samba, Ext4)]
 async fn a_follower_whose_data_directory_is_frozen_is_no_spare() {
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba()).patient()).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
     cluster.kill(2).unwrap();
     let mut disk = Storage::mount_large(&cluster.config_file(2).with_file_name("data")).unwrap();
     cluster.start_node(2).await.unwrap();

@@ -15,13 +15,13 @@ use crate::{PROGRAM, samba};
 
 const SHARE: &str = "data";
 
-/// From the death of a node in a [`ClusterOptions::patient`] cluster: before and after the verdict.
+/// From the death of a node with the default timeout: before and after the verdict.
 const MOUNTED_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
 
 #[test(Samba, Mounts, Ext4)]
 async fn opens_survive_if_the_storage_follows_after_the_first_clients() {
     let tools = samba();
-    let mut options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let mut options = ClusterOptions::with_samba(PROGRAM, tools);
     options.smbd.shares_apart.push(SHARE.to_owned());
     let mut cluster = Cluster::start(options).await.unwrap();
     let (storage, point) = (cluster.site().dir().join("storage"), cluster.site().dir_of_share_apart(SHARE));

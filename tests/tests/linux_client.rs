@@ -73,7 +73,7 @@ async fn the_kernels_client_keeps_its_handles() {
     let idle = idle_time(Duration::ZERO);
     let tools = samba();
     let (version, release) = (tools.version().unwrap(), tools.release());
-    let options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let options = ClusterOptions::with_samba(PROGRAM, tools);
     let mut cluster = Cluster::start(options).await.unwrap();
     let port = forward([cluster.smb_address(0), cluster.smb_address(1)]).await;
     let credentials = cluster.credentials();

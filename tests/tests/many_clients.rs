@@ -21,9 +21,9 @@ async fn two_nodes_die_in_turn_with_a_thousand_clients_and_no_other_node_loses_i
     lose_nodes(1000, 2).await;
 }
 
-/// The clients of the control open their files anew.
+/// The clients of the control open their files anew. The timeout is short, so that a late renewal shows.
 async fn lose_nodes(clients: usize, deaths: usize) {
-    for cluster in ClusterOptions::with_samba(PROGRAM, samba()).plain_and_protected() {
+    for cluster in ClusterOptions::with_samba(PROGRAM, samba()).fast().plain_and_protected() {
         let report = many_clients::run(Options {
             clients,
             opens_each: 3,
@@ -44,7 +44,7 @@ async fn lose_nodes(clients: usize, deaths: usize) {
 #[test(Samba, Networks)]
 async fn the_accept_queue_of_smbd_is_as_long_as_the_kernel_allows() {
     let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
-    for options in ClusterOptions::with_samba(PROGRAM, samba()).patient().plain_and_protected() {
+    for options in ClusterOptions::with_samba(PROGRAM, samba()).plain_and_protected() {
         let expected = if options.protected { allowed.trim() } else { "50" };
         let cluster = Cluster::start(options).await.unwrap();
         let address = cluster.smb_address(0).to_string();

@@ -19,7 +19,7 @@ const OPERATORS: usize = 10;
 /// The most memory of a sidecar with [`MANY`] opens, in bytes: about twice what it needs.
 const MEMORY_MAX: u64 = 512 << 20;
 
-/// The times are the defaults, because longer leases would hide a problem.
+/// The timeout is short, because longer leases would hide a problem.
 #[test(Long, Alone)]
 async fn listings_a_restarted_sidecar_and_a_dead_node_cost_no_other_server_its_lease() {
     for opens in [FEW, MANY] {
@@ -28,7 +28,7 @@ async fn listings_a_restarted_sidecar_and_a_dead_node_cost_no_other_server_its_l
             assert!(step.all_kept(), "{opens} opens: {step}");
             assert!((1..MEMORY_MAX).contains(&step.peak_memory), "{opens} opens: {step}");
         };
-        let options = ClusterOptions::without_samba(env!("CARGO_BIN_EXE_chaos"));
+        let options = ClusterOptions::without_samba(env!("CARGO_BIN_EXE_chaos")).fast();
         let (mut many, made) = ManyOpens::make(options, opens).await.unwrap();
         assert_kept(made);
         let term = many.term().await.unwrap();

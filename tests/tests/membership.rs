@@ -13,7 +13,7 @@ use proto::pb::ops::v1::StatusResponse;
 use crate::{PROGRAM, samba};
 
 async fn start(options: ClusterOptions, nodes: usize, spares: usize) -> Cluster {
-    let mut cluster = Cluster::start(ClusterOptions { nodes, spares, ..options.patient() }).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions { nodes, spares, ..options }).await.unwrap();
     cluster.wait_for_members().await.unwrap();
     cluster
 }

@@ -12,13 +12,13 @@ use tokio::time;
 
 use crate::{PROGRAM, samba};
 
-/// Longer than the service lease of a [`ClusterOptions::patient`] cluster, and than an election.
+/// Longer than the default service lease, and than an election.
 const LEASE_IS_OVER: Duration = Duration::from_millis(3500);
 
 const FORCE: [&str; 3] = ["quorum", "force", "--others-are-off"];
 
 fn options() -> ClusterOptions {
-    ClusterOptions::with_samba(PROGRAM, samba()).patient()
+    ClusterOptions::with_samba(PROGRAM, samba())
 }
 
 /// A durable open that shares its file with nobody.

@@ -20,7 +20,7 @@ fn warns_of(status: &StatusResponse, what: &str) -> bool {
 #[test(Samba, Long)]
 async fn a_node_with_an_empty_directory_is_rebuilt_and_counts_for_the_majority() {
     let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools).patient().with_wires();
+    let options = ClusterOptions::with_samba(PROGRAM, tools).with_wires();
     let mut cluster = Cluster::start(options).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();

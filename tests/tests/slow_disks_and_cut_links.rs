@@ -1,6 +1,6 @@
 //! Slow disks, a cut link between two nodes, and the loss of the majority.
 //!
-//! The SMB servers are attached over gRPC, and the times are the defaults.
+//! The SMB servers are attached over gRPC, and the timeout is short, so that a late renewal shows.
 
 use std::time::{Duration, Instant};
 
@@ -48,7 +48,7 @@ fn warns_of(status: &StatusResponse, what: &str) -> bool {
 /// Kills the leader's sidecar while every sync takes `sync_delay`.
 async fn lose_the_leader_on_disks_with(sync_delay: Duration) {
     let disks = Disks::awaited(sync_delay);
-    let options = ClusterOptions { disks, ..ClusterOptions::without_samba(PROGRAM) };
+    let options = ClusterOptions { disks, ..ClusterOptions::without_samba(PROGRAM).fast() };
     let (mut cluster, servers) = start(options).await;
     let leader = cluster.leader().await.unwrap();
     assert_grants(&servers[leader], "before").await;
@@ -79,7 +79,7 @@ async fn a_new_leader_is_elected_on_fast_disks_and_no_server_is_fenced() {
 
 /// Two nodes cannot reach each other, but both reach the third.
 async fn cut_one_link(of_the_leader: bool) {
-    let (mut cluster, servers) = start(ClusterOptions::without_samba(PROGRAM).with_wires()).await;
+    let (mut cluster, servers) = start(ClusterOptions::without_samba(PROGRAM).fast().with_wires()).await;
     let leader = cluster.leader().await.unwrap();
     let [one, other] = [1, 2].map(|next| (leader + next) % cluster.len());
 

@@ -175,7 +175,7 @@ async fn reclaim_all(session: &Session, smbd: &Smbd, opens: &[Opens]) {
 #[test(EverySamba, VfsModules, Root)]
 async fn opens_survive_the_death_of_their_node_whatever_modules_their_share_has() {
     let tools = samba();
-    let cluster = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let cluster = ClusterOptions::with_samba(PROGRAM, tools);
     let mut cluster = Cluster::start(ClusterOptions { smbd: options(), ..cluster }).await.unwrap();
     let site = cluster.site();
     CASES.iter().for_each(|case| case.make_folder(&site));

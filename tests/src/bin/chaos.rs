@@ -84,9 +84,6 @@ struct Arguments {
     /// The seed of the schedule; by default a random one.
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// Use longer times, so that no node is declared down because the machine is busy.
-    #[arg(long)]
-    patient: bool,
     /// Directory for logs and histories if a promise is broken; by default a new one for each run.
     #[arg(long, value_name = "FOLDER")]
     evidence: Option<PathBuf>,
@@ -142,9 +139,6 @@ impl Arguments {
         }
         if self.resize {
             (cluster.nodes, cluster.spares) = (8, 5);
-        }
-        if self.patient {
-            cluster = cluster.patient();
         }
         if let Some(program) = &self.upgrade_from {
             cluster.release = Release::Build(program.clone());

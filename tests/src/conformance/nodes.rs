@@ -85,7 +85,7 @@ impl Nodes {
         cut_off: bool,
         setup: &ServerOptions,
     ) -> Result<Self, ClusterError> {
-        let options = ClusterOptions::with_samba(&setup.program, setup.tools.clone()).patient();
+        let options = ClusterOptions::with_samba(&setup.program, setup.tools.clone());
         let options = match servers {
             Servers::Alone => ClusterOptions { nodes: 1, ..options.unprotected() },
             Servers::Unprotected => {

@@ -69,7 +69,7 @@ async fn a_change_counts_on_all_nodes_when_its_command_returns() {
 #[test(EverySamba, Long)]
 async fn an_active_passive_pair_shares_its_users_and_keeps_them_without_a_quorum() {
     let options = ClusterOptions { clustering: Clustering::Separate, ..options() };
-    let mut cluster = Cluster::start(options.patient()).await.unwrap();
+    let mut cluster = Cluster::start(options).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 0).await;
     let open = owner.open("file").await;
     assert_eq!(cluster.wait_for_protection(0).await.unwrap().shares.len(), 1, "the share has a serving node");
@@ -95,8 +95,7 @@ async fn an_active_passive_pair_shares_its_users_and_keeps_them_without_a_quorum
 #[test(Samba, Ctdb, Long)]
 async fn users_secrets_and_the_registry_move_from_ctdb_and_back() {
     let (mut ctdb, mut cluster) =
-        tokio::try_join!(Cluster::start(options().unprotected()), Cluster::start(options().patient()))
-            .unwrap();
+        tokio::try_join!(Cluster::start(options().unprotected()), Cluster::start(options())).unwrap();
     let net = async |cluster: &Cluster, arguments: &[&str]| tool(cluster, 1, "net", arguments, "").await;
     let directories =
         [0, 1, 2].map(|node| ctdb.ctdbd(node).unwrap().volatile_dir().with_file_name("persistent"));
@@ -129,7 +128,7 @@ async fn users_secrets_and_the_registry_move_from_ctdb_and_back() {
 
 #[test(Samba, Long)]
 async fn databases_are_imported_and_exported_whole() {
-    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    let mut cluster = Cluster::start(options()).await.unwrap();
     let (libtdb, dir) = (Tdb::load().unwrap(), tempfile::tempdir().unwrap());
     let path = |name: &str| dir.path().join(name).display().to_string();
     let read = |name: &str| {

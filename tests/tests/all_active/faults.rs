@@ -68,7 +68,7 @@ async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
 
 #[test(Samba, Long)]
 async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
-    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    let mut cluster = Cluster::start(options()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 2).await;
     let (open, plain) = (owner.open("file").await, owner.share.create(alone("plain")).await.unwrap());
     let other = ConnectedClient::connect(&cluster, 0).await;
@@ -106,7 +106,7 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
 
 #[test(Samba, Long)]
 async fn one_of_two_nodes_that_cannot_reach_each_other_leaves_until_they_can() {
-    let mut cluster = Cluster::start(options().patient().with_wires()).await.unwrap();
+    let mut cluster = Cluster::start(options().with_wires()).await.unwrap();
     let mut clients =
         [ConnectedClient::connect(&cluster, 1).await, ConnectedClient::connect(&cluster, 2).await];
     let opens = [clients[0].open("one").await, clients[1].open("two").await];
@@ -128,7 +128,7 @@ async fn one_of_two_nodes_that_cannot_reach_each_other_leaves_until_they_can() {
 
 #[test(Samba, Long)]
 async fn a_change_of_the_clustering_in_smb_conf_is_reported_and_its_smbd_is_never_admitted() {
-    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    let mut cluster = Cluster::start(options()).await.unwrap();
     let smb_conf = cluster.smbd(1).config_file();
     let correct = fs::read_to_string(&smb_conf).unwrap();
 
@@ -148,7 +148,7 @@ async fn a_change_of_the_clustering_in_smb_conf_is_reported_and_its_smbd_is_neve
 
 #[test(Samba, Long)]
 async fn a_sidecar_that_restarts_with_other_clustering_ends_its_smbd() {
-    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    let mut cluster = Cluster::start(options()).await.unwrap();
     let smb_conf = cluster.smbd(1).config_file();
     let lines = samba::config::DATABASES_OF_OPENS.map(|name| format!("ctdb:{name} = no\n")).concat();
     fs::write(&smb_conf, fs::read_to_string(&smb_conf).unwrap() + "\n[global]\n" + &lines).unwrap();
@@ -162,7 +162,7 @@ async fn a_sidecar_that_restarts_with_other_clustering_ends_its_smbd() {
 
 #[test(Samba, Long)]
 async fn a_missing_smb_conf_is_reported_until_it_is_back() {
-    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    let mut cluster = Cluster::start(options()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let smb_conf = cluster.smbd(1).config_file();
     let elsewhere = smb_conf.with_extension("elsewhere");
@@ -177,7 +177,7 @@ async fn a_missing_smb_conf_is_reported_until_it_is_back() {
 
 #[test(Samba, Long)]
 async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_spare() {
-    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    let mut cluster = Cluster::start(options()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let restart_with_local = async |cluster: &mut Cluster, node, databases: &[&str]| {
         let smb_conf = cluster.smbd(node).config_file();
@@ -221,7 +221,7 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
 
 #[test(Samba, Long)]
 async fn an_edited_or_removed_database_is_named_by_status_and_doctor_and_is_rebuilt() {
-    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    let mut cluster = Cluster::start(options()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let copy = |node, name| cluster.config_file(node).with_file_name("databases/current").join(name);
 

@@ -117,7 +117,7 @@ async fn a_file_and_a_byte_never_have_two_holders_while_nodes_die() {
 #[test(Samba, Manual)]
 async fn the_databases_are_empty_again_after_a_million_opens() {
     const CLIENTS: usize = 6;
-    let cluster = Cluster::start(options().patient()).await.unwrap();
+    let cluster = Cluster::start(options()).await.unwrap();
     let open_all = async |number: usize| {
         let client = ConnectedClient::connect(&cluster, number % 3).await;
         for _ in 0..rounds(1_000_000).div_ceil(CLIENTS) {

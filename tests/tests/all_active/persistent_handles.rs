@@ -11,7 +11,7 @@ use super::{assert_refused, options};
 use crate::ctdb::failover::{ConnectedClient, alone};
 
 fn continuously_available() -> ClusterOptions {
-    ClusterOptions { smbd: SmbdOptions::default().continuously_available(), ..options().patient() }
+    ClusterOptions { smbd: SmbdOptions::default().continuously_available(), ..options() }
 }
 
 async fn open(client: &ConnectedClient, request: CreateRequest) -> Opened {

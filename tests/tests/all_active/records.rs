@@ -10,7 +10,7 @@ use crate::ctdb::failover::{self, ConnectedClient, alone};
 
 #[test(EverySamba, Long)]
 async fn share_modes_leases_locks_and_tools_work_across_nodes() {
-    let mut cluster = Cluster::start(options().patient().with_tls()).await.unwrap();
+    let mut cluster = Cluster::start(options().with_tls()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();
     let (one, other) =
         (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
@@ -59,13 +59,13 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
 
 #[test(Samba, Long)]
 async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
-    failover::clients_find_their_files(Cluster::start(options().patient()).await.unwrap()).await;
+    failover::clients_find_their_files(Cluster::start(options()).await.unwrap()).await;
 }
 
 /// Node 0 marks one file for deletion and renames another, while node 1 has both open. Then it dies. Returns
 /// whether each change has lasted.
 async fn changes_of_a_dead_node(options: ClusterOptions) -> [bool; 2] {
-    let mut cluster = Cluster::start(options.patient()).await.unwrap();
+    let mut cluster = Cluster::start(options).await.unwrap();
     let (dying, holder) =
         (ConnectedClient::connect(&cluster, 0).await, ConnectedClient::connect(&cluster, 1).await);
     let lease = Lease::request(LeaseState::READ);
@@ -101,7 +101,7 @@ async fn with_ctdbd_a_delete_mark_and_a_rename_are_rolled_back() {
 /// would be placed sooner than the client gets the record anyway.
 #[test(EverySamba, Long, Alone)]
 async fn an_orphan_is_in_its_record_before_another_client_gets_that() {
-    let mut cluster = Cluster::start(options().patient()).await.unwrap();
+    let mut cluster = Cluster::start(options()).await.unwrap();
     let (mut owner, other) =
         (ConnectedClient::connect(&cluster, 2).await, ConnectedClient::connect(&cluster, 1).await);
     let write_time = async |client: &ConnectedClient, path: &str| {

@@ -20,7 +20,7 @@ const ENABLE_TIMEOUT: Duration = Duration::from_secs(60);
 #[test(Samba, Ctdb, Long)]
 async fn a_client_has_its_opens_back_when_its_node_is_drained() {
     let tools = samba();
-    let mut cluster = Cluster::start(ClusterOptions::with_ctdb(PROGRAM, tools).patient()).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::with_ctdb(PROGRAM, tools)).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (mut session, share) = cluster.connect(&client, 0).await.unwrap();
     let mut opens = Vec::new();

@@ -23,7 +23,7 @@ use nix::{
 use crate::{PROGRAM, samba};
 
 async fn cluster() -> Cluster {
-    let options = ClusterOptions::with_ctdb(PROGRAM, samba()).patient();
+    let options = ClusterOptions::with_ctdb(PROGRAM, samba());
     Cluster::start(options).await.unwrap()
 }
 
@@ -391,7 +391,7 @@ fn assert_ctdb_settings_are_judged(cluster: &Cluster, verdict: &str) {
 #[test(Samba, Ctdb, Long)]
 async fn samba_check_warns_if_ctdb_has_no_cluster_lock_and_no_bans() {
     let tools = samba();
-    let options = ClusterOptions::with_ctdb(PROGRAM, tools).with_wires().patient();
+    let options = ClusterOptions::with_ctdb(PROGRAM, tools).with_wires();
     let options = ClusterOptions { ctdb_tunables: vec![("EnableBans", 0)], ..options };
     assert_ctdb_settings_are_judged(&Cluster::start(options).await.unwrap(), "warning");
 }
@@ -450,7 +450,7 @@ async fn cluster_with_a_node_that_may_hang(
     tools: SambaTools,
     ctdb_tunables: Vec<(&'static str, u32)>,
 ) -> (Cluster, [usize; 2]) {
-    let options = ClusterOptions { ctdb_tunables, ..ClusterOptions::with_ctdb(PROGRAM, tools).patient() };
+    let options = ClusterOptions { ctdb_tunables, ..ClusterOptions::with_ctdb(PROGRAM, tools) };
     let cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.ctdbd(0).unwrap().status().await.unwrap().leader.unwrap();
     let other = (leader + 1) % cluster.len();

@@ -56,7 +56,7 @@ impl Scene {
         tools: &SambaTools,
         adjust: impl FnOnce(ClusterOptions) -> ClusterOptions,
     ) -> Self {
-        let options = ClusterOptions::with_samba(PROGRAM, tools.clone()).patient();
+        let options = ClusterOptions::with_samba(PROGRAM, tools.clone());
         let options = match mode {
             Mode::Plain => ClusterOptions { nodes: 1, ..options.unprotected() },
             Mode::Strict => options,

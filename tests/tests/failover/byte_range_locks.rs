@@ -70,7 +70,7 @@ async fn thousands_of_locks_survive_the_death_of_their_node() {
 #[test(Samba, Long)]
 async fn an_open_with_too_many_locks_goes_on_and_is_not_durable_any_more() {
     let tools = samba();
-    let mut options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let mut options = ClusterOptions::with_samba(PROGRAM, tools);
     options.limits.push(("locks_max", 20));
     let cluster = Cluster::start(options).await.unwrap();
     let client = Client::new(cluster.credentials());

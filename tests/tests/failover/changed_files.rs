@@ -159,7 +159,7 @@ async fn assert_no_contradiction(cluster: &Cluster, node: usize) {
 #[test(EverySamba, Long)]
 async fn an_open_survives_what_usually_happens_to_its_file() {
     let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let options = ClusterOptions::with_samba(PROGRAM, tools);
     let mut cluster = Cluster::start(options).await.unwrap();
     let directory = cluster.site().share_dir();
     let client = Client::new(cluster.credentials());
@@ -237,7 +237,7 @@ async fn open_files_of_another_program(share: &Tree, directory: &Path) -> [Opene
 #[test(EverySamba, VfsModules, Long)]
 async fn an_open_survives_if_its_file_has_another_name_or_other_attributes_on_the_disk() {
     let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let options = ClusterOptions::with_samba(PROGRAM, tools);
     let options = ClusterOptions { smbd: unusual_options(), ..options };
     let mut cluster = Cluster::start(options).await.unwrap();
     let cases = unusual_cases(&cluster.site().share_dir());
@@ -357,7 +357,7 @@ async fn close_beside_another_of_its_lease(share: &Tree) {
 #[test(EverySamba, Long)]
 async fn a_file_can_be_opened_after_a_refused_reclaim() {
     let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let options = ClusterOptions::with_samba(PROGRAM, tools);
     let mut cluster = Cluster::start(options).await.unwrap();
     let open = open_after_a_refusal(&cluster.site(), cluster.smbd(0)).await.expect("the CREATE has to wait");
     assert!(open.is_durable(), "something is left of the open that was refused: {open:?}");

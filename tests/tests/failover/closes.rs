@@ -21,7 +21,7 @@ async fn a_close_that_was_never_committed_leaves_nothing_behind() {
 /// A cluster in which each commit waits for slow disks. `None` without Samba.
 async fn cluster_on_slow_disks() -> Cluster {
     let disks = Disks::awaited(Duration::from_millis(100));
-    let options = ClusterOptions::with_samba(PROGRAM, samba()).patient();
+    let options = ClusterOptions::with_samba(PROGRAM, samba());
     Cluster::start(ClusterOptions { disks, ..options }).await.unwrap()
 }
 
@@ -31,7 +31,7 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
     const ROUNDS: u32 = 10;
     const REQUESTS: u32 = 4;
 
-    let cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba()).patient()).await.unwrap();
+    let cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     // With the first request, smbd stores the tree connect again.
     for path in ["file-0", "file-1"] {
@@ -60,7 +60,7 @@ async fn smbd_asks_once_for_each_request_of_a_client() {
 
 #[test(Samba, Long, Alone)]
 async fn the_leadership_follows_the_load_and_no_request_fails() {
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba()).patient()).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
     let follower = (cluster.leader().await.unwrap() + 1) % 3;
     // On a slow machine, one client makes too few requests to be worth a transfer.
     let mut clients = Vec::new();

@@ -33,7 +33,7 @@ struct Site {
 impl Site {
     async fn start(samba: SambaTools) -> Self {
         let smbclient = samba.program("smbclient").unwrap();
-        let mut options = ClusterOptions::with_samba(PROGRAM, samba).patient();
+        let mut options = ClusterOptions::with_samba(PROGRAM, samba);
         options.smbd = SmbdOptions { port: Some(SMB_PORT), ..SmbdOptions::default() };
         let mut cluster = Cluster::start(options).await.unwrap();
         // The addresses of the nodes are known now.

@@ -22,11 +22,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The share whose storage hangs.
 const SHARE_THAT_HANGS: &str = "hanging";
 
-/// Longer than the service lease of a [`ClusterOptions::patient`] cluster.
+/// Longer than the default service lease.
 const HANGS_FOR: Duration = Duration::from_secs(4);
 
 async fn cluster(tools: SambaTools) -> Cluster {
-    let mut options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let mut options = ClusterOptions::with_samba(PROGRAM, tools);
     options.smbd.shares_apart.push(SHARE_THAT_HANGS.to_owned());
     Cluster::start(options).await.unwrap()
 }

@@ -25,7 +25,7 @@ const WAYS: [(&str, &str); 5] =
     [("above", r"data\"), ("linked", ""), ("again", ""), ("users", r"x\data\"), ("wide", r"link\")];
 
 async fn cluster() -> Cluster {
-    let mut options = ClusterOptions::with_samba(PROGRAM, samba()).patient();
+    let mut options = ClusterOptions::with_samba(PROGRAM, samba());
     let needed = [("kernel share modes", "no"), ("posix locking", "no"), ("smb1 unix extensions", "no")];
     options.smbd.global_options = needed.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     let cluster = Cluster::start(options).await.unwrap();

@@ -141,7 +141,7 @@ async fn reclaim_all(session: &Session, smbd: &Smbd, opens: &[Opened]) {
 async fn opens_in_shares_of_all_kinds_survive_the_death_of_their_node() {
     let tools = samba();
     let usershares = tempfile::tempdir().unwrap();
-    let mut cluster = ClusterOptions::with_samba(PROGRAM, tools.clone()).patient();
+    let mut cluster = ClusterOptions::with_samba(PROGRAM, tools.clone());
     cluster.smbd = options(usershares.path());
     let mut cluster = Cluster::start(cluster).await.unwrap();
     for node in 0..cluster.len() {

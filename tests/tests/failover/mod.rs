@@ -28,6 +28,6 @@ use crate::{PROGRAM, samba};
 
 /// Three nodes.
 async fn cluster() -> Cluster {
-    let options = ClusterOptions::with_samba(PROGRAM, samba()).patient();
+    let options = ClusterOptions::with_samba(PROGRAM, samba());
     Cluster::start(options).await.unwrap()
 }

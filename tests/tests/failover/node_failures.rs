@@ -109,7 +109,7 @@ async fn the_owner_may_die_while_it_follows() {
 #[test(Samba, Long)]
 async fn the_owner_goes_on_when_the_leader_dies() {
     let samba = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, samba).patient().with_tls();
+    let options = ClusterOptions::with_samba(PROGRAM, samba).with_tls();
     let mut cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let owner = another(&cluster, &[leader]);

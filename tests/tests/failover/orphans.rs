@@ -36,7 +36,7 @@ const TOLERANCE: Duration = Duration::from_secs(1);
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn cluster(tools: SambaTools) -> Cluster {
-    Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap()
+    Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap()
 }
 
 fn with_timeout(request: CreateRequest, timeout: Duration) -> CreateRequest {

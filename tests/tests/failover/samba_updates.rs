@@ -37,7 +37,7 @@ fn patched(tools: SambaTools) -> SambaTools {
 }
 
 async fn start(tools: SambaTools) -> Cluster {
-    Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap()
+    Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap()
 }
 
 async fn install(cluster: &mut Cluster, node: usize, tools: &SambaTools) {
@@ -85,7 +85,7 @@ async fn an_unknown_samba_serves_at_one_node_without_durable_handles_and_is_fenc
     until_enters(&plain, 1).await;
     drop(plain);
 
-    let options = ClusterOptions::with_samba(PROGRAM, tools.clone()).patient().with_time_for_sidecars();
+    let options = ClusterOptions::with_samba(PROGRAM, tools.clone()).with_time_for_sidecars();
     let mut cluster = Cluster::start(options).await.unwrap();
     until_unprotected(&mut cluster, "Samba 4.99").await;
     let found = checked(&cluster, &tools);
@@ -147,7 +147,7 @@ async fn a_patched_samba_is_named_and_the_orphans_are_closed_before_it_serves() 
 
 #[test(Samba, Long)]
 async fn a_client_of_an_unknown_samba_keeps_its_share_when_protection_begins() {
-    let options = ClusterOptions::with_samba(PROGRAM, unknown(samba())).patient();
+    let options = ClusterOptions::with_samba(PROGRAM, unknown(samba()));
     let mut cluster = Cluster::start(ClusterOptions { observe: true, ..options }).await.unwrap();
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();

@@ -162,7 +162,7 @@ fn place(tools: &SambaTools, smbd: &Smbd, images: &[OpenImage]) {
 async fn opens_of_each_version_have_ids_of_their_own_node_and_survive_its_death() {
     let tools = samba();
     let version = tools.version();
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let mut opens = Vec::new();

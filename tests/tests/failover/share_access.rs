@@ -28,7 +28,7 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A cluster whose node 0 is killed while a client holds a durable open of `file` there. Returns the client
 /// and the request that reclaims the open, immediately after the kill and before the cluster notices it.
 async fn cluster_with_an_orphan() -> (Cluster, Client, CreateRequest) {
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba()).patient()).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
     let owner = Client::new(cluster.credentials());
     let session = owner.connect(cluster.smb_address(0)).await.unwrap();
     let share = session.tree_connect(&cluster.share(0)).await.unwrap();
@@ -103,7 +103,7 @@ struct Cached {
 
 impl Cached {
     async fn start() -> Self {
-        let options = ClusterOptions::with_samba(PROGRAM, samba()).patient();
+        let options = ClusterOptions::with_samba(PROGRAM, samba());
         let cluster = Cluster::start(options).await.unwrap();
         let owner = Client::new(cluster.credentials());
         let (session, share) = cluster.connect(&owner, 0).await.unwrap();
@@ -218,7 +218,7 @@ async fn a_second_node_does_not_serve_a_share_until_the_first_is_unused() {
 #[test(Samba, Long)]
 async fn two_nodes_do_not_both_grant_a_file_with_two_names() {
     let tools = samba();
-    let mut options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let mut options = ClusterOptions::with_samba(PROGRAM, tools);
     options.smbd.shares_apart.push(SECOND_SHARE.to_owned());
     let cluster = Cluster::start(options).await.unwrap();
     let (site, file) = (cluster.site(), "file");

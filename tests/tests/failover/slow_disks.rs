@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close_does_not() {
     let tools = samba();
     let disks = Disks { sync_delay: SYNC, ..Disks::USUAL };
-    let options = ClusterOptions { disks, ..ClusterOptions::with_samba(PROGRAM, tools).patient() };
+    let options = ClusterOptions { disks, ..ClusterOptions::with_samba(PROGRAM, tools) };
     let cluster = Cluster::start(options).await.unwrap();
     let (_reader, readers) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let (_writer, writers) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();

@@ -78,7 +78,7 @@ async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
     let tools = samba();
     // Each change takes so long that the process is killed in the middle of one.
     let disks = Disks::awaited(Duration::from_millis(30));
-    let options = ClusterOptions { disks, ..ClusterOptions::with_samba(PROGRAM, tools).patient() };
+    let options = ClusterOptions { disks, ..ClusterOptions::with_samba(PROGRAM, tools) };
     let cluster = Cluster::start(options).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (mut session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -176,7 +176,7 @@ async fn the_clients_of_an_smbd_that_is_restarted_have_their_opens_back() {
 #[test(Samba, Long)]
 async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_died() {
     let tools = samba();
-    let mut options = ClusterOptions::with_samba(PROGRAM, tools).patient();
+    let mut options = ClusterOptions::with_samba(PROGRAM, tools);
     let script = tempfile::NamedTempFile::new().unwrap();
     let preexec = format!("/bin/sh {}", script.path().display());
     options.smbd.share_options = vec![("root preexec".to_owned(), preexec)];
@@ -217,7 +217,7 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
 /// continuously. Only then can another node grant the open.
 #[test(Samba, Long)]
 async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() {
-    /// As in [`ClusterOptions::patient`]. The lease ends at most this long after the sidecar.
+    /// The lease ends at most this long after the sidecar.
     const SELF_FENCE_AFTER: Duration = Duration::from_millis(2_500);
     let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());
@@ -417,7 +417,7 @@ async fn hundreds_of_processes_of_several_users_leave_nothing_behind_but_their_o
     const RETURNING: usize = 36;
     const AT_A_TIME: usize = 6;
     let tools = samba();
-    let options = ClusterOptions { users: 3, ..ClusterOptions::with_samba(PROGRAM, tools).patient() };
+    let options = ClusterOptions { users: 3, ..ClusterOptions::with_samba(PROGRAM, tools) };
     let mut cluster = Cluster::start(options).await.unwrap();
     let users: Vec<Credentials> = cluster.site().users().collect();
     let alone = Footprint::of(&cluster, 0);
@@ -486,7 +486,7 @@ async fn locks_without_write_caching_fare_after_a_death_as_after_a_clean_loss() 
     let tools = samba();
     let version = tools.version().expect("smbd says its version");
     let is_kept = tools.release() < (20, 6);
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap();
     let client = Client::new(cluster.credentials());
     for loss in [Loss::Clean, Loss::OfProcess, Loss::OfNode] {
         let (session, share) = cluster.connect(&client, 0).await.unwrap();

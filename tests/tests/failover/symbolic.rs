@@ -33,7 +33,7 @@ async fn open_survives_its_node_although_calls_within_a_library_cannot_be_interp
     let smbd = SmbdOptions { env: vec![exit.variable()], ..SmbdOptions::default() };
     tree_connect(symbolic.clone(), smbd.clone()).await.expect("the preloaded function is not reached");
 
-    let options = ClusterOptions { smbd, ..ClusterOptions::with_samba(PROGRAM, symbolic).patient() };
+    let options = ClusterOptions { smbd, ..ClusterOptions::with_samba(PROGRAM, symbolic) };
     let mut cluster = Cluster::start(options).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (_, share) = cluster.connect(&client, 0).await.unwrap();

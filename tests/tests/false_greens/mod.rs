@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::{PROGRAM, samba};
 
 fn options() -> ClusterOptions {
-    ClusterOptions::with_samba(PROGRAM, samba()).patient()
+    ClusterOptions::with_samba(PROGRAM, samba())
 }
 
 /// Waits until a node says that one more node may fail.

@@ -31,7 +31,7 @@ struct Site {
 
 impl Site {
     async fn start() -> Self {
-        let options = ClusterOptions::without_samba(PROGRAM).patient();
+        let options = ClusterOptions::without_samba(PROGRAM);
         let cluster = Cluster::start(options).await.unwrap();
         let servers = attach_all(&cluster).await;
         Self { servers, cluster }

@@ -55,7 +55,7 @@ impl Site {
     /// A cluster with long service leases. On a busy machine, its servers are not fenced while a sidecar
     /// restarts, or while thousands of requests wait for a new leader.
     async fn with_long_leases() -> Self {
-        let mut options = ClusterOptions::without_samba(PROGRAM).patient();
+        let mut options = ClusterOptions::without_samba(PROGRAM);
         for (name, milliseconds) in &mut options.timing {
             match *name {
                 "self_fence_after_ms" => *milliseconds = 20_000,
@@ -68,7 +68,7 @@ impl Site {
 
     /// A cluster with the usual timeouts of tests.
     async fn of_its_own() -> Self {
-        Self::start(ClusterOptions::without_samba(PROGRAM).patient()).await
+        Self::start(ClusterOptions::without_samba(PROGRAM)).await
     }
 }
 

@@ -50,7 +50,7 @@ async fn grpc_health(cluster: &Cluster, node: usize) -> ServingStatus {
 
 #[test]
 async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
-    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM).patient()).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM)).await.unwrap();
     let servers = time::timeout(TIMEOUT, cluster.attach_servers()).await.unwrap().unwrap();
     let leader = cluster.leader().await.unwrap();
     // The leader survives at first, so that its metrics cover the whole test.

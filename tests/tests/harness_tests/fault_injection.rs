@@ -43,7 +43,7 @@ async fn kill_child_ends_one_clients_process_and_no_other() {
 #[test(Samba)]
 async fn restart_smbd_ends_all_of_it_and_starts_another_incarnation() {
     let tools = samba();
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools).patient()).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, tools)).await.unwrap();
     let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
     let before = cluster.smbd(0).pid().unwrap();
 
@@ -59,7 +59,7 @@ async fn restart_smbd_ends_all_of_it_and_starts_another_incarnation() {
 #[test(Samba, Long)]
 async fn a_node_that_is_cut_off_lives_is_declared_down_and_fenced_and_may_come_back() {
     let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools).patient().with_wires();
+    let options = ClusterOptions::with_samba(PROGRAM, tools).with_wires();
     let mut cluster = Cluster::start(options).await.unwrap();
     let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
     let share = session.tree_connect(&cluster.share(0)).await.unwrap();
@@ -85,7 +85,7 @@ async fn a_node_that_is_cut_off_lives_is_declared_down_and_fenced_and_may_come_b
 #[test(Samba, Long)]
 async fn a_leader_that_is_cut_off_declares_no_node_down() {
     let tools = samba();
-    let options = ClusterOptions::with_samba(PROGRAM, tools).patient().with_wires();
+    let options = ClusterOptions::with_samba(PROGRAM, tools).with_wires();
     let mut cluster = Cluster::start(options).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let successor = (leader + 1) % cluster.len();

@@ -38,7 +38,7 @@ fn join(cluster: &Cluster, node: usize) -> PathBuf {
 
 async fn lose_winbindd(samba: SambaTools, machines: &[Arc<Machine>]) {
     let address = Machine::free_address();
-    let options = ClusterOptions::with_samba(PROGRAM, samba).patient().on(machines);
+    let options = ClusterOptions::with_samba(PROGRAM, samba).on(machines);
     let public_addresses = format!("{{ address = \"{address}\" }}");
     let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
     let mut cluster = Cluster::start(options).await.unwrap();

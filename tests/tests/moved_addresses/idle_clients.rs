@@ -114,7 +114,7 @@ struct Site {
 impl Site {
     async fn start(samba: SambaTools, machines: &[Arc<Machine>], release: Release) -> Self {
         let address = Machine::free_address();
-        let options = ClusterOptions::with_samba(PROGRAM, samba).patient().on(machines);
+        let options = ClusterOptions::with_samba(PROGRAM, samba).on(machines);
         let public_addresses = format!("{{ address = \"{address}\" }}");
         let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, release, ..options };
         let mut cluster = Cluster::start(options).await.unwrap();

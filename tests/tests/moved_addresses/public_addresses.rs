@@ -53,7 +53,7 @@ pub(crate) async fn node_with_address(
 async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
     let address = Machine::free_address();
     let (preferred, second) = (0, 1);
-    let options = ClusterOptions::with_samba(PROGRAM, samba).patient().on(machines);
+    let options = ClusterOptions::with_samba(PROGRAM, samba).on(machines);
     let public_addresses = format!("{{ address = \"{address}\", preferred_node = {} }}", node_id(preferred));
     let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
     let mut cluster = Cluster::start(options).await.unwrap();
@@ -117,7 +117,7 @@ async fn observe_with_a_public_address(samba: SambaTools, machines: &[Arc<Machin
     const DEAD_FOR: Duration = Duration::from_secs(10);
 
     let address = Machine::free_address();
-    let options = ClusterOptions::with_samba(PROGRAM, samba).patient().on(machines);
+    let options = ClusterOptions::with_samba(PROGRAM, samba).on(machines);
     let public_addresses = format!("{{ address = \"{address}\" }}");
     let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
     let mut cluster = Cluster::start(options).await.unwrap();
@@ -236,7 +236,7 @@ fn an_address_that_a_machine_cannot_add_goes_to_another_one_and_one_that_was_use
         let address = Machine::free_address();
         let (preferred, third) = (0, 2);
         let dir = tempfile::tempdir().unwrap();
-        let options = ClusterOptions::without_samba(PROGRAM).patient().on(machines);
+        let options = ClusterOptions::without_samba(PROGRAM).on(machines);
         let public_addresses =
             format!("{{ address = \"{address}\", preferred_node = {} }}", node_id(preferred));
         let release = started_by(WITH_OWN_PROGRAMS, dir.path());
@@ -264,7 +264,7 @@ fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
     on_machines(3, async |machines| {
         let addresses = ["192.0.2.101", "192.0.2.102", "192.0.2.103"];
         let public_addresses = addresses.map(|address| format!("{{ address = \"{address}\" }}")).join(", ");
-        let options = ClusterOptions::all_active(PROGRAM, samba()).patient().on(machines);
+        let options = ClusterOptions::all_active(PROGRAM, samba()).on(machines);
         let mut cluster =
             Cluster::start(ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options })
                 .await

@@ -25,7 +25,7 @@ use crate::{
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(12);
 
 fn options(machines: &[Arc<Machine>]) -> ClusterOptions {
-    let options = ClusterOptions::with_samba(PROGRAM, samba()).patient().on(machines);
+    let options = ClusterOptions::with_samba(PROGRAM, samba()).on(machines);
     ClusterOptions { smbd: at_all_addresses(), ..options }
 }
 

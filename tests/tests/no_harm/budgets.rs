@@ -34,7 +34,7 @@ pub(super) fn deep_directory(site: &SambaSite) -> String {
 }
 
 fn options(limits: &[(&'static str, u64)]) -> ClusterOptions {
-    let options = ClusterOptions::with_samba(PROGRAM, samba()).patient();
+    let options = ClusterOptions::with_samba(PROGRAM, samba());
     ClusterOptions { users: 2, limits: limits.to_vec(), ..options }
 }
 

@@ -13,11 +13,11 @@ use tokio::time::sleep;
 use super::budgets::wait_for_metric;
 use crate::{PROGRAM, samba};
 
-/// Longer than a [`ClusterOptions::patient`] cluster takes to fence a node and to declare it down.
+/// Longer than a cluster takes by default to fence a node and to declare it down.
 const LONGER_THAN_A_LEASE: Duration = Duration::from_millis(3500);
 
 async fn cluster(observe: bool) -> (Cluster, Client) {
-    let options = ClusterOptions { observe, ..ClusterOptions::with_samba(PROGRAM, samba()).patient() };
+    let options = ClusterOptions { observe, ..ClusterOptions::with_samba(PROGRAM, samba()) };
     let cluster = Cluster::start(options).await.unwrap();
     let client = Client::new(cluster.credentials());
     (cluster, client)

@@ -343,7 +343,7 @@ fn seeds() -> Range<u64> {
 #[test(EverySamba, Long)]
 async fn random_requests_get_the_answers_of_plain_samba() {
     let options = || {
-        let options = ClusterOptions::with_samba(PROGRAM, samba()).patient();
+        let options = ClusterOptions::with_samba(PROGRAM, samba());
         let options = options.with_share_option("vfs objects", "streams_xattr");
         ClusterOptions { users: 3, limits: LIMITS.into(), ..options }
     };

@@ -20,11 +20,11 @@ use tokio::time::{sleep, timeout};
 
 use crate::{PROGRAM, samba};
 
-/// Longer than the service lease of a [`ClusterOptions::patient`] cluster.
+/// Longer than the default service lease.
 const LONGER_THAN_A_LEASE: Duration = Duration::from_secs(3);
 
 fn options() -> ClusterOptions {
-    ClusterOptions::with_samba(PROGRAM, samba()).patient()
+    ClusterOptions::with_samba(PROGRAM, samba())
 }
 
 /// The environment of the `smbd` of node 0.

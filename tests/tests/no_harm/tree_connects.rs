@@ -26,7 +26,7 @@ use crate::{PROGRAM, data_safety::scene::eventually, samba};
 const AT_ONCE: Duration = Duration::from_secs(10);
 
 fn options() -> ClusterOptions {
-    ClusterOptions::with_samba(PROGRAM, samba()).patient()
+    ClusterOptions::with_samba(PROGRAM, samba())
 }
 
 fn write_program(path: &Path, script: &str) {

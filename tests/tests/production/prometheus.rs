@@ -91,7 +91,7 @@ fn query(prometheus: SocketAddr, expression: &str) -> Option<usize> {
 
 #[test(Samba, Manual, Packages(&["prometheus"]))]
 async fn prometheus_is_silent_about_a_standby_and_reports_an_outage_and_its_fence() {
-    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba()).patient()).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::with_samba(PROGRAM, samba())).await.unwrap();
     for standby in [1, 2] {
         cluster.kill_smbd(standby).unwrap();
     }

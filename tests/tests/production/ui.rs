@@ -32,7 +32,7 @@ async fn follow(machines: &[Arc<Machine>]) {
     let mut browser = Browser::start().await;
     let address = Machine::free_address().to_string();
     let public_addresses = format!("{{ address = \"{address}\", preferred_node = {} }}", node_id(0));
-    let options = ClusterOptions::with_samba(PROGRAM, samba()).patient().on(machines);
+    let options = ClusterOptions::with_samba(PROGRAM, samba()).on(machines);
     let mut cluster = Cluster::start(ClusterOptions { public_addresses, users: 2, ..options }).await.unwrap();
     let users: Vec<_> = cluster.site().users().collect();
     let (client, other) = (Client::new(users[0].clone()), Client::new(users[1].clone()));
@@ -102,7 +102,7 @@ async fn follow(machines: &[Arc<Machine>]) {
 fn the_page_names_a_missing_clusterd() {
     on_machines(3, async |machines| {
         let mut browser = Browser::start().await;
-        let options = ClusterOptions::all_active(PROGRAM, samba()).patient().on(machines);
+        let options = ClusterOptions::all_active(PROGRAM, samba()).on(machines);
         let mut cluster = Cluster::start(options).await.unwrap();
         let page = Page::open(&cluster, 2);
         browser.open(&page.url()).await;
