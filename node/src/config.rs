@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::config::{LimitsConfig, Peer, TimingConfig};
+use crate::cluster::config::{LimitsConfig, Peer, TimingConfig, WrittenTiming};
 use crate::smbd::config::SambaConfig;
 use crate::steering::public_addresses::{self, PublicAddressConfig};
 use crate::support::config::{Problems, is_loopback, too_long_for_a_socket};
@@ -50,7 +50,7 @@ pub struct ClusterConfig {
     pub observe: bool,
     /// The initial timeouts of a new cluster.
     #[serde(default)]
-    pub timing: TimingConfig,
+    pub timing: WrittenTiming,
     /// The initial limits of a new cluster.
     #[serde(default)]
     pub limits: LimitsConfig,
@@ -163,7 +163,7 @@ impl Config {
         Peer::problems(nodes, self.cluster.id.is_none(), &mut problems);
         let addresses = &self.cluster.public_addresses;
         problems.extend(public_addresses::config::problems(addresses, nodes, self.samba.is_some()));
-        self.cluster.timing.problems(&mut problems);
+        TimingConfig::from(self.cluster.timing).problems(&mut problems);
         self.cluster.limits.problems(&mut problems);
         if !nodes.iter().any(|node| node.id == self.node.id) {
             problems.push(format!("[node] id = {}: the cluster has no such node", self.node.id));
@@ -251,11 +251,12 @@ mod tests {
 
     #[test]
     fn a_fence_after_the_verdict_is_refused_with_the_inequality() {
-        let problems = config(|config| config.cluster.timing.self_fence_after_ms = 550);
+        let problems =
+            config(|config| config.cluster.timing = toml::from_str("self_fence_after_ms = 2950").unwrap());
         assert_eq!(problems.len(), 1, "{problems:?}");
         assert!(
             problems[0]
-                .contains("self_fence_after_ms (550) + clock_skew_max_ms (50) < node_down_after_ms (600)")
+                .contains("self_fence_after_ms (2950) + clock_skew_max_ms (250) < node_down_after_ms (3000)")
         );
     }
 
@@ -265,7 +266,7 @@ mod tests {
             config.node.id = 9;
             config.cluster.nodes[0].id = 2;
             config.cluster.nodes[1].address = "nowhere".to_owned();
-            config.cluster.timing.heartbeat_interval_ms = 100;
+            config.cluster.timing = toml::from_str("heartbeat_interval_ms = 300").unwrap();
         });
         for expected in
             ["id = 9", "id 2 is given to", "\"nowhere\", is not host:port", "3 × heartbeat_interval_ms"]

@@ -252,7 +252,7 @@ async fn start_parts(
         data_dir: config.node.data_dir.clone(),
         memory_dir: config.node.memory_dir.clone(),
         log_limits: LogLimits::DEFAULT,
-        timing: config.cluster.timing,
+        timing: config.cluster.timing.into(),
         lease: Arc::clone(&lease),
         cluster_name: config.cluster.name.clone(),
         cluster_id: config.cluster.parsed_id(),

@@ -35,9 +35,10 @@
 //! # What is simulated
 //!
 //! The nodes run the code of `holdfast run` from the stores to the SMB server's requests, with the default
-//! times. [`crate::support::os`] gives them connections, threads and the log. Functions of libc are replaced
-//! for their clocks and random numbers (`os.rs`). Each node has a tokio runtime of its own, whose time only
-//! passes when the world says so. A second of a cluster takes about a second of processor time.
+//! or the short timeout. [`crate::support::os`] gives them connections, threads and the log. Functions of
+//! libc are replaced for their clocks and random numbers (`os.rs`). Each node has a tokio runtime of its own,
+//! whose time only passes when the world says so. A second of a cluster takes about a second of processor
+//! time.
 //!
 //! # What a seed reproduces
 //!

@@ -66,7 +66,7 @@ pub(crate) mod unprotected;
 use std::time::Duration;
 
 /// The longest time that a client waits for its share. Clients time out after 20 s (Samba's own tools) or
-/// more. With any usable settings, a dead node is declared down before this time is over.
+/// more. With a longer timeout of the cluster than this, an early client is refused and has to retry.
 pub const HELD_MAX: Duration = Duration::from_secs(15);
 
 /// How often another process or node is polled while a client waits for it.

@@ -20,6 +20,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use node::cluster::config::{Profile, TimingConfig};
 use node::cluster::net::access::CertificateName;
 use node::cluster::net::access::Role;
 use node::cluster::net::pki::Authority;
@@ -194,8 +195,8 @@ pub struct ClusterOptions {
     pub unprotected_shares: Vec<String>,
     /// Further options of the `smbd`s.
     pub smbd: SmbdOptions,
-    /// Values in `[cluster.timing]` that differ from the defaults, in milliseconds.
-    pub timing: Vec<(&'static str, u64)>,
+    /// The values in `[cluster.timing]`.
+    pub timing: TimingConfig,
     /// Values in `[cluster.limits]` that differ from the defaults.
     pub limits: Vec<(&'static str, u64)>,
     /// Whether the cluster begins in observe mode.
@@ -234,12 +235,7 @@ impl ClusterOptions {
             users: 1,
             unprotected_shares: Vec::new(),
             smbd: SmbdOptions::default(),
-            timing: vec![
-                ("heartbeat_interval_ms", 100),
-                ("leader_lease_ms", 600),
-                ("self_fence_after_ms", 2_500),
-                ("node_down_after_ms", 3_000),
-            ],
+            timing: TimingConfig::default(),
             limits: Vec::new(),
             log: "info".to_owned(),
             log_pipes: false,
@@ -307,13 +303,19 @@ impl ClusterOptions {
     /// The same with a timeout of 0.6 s. Only for tests of short timeouts: a busy machine can fence a node.
     #[must_use]
     pub fn fast(self) -> Self {
-        Self { timing: Vec::new(), ..self }
+        self.with_profile(Profile::Fast)
     }
 
-    /// The same with enough time to restart a sidecar on such a machine before its `smbd` is fenced.
+    /// The same with the timeout of a profile.
+    #[must_use]
+    pub fn with_profile(self, profile: Profile) -> Self {
+        Self { timing: profile.timing(), ..self }
+    }
+
+    /// The same with enough time to restart a sidecar on a busy machine before its `smbd` is fenced.
     #[must_use]
     pub fn with_time_for_sidecars(self) -> Self {
-        Self { timing: vec![("self_fence_after_ms", 8_000), ("node_down_after_ms", 10_000)], ..self }
+        self.with_profile(Profile::Vm)
     }
 }
 
@@ -1277,9 +1279,8 @@ impl Node {
         }
         config += &format!("]\nobserve = {}\n", options.observe);
         config += &format!("public_addresses = [{}]\n[cluster.timing]\n", options.public_addresses);
-        for (name, milliseconds) in &options.timing {
-            config += &format!("{name} = {milliseconds}\n");
-        }
+        // All values are written, so that an earlier release has the same ones.
+        config += &toml::to_string(&options.timing).expect("they are numbers");
         config += "[cluster.limits]\n";
         for (name, value) in &options.limits {
             config += &format!("{name} = {value}\n");

@@ -26,6 +26,7 @@ async fn every_reclaim_test_of_smbtorture_passes_over_a_kill_and_fails_without_h
             program: PROGRAM.into(),
             tools,
             clustering: Clustering::Separate,
+            profile: <_>::default(),
             kills: 1,
             log_level: 0,
         },

@@ -50,7 +50,8 @@ fn without_samba_the_demo_simulates_the_smb_servers() {
 #[test(Samba, Alone)]
 fn with_samba_the_demo_kills_a_real_smbd() {
     let (printed, document) = demo(&[]);
-    assert!(printed.contains("a real smbd"), "{printed}");
+    assert!(printed.contains("a real smbd") && printed.contains("Timeout: default (3 s)"), "{printed}");
+    assert_eq!(document["timing"]["node_down_after_ms"], 3000);
     assert_all_kept(&document);
 }
 

@@ -35,6 +35,7 @@ mod production;
 mod quorum;
 mod rebuilt_node;
 mod slow_disks_and_cut_links;
+mod timeout;
 mod vfs_modules;
 
 use harness::samba::SambaTools;

@@ -165,7 +165,7 @@ mod tests {
         let value = |name: &str| (values[name].0.to_string(), values[name].1);
         assert_eq!(value("cluster.name"), (r#""files""#.to_owned(), Origin::File));
         assert_eq!(value("cluster.timing.node_down_after_ms"), ("700".to_owned(), Origin::File));
-        assert_eq!(value("cluster.timing.leader_lease_ms"), ("120".to_owned(), Origin::Default));
+        assert_eq!(value("cluster.timing.leader_lease_ms"), ("140".to_owned(), Origin::Default));
         assert_eq!(value("node.log_format"), (r#""json""#.to_owned(), Origin::File));
         assert!(!values.contains_key("samba.smbd"), "there is no [samba]");
 

@@ -18,7 +18,7 @@ use super::findings::{Findings, Verdict, text};
 use super::output::print;
 use super::pki::VALID_FOR;
 use super::samba_check::RUNNING_SMBD;
-use crate::cluster::config::Peer;
+use crate::cluster::config::{Peer, Profile};
 use crate::cluster::net::access::{CertificateName, Role};
 use crate::cluster::net::pki::{Authority, PKI_DIR};
 use crate::config::Config;
@@ -46,22 +46,6 @@ pub(super) const EXAMPLE: &str = "\
 Example, with two file servers and a machine that only votes:
   holdfast init --node files1=192.0.2.1 --node files2=192.0.2.2 --voter vote=192.0.2.3";
 
-/// Timeouts for virtual machines, in milliseconds. See [`Profile::Vm`].
-const VM_TIMES: [(&str, u64); 6] = [
-    // CPU steal by another guest can last some tenths of a second.
-    ("heartbeat_interval_ms", 100),
-    // With this value, a VM snapshot of the leader causes an election, but fences no SMB service.
-    ("leader_lease_ms", 1000),
-    // Shared storage has latency spikes of this length.
-    ("disk_sync_max_ms", 1000),
-    // This timeout must exceed the pause of a VM during a snapshot.
-    ("self_fence_after_ms", 8000),
-    // The clock of a VM jumps when the VM resumes after a pause.
-    ("clock_skew_max_ms", 500),
-    // A client waits at the gate for at most 15 s, and the orphans must be placed within that time.
-    ("node_down_after_ms", 9000),
-];
-
 #[derive(Debug, Args)]
 pub(super) struct Init {
     /// A machine that serves files with Samba: its name and its address, HOST or HOST:PORT.
@@ -78,7 +62,7 @@ pub(super) struct Init {
     /// `unchanged`.
     #[arg(long, value_enum)]
     storage: Option<Storage>,
-    /// The timeouts of the cluster.
+    /// How long a node may be silent before its clients fail over.
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
     /// Begins in observe mode: Holdfast protects nothing, disturbs nothing, and counts what it would do.
@@ -116,16 +100,6 @@ impl Storage {
             answer.trim().parse::<usize>().ok().and_then(|it| Self::value_variants().get(it.checked_sub(1)?));
         chosen.copied().context("that is none of the numbers, so nothing was written")
     }
-}
-
-/// The timeouts of a new cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum Profile {
-    /// Failover within a second. A machine that pauses for half a second fences its SMB service.
-    #[default]
-    Fast,
-    /// For virtual machines: tolerates pauses of 8 seconds, as for a snapshot. Failover takes 9 seconds.
-    Vm,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -193,9 +167,7 @@ impl Init {
         if self.observe {
             set(&mut text, "observe", "true");
         }
-        if self.profile == Profile::Vm {
-            VM_TIMES.iter().for_each(|(name, time)| set(&mut text, name, &time.to_string()));
-        }
+        set(&mut text, "node_down_after_ms", &self.profile.timing().node_down_after_ms.to_string());
         let node = |(id, machine): (u64, &Machine)| {
             format!("    {{ id = {id}, name = \"{}\", address = \"{}\" }},\n", machine.name, machine.address)
         };
@@ -406,24 +378,17 @@ mod tests {
             let addresses: Vec<_> = config.cluster.nodes.iter().map(|node| &*node.address).collect();
             assert_eq!(addresses, ["192.0.2.1:7400", "[2001:db8::2]:99", "[2001:db8::3]:7400"]);
             assert_eq!(config.samba.is_some(), id != 3);
-            assert_eq!(config.cluster.timing, TimingConfig::default());
+            assert_eq!(TimingConfig::from(config.cluster.timing), TimingConfig::default());
         }
-        assert!(init.config(3).contains("# node_down_after_ms = 600 "), "{}", init.config(3));
+        assert!(init.config(3).contains("# leader_lease_ms = 600 "), "{}", init.config(3));
         assert!(!init.config(3).contains("The local Samba"), "{}", init.config(3));
     }
 
     #[test]
-    fn the_times_for_virtual_machines_are_accepted() {
-        let timing = parsed(&init(&["--profile", "vm"]), 1).cluster.timing;
-        let times = toml::Table::try_from(timing).expect("a table");
-        assert_eq!(times.len(), VM_TIMES.len());
-        let guide = include_str!("../../../docs/operating/operating.md");
-        for (name, time) in VM_TIMES {
-            assert_eq!(times[name].to_string(), time.to_string(), "{name}");
-            assert!(
-                guide.contains(&format!("{name}={time}")),
-                "the command for a running cluster has {name}"
-            );
+    fn a_profile_sets_the_timeout() {
+        for (name, profile) in [("fast", Profile::Fast), ("vm", Profile::Vm)] {
+            let timing = parsed(&init(&["--profile", name]), 1).cluster.timing;
+            assert_eq!(TimingConfig::from(timing), profile.timing());
         }
     }
 

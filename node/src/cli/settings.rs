@@ -22,7 +22,8 @@ pub(super) struct Set {
     #[command(flatten)]
     query: Query,
     /// New values. Names that end in _ms take milliseconds, and `observe` takes true or false. If one value
-    /// is refused, none is changed.
+    /// is refused, none is changed. node_down_after_ms is how long a node may be silent: with it, the other
+    /// timing values follow from it, unless they are given too.
     #[arg(required = true, value_name = "NAME=VALUE", value_parser = setting)]
     values: Vec<(String, u64)>,
 }

@@ -1,6 +1,7 @@
 //! The nodes, timeouts and limits in `[cluster]` of the configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -46,11 +47,34 @@ pub struct Peer {
     pub address: String,
 }
 
-/// Timeouts in milliseconds. With the defaults, a client can reclaim its handle within a second of a node's
-/// death. These are only the initial timeouts of a new cluster. The timeouts in effect are in
-/// [`crate::cluster::settings::Timeouts`].
+/// A named value of the cluster's timeout, `node_down_after_ms`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Profile {
+    /// A timeout of 3 s. A pause of 2 s fences no node.
+    #[default]
+    Default,
+    /// 0.6 s, for quiet hardware. A node that pauses for half a second fences its SMB service.
+    Fast,
+    /// 9 s, for virtual machines that pause for up to 7 s during a snapshot.
+    Vm,
+}
+
+/// `[cluster.timing]` as the administrator has written it: the timeout, `node_down_after_ms`, and overrides
+/// of the values that follow from it. [`TimingConfig`] explains each value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, into = "TimingConfig")]
+pub struct WrittenTiming {
+    heartbeat_interval_ms: Option<u64>,
+    leader_lease_ms: Option<u64>,
+    disk_sync_max_ms: Option<u64>,
+    self_fence_after_ms: Option<u64>,
+    clock_skew_max_ms: Option<u64>,
+    node_down_after_ms: Option<u64>,
+}
+
+/// All timing values, in milliseconds. Those in effect are in [`crate::cluster::settings::Timeouts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(deny_unknown_fields)]
 pub struct TimingConfig {
     /// How often each node sends a heartbeat to every other node.
     pub heartbeat_interval_ms: u64,
@@ -62,7 +86,7 @@ pub struct TimingConfig {
     pub self_fence_after_ms: u64,
     /// How far the clocks of two nodes may drift apart within `node_down_after_ms`.
     pub clock_skew_max_ms: u64,
-    /// The leader declares a node down after not hearing from it for this time.
+    /// The timeout: the leader declares a node down after not hearing from it for this time.
     pub node_down_after_ms: u64,
 }
 
@@ -149,16 +173,77 @@ impl Peer {
     }
 }
 
+impl Profile {
+    /// The timing values of this profile.
+    #[must_use]
+    pub fn timing(self) -> TimingConfig {
+        TimingConfig::following(match self {
+            Self::Default => 3000,
+            Self::Fast => 600,
+            Self::Vm => 9000,
+        })
+    }
+}
+
+/// The name on the command line and the timeout, such as `fast (0.6 s)`.
+impl fmt::Display for Profile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let timeout = Duration::from_millis(self.timing().node_down_after_ms);
+        write!(f, "{} ({} s)", format!("{self:?}").to_lowercase(), timeout.as_secs_f64())
+    }
+}
+
 impl Default for TimingConfig {
     fn default() -> Self {
-        Self {
-            heartbeat_interval_ms: 40,
-            leader_lease_ms: 120,
-            disk_sync_max_ms: 100,
-            self_fence_after_ms: 530,
-            clock_skew_max_ms: 50,
-            node_down_after_ms: 600,
+        Profile::Default.timing()
+    }
+}
+
+impl WrittenTiming {
+    /// The value with this name. `None` if there is no such name.
+    pub(crate) fn field(&mut self, name: &str) -> Option<&mut Option<u64>> {
+        Some(match name {
+            "heartbeat_interval_ms" => &mut self.heartbeat_interval_ms,
+            "leader_lease_ms" => &mut self.leader_lease_ms,
+            "disk_sync_max_ms" => &mut self.disk_sync_max_ms,
+            "self_fence_after_ms" => &mut self.self_fence_after_ms,
+            "clock_skew_max_ms" => &mut self.clock_skew_max_ms,
+            "node_down_after_ms" => &mut self.node_down_after_ms,
+            _ => return None,
+        })
+    }
+
+    /// The written values, and those of `others` for the rest.
+    pub(crate) fn or(self, others: TimingConfig) -> TimingConfig {
+        TimingConfig {
+            heartbeat_interval_ms: self.heartbeat_interval_ms.unwrap_or(others.heartbeat_interval_ms),
+            leader_lease_ms: self.leader_lease_ms.unwrap_or(others.leader_lease_ms),
+            disk_sync_max_ms: self.disk_sync_max_ms.unwrap_or(others.disk_sync_max_ms),
+            self_fence_after_ms: self.self_fence_after_ms.unwrap_or(others.self_fence_after_ms),
+            clock_skew_max_ms: self.clock_skew_max_ms.unwrap_or(others.clock_skew_max_ms),
+            node_down_after_ms: self.node_down_after_ms.unwrap_or(others.node_down_after_ms),
         }
+    }
+
+    /// The values of a cluster that has `before` and gets this change. With the timeout, the values that are
+    /// not written follow from it. Without it, they stay. The result may be invalid.
+    pub(crate) fn change(self, before: TimingConfig) -> TimingConfig {
+        self.node_down_after_ms.map_or_else(|| self.or(before), |_| self.into())
+    }
+}
+
+/// The values that are not written follow from the timeout. If they do not fit the overrides, they are those
+/// of [`Profile::Fast`] with the longest service lease that is safe. Release 0.1.0 had the values of that
+/// profile as its defaults, so each of its files stays valid. The result may be invalid.
+impl From<WrittenTiming> for TimingConfig {
+    fn from(written: WrittenTiming) -> Self {
+        let timeout = written.or(Self::default()).node_down_after_ms;
+        let fast = Profile::Fast.timing();
+        let self_fence_after_ms =
+            timeout.saturating_sub(written.or(fast).clock_skew_max_ms).saturating_sub(1);
+        let following = written.or(Self::following(timeout));
+        let tight = written.or(Self { self_fence_after_ms, node_down_after_ms: timeout, ..fast });
+        [following, tight].into_iter().find(Self::is_valid).unwrap_or(following)
     }
 }
 
@@ -193,7 +278,30 @@ impl LimitsConfig {
 }
 
 impl TimingConfig {
-    /// Appends one message for each invalid value.
+    /// The values that follow from a timeout in milliseconds. They are valid for timeouts of 75 to 60,000.
+    #[must_use]
+    pub fn following(timeout: u64) -> Self {
+        // chrony slews a clock by up to a twelfth.
+        let clock_skew_max_ms = timeout / 12;
+        Self {
+            // A longer timeout is for longer pauses. It need not delay elections or hide slow disks, so these
+            // three have limits.
+            heartbeat_interval_ms: (timeout / 15).min(100),
+            leader_lease_ms: (timeout / 5).min(1000),
+            disk_sync_max_ms: (timeout / 6).min(1000),
+            self_fence_after_ms: timeout - clock_skew_max_ms - (timeout / 30).min(20),
+            clock_skew_max_ms,
+            node_down_after_ms: timeout,
+        }
+    }
+
+    fn is_valid(&self) -> bool {
+        let mut problems = Vec::new();
+        self.problems(&mut problems);
+        problems.is_empty()
+    }
+
+    /// Appends one message for each invalid value, for the configuration and for `holdfast settings set`.
     pub(crate) fn problems(&self, problems: &mut Vec<String>) {
         let mut require = |holds: bool, what: String| {
             if !holds {
@@ -208,7 +316,12 @@ impl TimingConfig {
             clock_skew_max_ms: skew,
             node_down_after_ms: down,
         } = *self;
-        require(heartbeat >= 5, format!("heartbeat_interval_ms = {heartbeat}: must be at least 5"));
+        require(
+            heartbeat >= 5,
+            format!(
+                "heartbeat_interval_ms = {heartbeat}: must be at least 5; it follows from a node_down_after_ms of 75 or more"
+            ),
+        );
         require(
             heartbeat.saturating_mul(3) <= lease,
             format!(
@@ -290,6 +403,55 @@ impl From<Limits> for LimitsConfig {
             persistent_oplock_break_timeout_ms: limits.persistent_oplock_break_timeout.0,
             persistent_lease_break_timeout_ms: limits.persistent_lease_break_timeout.0,
             resiliency_timeout_max_ms: limits.resiliency_timeout_max.0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_profiles_have_the_values_of_the_guide() {
+        let guide = include_str!("../../../docs/operating/operating.md");
+        let [default, fast, vm] = [Profile::Default, Profile::Fast, Profile::Vm]
+            .map(|profile| toml::Table::try_from(profile.timing()).unwrap());
+        for (name, value) in &default {
+            let row = format!("| {value} | {} | {} |", fast[name], vm[name]);
+            let is_it = |line: &str| line.starts_with(&format!("| `{name}`")) && line.ends_with(&row);
+            assert!(guide.lines().any(is_it), "{name} {row}");
+        }
+        assert_eq!(statedb::Timing::from(Profile::Fast.timing()), statedb::fixtures::TIMING);
+    }
+
+    #[test]
+    fn valid_values_follow_from_every_timeout_in_its_range() {
+        for timeout in (0..=61_000).chain([u64::MAX]) {
+            let written = WrittenTiming { node_down_after_ms: Some(timeout), ..<_>::default() };
+            let timing = TimingConfig::from(written);
+            assert_eq!(timing, TimingConfig::following(timeout));
+            assert_eq!(timing.is_valid(), (75..=60_000).contains(&timeout), "{timing:?}");
+        }
+    }
+
+    #[test]
+    fn every_file_that_was_valid_with_the_fast_values_as_defaults_stays_valid() {
+        let values = [0, 5, 20, 40, 50, 69, 130, 400, 540, 581, 600, 2000, 2900, 8000, 60_000];
+        // A value is missing in half of the files.
+        let value = || values.get(rand::random_range(0..2 * values.len())).copied();
+        let files = (0..200_000).map(|_| WrittenTiming {
+            heartbeat_interval_ms: value(),
+            leader_lease_ms: value(),
+            disk_sync_max_ms: value(),
+            self_fence_after_ms: value(),
+            clock_skew_max_ms: value(),
+            node_down_after_ms: value(),
+        });
+        let valid: Vec<_> = files.filter(|written| written.or(Profile::Fast.timing()).is_valid()).collect();
+        assert!(valid.len() > 1000, "{}", valid.len());
+        for written in valid {
+            let timing = TimingConfig::from(written);
+            assert!(timing.is_valid() && written.or(timing) == timing, "{written:?}: {timing:?}");
         }
     }
 }

@@ -13,7 +13,7 @@ use statedb::{ClusterVersion, Millis, Mode, Settings, SettingsChange, Timing};
 use tokio::sync::watch;
 use tracing::info;
 
-use crate::cluster::config::{self, LimitsConfig};
+use crate::cluster::config::{self, LimitsConfig, WrittenTiming};
 use crate::support::config::Problems;
 
 /// Timeouts and limits by their names in the configuration.
@@ -65,20 +65,23 @@ impl Values {
         self.fields().map(|(name, value)| (name, *value)).into()
     }
 
-    /// Returns a copy of these values, with the named ones changed.
+    /// Returns a copy of these values, with the named ones changed. If `node_down_after_ms` is named, the
+    /// timing values that are not named follow from it.
     ///
     /// # Errors
     ///
     /// If a name is unknown, or the result would be invalid in a configuration file. Lists all problems.
     pub fn with<'a>(mut self, changed: impl IntoIterator<Item = (&'a str, u64)>) -> Result<Self, Problems> {
-        let mut problems = Vec::new();
+        let (mut problems, mut timing) = (Vec::new(), WrittenTiming::default());
         for (name, value) in changed {
+            timing.field(name).into_iter().for_each(|field| *field = Some(value));
             match self.fields().into_iter().find(|(known, _)| *known == name) {
                 Some((_, field)) => *field = value,
                 None => problems
                     .push(format!("{name}: there is no such setting; `holdfast settings show` lists them")),
             }
         }
+        self.timing = timing.change(self.timing);
         problems.extend((self.observe > 1).then(|| "observe: must be true or false".to_owned()));
         self.timing.problems(&mut problems);
         self.limits.problems(&mut problems);
@@ -273,20 +276,26 @@ mod tests {
     #[test]
     fn a_change_is_refused_as_a_whole_with_every_problem() {
         let Problems(problems) = defaults()
-            .with([("self_fence_after_ms", 550), ("state_bytes_max", 0), ("election_timeout_max_ms", 1)])
+            .with([("self_fence_after_ms", 2950), ("state_bytes_max", 0), ("election_timeout_max_ms", 1)])
             .expect_err("none of them is right");
-        for expected in ["election_timeout_max_ms: there is no such setting", "550", "state_bytes_max = 0"] {
+        for expected in ["election_timeout_max_ms: there is no such setting", "2950", "state_bytes_max = 0"] {
             assert!(problems.iter().any(|problem| problem.contains(expected)), "{expected}: {problems:?}");
         }
         assert_eq!(problems.len(), 3);
+    }
 
-        let slower = defaults().with([("self_fence_after_ms", 5_000), ("node_down_after_ms", 6_000)]);
-        let slower = slower.expect("they are right together");
-        let difference = defaults().difference_from(slower).expect("two values");
-        assert_eq!(
-            difference,
-            "self_fence_after_ms = 530, the cluster has 5000; node_down_after_ms = 600, the cluster has 6000"
-        );
-        assert_eq!(slower.difference_from(slower), None);
+    #[test]
+    fn the_timeout_changes_the_other_values_and_an_override_only_itself() {
+        let overridden = defaults().with([("leader_lease_ms", 500)]).expect("it fits");
+        let difference = defaults().difference_from(overridden);
+        assert_eq!(difference.as_deref(), Some("leader_lease_ms = 600, the cluster has 500"));
+        assert_eq!(overridden.with([("observe", 1)]).expect("a mode").timing, overridden.timing);
+
+        let fast = config::Profile::Fast.timing();
+        assert_eq!(overridden.with([("node_down_after_ms", 600)]).expect("a timeout").timing, fast);
+        let both =
+            overridden.with([("disk_sync_max_ms", 80), ("node_down_after_ms", 600)]).expect("they fit");
+        assert_eq!(both.timing, config::TimingConfig { disk_sync_max_ms: 80, ..fast });
+        assert_eq!(both.difference_from(both), None);
     }
 }

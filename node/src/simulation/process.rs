@@ -17,7 +17,7 @@ use super::network;
 use super::os::Machine;
 use super::smb_server::{self, ClientRequest, ClientResponse, Serving};
 use crate::api::rpc::listen::{self, Sorted};
-use crate::cluster::config::{Peer, TimingConfig};
+use crate::cluster::config::{Peer, Profile};
 use crate::cluster::leader_tasks;
 use crate::cluster::net::transport::Transport;
 use crate::cluster::raft::{LogLimits, NoPeerRequests, RaftNode, RaftNodeConfig};
@@ -32,6 +32,7 @@ pub(super) struct Setup {
     /// Without these directories, every entry waits for the disks.
     pub(super) has_memory_dirs: bool,
     pub(super) log_limits: LogLimits,
+    pub(super) profile: Profile,
 }
 
 /// A running process. Dropping it kills the process at this moment.
@@ -85,7 +86,7 @@ impl Process {
             data_dir: data_dir.to_owned(),
             memory_dir: setup.has_memory_dirs.then(|| memory_dir.to_owned()),
             log_limits: setup.log_limits,
-            timing: TimingConfig::default(),
+            timing: setup.profile.timing(),
             lease: Arc::new(ServiceLease::new()),
             cluster_name: "simulated".to_owned(),
             cluster_id: None,

@@ -24,6 +24,7 @@ use super::clients::{Clients, Opens, Violation};
 use super::network::Network;
 use super::os::{Disk, Machine};
 use super::process::{Process, Setup};
+use crate::cluster::config::Profile;
 use crate::cluster::raft::{LogLimits, StartError};
 use crate::cluster::state_digest::StateDigest;
 
@@ -53,6 +54,9 @@ const CLIENTS_SHARING: usize = 3;
 /// In one of so many seeds, a machine and then a network are lost for more than a minute each. That takes
 /// longer than everything else.
 const LONG_FAULTS_EVERY: u64 = 50;
+
+/// One seed of this many has the default timeout. The others have the short one, which more faults exceed.
+const DEFAULT_PROFILE_EVERY: u64 = 3;
 
 /// When all nodes have participated for so long, entries are acknowledged before they are synced.
 const ACKNOWLEDGED_EARLY_AFTER_MS: u64 = 3000;
@@ -215,6 +219,7 @@ impl World {
         let has_long_faults = seed.is_multiple_of(LONG_FAULTS_EVERY);
         let setup = Setup {
             nodes: nodes.len() as u64,
+            profile: if seed % DEFAULT_PROFILE_EVERY == 1 { Profile::Default } else { Profile::Fast },
             has_memory_dirs: has_long_faults || !random.random_ratio(1, WITHOUT_MEMORY_DIRS_EVERY),
             log_limits: match random.random_range(0..4) {
                 0 => LogLimits::DEFAULT,

@@ -44,7 +44,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
 /// within this time.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long the drain waits for the leadership transfer. A later election would delay the reclaims.
+/// How long the drain waits for the leadership transfer, besides the leader lease. A later election would
+/// delay the reclaims.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long killed processes may take to exit. One that is stuck in the kernel may still write to a file.
@@ -268,7 +269,8 @@ impl Drainer {
             }
         };
         // After the timeout, the drain continues with this node as the leader.
-        let _ = timeout(HAND_OVER_TIMEOUT, led_elsewhere).await;
+        let _ =
+            timeout(HAND_OVER_TIMEOUT + self.replica.timeouts().now().leader_lease(), led_elsewhere).await;
         if self.drain() != self.progress.drain {
             return Ok(());
         }

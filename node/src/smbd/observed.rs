@@ -15,6 +15,7 @@ use statedb::{Command, Millis, Mode, Outcome, Settings, State, Timing};
 use tokio::sync::broadcast::error::TryRecvError;
 use tracing::warn;
 
+use crate::cluster::config::TimingConfig;
 use crate::cluster::members::Members;
 use crate::cluster::pauses::Found;
 use crate::cluster::raft::StateChange;
@@ -64,12 +65,13 @@ impl Counts {
         self.longest_covered_ms = self.longest_covered_ms.max(covered.unwrap_or_default());
     }
 
-    /// The command that sets timeouts long enough for this node's pauses. `None` if the current ones suffice.
+    /// The command that sets a timeout that covers this node's pauses. `None` if the current one does.
     fn recommendation(&self, timing: &Timing) -> Option<String> {
-        let fence = (MARGIN * self.longest_covered_ms).next_multiple_of(100);
-        let down = fence + timing.node_down_after.0.saturating_sub(timing.self_fence_after.0);
+        let fence = MARGIN * self.longest_covered_ms;
+        let covers = |timeout: &u64| TimingConfig::following(*timeout).self_fence_after_ms >= fence;
+        let timeout = (fence.next_multiple_of(100)..).step_by(100).find(covers)?;
         (fence > timing.self_fence_after.0)
-            .then(|| format!("holdfast settings set self_fence_after_ms={fence} node_down_after_ms={down}"))
+            .then(|| format!("holdfast settings set node_down_after_ms={timeout}"))
     }
 
     fn sentence(&self, timing: &Timing) -> String {
@@ -190,15 +192,15 @@ fn handles_of_dead_nodes(change: &StateChange) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::config::TimingConfig;
+    use crate::cluster::config::Profile;
 
     #[test]
     fn the_recommended_timeouts_cover_pauses_but_no_outages() {
-        let timing: Timing = TimingConfig::default().into();
+        let timing: Timing = Profile::Fast.timing().into();
         for (late_ms, pause, recommended) in [
             (-450, "0.1 s", None),
-            (-130, "0.4 s", Some("self_fence_after_ms=800 node_down_after_ms=870")),
-            (670, "1.2 s", Some("self_fence_after_ms=2400 node_down_after_ms=2470")),
+            (-130, "0.4 s", Some("node_down_after_ms=900")),
+            (670, "1.2 s", Some("node_down_after_ms=2700")),
             (59_470, "60.0 s", None),
         ] {
             let (mut counts, latest_renewal) = (Counts::default(), Some(late_ms * 1_000_000));

@@ -410,9 +410,9 @@ async fn serve_requests(
 fn open_page(run_dir: &Path, context: &Context) -> Result<KeyFilter, SmbServiceError> {
     let self_fence_after = context.replica.timeouts().now().self_fence_after();
     let limits = frame::Limits {
-        // The fence ticks up to ten times in each lease, so that a process survives if its fence thread is
-        // starved for most of a lease. Near the end of a lease, the shim checks more often.
-        fence_tick_ns: u64::try_from(FENCE_TICK_MIN.max(self_fence_after / 10).as_nanos())
+        // The fence ticks up to twenty times in each lease, so that a process survives if it is paused or its
+        // fence thread is starved for most of a lease. Near the end of a lease, the shim checks more often.
+        fence_tick_ns: u64::try_from(FENCE_TICK_MIN.max(self_fence_after / 20).as_nanos())
             .unwrap_or(u64::MAX),
     };
     let page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits)?;

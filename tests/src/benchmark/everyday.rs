@@ -12,6 +12,7 @@ use std::{
 use clap::ValueEnum;
 use futures::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use nix::unistd::syncfs;
+use node::cluster::config::Profile;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -176,6 +177,7 @@ impl EverydayBenchmark {
         program: PathBuf,
         tools: &SambaTools,
         disks: Disks,
+        profile: Profile,
         round_trip: Duration,
     ) -> Result<Self, Box<dyn Error>> {
         // A relay takes time of its own.
@@ -193,7 +195,7 @@ impl EverydayBenchmark {
         let alone = smbd([plain, sync_always], format!("[{sync_always}]\n\tsync always = yes\n"));
         let modes = DurabilityMode::Strict.section(strict) + &DurabilityMode::Relaxed.section(relaxed);
         // A copy keeps all processors busy, and no node is to be declared down for that.
-        let cluster = ClusterOptions::with_samba(program, tools.clone()).with_time_for_sidecars();
+        let cluster = ClusterOptions::with_samba(program, tools.clone()).with_profile(profile);
         let (smbd, wires) = (smbd([strict, relaxed], modes), !delay.is_zero());
         let cluster = ClusterOptions { disks, smbd, wires, wire_delay: delay, ..cluster };
         let (mut network, mut servers) = (RelayNetwork::with_delay(delay), Vec::new());

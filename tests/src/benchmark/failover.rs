@@ -9,6 +9,7 @@ use std::{
 
 use ::samba::ctdb::Connection;
 use clap::ValueEnum;
+use node::cluster::config::Profile;
 use tokio::{task, time};
 
 use super::{BenchmarkError, Comparison};
@@ -87,10 +88,11 @@ impl FailoverBenchmark {
         comparison: Comparison,
         program: PathBuf,
         given: &SambaTools,
+        profile: Profile,
     ) -> Result<Option<Self>, BenchmarkError> {
         let tools = comparison.tools(given)?;
         let Some(options) = comparison.cluster(program, tools) else { return Ok(None) };
-        let cluster = Cluster::start(options).await?;
+        let cluster = Cluster::start(options.with_profile(profile)).await?;
         let client = Client::new(cluster.credentials());
         Ok(Some(Self { comparison, cluster, client, files_used: 0 }))
     }

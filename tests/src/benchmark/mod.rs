@@ -10,6 +10,7 @@ mod peers;
 use std::{fmt, fs, io, net::SocketAddr, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 
 use clap::ValueEnum;
+use node::cluster::config::Profile;
 
 use crate::{
     cluster::{Cluster, ClusterError, ClusterOptions, Disks},
@@ -151,9 +152,11 @@ impl Pair {
         given: &SambaTools,
         disks: Disks,
         nodes: usize,
+        profile: Profile,
     ) -> Result<Self, BenchmarkError> {
         let tools = comparison.tools(given)?;
-        let cluster = |options| Server::cluster(ClusterOptions { disks, nodes, ..options });
+        let cluster =
+            |options| Server::cluster(ClusterOptions { disks, nodes, ..options }.with_profile(profile));
         let one = |options| Server::one(tools.clone(), options);
         let servers = match comparison {
             Comparison::Holdfast => [

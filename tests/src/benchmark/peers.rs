@@ -14,6 +14,7 @@ use std::{
 
 use futures::future::try_join_all;
 use hdrhistogram::Histogram;
+use node::cluster::config::Profile;
 use tempfile::TempDir;
 use tokio::time;
 use tonic::{
@@ -128,7 +129,7 @@ impl Peers {
     pub const NAMES: [&str; 2] = ["etcd", "Holdfast"];
 
     /// Starts both, and lets them warm up. The sidecars have these disks; etcd has those of the machine.
-    pub async fn start(program: PathBuf, disks: Disks) -> Result<Self, PeersError> {
+    pub async fn start(program: PathBuf, disks: Disks, profile: Profile) -> Result<Self, PeersError> {
         let dir = tempfile::Builder::new().prefix("holdfast-etcd-").tempdir()?;
         let addresses: Vec<[SocketAddr; 2]> =
             (0..NODES).map(|_| [free_endpoint(), free_endpoint()]).collect();
@@ -160,8 +161,11 @@ impl Peers {
         };
         let silent = |_| tonic::Status::deadline_exceeded("it has no leader");
         time::timeout(READY_TIMEOUT, answers).await.map_err(silent)?;
-        let holdfast =
-            Cluster::start(ClusterOptions { disks, ..ClusterOptions::without_samba(program) }).await?;
+        let holdfast = Cluster::start(ClusterOptions {
+            disks,
+            ..ClusterOptions::without_samba(program).with_profile(profile)
+        })
+        .await?;
         let servers = holdfast.attach_servers().await?;
         let mut peers = Self { etcd, channels, holdfast, servers, _dir: dir };
         for system in 0..Self::NAMES.len() {

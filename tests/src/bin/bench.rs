@@ -37,6 +37,7 @@ use harness::{
     smb_client::{CreateRequest, LockElement, SmbError, Tree},
 };
 use hdrhistogram::Histogram;
+use node::cluster::config::Profile;
 use serde_json::{Value, json};
 
 /// Measures what Holdfast adds to the time of an open, and the time from a node's death until its client has
@@ -105,6 +106,9 @@ struct Arguments {
     /// path of any root directory with Samba.
     #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
+    /// The timeout of the cluster, as for `holdfast init`.
+    #[arg(long, value_enum, default_value_t)]
+    profile: Profile,
     /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -150,15 +154,17 @@ fn main() -> ExitCode {
 }
 
 async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
+    println!("Timeout: {}.\n", arguments.profile);
     if arguments.peers {
-        let document = peers(&arguments).await?;
+        let mut document = peers(&arguments).await?;
+        document["timing"] = json!(arguments.profile.timing());
         if let Some(path) = &arguments.json {
             fs::write(path, format!("{document:#}\n"))?;
         }
         return Ok(ExitCode::SUCCESS);
     }
     let tools = arguments.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)?;
-    let mut document = json!({ "smbd": tools.version() });
+    let mut document = json!({ "smbd": tools.version(), "timing": arguments.profile.timing() });
     let mut all_is_well = true;
     for &comparison in arguments.comparisons() {
         let mut figures = json!({ "name": comparison.to_string() });
@@ -200,15 +206,29 @@ async fn measure_comparison(
     tools: &SambaTools,
     figures: &mut Value,
 ) -> Result<u64, Box<dyn Error>> {
-    let program = std::env::current_exe()?;
+    let (program, profile) = (std::env::current_exe()?, arguments.profile);
     if arguments.wants(Part::Latency) && arguments.creates > 0 {
-        let pair = Pair::start(comparison, program.clone(), tools, arguments.disks(), arguments.nodes.into())
-            .await?;
+        let pair = Pair::start(
+            comparison,
+            program.clone(),
+            tools,
+            arguments.disks(),
+            arguments.nodes.into(),
+            profile,
+        )
+        .await?;
         figures["latency_ms"] = latency(&pair, arguments.creates).await?;
     }
     if arguments.wants(Part::Throughput) && arguments.seconds > 0 {
-        let pair = Pair::start(comparison, program.clone(), tools, arguments.disks(), arguments.nodes.into())
-            .await?;
+        let pair = Pair::start(
+            comparison,
+            program.clone(),
+            tools,
+            arguments.disks(),
+            arguments.nodes.into(),
+            profile,
+        )
+        .await?;
         let time = Duration::from_secs(arguments.seconds);
         figures["per_second"] = throughput(&pair, arguments.connections, time).await?;
     }
@@ -220,13 +240,13 @@ async fn measure_comparison(
     }
     let mut lost = 0;
     if arguments.wants(Part::Failover) && arguments.kills > 0 && comparison == Comparison::Holdfast {
-        let failover = failover(program.clone(), tools.clone(), arguments.kills).await?;
+        let failover = failover(program.clone(), tools.clone(), profile, arguments.kills).await?;
         lost += failover["lost"].as_u64().unwrap_or_default();
         figures["failover"] = failover;
     }
     if arguments.wants(Part::Deaths)
         && arguments.deaths > 0
-        && let Some(trials) = FailoverBenchmark::start(comparison, program, tools).await?
+        && let Some(trials) = FailoverBenchmark::start(comparison, program, tools, profile).await?
     {
         let deaths = deaths(trials, arguments.deaths).await?;
         if comparison.is_holdfast() {
@@ -424,8 +444,14 @@ async fn everyday(
     tools: &SambaTools,
     round_trip: Duration,
 ) -> Result<Value, Box<dyn Error>> {
-    let benchmark =
-        EverydayBenchmark::start(std::env::current_exe()?, tools, arguments.disks(), round_trip).await?;
+    let benchmark = EverydayBenchmark::start(
+        std::env::current_exe()?,
+        tools,
+        arguments.disks(),
+        arguments.profile,
+        round_trip,
+    )
+    .await?;
     let (files, round_trip_ms) = (arguments.files, benchmark.round_trip.as_secs_f64() * 1000.0);
     println!("Everyday work with {files} files: ms for each file, open, save, MiB or page, and ÷ plain.");
     println!("One round trip takes {round_trip_ms:.3} ms. That is the lower bound of a commit.\n");
@@ -450,7 +476,7 @@ async fn everyday(
 
 async fn peers(arguments: &Arguments) -> Result<Value, Box<dyn Error>> {
     let time = Duration::from_secs(arguments.seconds);
-    let mut peers = Peers::start(std::env::current_exe()?, arguments.disks()).await?;
+    let mut peers = Peers::start(std::env::current_exe()?, arguments.disks(), arguments.profile).await?;
     println!("Commits on three nodes, {} s each, in turns of {} s.\n", time.as_secs(), TURN.as_secs());
     println!(
         "    {:>11}  {:<10} {:>10} {:>9} {:>9} {:>14} {:>14}",
@@ -533,8 +559,13 @@ async fn deaths(mut trials: FailoverBenchmark, times: usize) -> Result<Value, Bo
     Ok(document)
 }
 
-async fn failover(program: PathBuf, tools: SambaTools, kills: usize) -> Result<Value, Box<dyn Error>> {
-    let mut demo = FailoverDemo::start(program, Some(tools)).await?;
+async fn failover(
+    program: PathBuf,
+    tools: SambaTools,
+    profile: Profile,
+    kills: usize,
+) -> Result<Value, Box<dyn Error>> {
+    let mut demo = FailoverDemo::start(program, Some(tools), profile).await?;
     let mut phases: Vec<(&'static str, Histogram<u64>)> = Vec::new();
     let (mut reclaimed, mut lost) = (0, 0);
     for kill in 0..kills {

@@ -13,6 +13,7 @@ use harness::{
     many_opens::{ManyOpens, Step},
     samba::{DurabilityMode, SambaTools},
 };
+use node::cluster::config::Profile;
 use serde_json::{Value, json};
 
 /// Kills nodes whose clients hold durable opens, and checks every promise to these clients. The exit code is
@@ -93,6 +94,9 @@ struct Arguments {
     /// Samba's log level.
     #[arg(long, value_name = "LEVEL", default_value_t = 0)]
     log_level: u8,
+    /// The timeout of the cluster, as for `holdfast init`.
+    #[arg(long, value_enum, default_value_t)]
+    profile: Profile,
     /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -145,7 +149,7 @@ impl Arguments {
         }
         cluster.log.clone_from(&self.log);
         cluster.smbd.log_level = self.log_level;
-        Ok(cluster)
+        Ok(cluster.with_profile(self.profile))
     }
 }
 
@@ -154,11 +158,13 @@ fn main() -> ExitCode {
 }
 
 async fn run_chaos(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
-    let (all_kept, document) = match (arguments.clients, arguments.opens_by_grpc) {
+    println!("Timeout: {}.", arguments.profile);
+    let (all_kept, mut document) = match (arguments.clients, arguments.opens_by_grpc) {
         (Some(clients), _) => reconnecting_clients(&arguments, clients).await?,
         (None, Some(opens)) => many_opens(&arguments, opens).await?,
         (None, None) => random_faults(&arguments).await?,
     };
+    document["timing"] = json!(arguments.profile.timing());
     if let Some(path) = &arguments.json {
         fs::write(path, format!("{document:#}\n"))?;
     }

@@ -13,6 +13,7 @@ use harness::{
     samba::SambaTools,
     smbtorture,
 };
+use node::cluster::config::Profile;
 use wildmatch::WildMatch;
 
 /// Runs smbtorture's durable handle tests against nodes that are switched, cut off and killed.
@@ -49,6 +50,9 @@ struct Arguments {
     /// Number of tests that run at the same time.
     #[arg(long, value_name = "N", default_value_t = 2)]
     jobs: usize,
+    /// The timeout of the cluster, as for `holdfast init`.
+    #[arg(long, value_enum, default_value_t)]
+    profile: Profile,
     /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -85,6 +89,7 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
             } else {
                 Clustering::Separate
             },
+            profile: arguments.profile,
             kills: arguments.kills,
             log_level: arguments.log_level,
         },
@@ -105,7 +110,12 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     .await;
 
     let linked = if arguments.symbolic { ", as if linked with -Bsymbolic-functions" } else { "" };
-    println!("Samba {}{linked}\n\n{}\n", matrix.smbd, conformance::table(&matrix));
+    println!(
+        "Samba {}{linked}. Timeout: {}.\n\n{}\n",
+        matrix.smbd,
+        arguments.profile,
+        conformance::table(&matrix)
+    );
     for promise in &matrix.promises {
         let verdict = if promise.held() { "held  " } else { "BROKEN" };
         println!("{verdict}  {} ({})", promise.text, promise.seen);
@@ -114,7 +124,9 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
         }
     }
     if let Some(path) = &arguments.json {
-        fs::write(path, format!("{:#}\n", conformance::document(&matrix)))?;
+        let mut document = conformance::document(&matrix);
+        document["timing"] = serde_json::json!(arguments.profile.timing());
+        fs::write(path, format!("{document:#}\n"))?;
     }
     let held = matrix.promises.iter().all(conformance::Promise::held);
     Ok(if held { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -9,6 +9,7 @@ use harness::{
     failover_demo::{DemoResult, FailoverDemo, ReclaimedFile, Transcript, keep_running},
     samba::SambaTools,
 };
+use node::cluster::config::Profile;
 use serde_json::json;
 
 /// Kills the node that serves a client with open files, and shows that the client gets them back on another
@@ -22,6 +23,9 @@ struct Arguments {
     /// Use simulated SMB servers even if Samba is installed.
     #[arg(long)]
     without_samba: bool,
+    /// The timeout of the cluster, as for `holdfast init`.
+    #[arg(long, value_enum, default_value_t)]
+    profile: Profile,
     /// Also write the events and their times to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -50,13 +54,14 @@ async fn show(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
         None => "a simulated SMB server".to_owned(),
     };
     transcript.say(&format!("Three nodes on loopback, each a sidecar beside {server}."));
-    let mut demo = FailoverDemo::start(std::env::current_exe()?, samba).await?;
+    transcript.say(&format!("Timeout: {}. A node that is silent for so long is down.", arguments.profile));
+    let mut demo = FailoverDemo::start(std::env::current_exe()?, samba, arguments.profile).await?;
     transcript.open_files(&demo);
     let result = demo.kill_and_reclaim().await?;
     transcript.failover(&result);
 
     if let Some(path) = &arguments.json {
-        fs::write(path, format!("{:#}\n", document(&result)))?;
+        fs::write(path, format!("{:#}\n", document(&result, arguments.profile)))?;
     }
     if let Some(path) = &arguments.svg {
         fs::write(path, transcript.svg())?;
@@ -68,11 +73,12 @@ async fn show(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     Ok(if all_kept { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn document(result: &DemoResult) -> serde_json::Value {
+fn document(result: &DemoResult, profile: Profile) -> serde_json::Value {
     let phases =
         result.phases.iter().map(|&(phase, after)| (phase.to_owned(), json!(after.as_secs_f64() * 1e3)));
     let file = |ReclaimedFile { path, id, difference }: &ReclaimedFile| json!({ "path": path, "persistent_id": id, "kept": difference.is_none(), "broken": difference });
     json!({
+        "timing": profile.timing(),
         "victim": node_id(result.victim),
         "survivor": node_id(result.survivor),
         "milliseconds_after_kill": phases.collect::<serde_json::Map<_, _>>(),

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use node::cluster::config::TimingConfig;
+use node::cluster::config::Profile;
 use proto::pb::ops::v1::StatusResponse;
 use tokio::{
     sync::{Mutex, OwnedMutexGuard},
@@ -43,6 +43,8 @@ pub struct ServerOptions {
     pub clustering: Clustering,
     /// Whether the servers with Holdfast have `clusterd`.
     pub clusterd: bool,
+    /// The timeout of the servers with Holdfast.
+    pub profile: Profile,
     /// How many faults one test may cause. If there are several, killed nodes are started again.
     pub kills: usize,
     /// Samba's log level.
@@ -85,7 +87,8 @@ impl Nodes {
         cut_off: bool,
         setup: &ServerOptions,
     ) -> Result<Self, ClusterError> {
-        let options = ClusterOptions::with_samba(&setup.program, setup.tools.clone());
+        let options =
+            ClusterOptions::with_samba(&setup.program, setup.tools.clone()).with_profile(setup.profile);
         let options = match servers {
             Servers::Alone => ClusterOptions { nodes: 1, ..options.unprotected() },
             Servers::Unprotected => {
@@ -104,7 +107,7 @@ impl Nodes {
             log: SIDECAR_LOG.to_owned(),
             ..options
         };
-        let fence_after = fence_after(&options);
+        let fence_after = Duration::from_millis(options.timing.self_fence_after_ms);
         let cluster = Cluster::start(options).await?;
         Ok(Self {
             site: cluster.site(),
@@ -201,10 +204,4 @@ async fn restart(mut cluster: OwnedMutexGuard<Cluster>, dead: usize) -> Result<(
         |status: &StatusResponse| status.nodes.iter().any(|node| node.node_id == node_id(dead) && !node.up);
     cluster.wait_until(&format!("node {dead} down"), survivor, is_down).await?;
     cluster.start_node(dead).await
-}
-
-/// `self_fence_after` of this cluster.
-fn fence_after(options: &ClusterOptions) -> Duration {
-    let own = options.timing.iter().find(|(name, _)| *name == "self_fence_after_ms");
-    Duration::from_millis(own.map_or_else(|| TimingConfig::default().self_fence_after_ms, |&(_, ms)| ms))
 }

@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use node::cluster::config::Profile;
 pub use playground::keep_running;
 pub use transcript::Transcript;
 
@@ -110,10 +111,17 @@ impl FailoverDemo {
     ///
     /// # Errors
     /// If the cluster does not start, or a file cannot be opened.
-    pub async fn start(program: PathBuf, samba: Option<SambaTools>) -> Result<Self, DemoError> {
+    pub async fn start(
+        program: PathBuf,
+        samba: Option<SambaTools>,
+        profile: Profile,
+    ) -> Result<Self, DemoError> {
         let has_samba = samba.is_some();
-        let mut cluster =
-            Cluster::start(ClusterOptions { samba, ..ClusterOptions::without_samba(program) }).await?;
+        let mut cluster = Cluster::start(ClusterOptions {
+            samba,
+            ..ClusterOptions::without_samba(program).with_profile(profile)
+        })
+        .await?;
         let serving = cluster.leader().await?;
         let client = if has_samba {
             DemoClient::Samba(SambaClient::open_files(&cluster, serving).await?)

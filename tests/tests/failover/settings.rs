@@ -7,6 +7,7 @@ use harness::{
     samba::SambaTools,
     smb_client::{Client, CreateRequest, Opened, Tree},
 };
+use node::cluster::config::TimingConfig;
 use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, SettingsResponse, StatusResponse};
 
 use crate::{PROGRAM, samba};
@@ -17,23 +18,22 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two polls, and between two writes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Times for a busy machine, and others that are several times as long.
-const SHORT: [(&str, u64); 4] = [
-    ("heartbeat_interval_ms", 100),
-    ("leader_lease_ms", 600),
-    ("self_fence_after_ms", 2_500),
-    ("node_down_after_ms", 3_000),
-];
-const LONG: [(&str, u64); 4] = [
-    ("heartbeat_interval_ms", 200),
-    ("leader_lease_ms", 1_200),
-    ("self_fence_after_ms", 8_000),
-    ("node_down_after_ms", 9_000),
-];
+/// The default timeout, and a longer one.
+const SHORT: [(&str, u64); 1] = [("node_down_after_ms", 3_000)];
+const LONG: [(&str, u64); 1] = [("node_down_after_ms", 9_000)];
 
-async fn cluster(tools: SambaTools, timing: &[(&'static str, u64)]) -> Cluster {
+/// A cluster with the timeout [`LONG`].
+async fn cluster(tools: SambaTools) -> Cluster {
     let options = ClusterOptions::with_samba(PROGRAM, tools).with_wires();
-    Cluster::start(ClusterOptions { timing: timing.to_vec(), ..options }).await.unwrap()
+    Cluster::start(ClusterOptions { timing: TimingConfig::following(LONG[0].1), ..options }).await.unwrap()
+}
+
+/// Replaces `[cluster.timing]` in a node's file.
+fn write_timing(cluster: &Cluster, node: usize, lines: &str) {
+    let text = fs::read_to_string(cluster.config_file(node)).unwrap();
+    let (before, rest) = text.split_once("[cluster.timing]\n").unwrap();
+    let after = &rest[rest.find('[').unwrap()..];
+    fs::write(cluster.config_file(node), format!("{before}[cluster.timing]\n{lines}\n{after}")).unwrap();
 }
 
 async fn open(share: &Tree, path: &str) -> Opened {
@@ -81,7 +81,7 @@ fn assert_handle_names_its_client(cluster: &Cluster, node: usize) {
 #[test(Samba, Long)]
 async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
     let tools = samba();
-    let mut cluster = cluster(tools, &LONG).await;
+    let mut cluster = cluster(tools).await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let held = open(&share, "file").await;
@@ -111,6 +111,7 @@ async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
     let response =
         cluster.operator(0).await.unwrap().settings(SettingsRequest {}).await.unwrap().into_inner();
     assert_eq!(value_of(&response, "node_down_after_ms"), 3_000);
+    assert_eq!(value_of(&response, "self_fence_after_ms"), TimingConfig::default().self_fence_after_ms);
     let status = cluster.status(0).await.unwrap();
     let note = "node_down_after_ms = 9000, the cluster has 3000";
     assert!(status.notes.iter().any(|text| text.contains(note)), "{:?}", status.notes);
@@ -121,14 +122,9 @@ async fn times_become_shorter_and_longer_and_no_node_loses_its_lease() {
 #[test(Samba, Long)]
 async fn nodes_with_different_files_give_no_open_two_owners() {
     let tools = samba();
-    let mut cluster = cluster(tools, &LONG).await;
+    let mut cluster = cluster(tools).await;
     for node in [0, 1] {
-        let file = cluster.config_file(node).to_owned();
-        let mut text = fs::read_to_string(&file).unwrap();
-        for ((name, long), (_, short)) in LONG.iter().zip(SHORT) {
-            text = text.replace(&format!("{name} = {long}\n"), &format!("{name} = {short}\n"));
-        }
-        fs::write(&file, text).unwrap();
+        write_timing(&cluster, node, "node_down_after_ms = 3000");
         cluster.kill_sidecar(node).unwrap();
         cluster.start_sidecar(node).unwrap();
         cluster.start_all().await.unwrap();
@@ -155,4 +151,26 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
     assert!(written_at < reclaimed_at, "the old owner wrote {:?} later", written_at - reclaimed_at);
     let log = cluster.sidecar_log(2);
     assert!(log.contains("smbd was ended by its fence: no quorum for"), "{log}");
+}
+
+/// The cluster stores heartbeats that are too slow for openraft's own. The files say nothing about the
+/// timing, like those of a cluster that is older than the default.
+#[test(Long)]
+async fn restarted_sidecars_use_the_stored_timing_and_report_no_difference_from_a_default() {
+    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM)).await.unwrap();
+    let values = ["heartbeat_interval_ms=400", "leader_lease_ms=2000", "node_down_after_ms=9000"];
+    let leader = cluster.leader().await.unwrap();
+    cluster.run(leader, &[&["settings", "set"], &values[..]].concat()).await.unwrap();
+    let is_settled = |status: &StatusResponse| status.notes.iter().all(|note| !note.contains("were changed"));
+    let node = (leader + 1) % cluster.len();
+    let is_changed = |status: &StatusResponse| !status.notes.is_empty() && is_settled(status);
+    cluster.wait_until("the new timing", node, is_changed).await.unwrap();
+
+    write_timing(&cluster, node, "");
+    cluster.stop_sidecar(node).await.unwrap();
+    cluster.start_node(node).await.unwrap();
+
+    let response = cluster.operator(node).await.unwrap().settings(SettingsRequest {}).await.unwrap();
+    assert_eq!(value_of(response.get_ref(), "heartbeat_interval_ms"), 400);
+    cluster.wait_until("no note", node, |status| status.notes.is_empty()).await.unwrap();
 }

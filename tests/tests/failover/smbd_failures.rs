@@ -17,6 +17,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use node::cluster::config::TimingConfig;
 use statedb::Open;
 
 use crate::{PROGRAM, failover::cluster, samba};
@@ -217,8 +218,8 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
 /// continuously. Only then can another node grant the open.
 #[test(Samba, Long)]
 async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() {
-    /// The lease ends at most this long after the sidecar.
-    const SELF_FENCE_AFTER: Duration = Duration::from_millis(2_500);
+    // The lease ends at most this long after the sidecar.
+    let self_fence_after = Duration::from_millis(TimingConfig::default().self_fence_after_ms);
     let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
@@ -235,7 +236,7 @@ async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() 
         }
     });
     // The control: with its sidecar, it is served for longer than that.
-    tokio::time::sleep(SELF_FENCE_AFTER + Duration::from_secs(1)).await;
+    tokio::time::sleep(self_fence_after + Duration::from_secs(1)).await;
     assert!(!writer.is_finished(), "not served for {:?}", begun.elapsed());
 
     let killed_at = Instant::now();
@@ -246,7 +247,7 @@ async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() 
     let last_asked_at = writer.await.unwrap();
     assert!(last_asked_at > killed_at - Duration::from_secs(1), "it ended before");
     let outlived = last_asked_at.saturating_duration_since(dead_at);
-    assert!(outlived <= SELF_FENCE_AFTER, "served for {outlived:?} without a lease");
+    assert!(outlived <= self_fence_after, "served for {outlived:?} without a lease");
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     reclaim(&share, &open).await.unwrap();
 }
@@ -292,7 +293,7 @@ async fn an_unprotected_share_is_left_alone_beside_a_protected_one() {
     let mut options = ClusterOptions::with_samba(PROGRAM, tools);
     options.unprotected_shares = vec![SCRATCH.to_owned()];
     // The sidecar is paused for some seconds below, which must not fence any node.
-    options.timing = vec![("self_fence_after_ms", 20_000), ("node_down_after_ms", 22_000)];
+    options.timing = TimingConfig::following(22_000);
     let mut cluster = Cluster::start(options).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (session, share) = cluster.connect(&client, 0).await.unwrap();

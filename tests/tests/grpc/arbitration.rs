@@ -56,13 +56,7 @@ impl Site {
     /// restarts, or while thousands of requests wait for a new leader.
     async fn with_long_leases() -> Self {
         let mut options = ClusterOptions::without_samba(PROGRAM);
-        for (name, milliseconds) in &mut options.timing {
-            match *name {
-                "self_fence_after_ms" => *milliseconds = 20_000,
-                "node_down_after_ms" => *milliseconds = 22_000,
-                _ => {}
-            }
-        }
+        options.timing = node::cluster::config::TimingConfig::following(22_000);
         Self::start(options).await
     }
 

@@ -34,14 +34,6 @@ use crate::{
     samba,
 };
 
-/// Long enough that a sidecar can be restarted on a busy machine, and no living node is declared down.
-const TIMING: [(&str, u64); 4] = [
-    ("heartbeat_interval_ms", 100),
-    ("leader_lease_ms", 1_000),
-    ("self_fence_after_ms", 8_000),
-    ("node_down_after_ms", 9_000),
-];
-
 /// How soon the client notices that its address has moved. Without Holdfast it notices nothing in this time.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -55,7 +47,7 @@ async fn lose_the_server_of_an_idle_client(samba: SambaTools, machines: &[Arc<Ma
     // The fourth machine has no Holdfast.
     let (nodes, stranger) = (&machines[..3], &machines[3]);
     let options = ClusterOptions::with_samba(PROGRAM, samba).on(nodes);
-    let options = ClusterOptions { smbd: at_all_addresses(), timing: TIMING.to_vec(), ..options };
+    let options = ClusterOptions { smbd: at_all_addresses(), ..options.with_time_for_sidecars() };
     let log = "info,node::steering::idle_clients=debug".to_owned();
     let mut cluster = Cluster::start(ClusterOptions { log, ..options }).await.unwrap();
     cluster.install(2, started_by(WITHOUT_RAW_PACKETS, cluster.site().dir())).await.unwrap();

@@ -68,7 +68,8 @@ impl OpsService {
     fn notes(&self, state: &State) -> Vec<String> {
         let Some(settings) = state.settings() else { return Vec::new() };
         let here = Values {
-            timing: self.config.cluster.timing,
+            // A value that is not in the file is no difference: the cluster may be older than its default.
+            timing: self.config.cluster.timing.or(settings.timing.into()),
             limits: self.config.cluster.limits,
             observe: self.config.cluster.observe.into(),
         };

@@ -168,11 +168,11 @@ impl Interim {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::config::TimingConfig;
+    use crate::cluster::config::Profile;
 
     /// Heartbeats every 40 ms, leases of 530 ms, verdicts after 600 ms.
     fn timeouts() -> Timeouts {
-        statedb::Timing::from(TimingConfig::default()).into()
+        statedb::Timing::from(Profile::Fast.timing()).into()
     }
 
     /// An instant long after the start of the nodes.

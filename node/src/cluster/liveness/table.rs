@@ -513,14 +513,14 @@ impl Table {
 mod tests {
 
     use super::*;
-    use crate::cluster::config::TimingConfig;
+    use crate::cluster::config::Profile;
 
     const HEARTBEAT: Duration = Duration::from_millis(40);
     const LEASE: Duration = Duration::from_millis(120);
     const LONG: Duration = Duration::from_secs(60);
 
     fn timeouts() -> Timeouts {
-        let timing = TimingConfig::default();
+        let timing = Profile::Fast.timing();
         Timeouts::from(statedb::Timing {
             heartbeat_interval: HEARTBEAT.into(),
             leader_lease: LEASE.into(),

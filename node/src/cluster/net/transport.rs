@@ -9,6 +9,7 @@
 
 use std::fmt;
 use std::io::{self, IoSlice};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -57,7 +58,7 @@ impl Transport {
         id: Option<u64>,
     ) -> io::Result<Stream> {
         let addresses = host_names::addresses_of(address).await?;
-        let mut stream = TcpStream::connect(addresses.as_slice()).await?;
+        let mut stream = connect_tcp(&addresses).await?;
         stream.set_nodelay(true)?;
         stream.write_all(prefix).await?;
         Ok(match self {
@@ -96,6 +97,21 @@ impl Transport {
             }
         })
     }
+}
+
+/// Opens a TCP connection. The kernel repeats a lost SYN only after a second, and a service lease may end
+/// that soon after a network has returned. So during this second, further attempts begin beside the first.
+async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    const ATTEMPTS: u32 = 10;
+    const INTERVAL: Duration = Duration::from_millis(100);
+
+    let attempt = |number| async move {
+        if number > 0 {
+            tokio::time::sleep(INTERVAL * number).await;
+        }
+        TcpStream::connect(addresses).await
+    };
+    futures::future::select_all((0..ATTEMPTS).map(|number| Box::pin(attempt(number)))).await.0
 }
 
 /// Lets TCP notice that the other end is gone, even on an idle connection.

@@ -14,8 +14,8 @@ use super::{RaftNode, network};
 /// How long the leader may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the next leader may take to be elected. It takes some hundred milliseconds with the default
-/// timeouts, and the operator's command waits for 5 s.
+/// How long to wait for the next leader: the operator's command waits for 5 s. The election begins after a
+/// leader lease, which is at most a second unless it is overridden.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How many entries a successor may lag behind. It has one heartbeat interval to catch up before this leader
@@ -44,7 +44,9 @@ pub enum HandOverError {
     #[error("{0}")]
     Refused(String),
     /// The old leader still leads.
-    #[error("no other node was elected within {ELECTION_TIMEOUT:?}")]
+    #[error(
+        "no other node was elected within {ELECTION_TIMEOUT:?}; with a long leader_lease_ms it takes longer: see `holdfast status`"
+    )]
     NotElected,
 }
 

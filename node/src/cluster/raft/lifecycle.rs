@@ -48,8 +48,8 @@ use crate::support::metrics::latencies;
 use crate::support::os::{self, LogStore};
 use crate::support::tasks;
 
-/// How long a peer may take to respond to a vote request. If an election stalls, another node campaigns
-/// before this timeout expires.
+/// How long a peer may take to respond to a vote request, unless its disk may take longer. If an election
+/// stalls, another node campaigns without waiting for this timeout.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a peer may take to open a connection, or to acknowledge data. This allows for a busy peer. A dead
@@ -58,6 +58,10 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often openraft sends its own heartbeats, in units of `heartbeat_interval`.
 const HEARTBEAT_MULTIPLE: u32 = 5;
+
+/// The longest interval of these heartbeats. openraft requires less than [`VOTE_TIMEOUT`]. It keeps the
+/// interval until the next start, so the interval must also suit a timeout that is shortened meanwhile.
+const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_millis(200);
 
 /// The maximum number of entries in one message. A message also has a limit in bytes.
 const REPLICATE_ENTRIES_MAX: u64 = 512;
@@ -521,15 +525,17 @@ fn unless_full<T>(opened: Option<Result<T, StoreError>>) -> Result<Option<T>, St
 }
 
 fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
+    let heartbeat_interval = (HEARTBEAT_MULTIPLE * timeouts.heartbeat_interval()).min(HEARTBEAT_INTERVAL_MAX);
+    let vote_timeout = VOTE_TIMEOUT.max(2 * timeouts.disk_sync_max());
     openraft::Config {
         cluster_name: "holdfast".to_owned(),
         // The liveness thread sends the heartbeats for the leases. openraft's heartbeats only make a follower
         // notice missing entries.
-        heartbeat_interval: Millis::from(HEARTBEAT_MULTIPLE * timeouts.heartbeat_interval()).0,
+        heartbeat_interval: Millis::from(heartbeat_interval).0,
         // The timeout of a vote request. openraft also uses this value for its own leader lease. `server`
         // bypasses that lease, because the liveness thread decides when a node may vote.
-        election_timeout_min: Millis::from(VOTE_TIMEOUT).0,
-        election_timeout_max: Millis::from(VOTE_TIMEOUT).0 + 1,
+        election_timeout_min: Millis::from(vote_timeout).0,
+        election_timeout_max: Millis::from(vote_timeout).0 + 1,
         max_payload_entries: REPLICATE_ENTRIES_MAX,
         // `purge` decides when the state is stored and the log is purged.
         snapshot_policy: SnapshotPolicy::Never,
@@ -543,5 +549,30 @@ fn openraft_config(timeouts: &Timeouts) -> openraft::Config {
         // A restarted leader has lost the cluster clock of its term, so it must be elected again.
         enable_leader_restore: Some(false),
         ..openraft::Config::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn raft_accepts_every_timing_that_the_settings_accept() {
+        let longest = TimingConfig {
+            self_fence_after_ms: 59_999,
+            clock_skew_max_ms: 0,
+            ..TimingConfig::following(60_000)
+        };
+        for heartbeat_interval_ms in 5..=7499 {
+            let leader_lease_ms = 3 * heartbeat_interval_ms;
+            for disk_sync_max_ms in [0, (59_999 - 8 * heartbeat_interval_ms) / 2] {
+                let timing =
+                    TimingConfig { heartbeat_interval_ms, leader_lease_ms, disk_sync_max_ms, ..longest };
+                let mut problems = Vec::new();
+                timing.problems(&mut problems);
+                let config = openraft_config(&statedb::Timing::from(timing).into()).validate();
+                assert!(problems.is_empty() && config.is_ok(), "{timing:?}: {problems:?} {config:?}");
+            }
+        }
     }
 }

@@ -29,7 +29,7 @@ use crate::cluster::settings::Values;
 use crate::cluster::voters::{Presence, Voters};
 use crate::support::os;
 
-/// How long a shutdown waits for the voters to change. An election and two commits take a fraction of that.
+/// How long a shutdown waits for the voters to change, besides the leader lease before an election.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long the commit of a membership may take before the leader decides again.
@@ -191,7 +191,7 @@ impl RaftNode {
 /// Membership changes that need a quorum.
 impl RaftNode {
     /// Announces that this sidecar is stopping. If the other nodes would lose their quorum, waits until they
-    /// can continue without this node, for 3 s at most. Call this before [`Self::shutdown`].
+    /// can continue without this node, for some seconds at most. Call this before [`Self::shutdown`].
     pub async fn leave(&self) {
         self.liveness.leave();
         let left = async {
@@ -209,7 +209,7 @@ impl RaftNode {
                 }
             }
         };
-        if timeout(LEAVE_TIMEOUT, left).await.is_err() {
+        if timeout(LEAVE_TIMEOUT + self.timeouts().now().leader_lease(), left).await.is_err() {
             warn!("membership change timed out at shutdown; the remaining nodes may lose their quorum");
         }
     }
@@ -386,7 +386,9 @@ impl RaftNode {
             }
             Some(())
         };
-        timeout(CHANGE_TIMEOUT, restored).await.ok().flatten().ok_or(QuorumError::NotCommitted)
+        // The second step and the check for it each wait for a heartbeat interval.
+        let within = CHANGE_TIMEOUT + 2 * self.timeouts().now().heartbeat_interval();
+        timeout(within, restored).await.ok().flatten().ok_or(QuorumError::NotCommitted)
     }
 }
 

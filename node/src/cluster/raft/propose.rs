@@ -15,8 +15,7 @@ use super::{COMMAND_LEN_MAX, RaftNode, convert};
 use crate::cluster::liveness::Leading;
 use crate::support::os::unix_ms;
 
-/// After this time without a response, the outcome of a proposal is unknown. The value is twice the time for
-/// a leader change and one commit, with the slowest reasonable timeouts.
+/// After this time without a response, the outcome of a proposal is unknown.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between two attempts at a proposal. A reachable leader responds within a millisecond, and an
@@ -51,15 +50,15 @@ pub enum ProposeError {
 }
 
 impl RaftNode {
-    /// Proposes a command through the leader, and waits for its outcome. Waits at most two seconds for a
-    /// leader, and two more for the outcome.
+    /// Proposes a command through the leader, and waits for its outcome. Waits for a leader at most two
+    /// seconds or two leader leases, whichever is longer. Waits two more seconds for the outcome.
     ///
     /// # Errors
     ///
     /// See [`ProposeError`]. After [`ProposeError::Unknown`], the same command may be proposed again: a
     /// request with a sequence is idempotent.
     pub async fn propose(&self, command: Command) -> Result<(LogId, Outcome), ProposeError> {
-        let deadline = Instant::now() + PROPOSE_TIMEOUT;
+        let deadline = Instant::now() + PROPOSE_TIMEOUT.max(2 * self.timeouts().now().leader_lease());
         let definite = |answer| match answer {
             Err(ProposeError::NotLeader { .. }) if Instant::now() < deadline => None,
             Err(ProposeError::NotLeader { .. }) => Some(Err(ProposeError::NoLeader)),

@@ -24,8 +24,8 @@ use crate::verdict::{Evidence, Verdict};
 pub(in crate::simulation) const GRAY_SEEDS: Range<u64> = 1_000_000..1_000_000 + GRAY.len() as u64;
 
 /// How long `holdfast status` may be green after a gray fault: the pause between two canaries,
-/// `stalled_after`, and some time for messages and for slow clocks.
-const NOTICED_WITHIN_MS: u64 = 3000;
+/// Besides the timeout: the rest of `stalled_after`, and some time for messages and for slow clocks.
+const NOTICED_WITHIN_MS: u64 = 2400;
 
 /// For how long the verdicts are watched, and how often.
 const WATCHED_FOR_MS: u64 = 2000;
@@ -34,8 +34,9 @@ const WATCH_INTERVAL_MS: u64 = 10;
 /// For how long clients make new requests after a death.
 const BUSY_FOR_MS: u64 = 1000;
 
-/// How long these requests may take. A node that cannot commit gives up its clients meanwhile.
-const SERVED_WITHIN_MS: u64 = 8000;
+/// How long these requests may take, besides three timeouts. A node that cannot commit gives up its clients
+/// meanwhile: it notices the stall, a stalled leader steps down, and the node is declared down.
+const SERVED_WITHIN_MS: u64 = 6200;
 
 /// Longer than a run.
 const FOR_MS: u64 = 100_000;
@@ -66,6 +67,10 @@ const GRAY: [Gray; 8] = [
 ];
 
 impl World {
+    fn timeout_ms(&self) -> u64 {
+        self.setup.profile.timing().node_down_after_ms
+    }
+
     /// Runs the seed with this number among the gray ones.
     pub(super) fn run_gray(&mut self, number: u64) -> Result<Summary, Violation> {
         self.begin()?;
@@ -81,7 +86,7 @@ impl World {
         for kind in &kinds {
             self.let_happen(*kind).iter().for_each(|faulty| _ = healthy.remove(faulty));
         }
-        self.run_for(NOTICED_WITHIN_MS)?;
+        self.run_for(self.timeout_ms() + NOTICED_WITHIN_MS)?;
         let when = match self.until_green()? {
             Some(green) => {
                 // The death of a faulty node would only end its fault.
@@ -158,7 +163,7 @@ impl World {
     /// Fails unless the clients get their responses, and these SMB services keep their leases.
     fn expect_service(&mut self, healthy: &BTreeMap<u64, Owner>) -> Result<(), Violation> {
         self.run_for(BUSY_FOR_MS)?;
-        let deadline_ms = self.now_ms + SERVED_WITHIN_MS;
+        let deadline_ms = self.now_ms + 3 * self.timeout_ms() + SERVED_WITHIN_MS;
         while !self.clients.are_settled() {
             if self.now_ms >= deadline_ms {
                 return Err(format!("clients are not served: {:?}", self.clients));

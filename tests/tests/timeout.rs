@@ -1,0 +1,150 @@
+//! The cluster's timeout: a shorter pause fences no node, and a death that is proved does not wait for it.
+
+use std::{sync::Arc, time::Duration};
+
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    machines::Machine,
+    smb_client::{Client, CreateRequest, Opened, Session, Tree},
+};
+use node::cluster::config::TimingConfig;
+use tokio::time::{sleep, timeout};
+
+use crate::{PROGRAM, moved_addresses::on_machines, samba};
+
+/// The pause that the default timeout survives.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// A client with a durable open at one node.
+struct Holder {
+    client: Client,
+    _session: Session,
+    share: Tree,
+    open: Opened,
+}
+
+impl Holder {
+    async fn at(cluster: &Cluster, node: usize) -> Self {
+        let client = Client::new(cluster.credentials());
+        let (session, share) = cluster.connect(&client, node).await.unwrap();
+        let open = share.create(CreateRequest::durable_v2_with_lease(format!("of {node}"))).await.unwrap();
+        assert!(open.is_durable());
+        Self { client, _session: session, share, open }
+    }
+
+    /// Waits until the leases from before a pause have ended. Whether the client still has its process, which
+    /// grants durable opens, and no node was ever declared down.
+    async fn is_undisturbed(&self, cluster: &mut Cluster) -> bool {
+        sleep(Duration::from_millis(TimingConfig::default().node_down_after_ms).saturating_sub(PAUSE)).await;
+        let Ok(other) = self.share.create(CreateRequest::durable_v2_with_lease("other")).await else {
+            return false;
+        };
+        assert!(other.is_durable());
+        other.close().await.unwrap();
+        let leader = cluster.leader().await.unwrap();
+        let status = cluster.status(leader).await.unwrap();
+        self.open.write(0, b"still mine").await.is_ok()
+            && status.nodes.iter().all(|node| node.up && node.incarnation == 1)
+            && (0..cluster.len()).all(|node| !cluster.smbd_mut(node).has_ended())
+    }
+}
+
+/// What stops for [`PAUSE`].
+#[derive(Clone, Copy, Debug)]
+enum Paused {
+    Sidecar,
+    Node,
+    AllLinks,
+}
+
+/// Whether a cluster is undisturbed by these pauses of its client's node, which leads or follows.
+async fn survives(options: ClusterOptions, pauses: &[(Paused, bool)]) -> bool {
+    let mut cluster = Cluster::start(options.with_wires()).await.unwrap();
+    let holder = Holder::at(&cluster, 0).await;
+    for &(paused, leads) in pauses {
+        eprintln!("{paused:?}, leads: {leads}");
+        cluster.lead(usize::from(!leads)).await.unwrap();
+        match paused {
+            Paused::Sidecar => cluster.pause_sidecar(0),
+            Paused::Node => cluster.pause(0),
+            Paused::AllLinks => (0..cluster.len()).for_each(|node| cluster.cut_off(node)),
+        }
+        sleep(PAUSE).await;
+        cluster.resume(0);
+        (0..cluster.len()).for_each(|node| cluster.rejoin(node));
+        if !holder.is_undisturbed(&mut cluster).await {
+            return false;
+        }
+    }
+    true
+}
+
+#[test(Samba, Long, Alone)]
+async fn a_pause_of_two_seconds_fences_a_node_only_with_the_fast_profile() {
+    let options = ClusterOptions::with_samba(PROGRAM, samba());
+    let pauses = [(Paused::Sidecar, true), (Paused::Node, false), (Paused::AllLinks, true)];
+    assert!(survives(options.clone(), &pauses).await);
+    assert!(!survives(options.fast(), &pauses).await);
+}
+
+#[test(Samba, Long, Alone)]
+async fn a_pause_of_two_seconds_fences_no_node_of_a_samba_cluster() {
+    let pauses = [(Paused::Sidecar, false), (Paused::Node, true), (Paused::AllLinks, false)];
+    assert!(survives(ClusterOptions::all_active(PROGRAM, samba()), &pauses).await);
+}
+
+/// Unlike the wires, a network loses packets. So the nodes have to connect again.
+#[test(Samba, Networks, Long, Alone)]
+fn a_network_that_fails_for_two_seconds_fences_no_node() {
+    let options = ClusterOptions::with_samba(PROGRAM, samba());
+    on_machines(3, async |machines: &[Arc<Machine>]| {
+        let mut cluster = Cluster::start(options.on(machines)).await.unwrap();
+        let holder = Holder::at(&cluster, 0).await;
+        for (leader, unplugged) in [(0, &machines[..1]), (1, &machines[..1]), (1, machines)] {
+            cluster.lead(leader).await.unwrap();
+            unplugged.iter().for_each(|machine| machine.unplug());
+            sleep(PAUSE).await;
+            unplugged.iter().for_each(|machine| machine.plug_in());
+            assert!(
+                holder.is_undisturbed(&mut cluster).await,
+                "{} unplugged, {leader} leads",
+                unplugged.len()
+            );
+        }
+    });
+}
+
+/// With a timeout of a minute, a client has its handle back in less than half of it.
+async fn fails_over_without_the_timeout(options: ClusterOptions, kill: impl FnOnce(&mut Cluster)) {
+    let timing = TimingConfig::following(60_000);
+    let mut cluster = Cluster::start(ClusterOptions { timing, ..options }).await.unwrap();
+    let holder = Holder::at(&cluster, 0).await;
+
+    kill(&mut cluster);
+
+    let reclaim = async {
+        cluster.wait_until("node 1 down", 1, |status| !status.nodes[0].up).await.unwrap();
+        let (_session, share) = cluster.connect(&holder.client, 1).await.unwrap();
+        share.create(holder.open.reconnect_request()).await.unwrap().write(0, b"mine").await.unwrap();
+    };
+    timeout(Duration::from_secs(25), reclaim).await.expect("the failover has waited for the timeout");
+}
+
+#[test(Samba)]
+async fn the_exit_of_smbd_waits_for_no_timeout() {
+    let options = ClusterOptions::with_samba(PROGRAM, samba());
+    fails_over_without_the_timeout(options, |cluster| cluster.kill_smbd(0).unwrap()).await;
+}
+
+#[test(Samba, Ctdb, Long)]
+async fn the_exit_of_smbd_beside_ctdbd_waits_for_no_timeout() {
+    let options = ClusterOptions::with_ctdb(PROGRAM, samba());
+    fails_over_without_the_timeout(options, |cluster| cluster.kill_smbd(0).unwrap()).await;
+}
+
+#[test(Samba, Long)]
+async fn the_exit_of_smbd_or_clusterd_waits_for_no_timeout() {
+    let options = ClusterOptions::all_active(PROGRAM, samba());
+    fails_over_without_the_timeout(options.clone(), |cluster| cluster.kill_smbd(0).unwrap()).await;
+    fails_over_without_the_timeout(options, |cluster| cluster.kill_clusterd(0)).await;
+}
