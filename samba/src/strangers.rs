@@ -92,7 +92,7 @@ impl Search {
                     .push(*pid);
             }
         }
-        // Drop the children of a controlled `smbd`: a process that was just forked has no shim thread yet.
+        // Drop the children of a controlled `smbd`: a child that only runs a program has no shim thread.
         families.retain(|main, _| !self.obeying.contains(main));
         families.into_iter().map(|(pid, processes)| Stranger { pid, processes }).collect()
     }

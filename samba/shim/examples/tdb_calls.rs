@@ -15,6 +15,7 @@
 //! unlock NAME KEY        -> ok | error CODE
 //! pid                    -> PID
 //! fork                   -> PID of the child, which reads the following lines
+//! reopen                 -> ok | failed; as in each child of `smbd` that serves
 //! block MILLISECONDS     -> ok, after a system call of that length with all signals blocked
 //! become UID             -> ok | failed; changes the user of this thread only, as Samba does
 //! seteuid UID            -> ok | failed; changes the user of all threads, as the C library does
@@ -146,6 +147,10 @@ fn call(databases: &mut HashMap<String, *mut c_void>, words: &[&str]) -> Option<
         }
         ["pid"] => Some(std::process::id().to_string()),
         ["fork"] => fork(),
+        // SAFETY: takes no memory.
+        ["reopen"] => {
+            Some(ok_if(unsafe { symbol::<unsafe extern "C" fn(c_int) -> c_int>(c"tdb_reopen_all")?(1) } == 0))
+        }
         ["block", milliseconds] => block(Duration::from_millis(milliseconds.parse().ok()?)),
         ["become", uid] => {
             let (unchanged, uid) = (libc::uid_t::MAX, uid.parse::<libc::uid_t>().ok()?);

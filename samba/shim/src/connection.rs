@@ -36,7 +36,7 @@ use frame::page::now_ns;
 use frame::{FrameBuffer, Record, RecordKey, Reply, Request, TdbError};
 
 use crate::abi::syslog::Problem;
-use crate::abi::{databases, errno, libtdb, version};
+use crate::abi::{databases, errno, keeping_errno, libtdb, version};
 use crate::fence;
 use crate::fence::event::Event;
 use crate::fence::exclusive::Exclusive;
@@ -74,6 +74,7 @@ const HELLO_ID: u32 = 0;
 ///
 /// A [passive](fence::is_passive) process sends no request, and always gets `Proceed`.
 pub(crate) fn ask(request: &Request, expected: Vec<Record>) -> Option<Reply> {
+    fence::child::adopt();
     deferred::send_all();
     ask_now(request, expected)
 }
@@ -175,13 +176,18 @@ pub(crate) fn keep_connected() {
     }
 }
 
-/// Initialises the connection state of this process, and drops any connection inherited by fork.
+/// Closes the parent's connection in a child. The sidecar would otherwise not notice the parent's exit.
+pub(crate) extern "C" fn disinherit() {
+    // SAFETY: called directly after the fork, by the only thread.
+    keeping_errno(|| unsafe { CONNECTION.take_over() }.disconnect());
+}
+
+/// Initialises the connection state of this process.
 pub(crate) fn begin() {
     let Some(process) = instance::current() else { return };
     deferred::begin();
     // SAFETY: called at the start of this process, by its only thread.
     let connection = unsafe { CONNECTION.take_over() };
-    connection.disconnect();
     connection.hello.clear();
     let hello = Request::Hello {
         protocol: PROTOCOL,

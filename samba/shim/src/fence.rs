@@ -30,7 +30,7 @@
 //! started `smbd`.
 //!
 //! After its start, the thread never allocates memory or takes a lock that would stay locked after a fork.
-//! Each forked process starts its own thread.
+//! A forked process starts its own thread before it can reach a user's file ([`child`]).
 //!
 //! # Limits
 //!
@@ -46,10 +46,11 @@
 
 #![expect(unsafe_code, reason = "timers, signals and threads are C interfaces")]
 
+pub(crate) mod child;
 pub(crate) mod event;
 pub(crate) mod exclusive;
 pub(crate) mod instance;
-mod listener;
+pub(crate) mod listener;
 mod mode;
 mod priority;
 
@@ -124,14 +125,13 @@ static WAKE: Event = Event::new();
 pub(crate) fn begin(after_check: fn()) {
     // The first call of `now_ns` reads a file and allocates memory, which the fence thread must not do.
     now_ns();
-    // SAFETY: no other thread of this process uses it. This process was just forked, or did not belong to an
-    // instance before.
+    // SAFETY: no other thread of this process uses it. This process did not belong to an instance before.
     *unsafe { DEADLINE_NS.take_over() } = 0;
     listener::resign();
     if mode::is_stranger() {
-        priority::restore();
         return;
     }
+    priority::raise();
     mode::refresh(page());
     let is_armed = create_timer().is_some_and(|timer| {
         TIMER.store(timer, Ordering::Relaxed);

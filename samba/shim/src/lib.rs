@@ -29,9 +29,9 @@
 //!
 //! The library does not decode records. It knows only their keys, the length of CTDB's header, and where a
 //! byte-range lock has the id of its open. It keeps no records and links only libc. It starts
-//! a fence thread in each process, and a thread for each background sync; neither uses a database. It does
-//! not interpose `tdb_append`, `tdb_wipe_all` and transactions, because Samba does not use them on these
-//! databases.
+//! a fence thread in each process that serves, and a thread for each background sync; neither uses a
+//! database. It does not interpose `tdb_append`, `tdb_wipe_all` and transactions, because Samba does not use
+//! them on these databases.
 //!
 //! # What must stay true
 //!
@@ -43,7 +43,8 @@
 //!   one library (`-Bsymbolic-functions`).
 //! - `errno` after a call is that of libtdb.
 //! - A bound process that can serve a client never outlives the service lease: a kernel timer kills it.
-//! - A forked child never uses its parent's connection or timer.
+//! - A forked child never uses its parent's connection or timer. A child that only runs a program gets
+//!   nothing from this library (`fence::child`).
 //! - A process waits for the sidecar while it holds the chain lock of a record. So the sidecar must serve
 //!   each process independently of all others, and must not need a chain lock to reply. The exceptions are in
 //!   [`frame::frame`].

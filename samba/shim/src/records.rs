@@ -50,8 +50,9 @@ unsafe extern "C" fn tdb_open_ex(
     // SAFETY: the name of a database is a C string, or null for one in memory.
     let path = (!name.is_null()).then(|| unsafe { CStr::from_ptr(name) }.to_bytes());
     let file_name = path.and_then(|path| path.rsplit(|byte| *byte == b'/').next());
-    let file =
-        file_name.and_then(DatabaseFile::from_name).filter(|_| keeping_errno(|| instance::join(begin)));
+    let file = file_name
+        .and_then(DatabaseFile::from_name)
+        .filter(|_| keeping_errno(|| instance::join(begin, connection::disinherit)));
     // The records of an unknown Samba are not watched.
     let file = file.filter(|_| !version::is_unknown());
     let hash_size = if hash_size == 0 && file.is_some() { HASH_SIZE } else { hash_size };
@@ -75,11 +76,23 @@ unsafe extern "C" fn tdb_open_ex(
 }
 
 /// Initialises a process of an instance.
-extern "C" fn begin() {
+fn begin() {
     chain_locks::begin();
     own_opens::begin();
     connection::begin();
     fence::begin(connection::keep_connected);
+}
+
+/// Adopts a child. Samba calls this in each child that goes on as a part of `smbd`.
+///
+/// # Safety
+///
+/// As for libtdb's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn tdb_reopen_all(parent_lives_long: c_int) -> c_int {
+    fence::child::adopt();
+    // SAFETY: passed through.
+    unsafe { libtdb::tdb_reopen_all(parent_lives_long) }
 }
 
 /// Removes the database from the table of open contexts.
@@ -424,6 +437,7 @@ fn instead_of(
     const FAILED: c_int = -1;
     const DONE: c_int = 0;
 
+    fence::child::adopt();
     databases::set_refused(database, None);
     keeping_errno(|| deferred::before_change(database, key, module::closes_only_open));
     if fence::is_passive() {

@@ -431,6 +431,8 @@ fn a_forked_child_in_a_long_system_call_lives_and_ends_with_its_lease() {
     let (mut program, _connection) = rig.bound_program(SHORT);
     program.begin("fork");
     let child = rig.answer_while_leased(&mut program, SHORT);
+    program.begin("reopen");
+    assert_eq!(rig.answer_while_leased(&mut program, SHORT), "ok");
     program.begin(&format!("block {}", (3 * SHORT).as_millis()));
     assert_eq!(rig.answer_while_leased(&mut program, SHORT), "ok");
     program.begin(&format!("block {}", LONG.as_millis()));
@@ -507,6 +509,7 @@ fn a_forked_child_has_its_own_connection_and_the_same_instance() {
     let mut rig = Rig::start();
     let (mut program, parent_connection) = rig.bound_program(LONG);
     let child = program.call("fork");
+    assert_eq!(program.call("reopen"), "ok");
     let hello = rig.sidecar.welcome();
     assert!(!hello.connection.is(&parent_connection));
     let Request::Hello { main_pid, pid, .. } = hello.request else { unreachable!("checked in welcome") };
@@ -524,8 +527,31 @@ fn a_forked_child_is_fenced_like_its_parent() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(SHORT);
     let child = program.call("fork");
+    program.begin("reopen");
     assert_eq!(program.ended_by(), Some(SIGKILL));
     wait_until_ended(&child);
+}
+
+#[test(Libtdb)]
+fn a_child_has_nothing_until_its_first_step_and_takes_none_after_the_lease() {
+    for step in ["reopen".to_owned(), store(TRACKED, "00000002", "bb")] {
+        let mut rig = Rig::start();
+        let (mut program, _connection) = rig.bound_program(LONG);
+        let child = program.call("fork");
+        let entries = |name| std::fs::read_dir(format!("/proc/{child}/{name}")).unwrap().flatten();
+        let is_socket = |path| std::fs::read_link(path).unwrap().to_string_lossy().starts_with("socket:");
+        assert_eq!(entries("task").count(), 1);
+        assert!(!entries("fd").any(|entry| is_socket(entry.path())));
+
+        rig.sidecar.stop();
+        rig.sidecar.extend_lease(SHORT);
+        program.signal(SIGKILL);
+        std::thread::sleep(SHORT);
+        assert_eq!(program.call("pid"), child, "it has no timer");
+        program.begin(&step);
+        wait_until_ended(&child);
+        assert_eq!(program.answer_so_far(), None, "{step}");
+    }
 }
 
 #[test(Libtdb)]
@@ -735,7 +761,9 @@ fn no_look_is_requested_under_a_lock() {
 fn a_program_that_is_executed_belongs_to_no_instance() {
     let rig = Rig::start();
     let mut program = rig.program();
-    assert_eq!(program.call(&format!("printenv {}", frame::RUN_DIR_ENV)), "-");
+    for variable in [frame::RUN_DIR_ENV, "LD_PRELOAD"] {
+        assert_eq!(program.call(&format!("printenv {variable}")), "-");
+    }
 }
 
 #[test(Libtdb)]

@@ -3,5 +3,6 @@
 pub(crate) mod budgets;
 mod observing;
 mod random_requests;
+mod scripts;
 mod strangers;
 mod tree_connects;

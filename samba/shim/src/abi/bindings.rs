@@ -4,7 +4,9 @@
 //! for actual calls: some happen only in a reclaim, and a standby node has no clients. So this module reads
 //! what the loader has written into the relocations of the calling library.
 
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::{mem, ptr, slice};
 
 /// The hooks, grouped by the Samba library that calls them. Each library is identified by one of its symbols.
@@ -69,6 +71,13 @@ pub(crate) fn unbound_hooks() -> Vec<u8> {
         hooks.iter().filter(move |hook| !caller.is_some_and(|caller| caller.calls_this_library(hook)))
     });
     unbound.map(|hook| hook.to_bytes()).collect::<Vec<_>>().join(&b", "[..])
+}
+
+/// The file from which this library was loaded.
+pub(crate) fn own_file() -> Option<&'static Path> {
+    let name = library_of(own_file as *const c_void)?.name;
+    // SAFETY: the loader keeps the name of each library as a C string.
+    Some(Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes())))
 }
 
 /// The function to which the loader binds a name.

@@ -50,6 +50,7 @@ real! {
         name: *const c_char, hash_size: c_int, tdb_flags: c_int, open_flags: c_int, mode: libc::mode_t,
         log_ctx: *const c_void, hash_fn: *const c_void
     ) -> *mut Context, else ptr::null_mut();
+    fn tdb_reopen_all(parent_lives_long: c_int) -> c_int, else -1;
     fn tdb_close(tdb: *mut Context) -> c_int, else -1;
     fn tdb_store(tdb: *mut Context, key: Data, dbuf: Data, flag: c_int) -> c_int, else -1;
     fn tdb_storev(

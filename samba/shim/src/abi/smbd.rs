@@ -523,6 +523,7 @@ real! {
     fn get_dyn_CONFIGFILE() -> *const c_char, else std::ptr::null();
     fn pidfile_create(directory: *const c_char, name: *const c_char) -> (), else ();
     fn listen(socket: c_int, backlog: c_int) -> c_int, else -1;
+    fn recvmsg(socket: c_int, message: *mut libc::msghdr, flags: c_int) -> isize, else -1;
     fn lp_vfs_objects(share: c_int) -> *const *const c_char, else ptr::null();
     fn lp_const_servicename(share: c_int) -> *const c_char, else ptr::null();
     fn lp_autoloaded(share: c_int) -> bool, else false;

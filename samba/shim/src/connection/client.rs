@@ -8,6 +8,10 @@ use std::mem;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use crate::abi::{keeping_errno, smbd};
+use crate::fence::exclusive::Exclusive;
+use crate::fence::listener;
+
 /// Only descriptors below this number are searched for sockets. `smbd` opens some dozens of files before it
 /// accepts a client.
 const DESCRIPTORS_MAX: c_int = 500;
@@ -15,14 +19,32 @@ const DESCRIPTORS_MAX: c_int = 500;
 /// The local port of the client's connection, in network order. 0 if this process has no client.
 static PORT: AtomicU16 = AtomicU16::new(0);
 
+/// The ports on which the main process listens, in network order. A child has closed the listening sockets
+/// before it is adopted.
+static LISTENING: Exclusive<Vec<u16>> = Exclusive::new(Vec::new());
+
+/// The `listen` of the C library. In `smbd`, the backlog is as long as `net.core.somaxconn` allows.
+#[unsafe(no_mangle)]
+extern "C" fn listen(socket: c_int, mut backlog: c_int) -> c_int {
+    if listener::listens() {
+        backlog = c_int::MAX;
+        keeping_errno(|| note_listener(socket));
+    }
+    // SAFETY: takes no memory.
+    unsafe { smbd::listen(socket, backlog) }
+}
+
+fn note_listener(socket: c_int) {
+    LISTENING.with(|ports| ports.extend(port_of(socket).filter(|port| !ports.contains(port))));
+}
+
 /// Prepares the socket of the client, and returns the client's address: 4 or 16 bytes, or none if this
 /// process has no client.
 ///
-/// Call this directly after the fork, while the process still has its parent's listening sockets. The
-/// client's socket has the same local port as a listener. An outgoing connection, such as one to LDAP, does
-/// not.
+/// The client's socket has the same local port as a listener. An outgoing connection, such as one to LDAP,
+/// does not. The children of this process have no client, although they inherit the socket.
 pub(crate) fn begin() -> Vec<u8> {
-    let accepting: Vec<_> = (0..DESCRIPTORS_MAX).filter(|fd| accepts(*fd)).filter_map(port_of).collect();
+    let accepting = LISTENING.with(mem::take);
     let is_accepted = |fd: &c_int| port_of(*fd).is_some_and(|port| accepting.contains(&port));
     let with_peer = |fd| Some((fd, end_of(fd, libc::getpeername)?));
     let client = (0..DESCRIPTORS_MAX).filter(is_accepted).find_map(with_peer);
@@ -148,6 +170,7 @@ fn accepts(fd: c_int) -> bool {
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsRawFd;
     use std::os::unix::net::UnixStream;
 
     use super::*;
@@ -170,7 +193,9 @@ mod tests {
             // A machine may have no IPv6.
             let Ok(listener) = TcpListener::bind(listening) else { continue };
             let _client = connect(&listener);
+            note_listener(listener.as_raw_fd());
             assert_eq!(begin(), bytes);
+            assert_eq!(begin(), Vec::<u8>::new(), "a child of that process");
         }
     }
 }

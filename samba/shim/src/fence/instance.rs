@@ -1,4 +1,4 @@
-//! The instance: the main process of `smbd`, and all processes that it forks.
+//! The instance: the main process of `smbd`, and the children that it [adopts](super::child).
 //!
 //! Only the daemon `smbd` becomes an instance, once it has locked its PID file. In any other program that
 //! loads this library, all calls pass through: in `smbstatus`, in a second `smbd` that is about to exit, or
@@ -6,8 +6,8 @@
 //! had restarted, and would kill the running instance.
 //!
 //! The random id is generated once and inherited by fork, so all processes of the instance use the same one.
-//! The run directory is then removed from the environment, so that scripts started by `smbd` do not inherit
-//! it.
+//! This library and its variables are then removed from the environment, so that the programs that `smbd`
+//! runs do not inherit them.
 //!
 //! With an unusable run directory, there is no instance. The database calls are still interposed, so that
 //! tree connects are refused: an `smbd` that should be protected does not serve without protection.
@@ -19,9 +19,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{env, mem};
 
-use super::priority;
-use crate::abi::smbd;
+use super::child;
 use crate::abi::syslog::Problem;
+use crate::abi::{bindings, smbd};
 
 /// What all processes of an instance have in common.
 pub(crate) struct Process {
@@ -84,23 +84,19 @@ pub(crate) fn pid() -> u32 {
 /// first call has an effect. That call comes when `smbd` opens its first database, after it has daemonised
 /// and before it forks for clients. Returns whether `smbd` should be protected.
 ///
-/// `begin` initialises each process of the instance. It runs now for the main process, and directly after the
-/// fork for each child, which then still has the parent's descriptors and no timer. `begin` must call
-/// [`super::begin`], which restores the priority of the thread.
-pub(crate) fn join(begin: extern "C" fn()) -> bool {
+/// The arguments are those of [`child::start`].
+pub(crate) fn join(begin: fn(), disinherit: extern "C" fn()) -> bool {
     static IS_MEANT_TO_BE_PROTECTED: OnceLock<bool> = OnceLock::new();
     IS_SMBD.load(Ordering::Relaxed)
         && *IS_MEANT_TO_BE_PROTECTED.get_or_init(|| {
-            let Some(run_dir) = take_run_dir() else { return false };
-            match Process::new(&run_dir) {
+            let run_dir = env::var_os(frame::RUN_DIR_ENV).and_then(|dir| CString::new(dir.into_vec()).ok());
+            let process = run_dir.map(|run_dir| Process::new(&run_dir));
+            clean_environment();
+            let Some(process) = process else { return false };
+            match process {
                 Ok(process) => {
                     let _ = PROCESS.set(process);
-                    // SAFETY: the handlers are functions that live as long as the process.
-                    unsafe {
-                        libc::pthread_atfork(Some(priority::raise), Some(priority::restore), Some(begin))
-                    };
-                    priority::raise();
-                    begin();
+                    child::start(begin, disinherit);
                 }
                 Err(problem) => problem.log_once(),
             }
@@ -108,20 +104,30 @@ pub(crate) fn join(begin: extern "C" fn()) -> bool {
         })
 }
 
-/// Reads the run directory from the environment, and unsets the variable.
-fn take_run_dir() -> Option<CString> {
-    let name = CString::new(frame::RUN_DIR_ENV).ok()?;
-    // SAFETY: both get a C string. The value is copied before it is removed. `smbd` has only one thread when
-    // it starts, so no other thread reads the environment meanwhile.
+/// Removes this library and its variables from the environment. `/proc/PID/environ` still shows them.
+fn clean_environment() {
+    const PRELOAD: &str = "LD_PRELOAD";
+    let preloaded = env::var_os(PRELOAD).zip(bindings::own_file());
+    let others = preloaded.map(|(all, own)| without_library(all.as_bytes(), own));
+    // SAFETY: `smbd` has only one thread when it starts, so no other thread reads the environment meanwhile.
     unsafe {
-        let value = libc::getenv(name.as_ptr());
-        if value.is_null() {
-            return None;
+        env::remove_var(frame::RUN_DIR_ENV);
+        env::remove_var(frame::DATA_DIR_ENV);
+        match others {
+            Some(others) if others.is_empty() => env::remove_var(PRELOAD),
+            Some(others) => env::set_var(PRELOAD, OsStr::from_bytes(&others)),
+            None => {}
         }
-        let run_dir = CStr::from_ptr(value).to_owned();
-        libc::unsetenv(name.as_ptr());
-        Some(run_dir)
     }
+}
+
+/// A value of `LD_PRELOAD` without one library. Only file names are compared, because the loader may have
+/// searched for the library.
+fn without_library(preloaded: &[u8], library: &Path) -> Vec<u8> {
+    let is_other = |path: &&[u8]| {
+        !path.is_empty() && Path::new(OsStr::from_bytes(path)).file_name() != library.file_name()
+    };
+    preloaded.split(|byte| b" :".contains(byte)).filter(is_other).collect::<Vec<_>>().join(&b':')
 }
 
 impl Process {
@@ -142,7 +148,7 @@ impl Process {
         let link = Path::new(&data_dir).join(frame::OBSERVE_LINK).into_os_string().into_vec();
         Ok(Self {
             smb_conf: smb_conf().map(|path| path.into_os_string().into_vec()).unwrap_or_default(),
-            unbound_hooks: crate::abi::bindings::unbound_hooks(),
+            unbound_hooks: bindings::unbound_hooks(),
             observe_link: (
                 CString::new(link).unwrap_or_default(),
                 OsStr::from_bytes(run_dir.to_bytes()).into(),
@@ -210,6 +216,13 @@ mod tests {
         assert!(matches!(Process::new(c"run/holdfast"), Err(Problem::RunDir)));
         let long = CString::new(format!("/{}", "x".repeat(100))).expect("no zero byte");
         assert!(matches!(Process::new(&long), Err(Problem::RunDir)));
+    }
+
+    #[test]
+    fn other_preloaded_libraries_stay() {
+        for (preloaded, left) in [("own.so", ""), ("/a.so /lib/own.so:b.so", "/a.so:b.so")] {
+            assert_eq!(without_library(preloaded.as_bytes(), Path::new("/lib/own.so")), left.as_bytes());
+        }
     }
 
     #[test]

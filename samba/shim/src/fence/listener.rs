@@ -7,15 +7,13 @@
 //! - **A late timer.** A fork waits for kernel locks that a thousand other processes use too, and the fence
 //!   thread of the parent waits for the fork. If the timer killed the listener then, all clients of a healthy
 //!   node would lose their connections. The delay is safe because the listener has no open file, and each
-//!   child checks the lease before it runs any code of `smbd`. The fence thread still ends the listener when
+//!   child checks the lease before it serves its client. The fence thread still ends the listener when
 //!   the lease expires.
 
-use std::ffi::c_int;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::event::NS_PER_SEC;
 use super::instance;
-use crate::abi::smbd;
 
 /// How long after the end of the lease the timer kills a listener that is stopped or hangs.
 const TIMER_DELAY_NS: u64 = 5 * NS_PER_SEC;
@@ -23,16 +21,14 @@ const TIMER_DELAY_NS: u64 = 5 * NS_PER_SEC;
 /// Whether this process listens, and has never had a tree connect.
 static ONLY_LISTENS: AtomicBool = AtomicBool::new(false);
 
-/// The `listen` of the C library. In `smbd`, the backlog is as long as `net.core.somaxconn` allows.
-#[unsafe(no_mangle)]
-extern "C" fn listen(socket: c_int, backlog: c_int) -> c_int {
+/// Notes a call of `listen`. Returns whether this is the main process of an instance.
+pub(crate) fn listens() -> bool {
     static HAS_LISTENED: AtomicBool = AtomicBool::new(false);
     let is_main = instance::current().is_some_and(|process| process.main_pid == instance::pid());
     if is_main && !HAS_LISTENED.swap(true, Ordering::Relaxed) {
         ONLY_LISTENS.store(true, Ordering::Relaxed);
     }
-    // SAFETY: takes no memory.
-    unsafe { smbd::listen(socket, if is_main { c_int::MAX } else { backlog }) }
+    is_main
 }
 
 /// How long after the end of the lease the timer of this process may fire.

@@ -4,7 +4,7 @@
 //! thread then waits for longer than a lease lasts, and the timer would kill a healthy process:
 //!
 //! - The fence thread of a new process cannot raise its own priority before it has run. So it inherits the
-//!   priority from the forking thread.
+//!   priority from the thread that starts it.
 //! - A thread that forks holds the locks of its address space. If it were preempted during the fork, the
 //!   fence thread of the parent would wait at its next page fault.
 //!

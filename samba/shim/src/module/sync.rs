@@ -334,7 +334,8 @@ fn open_as_user(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int>
         }
     };
     let (path, name) = path.zip(Name::new(&frame, name)).ok_or(libc::ENOMEM)?;
-    let (how, mut fsp) = (OpenHow { flags: libc::O_RDONLY | kind, mode: 0, resolve: 0 }, None);
+    let (how, mut fsp) =
+        (OpenHow { flags: libc::O_RDONLY | libc::O_CLOEXEC | kind, mode: 0, resolve: 0 }, None);
     // SAFETY: all arguments are valid. The new handle is freed here unless it is returned.
     unsafe {
         status::checked(smbd::create_internal_fsp(conn, path, &mut fsp)).map_err(errno_of)?;

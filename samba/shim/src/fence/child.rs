@@ -1,0 +1,69 @@
+//! When a forked child becomes a process of the instance, with a timer, a thread and a connection.
+//!
+//! Samba also forks to run programs, such as a `username map script`. Such a child rearranges its descriptors
+//! and relies on having one thread. The fork does not tell what a child is for. So a child gets nothing until
+//! it takes the first step towards a user's file:
+//!
+//! | step | who takes it |
+//! |---|---|
+//! | it reopens the databases, which it needs to open any file | a client's process, helpers, a deleter |
+//! | it prepares to receive a descriptor | a child of `vfs_aio_fork`, which writes for its parent |
+//! | it changes a watched record, or asks the sidecar | a child whose earlier steps have bypassed the shim |
+//!
+//! The step returns only if the child has a service lease or needs none, however long ago it was forked.
+
+use std::ffi::c_int;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::priority;
+use crate::abi::{keeping_errno, smbd};
+
+/// Initialises a process of the instance.
+static BEGIN: OnceLock<fn()> = OnceLock::new();
+
+/// Whether this process was forked, and has taken none of the steps yet.
+static IS_NEW: AtomicBool = AtomicBool::new(false);
+
+/// Runs `begin` now, and in each child that is [adopted](adopt). `disinherit` runs in every child directly
+/// after the fork, and closes the parent's connection.
+pub(super) fn start(begin: fn(), disinherit: extern "C" fn()) {
+    extern "C" fn in_child() {
+        IS_NEW.store(true, Ordering::Relaxed);
+        priority::restore();
+    }
+    // SAFETY: the handlers are functions that live as long as the process.
+    unsafe {
+        libc::pthread_atfork(Some(priority::raise), Some(priority::restore), Some(in_child));
+        libc::pthread_atfork(None, None, Some(disinherit));
+    }
+    BEGIN.get_or_init(|| begin)();
+}
+
+/// Makes a new child a process of the instance. Kills it if the lease has ended. In any other process, this
+/// costs one memory load. Returns whether the child was new.
+pub(crate) fn adopt() -> bool {
+    let is_new = IS_NEW.load(Ordering::Relaxed);
+    if is_new && let Some(begin) = BEGIN.get() {
+        IS_NEW.store(false, Ordering::Relaxed);
+        keeping_errno(begin);
+    }
+    is_new
+}
+
+/// The `recvmsg` of the C library. A message can carry a descriptor only if there is room for control data.
+///
+/// # Safety
+///
+/// As for the C library's function.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn recvmsg(socket: c_int, message: *mut libc::msghdr, flags: c_int) -> isize {
+    // SAFETY: the message is readable, or null.
+    let takes_descriptors = unsafe { message.as_ref() }.is_some_and(|message| message.msg_controllen != 0);
+    // Such a child never asks the sidecar, so no later check would find that it has no timer.
+    if takes_descriptors && adopt() && !super::is_armed() && super::is_bound() {
+        super::end_process();
+    }
+    // SAFETY: passed through.
+    unsafe { smbd::recvmsg(socket, message, flags) }
+}

@@ -1,0 +1,158 @@
+//! The programs that `smbd` runs notice nothing of Holdfast. The children that write to files are fenced.
+
+use std::{collections::BTreeSet, fs, path::Path, time::Duration};
+
+use futures::{StreamExt, stream};
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    preload::Preload,
+    smb_client::{Client, CreateRequest},
+};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
+use crate::{
+    PROGRAM,
+    data_safety::scene::{NEW, eventually, set_mode},
+    samba,
+};
+
+const LOGONS: usize = 300;
+
+/// Adds what a child has at its last moment as `smbd` to the environment of its program. An exec would remove
+/// the evidence: threads, timers and some descriptors.
+const WITNESS: &str = r#"
+#define _GNU_SOURCE
+#include <errno.h>
+#include <fcntl.h>
+#include <stdarg.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+static void testify(void) {
+    char text[100], timers[100];
+    struct stat tasks;
+    int high = 0, fd = open("/proc/self/timers", O_RDONLY);
+    int has_timer = fd >= 0 && read(fd, timers, sizeof timers) > 0;
+    close(fd);
+    stat("/proc/self/task", &tasks);
+    for (fd = 500; fd < 600; fd++) high += fcntl(fd, F_GETFD) != -1;
+    snprintf(text, sizeof text, "threads=%d,timer=%d,high=%d", (int)tasks.st_nlink - 2, has_timer, high);
+    setenv("BEFORE_EXEC", text, 1);
+}
+
+/* Makes Samba ask for the free space. */
+int fallocate64(int fd, int mode, off64_t offset, off64_t len) { errno = EOPNOTSUPP; return -1; }
+
+int execv(const char *path, char *const arguments[]) {
+    testify();
+    return execve(path, arguments, environ);
+}
+
+int execl(const char *path, const char *first, ...) {
+    char *arguments[16] = {(char *)first};
+    va_list rest;
+    va_start(rest, first);
+    for (int at = 1; (arguments[at] = va_arg(rest, char *)); at++) {}
+    va_end(rest);
+    return execv(path, arguments);
+}
+"#;
+
+/// Appends one line about its own process to a file. Of its descriptors it counts those of event loops,
+/// because the shim has a loop of its own.
+const SCRIPT: &str = r#"#!/bin/sh
+signals=$(grep SigBlk /proc/self/status)
+scheduling=$(cut -d' ' -f19,40,41 /proc/self/stat)
+events=events:$(ls -l /proc/self/fd | grep -c 'anon_inode:')
+environment=$(env | grep -e ^HOLDFAST_.*_DIR -e ^LD_PRELOAD | sort | tr '\n' ' ')
+library=library:$(grep -c libholdfast /proc/self/maps)
+name=${0##*/}
+echo "$name $BEFORE_EXEC $signals $scheduling $events $library $environment" >>${0%/*}/seen
+test $name != dfree || echo 1000 500
+"#;
+
+/// What the scripts of one server have seen, without repetitions.
+async fn run_scripts(options: ClusterOptions, dir: &Path) -> BTreeSet<String> {
+    let seen = dir.join("seen");
+    fs::write(&seen, "").unwrap();
+    set_mode(&seen, 0o666);
+    let cluster = Cluster::start(options).await.unwrap();
+    let log_before = cluster.sidecar_log(0).len();
+
+    let log_on = async |_| Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.map(drop);
+    let logons: Vec<_> = stream::iter(0..LOGONS).map(log_on).buffer_unordered(4).collect().await;
+    let failed: Vec<_> = logons.into_iter().filter_map(Result::err).collect();
+    assert!(failed.is_empty(), "{failed:?}");
+
+    // By now the process has a connection to the sidecar, and has synced a file.
+    let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
+    let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
+    open.write(0, NEW).await.unwrap();
+    open.set_allocation_size(200_000).await.unwrap();
+    open.close().await.unwrap();
+    share.disconnect().await.unwrap();
+
+    let log = cluster.sidecar_log(0).split_off(log_before);
+    let warnings: Vec<_> =
+        log.lines().filter(|line| line.contains("WARN") && line.contains("smbd")).collect();
+    assert_eq!(warnings, [""; 0]);
+    let seen = fs::read_to_string(seen).unwrap();
+    assert!(seen.lines().filter(|line| line.starts_with("map ")).count() >= LOGONS, "{seen}");
+    seen.lines().map(str::to_owned).collect()
+}
+
+#[test(EverySamba, Long)]
+async fn a_script_of_smbd_has_the_same_process_as_without_holdfast() {
+    let (witness, dir) = (Preload::compile(WITNESS).unwrap(), tempfile::tempdir().unwrap());
+    set_mode(dir.path(), 0o755);
+    let command = |name: &str| {
+        let script = dir.path().join(name);
+        fs::write(&script, SCRIPT).unwrap();
+        set_mode(&script, 0o755);
+        script.display().to_string()
+    };
+    let mut options = ClusterOptions::with_samba(PROGRAM, samba())
+        .with_share_option("root preexec", &command("root-preexec"))
+        .with_share_option("preexec", &command("preexec"))
+        .with_share_option("postexec", &command("postexec"))
+        .with_share_option("dfree command", &command("dfree"))
+        .with_share_option("strict allocate", "yes");
+    options.smbd.global_options.push(("username map script".to_owned(), command("map")));
+    options.smbd.env.push(witness.variable());
+
+    let plain = run_scripts(ClusterOptions { nodes: 1, ..options.clone().unprotected() }, dir.path()).await;
+    let protected = run_scripts(options, dir.path()).await;
+
+    let starts: Vec<_> =
+        plain.iter().map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect();
+    let scripts = ["dfree", "map", "postexec", "preexec", "root-preexec"];
+    assert_eq!(starts, scripts.map(|name| format!("{name} threads=1,timer=0,high=0")), "{plain:#?}");
+    assert_eq!(protected, plain);
+}
+
+/// The child is stopped and the sidecar too, so only its own timer can end it.
+#[test(EverySamba, VfsModules, Long)]
+async fn a_child_that_writes_for_its_parent_ends_with_the_lease() {
+    let options = ClusterOptions::with_samba(PROGRAM, samba()).with_share_option("vfs objects", "aio_fork");
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let client = Client { request_timeout: Duration::from_secs(30), ..Client::new(cluster.credentials()) };
+    let (session, share) = cluster.connect(&client, 0).await.unwrap();
+    share.create(CreateRequest::new("file")).await.unwrap().write(0, NEW).await.unwrap();
+    let parent = cluster.smbd(0).child_of(session.client_address()).unwrap();
+    let stat_of = |pid: i32| fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let is_child =
+        |pid: &i32| stat_of(*pid).rsplit(") ").next().unwrap().split(' ').nth(1) == Some(&parent.to_string());
+    let writer = cluster.smbd(0).processes().into_iter().find(is_child).expect("aio_fork has a child");
+
+    kill(Pid::from_raw(writer), Signal::SIGSTOP).unwrap();
+    cluster.pause_sidecar(0);
+
+    let has_ended = async || stat_of(writer).is_empty() || stat_of(writer).contains(") Z ");
+    eventually("the end of the child", has_ended).await;
+    cluster.kill(0).unwrap();
+}
