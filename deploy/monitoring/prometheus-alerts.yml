@@ -100,7 +100,7 @@ groups:
         expr: max by (cluster) (increase(holdfast_conflicts_refused_total[10m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: Opens were refused because another node has the same file open.
+          summary: Opens are not protected because another node has the same file open.
           runbook: docs/operating/runbook.md#holdfastconflictsrefused
 
       - alert: HoldfastLeaderUnstable

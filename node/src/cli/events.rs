@@ -172,7 +172,9 @@ pub(super) fn sentence(event: &Event) -> String {
             let output = if output.is_empty() { String::new() } else { format!(": {output}") };
             format!("{}: hook {program} {event} {result}{output}", names::of(node.0))
         }
-        EventKind::ConflictRefused { open, with, .. } => format!("{open} is refused: it excludes {with}"),
+        EventKind::ConflictRefused { open, with, .. } => {
+            format!("{open} is not protected: it excludes {with}")
+        }
         EventKind::Contradiction { open, with } => format!("{open} and {with} exclude each other"),
     }
 }

@@ -325,13 +325,6 @@ impl ShimRequest {
         }
     }
 
-    /// Whether `smbd` panics if this step is refused: it does if it cannot store share modes or locks.
-    pub(crate) fn must_not_be_refused(&self) -> bool {
-        let is_vital = |record: &SharedRecord| !matches!(record, SharedRecord::Lease(_));
-        matches!(self, Self::ChangeLocks { .. })
-            || matches!(self, Self::ChangeShared { record, .. } if is_vital(record))
-    }
-
     /// The warning to log if this step cannot be replicated, for steps that `smbd` takes regardless of the
     /// reply. `None` if the step can be refused.
     pub(crate) fn consequence_if_unknown(&self) -> Option<&'static str> {

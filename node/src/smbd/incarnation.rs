@@ -67,21 +67,15 @@ impl Incarnation {
         connection: &mut SmbdConnection,
     ) -> Result<Decision, ConnectionError> {
         let consequence = request.consequence_if_unknown();
-        let (scope, must_not_be_refused) = (request.scope(), request.must_not_be_refused());
+        let scope = request.scope();
         let replied = match (self.reply_to(request, connection).await, scope) {
             (Err(refused), Some(scope)) => self.opens.degrade(scope, refused, connection.pid()).await,
             (replied, _) => replied,
         };
-        let decision = match replied {
-            Ok(reply) => Decision::Reply(reply),
-            Err(refused) => refused.into_decision(connection.pid(), consequence)?,
-        };
-        Ok(match decision {
-            // Allowing the step would cause a split brain, and refusing it would make smbd panic. So the
-            // process is fenced, and its client reconnects.
-            Decision::Reply(Reply::Refuse { .. }) if must_not_be_refused => Decision::Reply(Reply::Fence),
-            decision => decision,
-        })
+        match replied {
+            Ok(reply) => Ok(Decision::Reply(reply)),
+            Err(refused) => refused.into_decision(connection.pid(), consequence),
+        }
     }
 
     async fn reply_to(

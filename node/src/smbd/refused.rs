@@ -1,7 +1,8 @@
 //! The reasons why a step of an `smbd` process fails, and the reply that the process gets for each.
 //!
 //! Most errors only mean that opens cannot be protected ([`Refused::cannot_protect`]), and the step is made
-//! anyway. A step is refused only if it could give an open or a file two owners.
+//! anyway. A step is refused only if it could give an open or a share two owners. The shim turns a refusal
+//! into an error only for a claim. Otherwise it ends the process, because Samba may have changed the file.
 
 use frame::{Reply, TdbError};
 use samba::ImageError;
@@ -67,13 +68,12 @@ impl Refused {
                 Rejection::OpenTooLarge { .. }
                 | Rejection::TooManyLocks { .. }
                 | Rejection::TimeoutTooLong { .. } => CloseReason::TooLarge,
-                // The open or its file belongs to somebody else, or has changed meanwhile.
+                // The open or its share belongs to somebody else, or has changed meanwhile.
                 Rejection::OpenNotFound(_)
                 | Rejection::OpenConnected { .. }
                 | Rejection::OpenChanged(_)
                 | Rejection::NotOwner { .. }
                 | Rejection::CreateGuidMismatch(_)
-                | Rejection::SharingViolation { .. }
                 | Rejection::ShareServedElsewhere { .. }
                 | Rejection::NodeDrained(_) => return None,
                 _ => CloseReason::NotReplicated,
@@ -103,7 +103,7 @@ impl Refused {
                 | Rejection::OpenConnected { .. }
                 | Rejection::NotOwner { .. }
                 | Rejection::CreateGuidMismatch(_) => TdbError::NoExist,
-                // Another client has the file. For this error and all below, the shim says
+                // Another node has the share. For this error and all below, the shim says
                 // STATUS_FILE_NOT_AVAILABLE.
                 _ => TdbError::Lock,
             },

@@ -321,7 +321,8 @@ pub enum Reply {
     Stranger,
     /// Perform the operation. The cluster has committed everything that the operation requires.
     Proceed,
-    /// Do not call libtdb. The operation fails, and `tdb_error()` returns this error.
+    /// Do not call libtdb. The operation fails, and `tdb_error()` returns this error. If Samba may have
+    /// changed something for its request already, the process exits instead, as after [`Reply::Fence`].
     Refuse {
         /// The error that `smbd` gets.
         tdb_error: TdbError,

@@ -21,8 +21,6 @@ pub struct Release {
     pub fsp_name_at: usize,
     /// Whether `struct stat_ex` has the member `cached_dos_attributes`.
     pub caches_dos_attributes: bool,
-    /// Whether Samba fails to close the file when a CREATE cannot store the open's record.
-    pub leaves_refused_file_open: bool,
     /// Whether the VFS has the operation `rename_stream`.
     pub renames_streams: bool,
     /// Whether a connection without a client is made by `create_conn_struct_chdir`.
@@ -122,7 +120,6 @@ const V4_17: Release = Release {
     cookie_stat_at: 88,
     fsp_name_at: 208,
     caches_dos_attributes: false,
-    leaves_refused_file_open: true,
     renames_streams: false,
     wraps_connections: false,
 };
@@ -132,7 +129,6 @@ const V4_19: Release = Release {
     fields: include_str!("../fields/4.19.txt"),
     vfs_interface: 49,
     caches_dos_attributes: true,
-    leaves_refused_file_open: false,
     ..V4_17
 };
 const V4_20: Release = Release { minor: 20, layout: Layout::V4_21, ..V4_19 };

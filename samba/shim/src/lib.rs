@@ -41,6 +41,8 @@
 //! - In a Samba whose structures are unknown, the library accesses none of them (`module::without_module`).
 //! - Only functions that Samba calls from another library are interposed. The linker may bind calls within
 //!   one library (`-Bsymbolic-functions`).
+//! - No request is refused after Samba has changed something for it (`records::refuse`,
+//!   `module::create_file`).
 //! - `errno` after a call is that of libtdb.
 //! - A bound process that can serve a client never outlives the service lease: a kernel timer kills it.
 //! - A forked child never uses its parent's connection or timer. A child that only runs a program gets

@@ -47,8 +47,8 @@ use std::sync::{Once, OnceLock};
 
 pub(crate) use self::create_contexts::is_reclaim;
 pub(crate) use self::create_file::{
-    NewOpen, is_in_progress as create_is_in_progress, may_defer, new_open, open_is_refused, open_is_stored,
-    withhold_durability,
+    NewOpen, has_changed_nothing, is_in_progress as create_is_in_progress, may_defer, new_open,
+    open_is_stored, withhold_durability,
 };
 pub(crate) use self::files::closes_only_open;
 pub(crate) use self::persistent_locks::locks_are_read;
@@ -121,6 +121,7 @@ fn table() -> Option<Table> {
     table.set("connect", &[tree_connect::connect as _])?;
     table.set("realpath", &[tree_connect::realpath as _])?;
     table.set("create_file", &[create_file::create_file as _])?;
+    table.set("openat", &[create_file::openat as _])?;
     table.set("durable_cookie", &[create_file::durable_cookie as _])?;
     table.set("durable_disconnect", &[create_file::durable_disconnect as _])?;
     table.set("close", &[create_file::close as _])?;

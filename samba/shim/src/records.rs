@@ -423,7 +423,7 @@ unsafe fn refuses_read(tdb: *mut Context, key: Data) -> bool {
                 Some(_) => TdbError::Io,
                 None => TdbError::Oom,
             };
-        databases::set_refused(database, Some(error));
+        refuse(database, error);
         true
     })
 }
@@ -479,12 +479,24 @@ fn instead_of(
             (Some(Reply::Refuse { tdb_error }), _, _) => tdb_error,
             _ => TdbError::Io,
         };
-        if database == Database::OpenGlobal {
-            module::open_is_refused();
-        }
-        databases::set_refused(database, Some(error));
+        refuse(database, error);
         Some(FAILED)
     })
+}
+
+/// Makes the current call of libtdb fail, if Samba has changed nothing for its request. Otherwise an error
+/// would tell the client that nothing has happened. So the process ends without a response, and its client
+/// reconnects. Samba would panic anyway if it could not store share modes or locks.
+fn refuse(database: Database, error: TdbError) {
+    let is_in_time = match database {
+        Database::TconGlobal => true,
+        Database::OpenGlobal => module::has_changed_nothing(),
+        Database::Locking | Database::Leases | Database::Brlock => false,
+    };
+    if !is_in_time {
+        fence::end_process();
+    }
+    databases::set_refused(database, Some(error));
 }
 
 /// The records that the sidecar will need if this is the store that makes an open durable.

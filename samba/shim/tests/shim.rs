@@ -78,13 +78,24 @@ fn a_refused_store_is_not_made_and_tdb_error_says_why() {
     let (mut program, _connection) = rig.bound_program(LONG);
     // The sidecar never refuses with `Oom`, which stands for a change that does not fit into a frame.
     for tdb_error in TdbError::ALL.into_iter().filter(|error| *error != TdbError::Oom) {
-        program.begin(&store(TRACKED, "00000009", "ff"));
+        program.begin(&store_durable_open("00000009"));
         let asked = rig.sidecar.next();
         asked.connection.reply(asked.request_id, Reply::Refuse { tdb_error });
         assert_eq!(program.answer(), format!("error {}", tdb_error as u8));
-        assert_eq!(program.call(&format!("fetch {TRACKED} 00000009")), "-");
+        assert_eq!(program.call(&format!("fetch {OPEN} 00000009")), "-");
     }
-    assert_eq!(rig.sidecar.proceed(&mut program, &store(TRACKED, "00000009", "ff")), "ok");
+    assert_eq!(rig.sidecar.proceed(&mut program, &store_durable_open("00000009")), "ok");
+}
+
+/// Samba stores locks, leases and share modes in the middle of a request.
+#[test(Libtdb)]
+fn a_refused_store_of_a_shared_record_ends_the_process() {
+    let mut rig = Rig::start();
+    let (mut program, _connection) = rig.bound_program(LONG);
+    program.begin(&store(TRACKED, "00000009", "ff"));
+    let asked = rig.sidecar.next();
+    asked.connection.reply(asked.request_id, Reply::Refuse { tdb_error: TdbError::Lock });
+    assert_eq!(program.ended_by(), Some(SIGKILL));
 }
 
 #[test(Libtdb)]
@@ -304,7 +315,7 @@ fn a_reply_to_another_request_is_ignored() {
 fn a_process_that_was_refused_the_hello_refuses_its_stores() {
     let rig = Rig::start();
     let mut program = rig.program();
-    program.begin(&store(TRACKED, "00000004", "aa"));
+    program.begin(&store_durable_open("00000004"));
     // The fence's thread says hello too, and its refusals are ignored. In the end, the call gets a refusal.
     let answer = loop {
         if let Some(answer) = program.answer_so_far() {
@@ -346,15 +357,15 @@ fn a_process_that_is_not_bound_gives_up_after_a_while_and_then_at_once() {
     rig.sidecar.stop();
     let mut program = rig.program();
     let io = format!("error {}", TdbError::Io as u8);
-    assert_eq!(program.call(&store(TRACKED, "00000002", "bb")), io);
+    assert_eq!(program.call(&store_durable_open("00000002")), io);
 
     let began = Instant::now();
-    assert_eq!(program.call(&store(TRACKED, "00000002", "bb")), io);
+    assert_eq!(program.call(&store_durable_open("00000002")), io);
     assert!(began.elapsed() < Duration::from_secs(5), "waited again");
 
     rig.sidecar.listen();
     rig.sidecar.bind(LONG);
-    assert_eq!(rig.sidecar.proceed(&mut program, &store(TRACKED, "00000002", "bb")), "ok");
+    assert_eq!(rig.sidecar.proceed(&mut program, &store_durable_open("00000002")), "ok");
 }
 
 /// A client that reconnects at once must not be faster than the end of its old process's connection.
@@ -786,6 +797,11 @@ fn with_an_unusable_run_directory_no_client_is_served() {
         let refused = format!("error {}", TdbError::Io as u8);
         assert_eq!(program.call(&store(Database::TconGlobal, "00000001", "aa")), refused, "{run_dir:?}");
     }
+}
+
+/// The store of an open that concerns the cluster.
+fn store_durable_open(key: &str) -> String {
+    store(OPEN, key, &"ab".repeat(support::DURABLE_LEN as usize))
 }
 
 /// Waits until a process has ended that is not a child of this test. Init may or may not reap it.

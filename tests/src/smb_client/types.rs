@@ -259,12 +259,16 @@ pub enum OplockLevel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u32)]
 pub enum CreateDisposition {
+    /// FILE_SUPERSEDE: replace or create.
+    Supersede = 0x0,
     /// FILE_OPEN: only if it exists.
     Open = 0x1,
     /// FILE_CREATE: only if it does not exist.
     Create = 0x2,
     /// FILE_OPEN_IF: open or create.
     OpenIf = 0x3,
+    /// FILE_OVERWRITE: truncate, only if it exists.
+    Overwrite = 0x4,
     /// FILE_OVERWRITE_IF: truncate or create.
     OverwriteIf = 0x5,
 }

@@ -36,9 +36,14 @@ async fn a_sync_that_fails_is_an_error_for_the_client() {
                 "extend" => open.set_end_of_file(1 << 20).await,
                 _ => open.rename("renamed", false).await,
             };
-            match answer {
-                Ok(()) => assert_eq!(mode, Mode::Plain, "{request} is acknowledged"),
-                Err(error) => assert!(mode == Mode::Strict && error.status().is_some(), "{mode:?}: {error}"),
+            // The file has its new size or name, so only a WRITE may fail. The FLUSH tells of the others.
+            assert_eq!(answer.is_err(), (mode, request) == (Mode::Strict, "write"), "{mode:?}, {request}");
+            if mode == Mode::Strict {
+                let error = answer.and(open.flush().await).unwrap_err();
+                assert!(error.status().is_some(), "{request}: {error}");
+                let opens = scene.cluster.opens(0).await.unwrap();
+                let known = opens.iter().find(|it| it.description.share.as_str() == request).unwrap();
+                assert!(known.description.is_dirty(), "{request}");
             }
             client.tree.session().echo().await.unwrap();
         }

@@ -213,10 +213,12 @@ async fn a_second_node_does_not_serve_a_share_until_the_first_is_unused() {
     assert_eq!(reclaimed.file_id().persistent, open.file_id().persistent);
 }
 
-/// A file with two names can be in two shares that have no directory in common. Two `smbd`s would each grant
-/// a client a write cache. The cluster refuses the second one, and reports it.
+/// A file with two names can be in two shares that have no directory in common. Two `smbd`s each grant a
+/// client a write cache. The cluster does not protect the second open, and reports it. It is too late to
+/// refuse that open: Samba has truncated the file.
 #[test(Samba, Long)]
-async fn two_nodes_do_not_both_grant_a_file_with_two_names() {
+async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
+    use harness::smb_client::CreateDisposition::{Open, Overwrite, OverwriteIf, Supersede};
     let tools = samba();
     let mut options = ClusterOptions::with_samba(PROGRAM, tools);
     options.smbd.shares_apart.push(SECOND_SHARE.to_owned());
@@ -232,9 +234,14 @@ async fn two_nodes_do_not_both_grant_a_file_with_two_names() {
     let second = second.tree_connect(&second_share(&cluster, 1)).await.unwrap();
 
     let held = first.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    let refusal = second.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap_err();
-    assert!(refusal.status().is_some(), "refused by smbd, not a lost connection: {refusal}");
-    assert_eq!(cluster.status(1).await.unwrap().conflicts_refused, 2, "the grant, and its retry");
+    for disposition in [Open, Supersede, Overwrite, OverwriteIf] {
+        let open =
+            second.create(CreateRequest { disposition, ..CreateRequest::durable_v2_with_lease("file") });
+        let open = open.await.unwrap();
+        assert!(!open.is_durable(), "{disposition:?}");
+        open.close().await.unwrap();
+    }
+    assert_eq!(cluster.status(1).await.unwrap().conflicts_refused, 8, "each grant, and its retry");
 
     // Without a conflict, both nodes grant opens.
     second.create(CreateRequest::durable_v2_with_lease("another file")).await.unwrap();
@@ -243,8 +250,8 @@ async fn two_nodes_do_not_both_grant_a_file_with_two_names() {
         cluster.opens(1).await.unwrap().iter().all(|open| *open.description.path != *"file")
     })
     .await;
-    second.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
-    assert_eq!(cluster.status(1).await.unwrap().conflicts_refused, 2);
+    assert!(second.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap().is_durable());
+    assert_eq!(cluster.status(1).await.unwrap().conflicts_refused, 8);
 }
 
 /// A cluster with two shares. Its sidecars may be away for a moment, even on a busy machine.

@@ -3,6 +3,7 @@
 pub(crate) mod budgets;
 mod observing;
 mod random_requests;
+mod refusals;
 mod scripts;
 mod strangers;
 mod tree_connects;

@@ -411,11 +411,6 @@ impl Fsp {
         self.get(|fsp| fsp.initial_allocation_size)
     }
 
-    /// The granted access (MS-SMB2 2.2.13.1.1).
-    pub(crate) fn access(self) -> u32 {
-        self.get(|fsp| fsp.access_mask)
-    }
-
     /// Whether the oplock or lease has SMB2_LEASE_WRITE_CACHING (MS-SMB2 2.2.13.2.8). Reads `leases.tdb`, so
     /// the caller must not hold the lock of a record.
     pub(crate) fn has_write_caching(self) -> bool {
@@ -488,7 +483,6 @@ impl Fsp {
 #[repr(C)]
 pub(crate) enum Close {
     Normal = 0,
-    Error = 2,
 }
 
 /// `struct server_id`, which identifies a process.

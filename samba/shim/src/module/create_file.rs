@@ -1,7 +1,8 @@
 //! Follows an open from its CREATE to its close, and protects the open when it becomes durable.
 //!
 //! ```text
-//!   create_file       Samba opens the file, and stores the open as not durable
+//!   create_file       the gate, and pending deletions; Samba checks the user's access
+//!     openat          the last moment for a refusal; then Samba breaks leases, purges orphans and truncates
 //!   durable_cookie    the open becomes durable: its file is synced, or the open is dirty
 //!   tdb_store         Samba stores the open as durable, and the cluster commits it with [`NewOpen`]
 //! ```
@@ -11,29 +12,21 @@
 
 use std::cell::Cell;
 use std::ffi::c_int;
-use std::ptr;
 
 use frame::FileState;
 
 use super::unsynced::{self, Part};
 use super::{deletion, durability, files, sticky_time, tree_connect};
 use crate::abi::cookie::DurableFlag;
-use crate::abi::smbd::{self, Close, Conn, FileId, Flag, Fsp, Name};
+use crate::abi::smbd::{Conn, FileId, Flag, Fsp, Name};
 use crate::abi::status::{SUCCESS, Status, UNEXPECTED_IO_ERROR};
-use crate::abi::version;
-use crate::abi::vfs::{self, Handle, Word};
+use crate::abi::vfs::{self, Handle, OpenHow, Word};
 use crate::abi::{Opaque, set_errno};
 use crate::fence;
 
 /// FILE_OPENED and FILE_CREATED, two CreateActions (MS-SMB2 2.2.14).
 const OPENED: c_int = 1;
 const CREATED: c_int = 2;
-
-/// FILE_OPEN and FILE_OPEN_IF, the CreateDispositions that keep the data of a file (MS-SMB2 2.2.13).
-const KEEP_DATA: [u32; 2] = [1, 3];
-
-/// FILE_WRITE_DATA and FILE_APPEND_DATA (MS-SMB2 2.2.13.1.1).
-const MAY_WRITE: u32 = 0x2 | 0x4;
 
 /// What the cluster needs to know about a new durable open, beyond Samba's records.
 #[derive(Clone, Copy, Default)]
@@ -58,8 +51,10 @@ thread_local! {
     static NEW_OPEN: Cell<Option<(NewOpen, Option<Fsp>)>> = const { Cell::new(None) };
     /// The id and the `durable` flag of the open that most recently became durable.
     static DURABLE: Cell<Option<(u32, DurableFlag)>> = const { Cell::new(None) };
-    /// The handle of a CREATE whose open the cluster has refused.
-    static REFUSED: Cell<Option<Fsp>> = const { Cell::new(None) };
+    /// Whether the current CREATE is a reclaim for which Samba has not touched the file yet.
+    static IS_CLAIMING: Cell<bool> = const { Cell::new(false) };
+    /// While Samba opens a file for a client: whether [`openat`] has refused that.
+    static ADMISSION: Cell<Option<Result<(), Status>>> = const { Cell::new(None) };
 }
 
 /// Notes the id of the open that is about to be stored. The VFS module has no other source for the id.
@@ -75,6 +70,7 @@ pub(super) fn open_in_progress() -> u32 {
 /// Notes the tree connect of a CREATE. The VFS operations would be too late for this, because a reclaim
 /// stores its open before it calls any of them.
 pub(super) fn begin_create(conn: Option<Conn>) {
+    IS_CLAIMING.set(super::is_reclaim());
     let tree_id = conn.filter(|conn| tree_connect::serves_files(*conn)).map_or(0, Conn::tree_id);
     NEW_OPEN.set(Some((NewOpen { tree_id, ..NewOpen::default() }, None)));
 }
@@ -84,11 +80,15 @@ pub(crate) fn new_open() -> NewOpen {
     NEW_OPEN.get().map(|(open, _)| open).unwrap_or_default()
 }
 
-/// Notes that an open's record could not be stored, so that [`end_create`] closes a leaked file.
-pub(crate) fn open_is_refused() {
-    if version::current().leaves_refused_file_open {
-        REFUSED.set(NEW_OPEN.get().and_then(|(_, fsp)| fsp));
-    }
+/// Whether Samba has certainly changed nothing for the current request when it accesses the record of an
+/// open: the request is a claim, or the process has no share with files.
+pub(crate) fn has_changed_nothing() -> bool {
+    IS_CLAIMING.get() || !tree_connect::any()
+}
+
+/// Notes that Samba has stored the claim, and goes on to the file.
+pub(super) fn end_claim() {
+    IS_CLAIMING.set(false);
 }
 
 /// Makes an open non-durable. Returns false unless the current CREATE has just made this open durable.
@@ -115,18 +115,10 @@ pub(crate) fn may_defer(key: &[u8]) -> bool {
         && fence::page().is_some_and(|page| !page.may_track_file(key))
 }
 
-/// Cleans up after a CREATE whose open has become durable.
-///
-/// If the store of the open has failed, Samba before 4.18 sends its client the error, but does not close the
-/// file. Every other client would then wait for an oplock break on the leaked handle. The file cannot be
-/// closed earlier, because the record is locked during the store.
+/// Notes the end of a CREATE that has failed, or whose open has become durable.
 pub(super) fn end_create() {
     NEW_OPEN.set(NEW_OPEN.get().map(|(open, _)| (open, None)));
-    let mut refused = REFUSED.take();
-    if refused.is_some() {
-        // SAFETY: the file is still open. Samba also passes a null request for its internal closes.
-        unsafe { smbd::close_file_free(ptr::null_mut(), &mut refused, Close::Error) };
-    }
+    end_claim();
 }
 
 pub(super) unsafe extern "C" fn create_file(
@@ -156,6 +148,8 @@ pub(super) unsafe extern "C" fn create_file(
     {
         return status;
     }
+    // Samba calls this function again for the streams of a file.
+    let outer = ADMISSION.replace(of_client.map(|_| Ok(())));
     // SAFETY: passed through.
     let status = unsafe {
         vfs::smb_vfs_call_create_file(
@@ -180,24 +174,40 @@ pub(super) unsafe extern "C" fn create_file(
             contexts_out,
         )
     };
+    if let Some(Err(refusal)) = ADMISSION.replace(outer).filter(|_| status != SUCCESS) {
+        return refusal;
+    }
     // SAFETY: Samba sets `result` if the call succeeds.
     let opened = (status == SUCCESS && of_client.is_some()).then(|| unsafe { result.read() }).flatten();
     // SAFETY: Samba sets `action` if the call succeeds, unless the pointer is null.
     let action = (opened.is_some() && !action.is_null()).then(|| unsafe { action.read() });
-    let creator = opened.filter(|_| action == Some(CREATED));
-    if let Some(fsp) = opened.filter(|fsp| fsp.access() & MAY_WRITE != 0 || !KEEP_DATA.contains(&disposition))
-        && creator.is_none()
-        && let Err(status) = deletion::check_open(fsp.conn(), fsp.name(), true)
-    {
-        // SAFETY: no other code has this handle yet.
-        unsafe { smbd::close_file_free(request, &mut *result, Close::Error) };
-        return status;
-    }
-    if let Some(fsp) = creator {
+    if let Some(fsp) = opened.filter(|_| action == Some(CREATED)) {
         [Part::Inode, Part::Entry].into_iter().for_each(|part| unsynced::note(fsp.file_id(), part));
     }
     ACTION.set(opened.zip(action));
     status
+}
+
+/// Cancels the pending deletion of a file that a client opens for writing, or refuses the open. Samba has
+/// checked the user's access by now, and has changed nothing yet. It also opens a file for writing if it will
+/// only truncate the file.
+pub(super) unsafe extern "C" fn openat(
+    handle: Handle,
+    directory: Fsp,
+    name: Name,
+    fsp: Fsp,
+    how: &OpenHow,
+) -> c_int {
+    if how.flags & libc::O_ACCMODE != libc::O_RDONLY
+        && ADMISSION.get().is_some()
+        && let Err(refusal) = deletion::check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true)
+    {
+        ADMISSION.set(Some(Err(refusal)));
+        set_errno(libc::EPERM);
+        return -1;
+    }
+    // SAFETY: passed through.
+    unsafe { vfs::smb_vfs_call_openat(handle.next(), directory, name, fsp, how) }
 }
 
 /// Protects an open that becomes durable. If this call fails, Samba grants the open without durability.
@@ -219,8 +229,8 @@ pub(super) unsafe extern "C" fn durable_cookie(
             // Samba gives a persistent handle back even if it was dirty.
             // SAFETY: the open is being made.
             share.is_relaxed &= !unsafe { DurableFlag::before(cookie as _).is_persistent() };
-            let has_changed_nothing = ACTION.get() == Some((fsp, OPENED)) && !deletes_file;
-            if share.is_relaxed && has_changed_nothing && fsp.has_write_caching() {
+            let only_opens = ACTION.get() == Some((fsp, OPENED)) && !deletes_file;
+            if share.is_relaxed && only_opens && fsp.has_write_caching() {
                 DEFERRABLE.set(Some(fsp.file_id()));
             }
             durability::protect(fsp, STORED.get(), share, ACTION.get() == Some((fsp, CREATED))).ok()

@@ -6,7 +6,8 @@
 //! deletion hangs, it blocks only its own deleter, and the sidecar requests another deleter.
 //!
 //! Until the deleter gets to a file, no record marks it for deletion. So when a client opens such a file, the
-//! shim asks the sidecar.
+//! shim asks the sidecar. A writer that was admitted before the deletion became due is not asked about again,
+//! because Samba may have truncated the file. Instead, the deleter does not share write access.
 
 use std::cell::Cell;
 use std::ffi::{CStr, CString};
@@ -17,7 +18,7 @@ use frame::{Deleted, Deletion, Refusal, Reply, Request};
 
 use super::stamp::Found;
 use super::{sync, tree_connect};
-use crate::abi::smbd::{self, Close, Conn, FileId, Name, Sid};
+use crate::abi::smbd::{self, Close, Conn, FileId, Fsp, Name, Sid};
 use crate::abi::status::{self, Status, checked};
 use crate::abi::tevent::{Events, Frame};
 use crate::abi::version;
@@ -35,12 +36,14 @@ const PROCESS_NAME: &CStr = c"smbd-deleter";
 mod create {
     /// DELETE.
     pub(super) const ACCESS: u32 = 0x1_0000;
-    /// FILE_SHARE_READ, FILE_SHARE_WRITE and FILE_SHARE_DELETE.
-    pub(super) const SHARE_ACCESS: u32 = 0x7;
+    /// FILE_SHARE_READ and FILE_SHARE_DELETE.
+    pub(super) const SHARE_ACCESS: u32 = 0x1 | 0x4;
     /// FILE_OPEN.
     pub(super) const DISPOSITION: u32 = 1;
-    /// FILE_NON_DIRECTORY_FILE and FILE_DELETE_ON_CLOSE.
-    pub(super) const OPTIONS: u32 = 0x40 | 0x1000;
+    /// FILE_NON_DIRECTORY_FILE.
+    pub(super) const NON_DIRECTORY: u32 = 0x40;
+    /// FILE_DELETE_ON_CLOSE.
+    pub(super) const DELETE_ON_CLOSE: u32 = 0x1000;
 }
 
 thread_local! {
@@ -49,7 +52,7 @@ thread_local! {
 }
 
 /// If the file may be due for deletion, asks the sidecar whether a client may open it. With `may_write`, the
-/// sidecar cancels the deletion, so set that flag only after Samba has granted write access.
+/// sidecar cancels the deletion, so set that flag only after Samba has checked the user's access.
 pub(super) fn check_open(conn: Conn, name: Name, may_write: bool) -> Result<(), Status> {
     let stat = name.stat();
     let existing = (stat.nlink != 0).then(|| conn.file_id(&stat).key());
@@ -190,26 +193,45 @@ fn session_of(frame: &Frame, deletion: &Deletion) -> Result<Opaque, Status> {
 
 fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
     let (frame, path, known) = (Frame::new(), c_string(&deletion.path)?, &deletion.state);
-    let name = match conn.find(&frame, &path) {
+    // Keep the file only if it is newer than its known state. A file in an older state is still deleted.
+    let is_changed = |fsp| {
+        let found = Found::of(fsp).ok_or(status::UNEXPECTED_IO_ERROR);
+        found.map(|found| found.compare(known) == Err(Refusal::FileChanged))
+    };
+    let find = || match conn.find(&frame, &path) {
         Ok((name, fsp)) if fsp.file_id() == FileId::of_key(deletion.file) => {
-            // Keep the file only if it is newer than its known state. A file in an older state is still
-            // deleted.
-            if Found::of(fsp).ok_or(status::UNEXPECTED_IO_ERROR)?.compare(known) == Err(Refusal::FileChanged)
-            {
-                return Ok(Deleted::Changed);
-            }
-            name
+            Ok(if is_changed(fsp)? { Err(Deleted::Changed) } else { Ok(name) })
         }
         Ok(_) | Err(status::OBJECT_NAME_NOT_FOUND | status::OBJECT_PATH_NOT_FOUND) => {
             let is_mounted = tree_connect::device_of(conn, conn.directory()) == Some(known.root_device);
-            return Ok(if is_mounted { Deleted::Missing } else { Deleted::NotMounted });
+            Ok(Err(if is_mounted { Deleted::Missing } else { Deleted::NotMounted }))
         }
-        Err(status) => return Err(status),
+        Err(status) => Err(status),
     };
+    // The first open keeps writers out, so the second comparison stays true until the file is deleted.
+    let guard = match find()? {
+        Ok(name) => open(conn, name, 0)?,
+        Err(result) => return Ok(result),
+    };
+    let marked = find().and_then(|found| match found {
+        Ok(name) => open(conn, name, create::DELETE_ON_CLOSE).and_then(close).map(|()| Deleted::Done),
+        Err(result) => Ok(result),
+    });
+    let result = close(guard).and(marked)?;
+    // Sync the directory before the deletion is reported as done. Bypass the VFS, because this connection has
+    // no thread pool.
+    if let Ok(directory) = sync::open(conn, &sync::split(&path).0, sync::CURRENT) {
+        let _ = directory.duplicate().map(|directory| directory.sync_all());
+        sync::close(directory);
+    }
+    Ok(result)
+}
+
+fn open(conn: Conn, name: Name, options: u32) -> Result<Fsp, Status> {
     let mut fsp = None;
-    // SAFETY: Samba makes the same calls, with a null request, for its internal opens.
-    unsafe {
-        checked(vfs::smb_vfs_call_create_file(
+    // SAFETY: Samba makes the same call, with a null request, for its internal opens.
+    checked(unsafe {
+        vfs::smb_vfs_call_create_file(
             conn.top(),
             ptr::null_mut(),
             None,
@@ -217,7 +239,7 @@ fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
             create::ACCESS,
             create::SHARE_ACCESS,
             create::DISPOSITION,
-            create::OPTIONS,
+            create::NON_DIRECTORY | options,
             0,
             0,
             0,
@@ -229,14 +251,12 @@ fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
             ptr::null_mut(),
             0,
             0,
-        ))?;
-        checked(smbd::close_file_free(ptr::null_mut(), &mut fsp, Close::Normal))?;
-    }
-    // Sync the directory before the deletion is reported as done. Bypass the VFS, because this connection has
-    // no thread pool.
-    if let Ok(directory) = sync::open(conn, &sync::split(&path).0, sync::CURRENT) {
-        let _ = directory.duplicate().map(|directory| directory.sync_all());
-        sync::close(directory);
-    }
-    Ok(Deleted::Done)
+        )
+    })?;
+    fsp.ok_or(status::INTERNAL_ERROR)
+}
+
+fn close(fsp: Fsp) -> Result<(), Status> {
+    // SAFETY: the handle is a result of `open`, and is not used again.
+    checked(unsafe { smbd::close_file_free(ptr::null_mut(), &mut Some(fsp), Close::Normal) })
 }

@@ -16,6 +16,7 @@
 //! - No change is acknowledged unless it is synced, or a quorum knows that its opens are dirty.
 //! - The file state that is reported as synced was read before the sync began.
 //! - After a failed sync the opens of the file stay dirty, in both modes.
+//! - Only an error of the storage reaches the client, and only in a response about data: see [`sync_owed`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -29,7 +30,7 @@ use frame::{FileStamp, FileState, Reply, Request, time_of_day_ns};
 
 use super::files::{self, Announced, File, Open};
 use super::stamp::Found;
-use super::sync::{Plan, Synced, Waiter};
+use super::sync::{NOT_STARTED, Plan, Synced, Waiter};
 use super::tree_connect::Protected;
 use super::unsynced::{self, Part};
 use crate::abi::Opaque;
@@ -159,7 +160,7 @@ pub(super) fn release(fsp: Fsp) -> Synced {
         STREAMS.with(|streams| streams.borrow().iter().find(|(stream, _)| *stream == fsp).copied());
     if let Some((_, file)) = of_stream {
         // Sync now: the stream cannot be synced after it is closed.
-        let synced = if is_unsynced(file) { sync_now(file) } else { Ok(()) };
+        let synced = if is_unsynced(file) { for_client(file, sync_now(file)) } else { Ok(()) };
         forget(fsp, file);
         return synced;
     }
@@ -173,7 +174,9 @@ pub(super) fn release(fsp: Fsp) -> Synced {
             settle_now(fsp);
             Ok(())
         }
-        Some(false) if is_strict(file) && is_unsynced(file) => take_error(file).and(sync_now(file)),
+        Some(false) if is_strict(file) && is_unsynced(file) => {
+            take_error(file).and(for_client(file, sync_now(file)))
+        }
         Some(false) => take_error(file),
     };
     forget(fsp, file);
@@ -349,10 +352,38 @@ pub(super) fn is_sync_owed() -> bool {
     OWED.with(|owed| !owed.borrow().is_empty())
 }
 
-/// Syncs what has changed since the last response.
-pub(super) fn sync_owed() -> Synced {
+/// Syncs what has changed since the last response. An error says that the storage may have lost data.
+///
+/// To any request that is not `about_data`, such as a rename, an error would say that nothing has changed.
+/// So that request succeeds with dirty opens, and the next FLUSH or CLOSE gets the error.
+pub(super) fn sync_owed(about_data: bool) -> Synced {
+    let sync = |file| match for_client(file, sync_now(file)) {
+        Err(error) if !about_data => {
+            files::with(file, |known| known.unreported_error = Some(error));
+            end_unless_dirty(file);
+            Ok(())
+        }
+        synced => synced,
+    };
     let owed = OWED.with(|owed| owed.take());
-    owed.into_iter().filter(|file| is_unsynced(*file)).map(sync_now).fold(Ok(()), Result::and)
+    owed.into_iter().filter(|file| is_unsynced(*file)).map(sync).fold(Ok(()), Result::and)
+}
+
+/// What a client is told about a sync that has ended.
+fn for_client(file: FileId, synced: Synced) -> Synced {
+    if synced != Err(NOT_STARTED) {
+        return synced;
+    }
+    end_unless_dirty(file);
+    Ok(())
+}
+
+/// Ends the process unless a change that is not synced may be acknowledged.
+fn end_unless_dirty(file: FileId) {
+    let counts_as_clean = files::with(file, |known| !known.announced.is_dirty && !known.opens.is_empty());
+    if counts_as_clean == Some(true) && !files::closes_only_open(&file.key()) {
+        fence::end_process();
+    }
 }
 
 /// Plans a sync of a file. `through` is the caller's handle of the file or of one of its streams. The plan
@@ -423,7 +454,7 @@ fn sync_waiting(file: FileId) {
     let syncing = Syncing(file);
     plan.start(ptr::null_mut(), events, move |synced| {
         drop(syncing);
-        let synced = end_sync(file, changes, synced);
+        let synced = for_client(file, end_sync(file, changes, synced));
         // Announce again, because a network file system sets the change time when it receives the data.
         announce(file, Change::Data, 0);
         finish(synced);
@@ -451,12 +482,12 @@ pub(super) fn flush(parent: Opaque, events: Events, flush: Waiter) -> Option<Wai
         if let (Ok(()), Some(stamp)) = (synced, stamp) {
             report(file, changes, stamp);
         }
-        flush.finish(take_error(file).and(synced));
+        flush.finish(take_error(file).and(for_client(file, synced)));
     });
     None
 }
 
-/// Takes the error of a background sync, to pass it to the client. The kernel reports an error only once, so
+/// Takes the error of an earlier sync, to pass it to the client. The kernel reports an error only once, so
 /// the client's own FLUSH or CLOSE would otherwise succeed.
 fn take_error(file: FileId) -> Synced {
     files::with(file, |known| known.unreported_error.take()).flatten().map_or(Ok(()), Err)
@@ -525,6 +556,7 @@ fn end_background_sync(file: FileId) {
 fn end_settling(file: FileId, changes: u64, stamp: FileStamp, synced: Synced) {
     match end_sync(file, changes, synced) {
         Ok(()) => report(file, changes, stamp),
+        Err(NOT_STARTED) => {}
         Err(error) => drop(files::with(file, |known| known.unreported_error = Some(error))),
     }
 }

@@ -61,7 +61,7 @@ pub(super) struct File {
     pub(super) directories: Vec<CString>,
     /// Whether a sync has failed. The page cache may then differ from the storage forever.
     pub(super) has_failed: bool,
-    /// The `errno` of a failed background sync, kept until it is returned to the client.
+    /// The `errno` of a failed sync that no response has reported yet.
     pub(super) unreported_error: Option<c_int>,
     /// The number of asynchronous writes in flight.
     pub(super) writing: usize,

@@ -74,6 +74,7 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     let reconnect = || unsafe {
         vfs::smb_vfs_call_durable_reconnect(handle.next(), request, open, a4, a5, a6, a7, a8, a9)
     };
+    create_file::end_claim();
     let id = create_file::open_in_progress();
     let (conn, known) = match (handle.conn(), connection::ask(&Request::Reclaiming { open: id }, Vec::new()))
     {

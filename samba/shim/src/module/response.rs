@@ -22,8 +22,8 @@ const CREATE: &CStr = c"struct smbd_smb2_create_state";
 const IOCTL: &CStr = c"struct smbd_smb2_ioctl_state";
 const SET_INFO: &CStr = c"struct smbd_smb2_setinfo_state";
 
-/// The other requests that change files.
-const CHANGING: [&CStr; 3] = [c"struct smbd_smb2_write_state", IOCTL, c"struct smbd_smb2_close_state"];
+/// The requests that write data, or report that it was lost.
+const ABOUT_DATA: [&CStr; 3] = [c"struct smbd_smb2_write_state", IOCTL, c"struct smbd_smb2_close_state"];
 
 thread_local! {
     /// The client handle of Samba's most recent fstat. Samba calls fstat at the start of a SET_INFO.
@@ -37,8 +37,8 @@ pub(super) fn examines(fsp: Fsp) {
     }
 }
 
-/// Syncs what a request has changed, and reports what it has set on handles. If the sync fails, so does the
-/// request, unless it is a CREATE.
+/// Syncs what a request has changed, and reports what it has set on handles. If the storage reports an error,
+/// a request about data fails ([`durability::sync_owed`]).
 ///
 /// # Safety
 ///
@@ -53,25 +53,26 @@ unsafe extern "C" fn _tevent_req_done(request: tevent::Request, location: *const
     if instance::current().is_some() && version::is_unknown() {
         end_without_module(request.kind(), true);
     }
+    let synced = match durability::is_sync_owed()
+        && (kind == CREATE || kind == SET_INFO || ABOUT_DATA.contains(&kind))
+    {
+        true => durability::sync_owed(ABOUT_DATA.contains(&kind)),
+        false => Ok(()),
+    };
     if kind == CREATE {
-        // The open exists, so the CREATE must succeed. A failed sync marks the open as dirty instead.
-        let _ = durability::sync_owed();
         create_file::end_create();
-    } else if kind == SET_INFO || (durability::is_sync_owed() && CHANGING.contains(&kind)) {
-        let synced = durability::sync_owed();
-        if kind == SET_INFO {
-            report_handles();
-        }
-        if let Err(error) = synced {
-            // SAFETY: the function accepts any error number.
-            return request.fail(unsafe { smbd::map_nt_error_from_unix(error) });
-        }
+    } else if kind == SET_INFO {
+        report_handles();
+    }
+    if let Err(error) = synced {
+        // SAFETY: the function accepts any error number.
+        return request.fail(unsafe { smbd::map_nt_error_from_unix(error) });
     }
     // SAFETY: passed through.
     unsafe { tevent::_tevent_req_done(request, location) }
 }
 
-/// Replaces the status of a tree connect that the sidecar has refused, and cleans up after a failed CREATE.
+/// Replaces the status of a tree connect that the sidecar has refused, and notes the end of a failed CREATE.
 ///
 /// # Safety
 ///

@@ -20,6 +20,10 @@ use crate::abi::{Opaque, errno};
 /// The result of a sync; an error is an `errno`.
 pub(super) type Synced = Result<(), c_int>;
 
+/// The error of a sync that this module could not start in full, for example for lack of descriptors. The
+/// storage has reported no error, so the client gets none.
+pub(super) const NOT_STARTED: c_int = libc::ECANCELED;
+
 /// The state of an asynchronous operation of this module.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Outcome {
@@ -130,7 +134,7 @@ impl Plan {
         match open(conn, directory, name) {
             Ok(fsp) => self.opened.push(fsp),
             Err(libc::ENOENT) => {}
-            Err(error) => self.error = Some(error),
+            Err(_) => self.error = Some(NOT_STARTED),
         }
     }
 
@@ -187,14 +191,14 @@ impl Plan {
 
     fn abandon(self) -> Synced {
         self.opened.into_iter().for_each(close);
-        Err(self.error.unwrap_or(libc::EIO))
+        Err(self.error.unwrap_or(NOT_STARTED))
     }
 
     fn run_in_separate_loop(self) -> Synced {
         thread_local! {
             static EVENTS: OnceCell<Option<Events>> = const { OnceCell::new() };
         }
-        let events = EVENTS.with(|events| *events.get_or_init(Events::separate)).ok_or(libc::ENOMEM)?;
+        let events = EVENTS.with(|events| *events.get_or_init(Events::separate)).ok_or(NOT_STARTED)?;
         let result = Rc::new(Cell::new(None));
         let set = Rc::clone(&result);
         self.start(ptr::null_mut(), events, move |synced| set.set(Some(synced)));

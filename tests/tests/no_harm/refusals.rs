@@ -1,0 +1,141 @@
+//! Holdfast refuses no request after Samba has changed something for it.
+
+use std::{fs, time::Duration};
+
+use harness::{
+    preload::Preload,
+    smb_client::{CreateDisposition, CreateOptions, CreateRequest, NtStatus},
+};
+use tokio::time::sleep;
+
+use crate::{
+    data_safety::scene::{Mode, NEW, OLD, Scene, eventually, reading, set_mode, sharing},
+    samba,
+};
+
+const OVERWRITING: [CreateDisposition; 3] =
+    [CreateDisposition::Supersede, CreateDisposition::Overwrite, CreateDisposition::OverwriteIf];
+
+/// How long a test waits for a deletion that must not happen. A deleter retries after a second.
+const NO_DELETION_WITHIN: Duration = Duration::from_millis(1500);
+
+fn deleting(path: &str) -> CreateRequest {
+    let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
+    CreateRequest { options, ..sharing(path) }
+}
+
+/// Alice's node has died with her delete-on-close. Carol's save purges Bob's orphan, the last open.
+#[test(EverySamba, Long)]
+async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start(mode, &samba()).await;
+        let (alice, bob) = (scene.client().await, scene.client().await);
+        let paths = OVERWRITING.map(|disposition| format!("{disposition:?}"));
+        for path in paths.iter().map(String::as_str).chain(["in use", "read-only"]) {
+            alice.write(path, OLD).await;
+        }
+        let mut of_bob = Vec::new();
+        for path in paths.iter().map(String::as_str).chain(["read-only", "in use"]) {
+            of_bob.push(bob.durable(reading(path)).await);
+            alice.durable(deleting(path)).await;
+        }
+
+        scene.fail([&bob, &alice]).await;
+
+        let carol = scene.client().await;
+        for (path, disposition) in paths.iter().zip(OVERWRITING) {
+            let saving = carol.tree.create(CreateRequest { disposition, ..CreateRequest::new(path) }).await;
+            let open = saving.unwrap_or_else(|error| panic!("{mode:?}, {path}: {error}"));
+            open.write(0, NEW).await.unwrap();
+            open.close().await.unwrap();
+        }
+        if mode == Mode::Strict {
+            // A refusal leaves everything as it was, also the deletion.
+            set_mode(&scene.path("read-only"), 0o444);
+            let bob = scene.again(&bob).await;
+            let in_use = bob.reclaim(of_bob.last().unwrap()).await.unwrap();
+            for (path, status) in
+                [("in use", NtStatus::DELETE_PENDING), ("read-only", NtStatus::ACCESS_DENIED)]
+            {
+                for disposition in OVERWRITING {
+                    let refused =
+                        carol.tree.create(CreateRequest { disposition, ..CreateRequest::new(path) }).await;
+                    assert_eq!(refused.unwrap_err().status(), Some(status), "{path}, {disposition:?}");
+                    assert_eq!(fs::read(scene.path(path)).unwrap(), OLD, "{path}, {disposition:?}");
+                }
+                assert!(scene.handles().contains(&path.to_owned()), "Bob's open of {path} is closed");
+            }
+            in_use.close().await.unwrap();
+            eventually("the deletion", async || !scene.path("in use").exists()).await;
+        }
+        sleep(NO_DELETION_WITHIN).await;
+        for path in paths {
+            assert_eq!(fs::read(scene.path(&path)).ok().as_deref(), Some(NEW), "{mode:?}, {path}");
+        }
+    }
+}
+
+/// The deletion may become due at any moment after the writer's CREATE has been allowed.
+#[test(EverySamba, Long)]
+async fn a_deletion_that_becomes_due_spares_a_writer_that_is_admitted_already() {
+    for mode in [Mode::Plain, Mode::Strict] {
+        let scene = Scene::start(mode, &samba()).await;
+        let (alice, carol) = (scene.client().await, scene.client().await);
+        let mut opens = Vec::new();
+        for path in ["saved", "unchanged"] {
+            alice.write(path, OLD).await;
+            opens.push(carol.tree.create(CreateRequest::new(path)).await.unwrap());
+            alice.durable(deleting(path)).await;
+        }
+
+        scene.cluster.smbd(0).kill_child(alice.tree.session().client_address()).await.unwrap();
+        sleep(NO_DELETION_WITHIN).await;
+        opens[0].write(0, NEW).await.unwrap();
+        for open in opens {
+            open.close().await.unwrap();
+        }
+
+        if mode == Mode::Strict {
+            eventually("the deletion", async || !scene.path("unchanged").exists()).await;
+        }
+        sleep(NO_DELETION_WITHIN).await;
+        assert_eq!(fs::read(scene.path("saved")).ok().as_deref(), Some(NEW), "{mode:?}");
+    }
+}
+
+/// The module opens a directory to sync it, which plain Samba never does.
+#[test(EverySamba, Long)]
+async fn a_sync_that_cannot_be_started_costs_the_protection_and_fails_no_request() {
+    const NO_DESCRIPTORS: &str = r#"
+        #include <errno.h>
+        #include <linux/fcntl.h>
+        #include <sys/syscall.h>
+        #include <unistd.h>
+        int openat64(int directory, const char *name, int flags, int mode) {
+            if (flags != (O_RDONLY | O_CLOEXEC | O_DIRECTORY))
+                return syscall(SYS_openat, directory, name, flags, mode);
+            errno = EMFILE;
+            return -1;
+        }"#;
+    let library = Preload::compile(NO_DESCRIPTORS).unwrap();
+    for mode in [Mode::Plain, Mode::Strict] {
+        let mut scene = Scene::start_with(mode, &samba(), |mut options| {
+            options.smbd.env.push(library.variable());
+            options
+        })
+        .await;
+        fs::write(scene.path("file"), OLD).unwrap();
+        set_mode(&scene.path("file"), 0o666);
+        let client = scene.client().await;
+        let open = client.open("file").await;
+
+        open.rename("renamed", false).await.unwrap();
+        open.write(0, NEW).await.unwrap();
+        open.flush().await.unwrap();
+        client.tree.create(CreateRequest::durable_v2_with_lease("new")).await.unwrap().close().await.unwrap();
+
+        scene.fail([&client]).await;
+        let reclaimed = scene.again(&client).await.reclaim_as(&open, "renamed").await;
+        assert_eq!(reclaimed.err(), (mode == Mode::Strict).then_some(NtStatus::OBJECT_NAME_NOT_FOUND));
+    }
+}
