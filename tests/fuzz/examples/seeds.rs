@@ -1,14 +1,14 @@
-//! Writes the seeds of every target to `corpus/`. Other files there, which are inputs that once failed, are
-//! not changed.
+//! Writes the seeds of every target to `DIRECTORY/TARGET/`: `seeds DIRECTORY`. Other files there stay.
 
-use std::path::Path;
-use std::{fs, io};
+use std::path::PathBuf;
+use std::{env, fs, io};
 
 use holdfast_fuzz::TARGETS;
 
 fn main() -> io::Result<()> {
+    let directory = env::args_os().nth(1).ok_or_else(|| io::Error::other("usage: seeds DIRECTORY"))?;
     for target in TARGETS {
-        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target.name);
+        let corpus = PathBuf::from(&directory).join(target.name);
         fs::create_dir_all(&corpus)?;
         for (name, input) in (target.seeds)() {
             fs::write(corpus.join(name), input)?;

@@ -2,9 +2,8 @@
 //! databases, which may be damaged or forged.
 //!
 //! Each module has a function `check`, which panics if the tested code violates a property. Its function
-//! `seeds` makes the first inputs from the golden files and encoded samples. `cargo run --example seeds`
-//! writes them to `corpus/`. `fuzz_targets/` passes the checks to libFuzzer, and `tests/corpus.rs` runs them
-//! with all stored inputs.
+//! `seeds` makes the first inputs from the golden files and encoded samples. `fuzz_targets/` passes the
+//! checks to libFuzzer. `tests/corpus.rs` runs them with the seeds, and with the inputs in `regressions/`.
 //!
 //! # The properties
 //!
@@ -33,7 +32,7 @@ pub type Seed = (String, Vec<u8>);
 /// A fuzz target.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// Its name, which is also that of its folder in `corpus/`.
+    /// Its name, which is also that of its folder in `regressions/`.
     pub name: &'static str,
     /// Its check.
     pub check: fn(&[u8]),

@@ -1,4 +1,4 @@
-//! Runs the checks of the fuzz targets with the stored inputs.
+//! Runs the checks of the fuzz targets with their seeds, and with the inputs that once failed.
 
 use std::fs;
 use std::path::Path;
@@ -7,11 +7,18 @@ use holdfast_fuzz::{TARGETS, check_bounded};
 
 /// One test, because [`check_bounded`] counts the memory of the whole process.
 #[test]
-fn stored_inputs_are_handled() {
+fn seeds_and_inputs_that_once_failed_are_handled() {
     for target in TARGETS {
-        let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target.name);
-        let inputs = fs::read_dir(&corpus).unwrap().map(|file| fs::read(file.unwrap().path()).unwrap());
-        let checked = inputs.map(|input| check_bounded(&input, target.check)).count();
-        assert!(checked > 0, "there is no input in {}", corpus.display());
+        let mut inputs = (target.seeds)();
+        assert!(!inputs.is_empty(), "{} has no seeds", target.name);
+        let regressions = Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions").join(target.name);
+        if regressions.exists() {
+            let files = fs::read_dir(&regressions).unwrap().map(|file| file.unwrap().path());
+            inputs.extend(files.map(|file| (file.display().to_string(), fs::read(file).unwrap())));
+        }
+        for (name, input) in inputs {
+            eprintln!("{}: {name}", target.name);
+            check_bounded(&input, target.check);
+        }
     }
 }
