@@ -1,37 +1,41 @@
-# What a developer runs. `make check test-long test-packages` is the gate.
-# The gate writes nothing outside target/.
+# What a developer runs. `make check` is the gate. It writes nothing outside target/.
+# The tests need cargo-nextest: cargo install --locked cargo-nextest
 
 .PHONY: quick check lint test test-long test-production fix fuzz planted-bugs evidence docs demo
 .PHONY: deb release test-packages
 
-# After each small change: without the simulator, the model checker and the clusters of the Raft adapter.
-quick: lint
-	cargo test --workspace --exclude 'holdfast-*-model' --lib -- --quiet --skip simulation:: --skip raft::tests::
+# Always with `--workspace`: other features would compile the dependencies again.
+NEXTEST = cargo nextest run --workspace
 
-check: lint
-	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
-	$(MAKE) test
+# After each small change: without the simulator, the model checker and the clusters of the Raft adapter.
+quick:
+	$(NEXTEST) -E 'kind(lib) - package(/-model$$/) - test(/^simulation::|raft::tests::/)'
+
+# The first command is the README's.
+check:
+	timeout 45m cargo test --workspace
+	$(MAKE) test lint
 
 lint:
 	cargo fmt --all -- --check
 	cargo clippy --workspace --all-targets -- -D warnings
+	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 
+# The short tests, and those with clusters that each promise needs. As root, they mount file systems, create
+# networks and boot containers.
 test:
-	cargo test --workspace
+	$(NEXTEST)
 
-# The long and the privileged tests, which `cargo test` ignores. As root, they mount file systems, create
-# networks and boot containers. The first command builds the programs that they start.
+# All others.
 test-long:
-	cargo test --workspace --no-run
-	@if [ "$$(id -u)" = 0 ]; then cargo test --workspace --lib -- --ignored ::as_root_; \
-	else echo "Left out: the unit tests that need root."; fi
-	cargo test --workspace --no-fail-fast --test acceptance --test bad_input --test shim -- --ignored
+	$(NEXTEST) --profile long
+	@if [ "$$(id -u)" != 0 ]; then echo "Left out: the unit tests that need root, and the packages."; else \
+	$(NEXTEST) --run-ignored only -E 'test(::as_root_)' && $(MAKE) test-packages; fi
 
 # With the real programs that surround Holdfast in production. Installs them, and needs root.
 test-production:
 	tests/production/install
-	cargo test --workspace --no-run
-	HOLDFAST_REQUIRE_SAMBA=1 cargo test --workspace --test acceptance production:: -- --ignored --test-threads 1
+	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --profile production --run-ignored all
 
 # How long each fuzz target runs.
 FUZZ_SECONDS ?= 60

@@ -22,7 +22,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The gate has 4.17. No Debian suite has the other versions.
+        # Each job also runs the tests of 4.17. No Debian suite has the other versions.
         version: ["4.22", "4.25"]
     container:
       image: rust:1.95-bookworm
@@ -30,11 +30,10 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$PWD"
-      - run: rustup component add clippy rustfmt
       - run: tests/roots/make ${{ matrix.version }}
       - run: tests/linux/make
-      # The gate also runs the tests of the Samba root and of the Linux client, now that they exist.
-      - run: HOLDFAST_SAMBA_ROOTS=/var/cache/holdfast/samba-roots .ci/run
+      # This also runs the tests of the Samba root and of the Linux client, now that they exist.
+      - run: .ci/run test-long
       - run: cargo run --bin conformance -- --samba ${{ matrix.version }} --logs /tmp/conformance
       - run: cargo run --bin conformance -- --samba ${{ matrix.version }} --symbolic --short
       - uses: actions/upload-artifact@v4
@@ -51,6 +50,7 @@ jobs:
       options: --privileged --init --volume /dev:/dev
     steps:
       - uses: actions/checkout@v5
+      - run: cargo install --locked cargo-nextest
       - run: make test-production
 
   seeds:

@@ -8,7 +8,10 @@
 //! async fn a_handle_survives_a_power_cut() { … }
 //! ```
 //!
-//! [`Need`] lists the arguments. Long and privileged tests run only with `--ignored` or `--include-ignored`.
+//! [`Need`] lists the arguments. They also give the test a label, such as `[gate]` or `[long, alone]`, which
+//! stands before its name. `cargo test` runs the tests without a label, and the others with `--ignored` or
+//! `--include-ignored`. cargo-nextest chooses by the labels, and adds timeouts and times: see
+//! `.config/nextest.toml`.
 //!
 //! Each test runs in a process of its own. So its output is captured, and it may change its namespaces.
 
@@ -19,8 +22,6 @@ use std::{
     env, fs,
     process::{self, Command, ExitCode, Stdio},
     sync::{Mutex, OnceLock, RwLock},
-    thread,
-    time::{Duration, Instant},
 };
 
 #[doc(hidden)]
@@ -36,11 +37,6 @@ const TEST_VARIABLE: &str = "HOLDFAST_TEST";
 
 /// The exit code of a child process that has called [`ignore`]. Automake uses the same.
 const IGNORED: i32 = 77;
-
-/// A test that runs longer is named, because it may hang.
-const WARN_AFTER: Duration = Duration::from_secs(180);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// In a child process: the needs of its test.
 static DECLARED: OnceLock<Vec<Need>> = OnceLock::new();
@@ -101,34 +97,41 @@ pub fn main() -> ExitCode {
 
     let mut arguments = Arguments::from_args();
     let selection = Selection {
-        long: arguments.ignored || arguments.include_ignored,
+        labelled: arguments.ignored || arguments.include_ignored || arguments.list || is_under_nextest(),
         by_name: arguments.filter.is_some(),
     };
-    if std::mem::take(&mut arguments.ignored) {
-        cases.retain(|case| case.needs.iter().any(|need| need.is_opt_in()));
+    if !arguments.list && std::mem::take(&mut arguments.ignored) {
+        cases.retain(|case| !need::label(&case.needs).is_empty());
     }
-    arguments.test_threads.get_or_insert_with(default_threads);
     // Exclusive tests come last, so that the other threads become idle only once.
     cases.sort_by_key(|case| (case.needs.contains(&Need::Alone), case.name.clone()));
     let capture = !arguments.nocapture;
-    let trial =
-        |case: Case| Trial::ignorable_test(case.name.clone(), move || case.try_run(selection, capture));
+    let trial = |case: Case| {
+        // cargo-nextest learns only from the list which tests cannot run.
+        let is_ignored = arguments.list && matches!(case.verdict(selection), Verdict::Ignore(_));
+        let label = need::label(&case.needs);
+        Trial::ignorable_test(case.name.clone(), move || case.try_run(selection, capture))
+            .with_kind(label)
+            .with_ignored_flag(is_ignored)
+    };
     let conclusion = libtest_mimic::run(&arguments, cases.into_iter().map(trial).collect());
-    if !arguments.list {
+    if !arguments.list && !is_under_nextest() {
         report::print(&LEFT_OUT.lock().expect("no holder panics"));
     }
     conclusion.exit_code()
 }
 
-/// One more than there are cores, because tests mostly wait for their servers.
-fn default_threads() -> usize {
-    let configured = env::var("RUST_TEST_THREADS").ok().and_then(|threads| threads.parse().ok());
-    configured.unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from) + 1)
+fn is_under_nextest() -> bool {
+    env::var_os("NEXTEST").is_some()
 }
 
 impl Case {
+    fn verdict(&self, selection: Selection) -> Verdict {
+        need::verdict(&self.needs, selection, &need::ThisMachine)
+    }
+
     fn try_run(&self, selection: Selection, capture: bool) -> Result<Completion, Failed> {
-        let left_out = match need::verdict(&self.needs, selection, &need::ThisMachine) {
+        let left_out = match self.verdict(selection) {
             Verdict::Fail(reason) => return Err(reason.into()),
             Verdict::Ignore(left_out) => left_out,
             Verdict::Run => match self.run_child(capture)? {
@@ -136,6 +139,10 @@ impl Case {
                 None => return Ok(Completion::Completed),
             },
         };
+        // cargo-nextest would report a test that is ignored this late as passed.
+        if is_under_nextest() {
+            return Err(format!("the test cannot run: {}", left_out.reason).into());
+        }
         let completion = Completion::ignored_with(&left_out.reason);
         LEFT_OUT.lock().expect("no holder panics").push(left_out);
         Ok(completion)
@@ -152,14 +159,7 @@ impl Case {
         if capture {
             command.stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?);
         }
-        let (mut child, started) = (command.spawn()?, Instant::now());
-        while child.try_wait()?.is_none() && started.elapsed() < WARN_AFTER {
-            thread::sleep(POLL_INTERVAL);
-        }
-        if child.try_wait()?.is_none() {
-            eprintln!("test {} has been running for over {WARN_AFTER:?}", self.name);
-        }
-        let status = child.wait()?;
+        let status = command.status()?;
         let output = String::from_utf8_lossy(&fs::read(log.path())?).into_owned();
         match status.code() {
             Some(0) => Ok(None),

@@ -24,15 +24,18 @@ const REQUIRE_SAMBA: &str = "HOLDFAST_REQUIRE_SAMBA";
 /// If this is 1, a test fails if it lacks one of the [`root_versions`].
 const REQUIRE_SAMBA_ROOTS: &str = "HOLDFAST_REQUIRE_SAMBA_ROOTS";
 
-/// An argument of `#[test(…)]`. `Long`, `Manual` and the privileged needs keep a test out of a plain `cargo
-/// test`.
+/// An argument of `#[test(…)]`. A plain `cargo test` runs only the tests without the first four and without a
+/// privileged need. The gate runs these too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// The test starts a cluster for a special case, or takes more than about ten seconds.
+    /// The gate runs the test: a promise needs it there, in this topology.
+    Gate,
+    /// The test starts a cluster for a special case, or takes more than about ten seconds. `make test-long`
+    /// runs it, and every privileged or exclusive test that is not marked otherwise.
     Long,
-    /// The test is too long for the gate. It runs only if a filter names it, with `--ignored`.
+    /// The test is too long for `make test-long`. It runs only if a filter names it, with `--ignored`.
     Manual,
-    /// No other test runs at the same time: the test uses all processors, or the default timeouts.
+    /// No other test runs at the same time: the test uses all processors, or the shortest timeouts.
     Alone,
     /// The installed Samba.
     Samba,
@@ -90,11 +93,22 @@ struct Software {
     name: String,
 }
 
-impl Need {
-    pub(crate) fn is_opt_in(self) -> bool {
-        matches!(self, Self::Long | Self::Manual | Self::LinuxClient) || self.privilege().is_some()
-    }
+/// The label of a test with these needs. Empty if a plain `cargo test` runs the test.
+pub(crate) fn label(needs: &[Need]) -> String {
+    let is_long = |need: &Need| {
+        matches!(need, Need::Long | Need::Alone | Need::LinuxClient) || need.privilege().is_some()
+    };
+    let is_other_samba = needs.iter().any(|need| matches!(need, Need::SambaVersion(_)));
+    let suite = match needs {
+        _ if needs.contains(&Need::Manual) => "manual",
+        _ if needs.contains(&Need::Gate) && !is_other_samba => "gate",
+        _ if needs.iter().any(is_long) => "long",
+        _ => "",
+    };
+    if needs.contains(&Need::Alone) { format!("{suite}, alone") } else { suite.to_owned() }
+}
 
+impl Need {
     /// Whether a [`Need::SambaVersion`] brings this along.
     fn is_part_of_samba(self) -> bool {
         matches!(self, Self::Ctdb | Self::Smbtorture | Self::VfsModules)
@@ -180,8 +194,8 @@ impl Need {
 /// Which tests the command line asks for.
 #[derive(Clone, Copy)]
 pub(crate) struct Selection {
-    /// The long and the privileged ones are included.
-    pub(crate) long: bool,
+    /// The tests with a [`label`] are included.
+    pub(crate) labelled: bool,
     /// There is a filter.
     pub(crate) by_name: bool,
 }
@@ -221,6 +235,7 @@ const IS_ROOT: &str = r#"test "$(id -u)" = 0"#;
 
 /// Decides whether a test runs. Privileges are tried only if the test is selected, because that mounts.
 pub(crate) fn verdict(needs: &[Need], selection: Selection, machine: &impl Machine) -> Verdict {
+    let label = label(needs);
     let has_version = needs.iter().any(|need| matches!(need, Need::SambaVersion(_)));
     let needs = || needs.iter().copied().filter(|need| !(has_version && need.is_part_of_samba()));
     let software = needs().filter_map(|need| Some((need, need.software()?)));
@@ -230,12 +245,13 @@ pub(crate) fn verdict(needs: &[Need], selection: Selection, machine: &impl Machi
         Verdict::Ignore(LeftOut { reason, packages: packages.clone().map(|it| (*it).to_owned()).collect() })
     };
 
-    let not_selected = if needs().any(|need| need == Need::Manual) {
-        (!selection.long || !selection.by_name).then_some("takes minutes: name it, and add `-- --ignored`")
-    } else if needs().any(|need| need.privilege().is_some()) {
-        (!selection.long).then_some("privileged: `make test-long` runs it, as root")
-    } else {
-        (!selection.long && needs().any(Need::is_opt_in)).then_some("long: `make test-long` runs it")
+    let not_selected = match label.split(',').next() {
+        Some("manual") if !(selection.labelled && selection.by_name) => {
+            Some("takes minutes: name it, and add `-- --ignored`")
+        }
+        Some("long") if !selection.labelled => Some("long or privileged: `make test-long` runs it, as root"),
+        Some("gate") if !selection.labelled => Some("long or privileged: `make test` runs it, as root"),
+        _ => None,
     };
     let lacks_privilege = |need: Need| {
         let (name, probe) = need.privilege()?;
@@ -282,15 +298,18 @@ mod tests {
     fn a_test_runs_only_if_it_is_selected_and_has_all_that_it_needs() {
         let (short, long, all) = (false, true, "nothing is lacking");
         let old = SambaVersion("4.19");
-        let table: [(&[Need], _, _, _, _); 14] = [
-            (&[Samba, Alone], short, all, "", "runs"),
+        let table: [(&[Need], _, _, _, _); 17] = [
+            (&[Samba], short, all, "", "runs"),
+            (&[Samba, Alone], short, all, "", "ignored, long or privileged: `make test-long`"),
+            (&[Samba, Ext4, Gate], short, all, "", "ignored, long or privileged: `make test` "),
+            (&[old, Gate], short, all, "", "ignored, long or privileged: `make test-long`"),
             (&[Samba], short, "smbd", "", "ignored, needs samba"),
             (&[Samba], short, "smbd", REQUIRE_SAMBA, "fails"),
             (&[Samba, Long], short, all, REQUIRE_SAMBA, "ignored, long"),
             (&[Samba, Long], short, "smbd", "", "ignored, needs samba"),
             (&[Samba, Long], long, all, "", "runs"),
             (&[Manual], long, all, "", "ignored, takes minutes"),
-            (&[Xfs], short, all, "", "ignored, privileged"),
+            (&[Xfs], short, all, "", "ignored, long or privileged"),
             (&[Xfs], long, "id -u", "", "ignored, needs root"),
             (&[Xfs], long, "loop", REQUIRE_SAMBA, "fails"),
             (&[old, Ctdb], long, "ctdbd", "", "runs"),
@@ -300,7 +319,7 @@ mod tests {
         ];
         for (needs, long, lacks, set, expected) in table {
             let machine = Fake { lacks, set, may_mount: long };
-            let found = match verdict(needs, Selection { long, by_name: false }, &machine) {
+            let found = match verdict(needs, Selection { labelled: long, by_name: false }, &machine) {
                 Verdict::Run => "runs".to_owned(),
                 Verdict::Ignore(left_out) => format!("ignored, {}", left_out.reason),
                 Verdict::Fail(_) => "fails".to_owned(),
