@@ -36,6 +36,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .btree_map(".")
         // The largest variants are boxed, so that the enums stay small.
+        .boxed(".holdfast.handles.v1.ListShareResponse.item.open")
         .boxed(".holdfast.storage.v1.Record.record.open")
         .boxed(".holdfast.storage.v1.Record.record.waiting")
         .boxed(".holdfast.storage.v1.Command.command.change_settings")

@@ -1,12 +1,11 @@
-//! A minimal SMB server of your own beside a sidecar: its requests and the events that it gets.
+//! A minimal SMB server of your own beside a sidecar, and a failover to a second one.
 //!
 //!     cargo run -p holdfast-harness --example smb_server -- unix:/run/one.sock unix:/run/two.sock
 //!
 //! The arguments are the sockets (`[node] handle_socket`) of two sidecars on this machine, which belong to a
 //! running cluster and do not serve a Samba. In plain text, http://HOST:PORT is possible too. The program
-//! acts as the server beside each of them, and shows two clients that open the same file.
-//! `tests/src/smb_server` contains the client of the sidecar, and `proto/proto/handles.proto` explains the
-//! protocol.
+//! acts as the server beside each of them. `tests/src/smb_server.rs` contains the client of the sidecar, and
+//! `docs/operating/grpc.md` explains the steps.
 
 #![expect(clippy::print_stdout, reason = "to be read on a terminal is what an example is for")]
 
@@ -14,15 +13,15 @@ use std::{error::Error, time::Duration};
 
 use clap::Parser;
 use harness::{
-    simulated_client::{RWH, SimulatedClient},
-    smb_server::{Notice, SmbServer},
+    simulated_client::{RANGE, SimulatedClient},
+    smb_server::SmbServer,
 };
-use statedb::{EventKind, Instance};
+use statedb::{Instance, LocksChange};
 
 /// Time limit for the whole program. It waits for a quorum if there is none.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Two SMB servers, and two clients that open the same file.
+/// Two SMB servers, and a client that fails over from the first to the second.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// The sidecar beside the first server: unix:/PATH or http://HOST:PORT.
@@ -43,40 +42,22 @@ async fn play(Arguments { first, second }: Arguments) -> Result<(), Box<dyn Erro
     let beta = SmbServer::attach(&second, Instance(rand::random())).await?;
     println!("attached as {} and {} (node.incarnation)", alpha.owner(), beta.owner());
 
-    // The events for the server. Here it acknowledges breaks at once, in place of its clients.
-    let mut notices = alpha.watch(None).await?;
-    let server = alpha.clone();
-    let breaks = tokio::spawn(async move {
-        while let Ok(notice) = notices.next().await {
-            if let Notice::Event(_, EventKind::LeaseBreak { lease, from, to, .. }) = notice {
-                println!("server 1 is asked to break the lease of its client: {from} to {to}");
-                if server.ack_lease_break(lease, to).await.is_ok() {
-                    println!("server 1 passes the acknowledgement on");
-                }
-            }
-        }
-    });
+    let open = SimulatedClient::new("example").description("report.docx");
+    let id = open.durable_file_id;
+    alpha.serve_share(&open.share).await?;
+    alpha.grant(&open).await?;
+    alpha.update(LocksChange { open: id, released: Vec::new(), taken: vec![RANGE] }).await?;
+    println!("server 1 grants open {id} with lease {}, and a lock", open.oplock);
 
-    let client = SimulatedClient::new();
-    let create = client.durable_create("report.docx", RWH);
-    let granted = alpha.create(create.clone(), || {}).await?.opened;
-    let id = granted.durable_file_id;
-    println!("client 1 opens the file through server 1: {} with lease {}", id, granted.oplock);
+    drop(alpha);
+    println!("server 1 ends; server 2 waits until the cluster has declared it down");
+    let contents = beta.serve_share(&open.share).await?;
+    let orphan = contents.opens.get(&id).ok_or("the open is lost")?;
+    beta.reclaim(orphan).await?;
+    let (lease, locks) = (orphan.description.oplock, &orphan.description.byte_range_locks);
+    println!("server 2 gives open {id} back, with lease {lease} and the locks {locks:?}");
 
-    let other = SimulatedClient::new();
-    let interim = || println!("client 2 opens it through server 2, and has to wait");
-    let second = beta.create(other.durable_create("report.docx", RWH), interim).await?.opened;
-    println!("client 2 has opened it too, with lease {}", second.oplock);
-
-    // Client 1 reconnects to server 2. Its new session replaces the old one.
-    let client_later = client.in_new_session();
-    beta.replace_session(client.session(), client_later.client.user.clone()).await?;
-    let again = beta.create(client_later.reconnect(&create, id), || {}).await?.opened;
-    println!("client 1 has moved to server 2: {} with lease {}", again.durable_file_id, again.oplock);
-
-    beta.end_session(other.session()).await?;
-    beta.close(second.durable_file_id).await?;
-    beta.close(again.durable_file_id).await?;
-    breaks.abort();
+    beta.close(id).await?;
+    beta.release_share(&open.share).await?;
     Ok(())
 }

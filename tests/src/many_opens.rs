@@ -12,26 +12,23 @@
 
 use std::{
     fmt,
+    ops::Range,
     time::{Duration, Instant},
 };
 
 use futures::{FutureExt, StreamExt, TryStreamExt, future::try_join_all, stream};
 use proto::pb::ops::v1::HandlesRequest;
-use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
-use statedb::{Create, CreateGuid, DurableFileId, Instance, LeaseKey, OpenedHow, Oplock};
+use statedb::{Instance, OpenDescription};
 use tokio::time;
 
 use crate::{
     cluster::{Cluster, ClusterError, ClusterOptions, node_id},
     process::{ProcessError, peak_memory},
     quantiles::{quantiles, quantiles_json},
-    simulated_client::{RWH, SimulatedClient},
-    smb_server::{Granted, SmbServer, SmbServerError},
+    simulated_client::SimulatedClient,
+    smb_server::{SmbServer, SmbServerError},
 };
-
-/// Opens of one client machine: as many as a busy one has.
-const OPENS_OF_ONE_MACHINE: usize = 1000;
 
 /// Requests of one server that are in flight at a time.
 const PIPELINED: usize = 512;
@@ -88,9 +85,8 @@ pub struct ManyOpens {
     cluster: Cluster,
     /// What happens to each node.
     roles: Roles,
-    machines: Vec<SimulatedClient>,
-    /// The opens of the node that will die: the number of each, from which its CREATE follows, and its id.
-    dying: Vec<(usize, DurableFileId)>,
+    /// The client of each node. It uses a share of its own.
+    clients: Vec<SimulatedClient>,
     /// Number of all opens.
     opens: usize,
 }
@@ -173,14 +169,12 @@ impl ManyOpens {
             let attach = SmbServer::attach(&sidecar, Instance(rand::random()));
             servers.push(within("attaching a server", attach).await?.map_err(cannot("attach"))?);
         }
-        let machines = (0..opens.div_ceil(OPENS_OF_ONE_MACHINE)).map(|_| SimulatedClient::new()).collect();
-        let mut many = Self { servers, cluster, roles, machines, dying: Vec::new(), opens };
+        let clients = (0..servers.len()).map(|node| SimulatedClient::new(&format!("share-{node}"))).collect();
+        let many = Self { servers, cluster, roles, clients, opens };
 
         let begun = Instant::now();
         let half = opens / 2;
-        let (dying, _) =
-            tokio::try_join!(many.open(roles.dying, 0, half), many.open(roles.restarting, half, opens))?;
-        many.dying = dying;
+        tokio::try_join!(many.open(roles.dying, 0..half), many.open(roles.restarting, half..opens))?;
         let step = many.step("opens made", begun, Vec::new(), 0).await;
         Ok((many, step))
     }
@@ -207,12 +201,11 @@ impl ManyOpens {
         self.cluster.kill_sidecar(node)?;
         self.cluster.start_sidecar(node)?;
         // Once it grants an open, it has loaded the whole state.
-        let create = SimulatedClient::new().durable_create("after the restart", RWH);
+        let (server, open) = (&self.servers[node], self.clients[node].description("after the restart"));
         let mut times = Vec::new();
-        if let Some(granted) = self.unless_stopped(node, create).await? {
+        if unless_stopped("open a file", || server.grant(&open)).await?.is_some() {
             times.push(begun.elapsed());
-            let closed = self.servers[node].close(granted.opened.durable_file_id).await;
-            closed.map_err(cannot("close a file"))?;
+            server.close(open.durable_file_id).await.map_err(cannot("close a file"))?;
         }
         Ok(self.step("a sidecar restarted, a file opened there", begun, times, 0).await)
     }
@@ -222,66 +215,37 @@ impl ManyOpens {
         let Roles { dying, taking, .. } = self.roles;
         let begun = Instant::now();
         self.cluster.kill(dying)?;
-        let many = &*self;
-        let machines: Vec<_> = self.machines.iter().map(SimulatedClient::in_new_session).collect();
-        let claims = self.dying.iter().map(|&(number, id)| {
-            let machine = &machines[number / OPENS_OF_ONE_MACHINE];
-            let create = machine.reconnect(&many.create(number), id);
-            async move {
-                let granted = many.unless_stopped(taking, create).await?;
-                let is_back = granted.is_some_and(|granted| {
-                    (granted.opened.how, granted.opened.durable_file_id) == (OpenedHow::Reconnected, id)
-                });
-                Ok::<_, ManyOpensError>(is_back.then(|| begun.elapsed()))
-            }
+        let (many, server, share) = (&*self, &self.servers[taking], &self.clients[dying].share);
+        let contents =
+            &unless_stopped("serve a share", || server.serve_share(share)).await?.unwrap_or_default();
+        let claims = (0..self.opens / 2).map(|number| async move {
+            let open = many.description(dying, number);
+            let found = contents.opens.get(&open.durable_file_id).filter(|found| found.description == open);
+            let Some(found) = found else { return Ok(None) };
+            let reclaimed = unless_stopped("reclaim an open", || server.reclaim(found)).await?;
+            Ok::<_, ManyOpensError>(reclaimed.map(|()| begun.elapsed()))
         });
         let claimed: Vec<_> = stream::iter(claims).buffer_unordered(PIPELINED).try_collect().await?;
         let times: Vec<_> = claimed.into_iter().flatten().collect();
-        let lost = self.dying.len() - times.len();
+        let lost = self.opens / 2 - times.len();
         Ok(self.step("half of them orphaned and claimed", begun, times, lost).await)
     }
 
     /// Opens files at one server.
-    async fn open(
-        &self,
-        node: usize,
-        first: usize,
-        end: usize,
-    ) -> Result<Vec<(usize, DurableFileId)>, ManyOpensError> {
+    async fn open(&self, node: usize, numbers: Range<usize>) -> Result<(), ManyOpensError> {
         let server = &self.servers[node];
-        let opened = (first..end).map(|number| async move {
-            let granted = within("opening a file", server.create(self.create(number), || {})).await?;
-            Ok((number, granted.map_err(cannot("open a file"))?.opened.durable_file_id))
+        let served = within("serving a share", server.serve_share(&self.clients[node].share)).await?;
+        served.map_err(cannot("serve a share"))?;
+        let granted = numbers.map(|number| async move {
+            let granted = within("opening a file", server.grant(&self.description(node, number))).await?;
+            granted.map_err(cannot("open a file"))
         });
-        stream::iter(opened).buffer_unordered(PIPELINED).try_collect().await
+        stream::iter(granted).buffer_unordered(PIPELINED).try_collect().await
     }
 
-    /// The CREATE of an open. It is the same at each call.
-    fn create(&self, number: usize) -> Create {
-        let machine = &self.machines[number / OPENS_OF_ONE_MACHINE];
-        let mut create = machine.durable_create(&format!("file-{number}"), RWH);
-        let mut rng = StdRng::seed_from_u64(number as u64);
-        if let Some(request) = &mut create.contexts.durable_request_v2 {
-            request.create_guid = CreateGuid(rng.random());
-        }
-        if let Oplock::Lease(lease) = &mut create.requested {
-            lease.key = LeaseKey(rng.random());
-        }
-        create
-    }
-
-    /// Sends a CREATE. `None` if it is refused, or if the server has lost its lease and thus all its opens.
-    async fn unless_stopped(&self, node: usize, create: Create) -> Result<Option<Granted>, ManyOpensError> {
-        let server = &self.servers[node];
-        loop {
-            match within("answering a server", server.create(create.clone(), || {})).await? {
-                Ok(granted) => return Ok(Some(granted)),
-                Err(SmbServerError::Stopped | SmbServerError::Rejected { .. }) => return Ok(None),
-                // The sidecar ended before it answered, or is not up yet.
-                Err(SmbServerError::AnswerLost) => {}
-                Err(other) => return Err(cannot("open a file")(other)),
-            }
-        }
+    /// An open at a node. It is the same at each call.
+    fn description(&self, node: usize, number: usize) -> OpenDescription {
+        self.clients[node].description(&format!("file-{number}"))
     }
 
     async fn list_once(&self, node: usize) -> Result<(), ManyOpensError> {
@@ -332,6 +296,22 @@ impl ManyOpens {
             if before.iter().zip(&after).all(|(before, after)| *after < before + GROWTH_IGNORED) {
                 return after.into_iter().max().unwrap_or_default();
             }
+        }
+    }
+}
+
+/// Makes a request. `None` if it is refused, or if the server has lost its lease and thus all its opens.
+async fn unless_stopped<T, F: Future<Output = Result<T, SmbServerError>>>(
+    what: &'static str,
+    request: impl Fn() -> F,
+) -> Result<Option<T>, ManyOpensError> {
+    loop {
+        match within("answering a server", request()).await? {
+            Ok(answer) => return Ok(Some(answer)),
+            Err(SmbServerError::Stopped | SmbServerError::Rejected(_)) => return Ok(None),
+            // The sidecar ended before it answered, or is not up yet.
+            Err(SmbServerError::AnswerLost) => {}
+            Err(other) => return Err(cannot(what)(other)),
         }
     }
 }

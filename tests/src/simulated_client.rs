@@ -1,182 +1,84 @@
-//! Client machines as an SMB server sees them: the requests that a server would send to its sidecar. For
-//! tests of the cluster without SMB.
+//! Clients as an SMB server sees them: the opens that a server would report to its sidecar. For tests of the
+//! cluster without SMB.
 
-use std::{
-    hash::{DefaultHasher, Hash, Hasher},
-    sync::Arc,
-};
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use statedb::{
-    AccessMask, Client, ClientGuid, Create, CreateAction, CreateContexts, CreateGuid, CreateOptions, Dialect,
-    DurableFileId, DurableReconnectV2, DurableRequestV2, FileKey, Lease, LeaseEpoch, LeaseKey, LeaseState,
-    LeaseVersion, Millis, Oplock, SessionId, Share, ShareAccess, ShareName, Sid,
+    ByteRangeLock, ClientGuid, CreateGuid, FileKey, Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion,
+    Millis, OpenDescription, Oplock, Rejection, ShareName, fixtures,
 };
 
-/// READ caching.
-pub const R: LeaseState = LeaseState(LeaseState::READ);
-/// READ and HANDLE caching.
-pub const RH: LeaseState = LeaseState(LeaseState::READ | LeaseState::HANDLE);
-/// READ, WRITE and HANDLE caching.
-pub const RWH: LeaseState = LeaseState(LeaseState::READ | LeaseState::WRITE | LeaseState::HANDLE);
+use crate::smb_server::{SmbServer, SmbServerError};
 
-/// FILE_GENERIC_READ and FILE_GENERIC_WRITE.
-pub const READ_WRITE: AccessMask = AccessMask(0x0012_019f);
-/// FILE_READ_ATTRIBUTES: all that a stat open has.
-pub const READ_ATTRIBUTES: AccessMask = AccessMask(0x80);
-
-/// FILE_SHARE_READ, FILE_SHARE_WRITE and FILE_SHARE_DELETE.
-pub const SHARE_ALL: ShareAccess = ShareAccess(7);
-/// No sharing.
-pub const SHARE_NONE: ShareAccess = ShareAccess(0);
+/// A range that a client may lock.
+pub const RANGE: ByteRangeLock = ByteRangeLock { offset: 0, length: 100, exclusive: true };
 
 /// The durable timeout of these clients by default: longer than any failover on a busy machine.
 const TIMEOUT: Millis = Millis(120_000);
 
-/// A client machine with one session.
+/// A client machine that uses one share.
 #[derive(Clone, Debug)]
 pub struct SimulatedClient {
-    /// The client as its requests name it.
-    pub client: Client,
-    /// The share that it is connected to.
-    pub share: Share,
+    guid: ClientGuid,
+    /// The share. Only one server at a time can have its clients.
+    pub share: ShareName,
 }
 
 impl SimulatedClient {
-    /// A new machine, connected to an ordinary share.
+    /// A new machine.
     #[must_use]
-    pub fn new() -> Self {
-        let client = Client {
-            client_guid: ClientGuid(rand::random()),
-            user: Sid("S-1-5-21-1-2-3-1000".into()),
-            session: SessionId(rand::random()),
-            dialect: Dialect::Smb311,
-            persistent_handles: true,
-            may_read: true,
-            address: "192.0.2.7".into(),
-        };
-        let share = Share {
-            name: ShareName::new("data"),
-            continuously_available: false,
-            scale_out: false,
-            ca_timeout: None,
-        };
-        Self { client, share }
+    pub fn new(share: &str) -> Self {
+        Self { guid: ClientGuid(rand::random()), share: ShareName::new(share) }
     }
 
-    /// A new machine, connected to a share that grants persistent handles.
+    /// A durable v2 open with an RWH lease. It is the same at each call with this path.
     #[must_use]
-    pub fn continuously_available() -> Self {
-        let mut machine = Self::new();
-        machine.share.name = ShareName::new("vault");
-        machine.share.continuously_available = true;
-        machine
-    }
-
-    /// The same machine in a new session.
-    #[must_use]
-    pub fn in_new_session(&self) -> Self {
-        let mut machine = self.clone();
-        machine.client.session = SessionId(rand::random());
-        machine
-    }
-
-    /// The session that it has.
-    #[must_use]
-    pub fn session(&self) -> SessionId {
-        self.client.session
-    }
-
-    /// A CREATE of an existing file, to read and write, with all sharing, without caching or durability.
-    #[must_use]
-    pub fn create(&self, path: &str) -> Create {
-        Create {
-            durable_file_id: None,
-            client: self.client.clone(),
+    pub fn description(&self, path: &str) -> OpenDescription {
+        let id = hash((self.guid.0, path));
+        let guid = u128::from(id).to_be_bytes();
+        OpenDescription {
+            create_guid: CreateGuid(guid),
+            client_guid: self.guid,
             share: self.share.clone(),
             path: path.into(),
-            file: file_key(path),
-            is_directory: false,
-            parent_directory: None,
-            granted_access: READ_WRITE,
-            share_access: SHARE_ALL,
-            create_options: CreateOptions::default(),
-            create_action: CreateAction::Opened,
-            requested: Oplock::None,
-            contexts: CreateContexts::default(),
-            app_instance: None,
-            is_replay: false,
-            allocation_size: 0,
-            image: Arc::default(),
+            file: FileKey { device: 1, inode: hash((self.share.as_str(), path)), extid: 0 },
+            oplock: Oplock::Lease(Lease {
+                key: LeaseKey(guid),
+                state: LeaseState(fixtures::RWH),
+                epoch: LeaseEpoch(1),
+                version: LeaseVersion::V2,
+                parent: None,
+            }),
+            durable_open_timeout: TIMEOUT,
+            ..fixtures::description(id)
         }
     }
 
-    /// A durable CREATE with a lease.
-    #[must_use]
-    pub fn durable_create(&self, path: &str, state: LeaseState) -> Create {
-        Create { requested: lease(state), contexts: durable_v2(false), ..self.create(path) }
+    /// Connects to the share at a server, and opens a file as in [`Self::description`].
+    pub async fn open(&self, server: &SmbServer, path: &str) -> Result<OpenDescription, SmbServerError> {
+        let open = self.description(path);
+        server.serve_share(&self.share).await?;
+        server.grant(&open).await?;
+        Ok(open)
     }
 
-    /// The same CREATE with a lease, and persistent.
-    #[must_use]
-    pub fn persistent_create(&self, path: &str, state: LeaseState) -> Create {
-        Create { requested: lease(state), contexts: durable_v2(true), ..self.create(path) }
-    }
-
-    /// The CREATE that reclaims, in the present session, an open of an earlier CREATE.
-    #[must_use]
-    pub fn reconnect(&self, earlier: &Create, open: DurableFileId) -> Create {
-        let request = earlier.contexts.durable_request_v2.unwrap_or(DurableRequestV2 {
-            timeout: Millis(0),
-            persistent: false,
-            create_guid: CreateGuid::default(),
-        });
-        let reconnect = DurableReconnectV2 {
-            durable_file_id: open,
-            create_guid: request.create_guid,
-            persistent: request.persistent,
-        };
-        Create {
-            client: self.client.clone(),
-            contexts: CreateContexts { durable_reconnect_v2: Some(reconnect), ..CreateContexts::default() },
-            ..earlier.clone()
-        }
-    }
-
-    /// The CREATE that replays, in the present session, one that was not answered.
-    #[must_use]
-    pub fn replay(&self, unanswered: &Create) -> Create {
-        Create { client: self.client.clone(), is_replay: true, ..unanswered.clone() }
+    /// Connects to the share at a server, and reclaims an open. Returns the description that this server has
+    /// got from the cluster.
+    pub async fn reclaim(
+        &self,
+        server: &SmbServer,
+        open: &OpenDescription,
+    ) -> Result<OpenDescription, SmbServerError> {
+        let id = open.durable_file_id;
+        let found = server.serve_share(&self.share).await?.opens.remove(&id);
+        let found = found.ok_or(Rejection::OpenNotFound(id))?;
+        server.reclaim(&found).await?;
+        Ok(found.description)
     }
 }
 
-impl Default for SimulatedClient {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-/// A new lease of version 2.
-#[must_use]
-pub fn lease(state: LeaseState) -> Oplock {
-    Oplock::Lease(Lease {
-        key: LeaseKey(rand::random()),
-        state,
-        epoch: LeaseEpoch(0),
-        version: LeaseVersion::V2,
-        parent: None,
-    })
-}
-
-/// A durable request of version 2 with a new CreateGuid.
-#[must_use]
-pub fn durable_v2(persistent: bool) -> CreateContexts {
-    let request = DurableRequestV2 { timeout: TIMEOUT, persistent, create_guid: CreateGuid(rand::random()) };
-    CreateContexts { durable_request_v2: Some(request), ..CreateContexts::default() }
-}
-
-/// The key that a file system shared by all nodes would give the file.
-fn file_key(path: &str) -> FileKey {
+fn hash(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
-    path.hash(&mut hasher);
-    FileKey { device: 1, inode: hasher.finish(), extid: 0 }
+    value.hash(&mut hasher);
+    hasher.finish()
 }

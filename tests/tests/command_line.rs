@@ -12,13 +12,12 @@ use std::{
 use harness::{
     cluster::{Cluster, ClusterOptions, RUN_AS, RUN_AS_HOLDFAST, node_id},
     net,
-    simulated_client::{RWH, SimulatedClient},
-    smb_server::SmbServer,
+    simulated_client::SimulatedClient,
 };
 use proto::pb::ops::v1::StatusResponse;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 use serde_json::Value;
-use statedb::DurableFileId;
+use statedb::{CreateGuid, Reclaim, Request};
 use tempfile::TempDir;
 
 use crate::PROGRAM;
@@ -121,10 +120,11 @@ async fn every_command_answers_its_question() {
 
     // A healthy cluster, and a client with a file.
     cluster.wait_until("every handle protected", 1, |status| status.is_protected).await.unwrap();
-    let client = SimulatedClient::new();
-    let create = client.durable_create("plans/report.odt", RWH);
-    let open = opened(&servers[0], create.clone()).await;
-    let id = open.to_string();
+    assert_eq!(printed(&operator.ask(&cluster, 1, "shares", &[]), 0), "SHARE  SERVED BY  HANDLES\n");
+    let client = SimulatedClient::new("data");
+    let open = client.open(&servers[0], "plans/report.odt").await.unwrap();
+    let durable_file_id = open.durable_file_id;
+    let id = durable_file_id.to_string();
     let json = ["--output", "json"];
     let status = operator.ask(&cluster, 1, "status", &json);
     let status = &documents(&fields, "status", &status)[0];
@@ -135,7 +135,7 @@ async fn every_command_answers_its_question() {
     );
     let nodes = operator.ask(&cluster, 1, "nodes list", &json);
     assert_eq!(documents(&fields, "nodes list", &nodes).len(), 3);
-    assert_eq!(printed(&operator.ask(&cluster, 1, "shares", &[]), 0), "SHARE  SERVED BY  HANDLES\n");
+    assert_says(&printed(&operator.ask(&cluster, 1, "shares", &[]), 0), &["data", "node 1"]);
 
     let listed = operator.ask(&cluster, 1, "handles list", &[&json[..], &["--client", "192.0.2.7"]].concat());
     let listed = &documents(&fields, "handles list", &listed)[0];
@@ -153,17 +153,20 @@ async fn every_command_answers_its_question() {
     assert_eq!(refused.status.code(), Some(1));
 
     // Its client reclaims the handle, then a lost one is closed.
-    let again = client.in_new_session();
-    servers[0].end_session(client.session()).await.unwrap();
-    opened(&servers[1], again.reconnect(&create, open)).await;
-    let stranger = SimulatedClient::new().reconnect(&create, open);
-    servers[1].create(stranger, || {}).await.unwrap_err();
+    let leave = async |node: usize| {
+        assert!(servers[node].disconnect(durable_file_id).await.unwrap());
+        servers[node].release_share(&client.share).await.unwrap();
+    };
+    leave(0).await;
+    client.reclaim(&servers[1], &open).await.unwrap();
+    let stranger = Reclaim { durable_file_id, create_guid: CreateGuid::default() };
+    servers[1].request(Request::Claim(stranger)).await.unwrap_err();
     let explained = printed(&operator.ask(&cluster, 2, "handles explain", &[&id]), 0);
     assert_says(
         &explained,
         &["is connected through node 2", "is reclaimed at node 2", "is not given back at node 2"],
     );
-    servers[1].end_session(again.session()).await.unwrap();
+    leave(1).await;
     let closed = operator.ask(&cluster, 2, "handles close", &[&[&*id], &json[..]].concat());
     assert_eq!(documents(&fields, "handles close", &closed)[0]["closed"], true);
     let explained = operator.ask(&cluster, 2, "handles explain", &[&[&*id], &json[..]].concat());
@@ -297,9 +300,7 @@ async fn every_command_answers_its_question() {
     }
 
     // A dead node, whose client turns to another one.
-    let client = client.in_new_session();
-    let create = client.durable_create("plans/budget.ods", RWH);
-    let open = opened(&servers[2], create.clone()).await;
+    let open = client.open(&servers[2], "plans/budget.ods").await.unwrap();
     cluster.kill(2).unwrap();
     // It may have been the leader.
     let is_replaced = |status: &StatusResponse| {
@@ -314,7 +315,7 @@ async fn every_command_answers_its_question() {
     );
     let doctor = operator.run("doctor", &["--config", &config]);
     assert_says(&printed(&doctor, 3), &["PROBLEM", "Next: holdfast status"]);
-    opened(&servers[0], client.in_new_session().reconnect(&create, open)).await;
+    client.reclaim(&servers[0], &open).await.unwrap();
     cluster.wait_for_failover(0, |failover| failover.reclaimed == 1).await.unwrap();
     let failovers = operator.ask(&cluster, 0, "failovers list", &json);
     let failover = &documents(&fields, "failovers list", &failovers)[0];
@@ -459,9 +460,4 @@ impl Drop for Page {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
-}
-
-async fn opened(server: &SmbServer, create: statedb::Create) -> DurableFileId {
-    let granted = server.create(create, || panic!("no other client has the file")).await.unwrap();
-    granted.opened.durable_file_id
 }

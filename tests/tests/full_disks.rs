@@ -6,12 +6,12 @@ use std::{fs, sync::mpsc, time::Duration};
 use futures::{StreamExt, future::join_all, stream};
 use harness::{
     cluster::{Cluster, ClusterOptions, Disks},
-    simulated_client::{RWH, SimulatedClient},
+    simulated_client::SimulatedClient,
     smb_server::{SmbServer, SmbServerError},
     storage::Storage,
 };
 use statedb::{
-    Create, DurableFileId, OpenedHow,
+    OpenDescription, Rejection,
     store::log::{Entry, LogStore, Position},
 };
 use tokio::time;
@@ -28,9 +28,6 @@ const DISK_MEBIBYTES: u32 = 128;
 /// acknowledged before they are on disk if the nodes have a `memory_dir`.
 const OPEN_FOR: Duration = Duration::from_secs(4);
 
-/// STATUS_INSUFFICIENT_RESOURCES.
-const NO_SPACE: u32 = 0xC000_009A;
-
 /// The pause between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -38,28 +35,23 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const AT_ONCE: usize = 64;
 
 /// Opens files through a server until it grants none. Returns what it has granted.
-async fn open_until_refused(
-    server: &SmbServer,
-    machine: &SimulatedClient,
-    node: usize,
-) -> Result<Vec<(Create, DurableFileId)>, SmbServerError> {
-    let mut granted = Vec::new();
+async fn open_until_refused(server: &SmbServer, node: usize) -> Result<Vec<OpenDescription>, SmbServerError> {
+    let client = SimulatedClient::new(&format!("share-{node}"));
+    let mut granted = vec![client.open(server, "first").await?];
     loop {
-        let create = machine.durable_create(&format!("file {} of node {node}", granted.len()), RWH);
-        let answer = time::timeout(TIMEOUT, server.create(create.clone(), || {})).await;
-        match answer.expect("a CREATE is answered") {
-            Ok(answer) => granted.push((create, answer.opened.durable_file_id)),
-            Err(SmbServerError::Rejected { ntstatus: NO_SPACE, .. }) => return Ok(granted),
+        let open = client.description(&format!("file {}", granted.len()));
+        match time::timeout(TIMEOUT, server.grant(&open)).await.expect("a CREATE is answered") {
+            Ok(()) => granted.push(open),
+            Err(SmbServerError::Rejected(Rejection::DiskFull)) => return Ok(granted),
             Err(other) => return Err(other),
         }
     }
 }
 
-async fn reclaim(server: &SmbServer, machine: &SimulatedClient, granted: Vec<(Create, DurableFileId)>) {
-    let machine = &machine.in_new_session();
-    let reclaims = stream::iter(granted).for_each_concurrent(AT_ONCE, async |(create, id)| {
-        let reclaimed = server.create(machine.reconnect(&create, id), || {}).await.unwrap().opened;
-        assert_eq!((reclaimed.durable_file_id, reclaimed.how), (id, OpenedHow::Reconnected), "it is lost");
+async fn reclaim(server: &SmbServer, granted: Vec<OpenDescription>) {
+    let contents = server.serve_share(&granted[0].share).await.unwrap();
+    let reclaims = stream::iter(granted).for_each_concurrent(AT_ONCE, async |open| {
+        server.reclaim(contents.opens.get(&open.durable_file_id).expect("it is kept")).await.unwrap();
     });
     reclaims.await;
 }
@@ -76,9 +68,8 @@ async fn fill_all_disks(options: ClusterOptions) {
     }
     cluster.start_all().await.unwrap();
     let servers = time::timeout(TIMEOUT, cluster.attach_servers()).await.expect("in time").unwrap();
-    let machine = SimulatedClient::new();
 
-    let opening = servers.iter().enumerate().map(|(node, server)| open_until_refused(server, &machine, node));
+    let opening = servers.iter().enumerate().map(|(node, server)| open_until_refused(server, node));
     let filling = async {
         time::sleep(OPEN_FOR).await;
         disks.iter().for_each(|disk| disk.fill().unwrap());
@@ -87,7 +78,6 @@ async fn fill_all_disks(options: ClusterOptions) {
     let logs = || (0..cluster.len()).map(|node| cluster.sidecar_log(node)).collect::<Vec<_>>().join("\n");
     let granted: Result<Vec<_>, _> = granted.into_iter().collect();
     let granted = granted.unwrap_or_else(|error| panic!("{error}\n{}", logs()));
-    assert!(granted.iter().all(|granted| !granted.is_empty()), "each node has served");
     assert!((0..cluster.len()).all(|node| cluster.sidecar_is_running(node)), "a sidecar has ended");
 
     cluster.kill_all().unwrap();
@@ -96,15 +86,14 @@ async fn fill_all_disks(options: ClusterOptions) {
     let servers = time::timeout(TIMEOUT, cluster.attach_servers()).await.expect("in time").unwrap();
     let reclaims = granted.into_iter().enumerate().map(|(node, granted)| {
         // At another node than before.
-        reclaim(&servers[(node + 1) % servers.len()], &machine, granted)
+        reclaim(&servers[(node + 1) % servers.len()], granted)
     });
     time::timeout(TIMEOUT, join_all(reclaims)).await.expect("in time");
 
     disks.iter().for_each(|disk| disk.make_space().unwrap());
-    let (create, machine) =
-        (|machine: &SimulatedClient| machine.durable_create("new", RWH), machine.in_new_session());
+    let client = SimulatedClient::new("new");
     let granted = async {
-        while servers[0].create(create(&machine), || {}).await.is_err() {
+        while client.open(&servers[0], "file").await.is_err() {
             time::sleep(RETRY_INTERVAL).await;
         }
     };

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use harness::{
     cluster::{Cluster, ClusterOptions, Disks, node_id},
     process::processor_time,
-    simulated_client::{RWH, SimulatedClient},
+    simulated_client::SimulatedClient,
     smb_server::SmbServer,
 };
 use proto::pb::ops::v1::StatusResponse;
@@ -33,12 +33,10 @@ async fn assert_keeps_its_lease(server: &SmbServer, node: usize) {
     assert!(stopped.is_err(), "the server beside node {node} has lost its lease");
 }
 
-/// Opens a file at a server, and checks that the open is durable.
-async fn assert_grants(server: &SmbServer, path: &str) {
-    let create = SimulatedClient::new().durable_create(path, RWH);
-    let granted = time::timeout(TIMEOUT, server.create(create, || {})).await;
-    let granted = granted.expect("a CREATE is answered in time").unwrap();
-    assert!(granted.opened.durable.is_some(), "{granted:?}");
+/// Opens a file at a server, in a new share.
+async fn assert_grants(server: &SmbServer, share: &str) {
+    let granted = time::timeout(TIMEOUT, SimulatedClient::new(share).open(server, "file")).await;
+    granted.expect("a CREATE is answered in time").unwrap();
 }
 
 fn warns_of(status: &StatusResponse, what: &str) -> bool {

@@ -11,6 +11,7 @@ pub mod listen;
 mod listing;
 pub(crate) mod ops;
 mod report;
+mod share_listing;
 
 #[cfg(test)]
 mod tests;

@@ -1,25 +1,25 @@
 //! The clients of the simulated SMB servers, and what they were promised.
 //!
 //! Each client has one file open. It loses its connection or gives it up, and reclaims its open through any
-//! node. Most clients have a durable handle and a file of their own. The others work with one file, with
-//! leases to cache what they read.
+//! node. Most clients have a share and a file of their own, in which they lock ranges and change their lease.
+//! The others work with one file, with leases to cache what they read.
 
 use std::collections::BTreeMap;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use statedb::fixtures::{create, dh2c, dh2q, lease};
+use statedb::fixtures::description;
 use statedb::{
-    BreakTarget, ClientGuid, Create, CreateGuid, DurableFileId, FileKey, LeaseEpoch, LeaseState, LogId, Open,
-    OpenedHow, Operation, Oplock, Outcome, Owner, Rejection, Request, SessionId, State,
+    ByteRangeLock, ClientGuid, Durability, DurableFileId, FileKey, Lease, LeaseEpoch, LeaseKey, LeaseState,
+    LeaseVersion, LogId, Millis, OpenDescription, Oplock, Outcome, Owner, Rejection, ShareName, State,
 };
 
 use super::process::Process;
-use super::smb_server::{ClientRequest, ClientResponse};
+use super::smb_server::{Action, ClientRequest, ClientResponse};
 
 /// How long an open outlives its connection: longer than a simulation.
-const TIMEOUT_MS: u64 = 300_000;
+const TIMEOUT: Millis = Millis(300_000);
 
 /// How many milliseconds pass on average until a client with an open does something.
 const IDLE_MS: u32 = 150;
@@ -27,8 +27,8 @@ const IDLE_MS: u32 = 150;
 /// How many milliseconds pass on average until a client without a connection tries to connect.
 const CONNECT_AGAIN_MS: u32 = 20;
 
-/// A client that may lose its open gives it up after one of so many refused reclaims.
-const GIVE_UP_INTERVAL: u64 = 64;
+/// A client locks single bytes below this offset.
+const LOCKABLE_BYTES: usize = 4;
 
 /// What was promised and is not true.
 pub(super) type Violation = String;
@@ -37,9 +37,9 @@ pub(super) type Violation = String;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Opens {
     /// A file of its own, with a durable handle.
-    OwnFile,
-    /// The common file, with a persistent handle.
-    CommonPersistent,
+    OwnDurable,
+    /// A file of its own, with a persistent handle.
+    OwnPersistent,
     /// The common file, with a durable handle. Any write of another client may end it. So the only promise is
     /// that a stale cache is not returned, which also holds when the cluster has lost entries.
     CommonDurable,
@@ -50,11 +50,8 @@ pub(super) enum Opens {
 pub(super) struct Clients {
     clients: Vec<Client>,
     random: StdRng,
-    /// Numbers requests and sessions.
+    /// Numbers the requests.
     next: u64,
-    /// The newest log entry that any client knows.
-    newest: u64,
-    writes: Vec<Write>,
     /// How many reclaims have succeeded.
     pub(super) reclaimed: u64,
     /// Whether a write has made a cache stale in the last millisecond.
@@ -67,29 +64,31 @@ struct Client {
     opens: Opens,
     /// How many opens it has asked for.
     created: u64,
-    connection: Option<Connection>,
+    /// The SMB server to which it is connected.
+    server: Option<Owner>,
     open: Option<Promised>,
     asked: Option<Asked>,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Connection {
-    server: Owner,
-    session: SessionId,
+/// The parts of an open that change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Held {
+    caching: LeaseState,
+    epoch: u16,
+    /// The number of locks on each byte.
+    locks: [u8; LOCKABLE_BYTES],
 }
 
 /// An open that the client was told to have.
 #[derive(Clone, Copy, Debug)]
 struct Promised {
-    id: DurableFileId,
-    /// The epoch of its lease, as far as the client knows. A break begins a new one.
-    epoch: Option<LeaseEpoch>,
-    /// The log entry from which on the client has cached in this epoch.
-    cached_since: u64,
-    /// The log entry that has connected it last.
-    connected: u64,
-    /// The newest entry that has answered a request for it, until a quorum has synced that entry.
-    unsynced: Option<LogId>,
+    held: Held,
+    /// What it holds instead if a change without a response was made.
+    unanswered: Option<Held>,
+    /// The newest entry that has answered a request for it.
+    answered_by: LogId,
+    /// Whether a quorum has synced that entry.
+    is_synced: bool,
     /// [`Clients::next`] when it was granted.
     granted_after: u64,
     /// Whether another client has written since then.
@@ -100,80 +99,99 @@ struct Promised {
 #[derive(Clone, Copy, Debug)]
 struct Asked {
     number: u64,
-    what: What,
-    /// [`Clients::newest`] when it was made. Its log entry is a later one.
-    after: u64,
+    action: Action,
+    /// What the client holds if the request succeeds.
+    held: Held,
     /// [`Promised::is_stale`] when it was made.
     is_stale: bool,
 }
 
-/// The common file was changed by a log entry after `after`, up to `upto`.
-#[derive(Clone, Copy, Debug)]
-struct Write {
-    by: u8,
-    after: u64,
-    upto: u64,
+impl Held {
+    const NEW: Self = Self {
+        caching: LeaseState(LeaseState::READ | LeaseState::HANDLE),
+        epoch: 0,
+        locks: [0; LOCKABLE_BYTES],
+    };
+
+    fn of(open: &OpenDescription) -> Self {
+        let mut locks = [0; LOCKABLE_BYTES];
+        open.byte_range_locks.iter().for_each(|lock| locks[lock.offset as usize] += 1);
+        let epoch = open.oplock.lease().map_or(0, |lease| lease.epoch.0);
+        Self { caching: open.oplock.caching(), epoch, locks }
+    }
+
+    fn after(mut self, action: Action) -> Self {
+        match action {
+            Action::Lock(lock) => self.locks[lock.offset as usize] += 1,
+            Action::Unlock(lock) => self.locks[lock.offset as usize] -= 1,
+            Action::ChangeLease => {
+                (self.caching, self.epoch) = (LeaseState(self.caching.0 ^ LeaseState::WRITE), self.epoch + 1);
+            }
+            _ => {}
+        }
+        self
+    }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum What {
-    Create,
-    Reclaim,
-    Write,
-    Close,
-    /// The client logs off, or its connection is lost and the server knows that.
-    EndSession,
+impl Promised {
+    fn is_kept_by(&self, open: &OpenDescription) -> bool {
+        let held = Held::of(open);
+        held == self.held || Some(held) == self.unanswered
+    }
+}
+
+fn lock_of(byte: usize) -> ByteRangeLock {
+    ByteRangeLock { offset: byte as u64, length: 1, exclusive: true }
 }
 
 impl Client {
-    fn create(&self, session: SessionId) -> Create {
-        let reads = lease(self.number, LeaseState::READ | LeaseState::HANDLE);
-        let mut create = create(self.number, reads);
-        create.client.session = session;
-        let unique = u64::from(self.number) << 32 | self.created;
-        match self.opens {
-            Opens::OwnFile => {
-                create.requested = Oplock::Batch;
-                create.file = FileKey { device: 1, inode: unique, extid: 0 };
-            }
-            Opens::CommonPersistent => {}
-            // Opens that it has given up may still exist, and must not share their lease with this one.
-            Opens::CommonDurable => create.client.client_guid = ClientGuid(u128::from(unique).to_be_bytes()),
-        }
-        create
+    /// The id of the newest open that it has asked for.
+    fn id(&self) -> DurableFileId {
+        DurableFileId(u64::from(self.number) << 32 | self.created)
     }
 
-    fn request(&self, what: What, session: SessionId) -> Option<Request> {
-        let create_guid =
-            CreateGuid((u128::from(self.number) << 64 | u128::from(self.created)).to_be_bytes());
-        let mut create = self.create(session);
-        let is_persistent = self.opens == Opens::CommonPersistent;
-        Some(match (what, self.open) {
-            (What::Create, None) => {
-                create.contexts = dh2q(TIMEOUT_MS, is_persistent);
-                if let Some(context) = &mut create.contexts.durable_request_v2 {
-                    context.create_guid = create_guid;
-                }
-                Request::Create(Box::new(create))
-            }
-            (What::Reclaim, Some(open)) => {
-                create.contexts = dh2c(open.id, is_persistent);
-                if let Some(context) = &mut create.contexts.durable_reconnect_v2 {
-                    context.create_guid = create_guid;
-                }
-                Request::Create(Box::new(create))
-            }
-            (What::Write, Some(open)) => Request::Operate { open: open.id, operation: Operation::Write },
-            (What::Close, Some(open)) => Request::Close(open.id),
-            (What::EndSession, Some(_)) => Request::EndSession(session),
-            _ => return None,
-        })
+    fn description(&self, held: Held) -> OpenDescription {
+        let id = self.id().0;
+        let (share, inode) = if self.opens == Opens::CommonDurable { (0, 0) } else { (self.number, id) };
+        let is_persistent = self.opens == Opens::OwnPersistent;
+        OpenDescription {
+            client_guid: ClientGuid([self.number; 16]),
+            share: ShareName::new(&format!("share-{share}")),
+            file: FileKey { device: 1, inode, extid: 0 },
+            oplock: Oplock::Lease(Lease {
+                // Opens that it has given up may still exist, and must not share their lease with this one.
+                key: LeaseKey(u128::from(id).to_be_bytes()),
+                state: held.caching,
+                epoch: LeaseEpoch(held.epoch),
+                version: LeaseVersion::V2,
+                parent: None,
+            }),
+            durability: if is_persistent { Durability::Persistent } else { Durability::DurableV2 },
+            durable_open_timeout: TIMEOUT,
+            byte_range_locks: (0..LOCKABLE_BYTES).filter(|byte| held.locks[*byte] > 0).map(lock_of).collect(),
+            ..description(id)
+        }
+    }
+
+    /// Chooses what to do with its open.
+    fn choose(&self, held: Held, random: &mut StdRng) -> Action {
+        let byte = random.random_range(0..LOCKABLE_BYTES);
+        match random.random_range(0..16) {
+            0..3 => Action::Close,
+            3..8 => Action::Disconnect,
+            _ if self.opens == Opens::CommonDurable => Action::Write,
+            8..10 => Action::Write,
+            // This is rare, because a break makes the following responses wait for the disks.
+            10 => Action::ChangeLease,
+            _ if held.locks[byte] == 0 => Action::Lock(lock_of(byte)),
+            _ => Action::Unlock(lock_of(byte)),
+        }
     }
 
     /// The connection is lost, and with it the response to any request.
     fn disconnect(&mut self) {
-        self.connection = None;
-        if self.asked.take().is_some_and(|asked| asked.what == What::Close) {
+        self.server = None;
+        if self.asked.take().is_some_and(|asked| asked.action == Action::Close) {
             // It does not know whether there is an open, and does not ask.
             self.open = None;
         }
@@ -181,86 +199,46 @@ impl Client {
 
     /// Reads the response to its request. `next` is [`Clients::next`].
     fn answered(&mut self, asked: Asked, answer: &ClientResponse, next: u64) -> Result<(), Violation> {
-        let index = answer.log_id.index;
         let may_lose_open = self.opens == Opens::CommonDurable;
-        let epoch = |oplock: Oplock| oplock.lease().map(|lease| lease.epoch);
-        match (asked.what, &answer.outcome, self.open) {
-            (What::Create, Outcome::Opened(opened), _)
-                if opened.how == OpenedHow::Created && (opened.durable.is_some() || may_lose_open) =>
+        let mut held = asked.held;
+        match (asked.action, &answer.outcome, &answer.open) {
+            // Another server has the share. It may be dead, and not declared down yet.
+            (
+                Action::Open | Action::Reclaim,
+                Outcome::Rejected(Rejection::ShareServedElsewhere { .. }),
+                _,
+            ) => {
+                self.server = None;
+                return Ok(());
+            }
+            (Action::Reclaim, Outcome::Updated, _) if asked.is_stale => {
+                return Err(format!("{self:?} has reclaimed a stale cache: {answer:?}"));
+            }
+            (Action::Reclaim, Outcome::Updated, Some(open))
+                if self.open.is_some_and(|promised| promised.is_kept_by(open)) =>
             {
-                self.open = Some(Promised {
-                    id: opened.durable_file_id,
-                    epoch: epoch(opened.oplock),
-                    cached_since: index,
-                    connected: index,
-                    unsynced: None,
-                    granted_after: next,
-                    is_stale: false,
-                });
+                held = Held::of(open);
             }
-            (What::Reclaim, Outcome::Opened(opened), _)
-                if may_lose_open && asked.is_stale && opened.oplock.caching().has_read_caching() =>
+            (Action::Open, Outcome::Granted, _)
+            | (
+                Action::Lock(_) | Action::Unlock(_) | Action::ChangeLease | Action::Write,
+                Outcome::Updated,
+                _,
+            ) => {}
+            (Action::Disconnect, Outcome::Disconnected { .. }, _) => self.server = None,
+            (action, outcome, _)
+                if may_lose_open || (action, outcome) == (Action::Close, &Outcome::Closed) =>
             {
-                return Err(format!("{self:?} has reclaimed a stale cache: {opened:?}"));
+                (self.server, self.open) = (None, None);
+                return Ok(());
             }
-            (What::Reclaim, Outcome::Opened(opened), Some(open))
-                if opened.how == OpenedHow::Reconnected && opened.durable_file_id == open.id =>
-            {
-                let epoch = epoch(opened.oplock);
-                let cached_since = if epoch == open.epoch { open.cached_since } else { index };
-                self.open = Some(Promised { epoch, cached_since, connected: index, ..open });
-            }
-            // If the cluster has lost the end of its session, the open stays connected.
-            (What::Reclaim, Outcome::Rejected(Rejection::OpenConnected { .. }), _)
-                if may_lose_open && asked.number.is_multiple_of(GIVE_UP_INTERVAL) =>
-            {
-                (self.connection, self.open) = (None, None);
-            }
-            // Its earlier server was not declared down yet, or an earlier attempt has succeeded.
-            (What::Reclaim, Outcome::Rejected(Rejection::OpenConnected { .. }), _) => self.connection = None,
-            // An earlier attempt to reclaim the open, through another node, has come after the last one.
-            (_, Outcome::Rejected(Rejection::NotOwner { .. } | Rejection::FileClosed(_)), _)
-                if self.opens == Opens::CommonPersistent =>
-            {
-                self.connection = None
-            }
-            // Another client is disconnected, and could not give up its lease.
-            (What::Create | What::Write, Outcome::Rejected(Rejection::HeldByPersistentOpen(_)), _) => {}
-            (What::Write, Outcome::Proceed, _) => {}
-            (What::Close, Outcome::Closed, _) => self.open = None,
-            (What::EndSession, Outcome::SessionEnded { .. }, _) => self.connection = None,
-            (_, Outcome::Rejected(_), _) if may_lose_open => (self.connection, self.open) = (None, None),
-            (_, outcome, _) => {
-                return Err(format!("{self:?} has asked {asked:?}, and was answered: {outcome:?}"));
-            }
+            _ => return Err(format!("{self:?} has asked {asked:?}, and was answered: {answer:?}")),
         }
-        self.open.iter_mut().for_each(|open| open.unsynced = Some(answer.log_id));
+        let (granted_after, is_stale) = self.open.map_or((next, false), |it| (it.granted_after, it.is_stale));
+        let answered_by = answer.log_id;
+        self.open =
+            Some(Promised { held, unanswered: None, answered_by, is_synced: false, granted_after, is_stale });
         Ok(())
-    }
-
-    /// What it has read before others have written must not count any more, or it is being told so.
-    fn check_cache(
-        &self,
-        promised: Promised,
-        open: &Open,
-        state: &State,
-        writes: &[Write],
-    ) -> Result<(), Violation> {
-        let applied = state.applied().map(|applied| applied.index);
-        let is_missed = |write: &&Write| {
-            write.by != self.number && write.after >= promised.cached_since && Some(write.upto) <= applied
-        };
-        let (lease, held) = (open.description.lease_id(), open.description.oplock.lease());
-        // In a later epoch, the client has dropped its cache.
-        let held = held.filter(|held| Some(held.epoch) == promised.epoch);
-        let caches = held.is_some_and(|held| held.state.0 & LeaseState::READ != 0);
-        let is_told = lease.is_some_and(|lease| state.break_in_progress(BreakTarget::Lease(lease)).is_some());
-        match writes.iter().find(is_missed) {
-            Some(write) if caches && !is_told => {
-                Err(format!("{self:?} may use what it has cached before {write:?}: {open:?}"))
-            }
-            _ => Ok(()),
-        }
     }
 }
 
@@ -268,13 +246,11 @@ impl Clients {
     /// Clients that open these files.
     pub(super) fn new(seed: u64, opens: impl Iterator<Item = Opens>) -> Self {
         let client =
-            |(number, opens)| Client { number, opens, created: 0, connection: None, open: None, asked: None };
+            |(number, opens)| Client { number, opens, created: 0, server: None, open: None, asked: None };
         Self {
             clients: (1..).zip(opens).map(client).collect(),
             random: StdRng::seed_from_u64(seed),
             next: 0,
-            newest: 0,
-            writes: Vec::new(),
             reclaimed: 0,
             has_made_cache_stale: false,
         }
@@ -288,12 +264,10 @@ impl Clients {
         now_ms: u64,
         is_over: bool,
     ) -> Result<(), Violation> {
-        let serving =
-            processes.iter().filter_map(|(node, process)| Some((*node, process.serving(now_ms)?.owner)));
-        let serving: BTreeMap<u64, Owner> = serving.collect();
+        let serving = processes.values().filter_map(|process| Some(process.serving(now_ms)?.owner));
+        let serving: Vec<Owner> = serving.collect();
         for client in &mut self.clients {
-            let is_served = |to: Connection| serving.get(&to.server.node.0) == Some(&to.server);
-            if client.connection.is_some_and(|connection| !is_served(connection)) {
+            if client.server.is_some_and(|server| !serving.contains(&server)) {
                 client.disconnect();
             }
         }
@@ -305,13 +279,14 @@ impl Clients {
             let Some(client) = self.clients.iter_mut().find(is_asked) else { continue };
             let Some(asked) = client.asked.take() else { continue };
             client.answered(asked, &answer, self.next)?;
-            self.newest = self.newest.max(answer.log_id.index);
-            self.reclaimed += u64::from(asked.what == What::Reclaim && client.connection.is_some());
-            if answer.outcome == Outcome::Proceed {
+            self.reclaimed += u64::from(asked.action == Action::Reclaim && client.server.is_some());
+            if (client.opens, asked.action, &answer.outcome)
+                == (Opens::CommonDurable, Action::Write, &Outcome::Updated)
+            {
                 let by = client.number;
-                self.writes.push(Write { by, after: asked.after, upto: answer.log_id.index });
-                let others = self.clients.iter_mut().filter(|other| other.number != by);
-                let opens = others.filter_map(|other| other.open.as_mut());
+                let is_other =
+                    |other: &&mut Client| other.opens == Opens::CommonDurable && other.number != by;
+                let opens = self.clients.iter_mut().filter(is_other).filter_map(|other| other.open.as_mut());
                 for open in opens.filter(|open| !open.is_stale && open.granted_after < asked.number) {
                     (open.is_stale, self.has_made_cache_stale) = (true, true);
                 }
@@ -322,54 +297,47 @@ impl Clients {
     }
 
     /// Lets clients without a request in progress make new ones.
-    fn ask(&mut self, processes: &BTreeMap<u64, &Process>, serving: &BTreeMap<u64, Owner>, is_over: bool) {
-        let servers: Vec<_> = serving.values().copied().collect();
+    fn ask(&mut self, processes: &BTreeMap<u64, &Process>, serving: &[Owner], is_over: bool) {
         for client in self.clients.iter_mut().filter(|client| client.asked.is_none()) {
-            let what = match (client.open, client.connection) {
-                (Some(_), None) => What::Reclaim,
+            let action = match (client.open, client.server) {
+                (Some(_), None) => Action::Reclaim,
                 _ if is_over => continue,
-                (None, _) => What::Create,
+                (None, _) => Action::Open,
                 (Some(_), Some(_)) if !self.random.random_ratio(1, IDLE_MS) => continue,
-                (Some(_), Some(_)) => match self.random.random_range(0..4) {
-                    0 => What::Close,
-                    1 | 2 if client.opens != Opens::OwnFile => What::Write,
-                    _ => What::EndSession,
-                },
+                (Some(open), Some(_)) => client.choose(open.held, &mut self.random),
             };
+            if client.server.is_none() && self.random.random_ratio(1, CONNECT_AGAIN_MS) {
+                client.server = serving.choose(&mut self.random).copied();
+            }
+            let Some(server) = client.server else { continue };
             self.next += 1;
-            let number = self.next;
-            if client.connection.is_none() && self.random.random_ratio(1, CONNECT_AGAIN_MS) {
-                let server = servers.choose(&mut self.random).copied();
-                client.connection = server.map(|server| Connection { server, session: SessionId(number) });
+            client.created += u64::from(action == Action::Open);
+            let held = client.open.map_or(Held::NEW, |open| open.held).after(action);
+            if let Some(open) = client.open.as_mut().filter(|open| open.held != held) {
+                open.unanswered = Some(held);
             }
-            let Some(connection) = client.connection else { continue };
-            client.created += u64::from(what == What::Create);
-            let Some(request) = client.request(what, connection.session) else { continue };
             let is_stale = client.open.is_some_and(|open| open.is_stale);
-            client.asked = Some(Asked { number, what, after: self.newest, is_stale });
-            if let Some(process) = processes.get(&connection.server.node.0) {
-                process.ask(ClientRequest { number, request });
-            }
+            client.asked = Some(Asked { number: self.next, action, held, is_stale });
+            let open = client.description(held);
+            processes[&server.node.0].ask(ClientRequest { number: self.next, server, action, open });
         }
     }
 
     /// Notes the opens whose entries a quorum has synced by now.
     pub(super) fn note_synced(&mut self, is_synced: impl Fn(LogId) -> bool) {
         for open in self.clients.iter_mut().filter_map(|client| client.open.as_mut()) {
-            open.unsynced.take_if(|entry| is_synced(*entry));
+            open.is_synced = open.is_synced || is_synced(open.answered_by);
         }
     }
 
     /// Gives up the durable opens that the cluster may have lost. Synced and persistent ones stay
     /// promised.
     pub(super) fn lose_unsynced_opens(&mut self) {
-        self.newest = 0;
         for client in &mut self.clients {
-            let is_synced = client.asked.is_none() && client.open.is_some_and(|open| open.unsynced.is_none());
-            if client.opens == Opens::OwnFile && !is_synced {
-                (client.connection, client.open, client.asked) = (None, None, None);
+            let is_synced = client.asked.is_none() && client.open.is_some_and(|open| open.is_synced);
+            if client.opens == Opens::OwnDurable && !is_synced {
+                (client.server, client.open, client.asked) = (None, None, None);
             }
-            client.asked.iter_mut().for_each(|asked| asked.after = 0);
         }
     }
 
@@ -378,31 +346,30 @@ impl Clients {
     pub(super) fn check(&self, state: &State) -> Result<(), Violation> {
         let applied = state.applied().map(|applied| applied.index);
         for client in self.clients.iter().filter(|client| client.opens != Opens::CommonDurable) {
-            let asked = client.asked.map(|asked| asked.what);
-            let promised =
-                client.open.filter(|open| applied >= Some(open.connected) && asked != Some(What::Close));
-            let Some(promised) = promised else { continue };
-            let Some(open) = state.open(promised.id) else {
+            let asked = client.asked.map(|asked| asked.action);
+            let promised = client.open.filter(|open| applied >= Some(open.answered_by.index));
+            let Some(promised) = promised.filter(|_| asked != Some(Action::Close)) else { continue };
+            let Some(open) = state.open(client.id()) else {
                 return Err(format!("{client:?} has lost its open"));
             };
-            // A persistent open can be reclaimed while it is connected, also by a request that comes late.
-            let owner = client.connection.filter(|_| asked.is_none() && client.opens == Opens::OwnFile);
-            if owner.is_some_and(|owner| open.connected_through() != Some(owner.server)) {
+            if !promised.is_kept_by(&open.description) {
+                return Err(format!("{client:?} has lost a change of its lease or its locks: {open:?}"));
+            }
+            let is_moving = matches!(asked, Some(Action::Reclaim | Action::Disconnect));
+            if client.server.is_some() && !is_moving && open.connected_through() != client.server {
                 return Err(format!(
                     "the lease of its server lasts, but {client:?} has lost {:?}",
                     open.state
                 ));
             }
-            client.check_cache(promised, open, state, &self.writes)?;
         }
         Ok(())
     }
 
     /// Whether every client has its open, or none, and waits for nothing.
     pub(super) fn are_settled(&self) -> bool {
-        let is_settled = |client: &Client| {
-            client.asked.is_none() && (client.open.is_none() || client.connection.is_some())
-        };
+        let is_settled =
+            |client: &Client| client.asked.is_none() && (client.open.is_none() || client.server.is_some());
         self.clients.iter().all(is_settled)
     }
 }

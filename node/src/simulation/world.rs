@@ -44,12 +44,12 @@ const SHUT_DOWN_FOR_MS: Range<u64> = 1..5000;
 /// What an operator has to do when the data directory of a node is damaged, as its last message says.
 const START_EMPTY: &str = "move the node's data directory away";
 
-/// How many clients there are with files of their own.
+/// How many clients there are with durable handles of their own files.
 const CLIENTS_ALONE: usize = 6;
 
-/// How many clients there are with a common file. They are missing in a third of the simulations: with their
-/// persistent handles and breaks, most responses wait for the disks.
-const CLIENTS_SHARING: usize = 3;
+/// How many more clients there are with persistent handles, or with a common file. They are missing in a
+/// third of the simulations: with their persistent handles and breaks, most responses wait for the disks.
+const CLIENTS_EXTRA: usize = 3;
 
 /// In one of so many seeds, a machine and then a network are lost for more than a minute each. That takes
 /// longer than everything else.
@@ -109,8 +109,8 @@ pub(super) struct World {
     setup: Setup,
     /// Whether entries are acknowledged before they are synced, while all nodes participate.
     acknowledges_early: bool,
-    /// What the clients with a common file open, if there are any.
-    sharing: Option<Opens>,
+    /// What the extra clients open, if there are any.
+    extra: Option<Opens>,
     clients: Clients,
     /// The faults that end at a later time.
     repairs: BTreeMap<u64, Vec<Later>>,
@@ -228,17 +228,17 @@ impl World {
             },
         };
         let clients_seed = random.random();
-        let sharing = [None, Some(Opens::CommonDurable), Some(Opens::CommonPersistent)];
-        let sharing = sharing[random.random_range(0..sharing.len())].filter(|_| !has_long_faults);
-        let opens = iter::repeat_n(Opens::OwnFile, CLIENTS_ALONE)
-            .chain(iter::repeat_n(sharing, CLIENTS_SHARING).flatten());
+        let extra = [None, Some(Opens::CommonDurable), Some(Opens::OwnPersistent)];
+        let extra = extra[random.random_range(0..extra.len())].filter(|_| !has_long_faults);
+        let opens = iter::repeat_n(Opens::OwnDurable, CLIENTS_ALONE)
+            .chain(iter::repeat_n(extra, CLIENTS_EXTRA).flatten());
         Self {
             now_ms: 0,
             network,
             nodes,
             setup,
-            acknowledges_early: setup.has_memory_dirs && sharing != Some(Opens::CommonPersistent),
-            sharing,
+            acknowledges_early: setup.has_memory_dirs && extra != Some(Opens::OwnPersistent),
+            extra,
             clients: Clients::new(clients_seed, opens),
             random,
             repairs: BTreeMap::new(),
@@ -263,7 +263,7 @@ impl World {
         let mut next_ms = self.now_ms + if is_after_pause { ACKNOWLEDGED_EARLY_AFTER_MS } else { 0 };
         while self.now_ms < end_ms {
             // At a random moment, a crash would hardly ever find a break that is not synced.
-            let follows_write = is_after_pause && self.sharing == Some(Opens::CommonDurable);
+            let follows_write = is_after_pause && self.extra == Some(Opens::CommonDurable);
             if self.now_ms >= next_ms && (!follows_write || self.clients.has_made_cache_stale) {
                 faults += 1;
                 let fault = match faults {

@@ -731,8 +731,9 @@ mod tests {
 
     #[test]
     fn free_addresses_go_to_the_nodes_with_the_fewest() {
-        let three = r#"{ address = "192.0.2.10" }, { address = "192.0.2.11" }, { address = "192.0.2.12" }"#;
-        let mut cluster = Cluster::new(Arbiter::Cluster, three);
+        let three = r#"{ address = "192.0.2.10", shares = ["a"] }, { address = "192.0.2.11", shares = ["b"] },
+                       { address = "192.0.2.12" }"#;
+        let mut cluster = Cluster::new(Arbiter::SmbServer, three);
         assert_eq!(cluster.up(1), [Some(1); 3]);
         assert_eq!(cluster.up(2), [Some(1); 3], "an address never leaves a living node by itself");
         cluster.up(3);

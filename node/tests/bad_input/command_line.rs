@@ -4,13 +4,12 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::thread;
 
-use proto::pb::handles::v1 as pb;
 use proto::pb::handles::v1::handle_request::Request;
 use proto::pb::handles::v1::handle_service_client::HandleServiceClient;
 use proto::pb::smb::v1 as smb;
 
 use crate::sidecar::{Sidecar, Site, assert_says, end, free_endpoint, holdfast, refused, wait_until};
-use crate::smb_server::{ask, attached};
+use crate::smb_server::{ask, attach, attached};
 
 const VERBS: [&str; 3] = ["status", "handles", "events"];
 
@@ -88,11 +87,10 @@ async fn control_characters_of_names_do_not_reach_the_terminal() {
     sidecar.wait_for_log("a new cluster is formed");
     let address = site.address().to_string();
     let mut client = HandleServiceClient::new(site.connect().await);
-    let arbiter = smb::Arbiter::SmbServer.into();
-    let attach = pb::AttachRequest { instance: vec![7; 16], arbiter };
-    let (incarnation, _events) = attached(&mut client, attach).await;
+    let (incarnation, _events) = attached(&mut client, attach(7)).await;
+    let serve = smb::ServeShareAt { share: "data".to_owned(), directories: Vec::new() };
     let open = open("plans/\u{1b}[2Jsecret.odt");
-    for wanted in [Request::ServeShare("data".to_owned()), Request::Grant(Box::new(open))] {
+    for wanted in [Request::ServeShareAt(serve), Request::Grant(Box::new(open))] {
         let answer = ask(&mut client, incarnation, wanted).await.expect("an answer");
         assert_eq!(answer.ntstatus, 0, "{}", answer.reason);
     }
@@ -118,8 +116,7 @@ async fn events_can_be_followed_and_continued() {
     let follower = Sidecar::spawn(follow);
     let mut client = HandleServiceClient::new(site.connect().await);
     for start in 1..=2 {
-        let attach = pb::AttachRequest { instance: vec![start; 16], ..pb::AttachRequest::default() };
-        drop(attached(&mut client, attach).await);
+        drop(attached(&mut client, attach(start)).await);
         wait_until(
             || sidecar.log().matches("SMB server detached").count() == usize::from(start),
             || sidecar.log(),

@@ -5,8 +5,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use proto::pb::events::v1::WatchRequest;
-use proto::pb::events::v1::event_service_client::EventServiceClient;
 use proto::pb::handles::v1 as pb;
 use proto::pb::handles::v1::handle_request::Request;
 use proto::pb::handles::v1::handle_response::Result as Said;
@@ -18,8 +16,8 @@ use tonic::{Code, Status, Streaming};
 use crate::hostile_peers::{Lonely, assert_refused};
 use crate::sidecar::{Sidecar, Site, TIMEOUT, assert_says, refused};
 
-fn attach(start: u8) -> pb::AttachRequest {
-    pb::AttachRequest { instance: vec![start; 16], arbiter: smb::Arbiter::Cluster.into() }
+pub(crate) fn attach(start: u8) -> pb::AttachRequest {
+    pb::AttachRequest { instance: vec![start; 16], arbiter: smb::Arbiter::SmbServer.into() }
 }
 
 /// Attaches, and returns the incarnation and the stream that keeps the server attached.
@@ -57,18 +55,14 @@ async fn an_smb_server_that_may_not_attach_or_ask_is_told_why() {
     let site = Site::alone();
     let mut sidecar = Sidecar::spawn(site.run());
     sidecar.wait_for_log("a new cluster is formed");
-    let channel = site.connect().await;
-    let mut client = HandleServiceClient::new(channel.clone());
-    let mut watcher = EventServiceClient::new(channel);
+    let mut client = HandleServiceClient::new(site.connect().await);
 
     let short = pb::AttachRequest { instance: vec![1, 2, 3], ..attach(1) };
     assert_refused(client.attach(short).await, Code::InvalidArgument, &["AttachRequest.instance", "3"]);
-    let unknown = pb::AttachRequest { arbiter: 99, ..attach(1) };
-    assert_refused(client.attach(unknown).await, Code::InvalidArgument, &["AttachRequest.arbiter", "99"]);
     let close = ask(&mut client, 1, Request::Close(1)).await;
     assert_refused(close, Code::FailedPrecondition, &["not attached", "stop serving"]);
-    let watch = WatchRequest { after_sequence: None, incarnation: Some(1) };
-    assert_refused(watcher.watch(watch).await, Code::FailedPrecondition, &["not attached"]);
+    let list = pb::ListShareRequest { incarnation: 1, share: "data".to_owned() };
+    assert_refused(client.list_share(list).await, Code::FailedPrecondition, &["not attached"]);
 
     let (_, events) = attached(&mut client, attach(1)).await;
     assert_refused(
@@ -91,16 +85,12 @@ async fn a_stream_continues_after_an_invalid_request() {
     sidecar.wait_for_log("a new cluster is formed");
     let mut client = HandleServiceClient::new(site.connect().await);
     let (incarnation, _events) = attached(&mut client, attach(1)).await;
-    let image = vec![0; 1024 * 1024];
-    let note = smb::Note { image: Some(image), ..smb::Note::default() };
     let requests = [
         request(incarnation, 1, None),
-        request(incarnation, 2, Some(Request::Create(Box::default()))),
-        request(incarnation, 3, Some(Request::Note(note))),
+        request(incarnation, 2, Some(Request::Grant(Box::default()))),
+        request(incarnation, 3, Some(Request::ReleaseShare("x".repeat(1024 * 1024)))),
         // There is no such open, which the cluster decides.
         request(incarnation, 4, Some(Request::Close(4))),
-        // There is no such request.
-        request(incarnation, 5, Some(Request::Cancel(99))),
     ];
     let stream = client.handle(tokio_stream::iter(requests)).await.expect("a stream");
     let mut stream = stream.into_inner();
@@ -109,20 +99,17 @@ async fn a_stream_continues_after_an_invalid_request() {
         answers.push((response.request_id, response.result.expect("it says something")));
     }
     answers.sort_by_key(|(request_id, _)| *request_id);
-    let [(1, Said::Refused(empty)), (2, Said::Refused(create)), (3, Said::Refused(large)), rest @ ..] =
+    let [(1, Said::Refused(empty)), (2, Said::Refused(grant)), (3, Said::Refused(large)), rest @ ..] =
         answers.as_slice()
     else {
         panic!("{answers:?}")
     };
     assert_says(&empty.reason, &["HandleRequest.request"]);
-    assert_says(&create.reason, &["Create.client"]);
+    assert_says(&grant.reason, &["OpenDescription."]);
     assert_says(&large.reason, &["1048576"]);
-    let [(4, Said::FinalResponse(close)), (5, Said::FinalResponse(cancel))] = rest else {
-        panic!("{rest:?}")
-    };
+    let [(4, Said::FinalResponse(close))] = rest else { panic!("{rest:?}") };
     assert_ne!(close.ntstatus, 0);
     assert_says(&close.reason, &["4"]);
-    assert_eq!(cancel.ntstatus, 0);
     sidecar.assert_lives();
 }
 
@@ -134,7 +121,7 @@ async fn some_errors_end_the_stream_with_the_reason() {
     let mut client = HandleServiceClient::new(site.connect().await);
     let (incarnation, _events) = attached(&mut client, attach(1)).await;
     let close = || Some(Request::Close(1));
-    let huge = smb::Note { image: Some(vec![0; 16 * 1024 * 1024]), ..smb::Note::default() };
+    let huge = "x".repeat(16 * 1024 * 1024);
     for (what, requests, code, expected) in [
         (
             "another incarnation",
@@ -151,7 +138,7 @@ async fn some_errors_end_the_stream_with_the_reason() {
         ),
         (
             "a message beyond every limit",
-            vec![request(incarnation, 1, Some(Request::Note(huge)))],
+            vec![request(incarnation, 1, Some(Request::ReleaseShare(huge)))],
             Code::OutOfRange,
             "length too large",
         ),

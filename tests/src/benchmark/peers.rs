@@ -1,7 +1,7 @@
 //! Compares the commits of Holdfast with those of etcd, the best-known store that replicates by Raft.
 //!
 //! Both have three nodes on this machine. They take turns, so that other load affects them equally. Clients
-//! use all nodes. A commit is a PUT of [`VALUE_LEN`] bytes to etcd, or a CREATE or a CLOSE of a durable open
+//! use all nodes. A commit is a PUT of [`VALUE_LEN`] bytes to etcd, or a grant or a close of a durable open
 //! to Holdfast, over gRPC.
 
 use std::{
@@ -29,7 +29,7 @@ use crate::{
     cluster::{Cluster, ClusterError, ClusterOptions, Disks},
     net::free_endpoint,
     process::{ProcessError, ProcessGroup, processor_time},
-    simulated_client::{RWH, SimulatedClient},
+    simulated_client::SimulatedClient,
     smb_server::{SmbServer, SmbServerError},
 };
 
@@ -167,6 +167,9 @@ impl Peers {
         })
         .await?;
         let servers = holdfast.attach_servers().await?;
+        for (node, server) in servers.iter().enumerate() {
+            server.serve_share(&client_of(node).share).await?;
+        }
         let mut peers = Self { etcd, channels, holdfast, servers, _dir: dir };
         for system in 0..Self::NAMES.len() {
             peers.commit(system, 1, WARM_UP, &mut Commits::default()).await?;
@@ -200,13 +203,13 @@ impl Peers {
             _ => {
                 let workers = (0..in_progress).map(async |worker| {
                     let (server, mut times) = (&self.servers[worker % NODES], Vec::new());
-                    let create = SimulatedClient::new().durable_create(&format!("file-{worker}"), RWH);
+                    let open = client_of(worker % NODES).description(&format!("file-{worker}"));
                     while started.elapsed() < length {
                         let asked = Instant::now();
-                        let granted = server.create(create.clone(), || {}).await?;
+                        server.grant(&open).await?;
                         times.push(asked.elapsed());
                         let asked = Instant::now();
-                        server.close(granted.opened.durable_file_id).await?;
+                        server.close(open.durable_file_id).await?;
                         times.push(asked.elapsed());
                     }
                     Ok::<_, PeersError>(times)
@@ -233,6 +236,11 @@ impl Peers {
         };
         (pids.iter().copied().map(processor_time).sum(), pids.into_iter().map(written).sum())
     }
+}
+
+/// A client of the share that a node serves.
+fn client_of(node: usize) -> SimulatedClient {
+    SimulatedClient::new(&format!("share-{node}"))
 }
 
 /// How many bytes a process has caused to be written to a disk.

@@ -7,7 +7,7 @@ use std::{
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
-    simulated_client::{RWH, SimulatedClient},
+    simulated_client::SimulatedClient,
     smb_server::SmbServer,
 };
 use serde_json::Value;
@@ -32,14 +32,13 @@ async fn attach(cluster: &Cluster, node: usize) -> SmbServer {
 async fn a_failover_outlasts_a_rebuild_and_a_restart_of_all_nodes() {
     let began = Instant::now();
     let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM)).await.unwrap();
-    let (server, client) = (attach(&cluster, 0).await, SimulatedClient::new());
-    let creates = ["kept", "lost", "closed"].map(|name| client.durable_create(name, RWH));
+    let (server, client) = (attach(&cluster, 0).await, SimulatedClient::new("data"));
     let mut opens = Vec::new();
-    for create in &creates {
-        opens.push(server.create(create.clone(), || {}).await.unwrap().opened.durable_file_id);
+    for name in ["kept", "lost", "closed"] {
+        opens.push(client.open(&server, name).await.unwrap());
     }
-    let (lost, closed) = (opens[1].to_string(), opens[2].to_string());
-    server.close(opens[2]).await.unwrap();
+    let [lost, closed] = [1, 2].map(|open| opens[open].durable_file_id.to_string());
+    server.close(opens[2].durable_file_id).await.unwrap();
 
     cluster.kill(0).unwrap();
     drop(server);
@@ -62,7 +61,7 @@ async fn a_failover_outlasts_a_rebuild_and_a_restart_of_all_nodes() {
     let server = attach(&cluster, 1).await;
     // The last heartbeat may reach the leader after the kill.
     let at_least = killed.elapsed() - Duration::from_secs(1);
-    server.create(client.in_new_session().reconnect(&creates[0], opens[0]), || {}).await.unwrap();
+    client.reclaim(&server, &opens[0]).await.unwrap();
     let true_length = at_least..began.elapsed();
 
     let mut shown = Vec::new();

@@ -1,7 +1,80 @@
-//! SMB servers that let the cluster decide about opens, over gRPC. They are simulated: there is no SMB on the
-//! wire.
+//! SMB servers that report their opens over gRPC. They are simulated: there is no SMB on the wire.
 
 mod all_nodes_lost;
-mod arbitration;
+mod failover;
 mod history;
 mod monitoring;
+
+use harness::{
+    cluster::{Cluster, ClusterOptions},
+    simulated_client::{RANGE, SimulatedClient},
+    smb_server::SmbServer,
+};
+use statedb::{
+    ByteRangeLock, CreateGuid, Durability, Instance, LeaseEpoch, LocksChange, Millis, OpenDescription, Oplock,
+};
+
+use crate::PROGRAM;
+
+/// The kinds of handles that outlive their connection.
+const KINDS: [Durability; 4] =
+    [Durability::DurableV1, Durability::DurableV2, Durability::Resilient, Durability::Persistent];
+
+/// Three nodes with the usual timeouts of tests.
+fn options() -> ClusterOptions {
+    ClusterOptions::without_samba(PROGRAM)
+}
+
+/// Starts a cluster, with an SMB server beside each sidecar. Two servers use TCP and one a unix socket, so
+/// that the tests cover both.
+async fn start(options: ClusterOptions) -> (Cluster, Vec<SmbServer>) {
+    let cluster = Cluster::start(options).await.unwrap();
+    let mut servers = Vec::new();
+    for sidecar in [cluster.sidecar(0), cluster.sidecar(1), cluster.sidecar_socket(2)] {
+        servers.push(SmbServer::attach(&sidecar, Instance(rand::random())).await.unwrap());
+    }
+    (cluster, servers)
+}
+
+/// Opens files with one kind of handle: with a lease, with a batch oplock, and without caching if the kind
+/// allows that. Each open is then changed, and gets a lock. Returns the opens as the client knows them.
+async fn open_files(server: &SmbServer, client: &SimulatedClient, kind: Durability) -> Vec<OpenDescription> {
+    server.serve_share(&client.share).await.unwrap();
+    let needs_caching = matches!(kind, Durability::DurableV1 | Durability::DurableV2);
+    let oplocks = [None, Some(Oplock::Batch), Some(Oplock::None)];
+    let mut opens = Vec::new();
+    for oplock in &oplocks[..if needs_caching { 2 } else { 3 }] {
+        let mut open = client.description(&format!("{kind} {}", opens.len()));
+        open.oplock = oplock.unwrap_or(open.oplock);
+        // A client asks for resiliency after its CREATE.
+        open.durability = if kind == Durability::Resilient { Durability::DurableV1 } else { kind };
+        if open.durability == Durability::DurableV1 {
+            open.create_guid = CreateGuid::default();
+        }
+        server.grant(&open).await.unwrap();
+
+        let unlocked = ByteRangeLock { offset: 1000, ..RANGE };
+        (open.durability, open.durable_open_timeout) = (kind, Millis(100_000));
+        (open.position, open.image) = (4711, [1, 2, 3].into());
+        (open.byte_range_locks, open.lock_sequence_array) = (vec![unlocked], vec![5; 64]);
+        if let Oplock::Lease(lease) = &mut open.oplock {
+            lease.epoch = LeaseEpoch(7);
+        }
+        server.update(vec![open.clone()]).await.unwrap();
+        let locks = LocksChange { open: open.durable_file_id, released: vec![unlocked], taken: vec![RANGE] };
+        server.update(locks).await.unwrap();
+        opens.push(OpenDescription { byte_range_locks: vec![RANGE], ..open });
+    }
+    opens
+}
+
+/// Checks that the share of `opens` has exactly these opens, and reclaims them at a server.
+async fn reclaim_all(server: &SmbServer, opens: &[OpenDescription]) {
+    let contents = server.serve_share(&opens[0].share).await.unwrap();
+    for open in opens {
+        let found = contents.opens.get(&open.durable_file_id);
+        assert_eq!(found.map(|found| &found.description), Some(open));
+        server.reclaim(found.unwrap()).await.unwrap();
+    }
+    assert_eq!(contents.opens.len(), opens.len(), "{contents:?}");
+}

@@ -5,11 +5,9 @@ use std::time::Duration;
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
     net,
-    simulated_client::{RWH, SimulatedClient},
-    smb_server::SmbServer,
+    simulated_client::SimulatedClient,
 };
 use proto::pb::ops::v1::{FailoverCause, FailoverStep, FailoverStepKind};
-use statedb::{Create, DurableFileId};
 use tokio::time;
 use tonic::transport::Endpoint;
 use tonic_health::pb::{
@@ -37,11 +35,6 @@ async fn until_metric(cluster: &Cluster, node: usize, series: &str, expected: f6
     time::timeout(TIMEOUT, reached).await.unwrap_or_else(|_| panic!("{series} is never {expected}"));
 }
 
-async fn opened(server: &SmbServer, create: &Create) -> DurableFileId {
-    let granted = time::timeout(TIMEOUT, server.create(create.clone(), || {})).await;
-    granted.expect("a CREATE is answered in time").unwrap().opened.durable_file_id
-}
-
 async fn grpc_health(cluster: &Cluster, node: usize) -> ServingStatus {
     let channel = Endpoint::from_shared(cluster.sidecar(node)).unwrap().connect().await.unwrap();
     let checked = HealthClient::new(channel).check(HealthCheckRequest::default()).await.unwrap();
@@ -55,11 +48,10 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     let leader = cluster.leader().await.unwrap();
     // The leader survives at first, so that its metrics cover the whole test.
     let (dead, survivor) = ((leader + 1) % 3, (leader + 2) % 3);
-    let machine = SimulatedClient::new();
-    let creates = ["letter", "table", "slides"].map(|name| machine.durable_create(name, RWH));
+    let client = SimulatedClient::new("data");
     let mut opens = Vec::new();
-    for create in &creates {
-        opens.push(opened(&servers[dead], create).await);
+    for name in ["letter", "table", "slides"] {
+        opens.push(client.open(&servers[dead], name).await.unwrap());
     }
 
     until_metric(&cluster, leader, "holdfast_protected", 1.0).await;
@@ -85,9 +77,8 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     until_metric(&cluster, leader, &of_dead, 0.0).await;
     let without_spare = ready("NOT EVERY DURABLE HANDLE IS PROTECTED: no more node may fail.");
     assert_eq!(get(&cluster, leader, "/readyz").await, without_spare);
-    let machine = machine.in_new_session();
-    for (create, open) in creates.iter().zip(&opens).take(2) {
-        assert_eq!(opened(&servers[leader], &machine.reconnect(create, *open)).await, *open);
+    for open in &opens[..2] {
+        assert_eq!(client.reclaim(&servers[leader], open).await.unwrap(), *open);
     }
     for (series, expected) in [
         (r#"holdfast_opens{durability="durable-v2",state="connected"}"#, 2.0),

@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::attach::{AttachPoint, AttachStream, Attached, Room};
-use super::delayed_reclaim;
+use super::{delayed_reclaim, share_listing};
 use crate::cluster::net::access::Caller;
 use crate::cluster::proposer::{Decided, ProposalResponse, RequestError};
 use crate::cluster::raft::{COMMAND_LEN_MAX, RaftNode};
@@ -344,6 +344,7 @@ impl Drop for Entry {
 impl Rpc for HandleService {
     type AttachStream = AttachStream;
     type HandleStream = ReceiverStream<Result<pb::HandleResponse, Status>>;
+    type ListShareStream = share_listing::Items;
 
     async fn attach(
         &self,
@@ -363,5 +364,13 @@ impl Rpc for HandleService {
         let (responses, stream) = mpsc::channel(RESPONSES_LEN);
         tasks::spawn("handle-stream", self.clone().serve(request.into_inner(), responses));
         Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn list_share(
+        &self,
+        request: Request<pb::ListShareRequest>,
+    ) -> Result<Response<Self::ListShareStream>, Status> {
+        let items = share_listing::begin(Arc::clone(&self.raft), &self.point, request.into_inner());
+        Ok(Response::new(items.await?))
     }
 }

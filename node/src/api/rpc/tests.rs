@@ -14,11 +14,10 @@ use proto::pb::handles::v1::handle_request::Request as Wanted;
 use proto::pb::handles::v1::handle_response::Result as Said;
 use proto::pb::handles::v1::handle_service_client::HandleServiceClient;
 use proto::pb::smb::v1 as smb;
-use statedb::fixtures::{FILE, RWH, create, description, lease};
+use statedb::fixtures::description;
 use statedb::{
-    Arbiter, ByteRangeLock, ClusterVersion, Command, Create, CreateContexts, CreateGuid, DurableRequestV2,
-    FileKey, Incarnation, Instance, Limits, Millis, NodeId, Open, OpenDescription, Oplock, Origin, Outcome,
-    Owner, Rejection, Request, State,
+    Arbiter, ByteRangeLock, ClusterVersion, Command, Incarnation, Instance, Limits, NodeId, Open,
+    OpenDescription, Origin, Outcome, Owner, Request, State,
 };
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -114,7 +113,8 @@ impl Sidecar {
     async fn attach_again(&self, incarnation: u64) -> (AttachPoint, AttachStream) {
         let (raft, stop) = (Arc::clone(&self.raft), self.point.stop().clone());
         let restarted = AttachPoint::new(raft, Arc::new(ServiceLease::new()), NODE, true, stop);
-        let stream = restarted.attach(Instance([1; 16]), Arbiter::Cluster, None).expect("the place is free");
+        let stream =
+            restarted.attach(Instance([1; 16]), Arbiter::SmbServer, None).expect("the place is free");
         within(async {
             while restarted.attached(incarnation).is_err() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -127,12 +127,21 @@ impl Sidecar {
     async fn attach(&self) -> SmbServer {
         let mut client = HandleServiceClient::new(self.channel(Role::SmbServer).await);
         let (incarnation, stream) = attach(&mut client, 1).await.expect("the place is free");
-        SmbServer {
-            incarnation,
-            client,
-            watcher: EventServiceClient::new(self.channel(Role::SmbServer).await),
-            stream,
-        }
+        SmbServer { incarnation, client, stream }
+    }
+
+    /// Subscribes to the events as an operator.
+    async fn watch(&self, after_sequence: Option<u64>) -> Watch {
+        let mut operator = EventServiceClient::new(self.channel(Role::Operator).await);
+        let request = events::WatchRequest { after_sequence, ..events::WatchRequest::default() };
+        Watch(operator.watch(request).await.expect("a stream").into_inner())
+    }
+
+    /// Registers the SMB service of another node, which makes one event.
+    async fn register(&self, node: u8) {
+        let (instance, arbiter) = (Instance([node; 16]), Arbiter::SmbServer);
+        let register = Command::RegisterNode { node: NodeId(node.into()), instance, arbiter };
+        self.raft.propose_until_answered(register).await.expect("it runs");
     }
 
     /// Waits until the replicated state fulfils `is_so`.
@@ -151,7 +160,7 @@ async fn attach(
     client: &mut HandleServiceClient<Channel>,
     instance: u8,
 ) -> Result<(u64, Streaming<pb::AttachEvent>), Status> {
-    let arbiter = smb::Arbiter::Cluster.into();
+    let arbiter = smb::Arbiter::SmbServer.into();
     let request = pb::AttachRequest { instance: vec![instance; 16], arbiter };
     let mut stream = client.attach(request).await?.into_inner();
     let event = within(stream.message()).await?.and_then(|event| event.event);
@@ -163,7 +172,6 @@ async fn attach(
 struct SmbServer {
     incarnation: u64,
     client: HandleServiceClient<Channel>,
-    watcher: EventServiceClient<Channel>,
     stream: Streaming<pb::AttachEvent>,
 }
 
@@ -178,36 +186,21 @@ impl SmbServer {
     async fn ask(&mut self, wanted: Wanted) -> pb::FinalResponse {
         let mut requests = self.handle().await;
         requests.ask(1, wanted).await;
-        loop {
-            match requests.hear().await {
-                (1, Said::Pending(_)) => {}
-                (1, Said::FinalResponse(answer)) => return answer,
-                other => panic!("{other:?}"),
-            }
-        }
+        requests.hear_answer().await.1
     }
 
-    async fn create(&mut self, create: &Create) -> pb::FinalResponse {
-        self.ask(Wanted::Create(Box::new(create.into()))).await
-    }
-
-    /// Begins a CREATE that waits until another client has given up its lease. Its request id is 1.
-    async fn waiting_create(&mut self) -> Requests {
-        self.create(&create(1, lease(7, RWH))).await;
-        let mut requests = self.handle().await;
-        requests.ask(1, Wanted::Create(Box::new((&create(2, Oplock::None)).into()))).await;
-        assert_eq!(requests.hear_pending().await, 1);
-        requests
+    async fn grant(&mut self, id: u64) {
+        let answer = self.ask(Wanted::Grant(Box::new((&description(id)).into()))).await;
+        assert_eq!(answer.ntstatus, 0, "{}", answer.reason);
     }
 
     async fn close(&mut self, open: u64) -> pb::FinalResponse {
         self.ask(Wanted::Close(open)).await
     }
 
-    async fn watch(&mut self, after_sequence: Option<u64>) -> Watch {
-        let incarnation = Some(self.incarnation);
-        let request = events::WatchRequest { after_sequence, incarnation };
-        Watch(self.watcher.watch(request).await.expect("a stream").into_inner())
+    async fn list(&mut self, share: &str) -> Result<Streaming<pb::ListShareResponse>, Status> {
+        let request = pb::ListShareRequest { incarnation: self.incarnation, share: share.to_owned() };
+        Ok(self.client.list_share(request).await?.into_inner())
     }
 }
 
@@ -236,13 +229,6 @@ impl Requests {
             other => panic!("{other:?}"),
         }
     }
-
-    async fn hear_pending(&mut self) -> u64 {
-        match self.hear().await {
-            (request_id, Said::Pending(_)) => request_id,
-            other => panic!("{other:?}"),
-        }
-    }
 }
 
 struct Watch(Streaming<events::WatchResponse>);
@@ -265,75 +251,6 @@ async fn within<T>(wait: impl Future<Output = T>) -> T {
     timeout(TIMEOUT, wait).await.expect("it takes far less")
 }
 
-fn opened(answer: &pb::FinalResponse) -> u64 {
-    match answer.outcome.as_ref().and_then(|outcome| outcome.outcome.as_ref()) {
-        Some(smb::outcome::Outcome::Opened(opened)) => opened.durable_file_id,
-        other => panic!("{other:?}"),
-    }
-}
-
-/// The client's acknowledgement of a lease break.
-fn ack(notice: &events::LeaseBreak) -> smb::AckLeaseBreak {
-    smb::AckLeaseBreak { lease: notice.lease.clone(), state: notice.to }
-}
-
-fn cancelled() -> u32 {
-    Rejection::Cancelled.ntstatus()
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiting_create_gets_pending_and_then_its_answer() {
-    let sidecar = Sidecar::start(Limits::DEFAULT).await;
-    let mut server = sidecar.attach().await;
-    let mut watch = server.watch(None).await;
-    assert!(matches!(watch.hear().await, Told::Resync(_)));
-    assert!(matches!(watch.hear().await, Told::Synced(_)), "it has nothing yet");
-    let held = opened(&server.create(&create(1, lease(7, RWH))).await);
-
-    let mut requests = server.handle().await;
-    requests.ask(5, Wanted::Create(Box::new((&create(2, Oplock::None)).into()))).await;
-    assert_eq!(requests.hear_pending().await, 5);
-    let (_, Kind::LeaseBreak(notice)) = watch.hear_event().await else { panic!("no lease break") };
-    assert!(notice.ack_until_ms.is_some());
-    requests.ask(6, Wanted::AckLeaseBreak(ack(&notice))).await;
-    let mut answers = [requests.hear_answer().await, requests.hear_answer().await];
-    answers.sort_by_key(|(request_id, _)| *request_id);
-    let [(5, created), (6, acknowledged)] = answers else { panic!("{answers:?}") };
-    assert_eq!(acknowledged.ntstatus, 0);
-    assert_ne!(opened(&created), held);
-    assert_eq!(created.open, None, "its server knows it");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_is_cancelled_by_its_request_id() {
-    let sidecar = Sidecar::start(Limits::DEFAULT).await;
-    let mut server = sidecar.attach().await;
-    server.create(&create(1, lease(7, RWH))).await;
-    let mut requests = server.handle().await;
-    // Sent back to back, so that the cancel arrives before the CREATE is known to wait.
-    requests.ask(1, Wanted::Create(Box::new((&create(2, Oplock::None)).into()))).await;
-    requests.ask(2, Wanted::Cancel(1)).await;
-    assert_eq!(requests.hear_pending().await, 1);
-    let mut answers = [requests.hear_answer().await, requests.hear_answer().await];
-    answers.sort_by_key(|(request_id, _)| *request_id);
-    assert_eq!((answers[0].0, answers[0].1.ntstatus), (1, cancelled()));
-    assert_eq!((answers[1].0, answers[1].1.ntstatus), (2, 0));
-    assert_eq!(sidecar.raft.read(|state| state.waiting_requests().count()), 0);
-    // The request id can be used again.
-    requests.ask(1, Wanted::Close(99)).await;
-    assert_eq!(requests.hear_answer().await.0, 1);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiting_requests_are_cancelled_when_their_stream_ends() {
-    let sidecar = Sidecar::start(Limits::DEFAULT).await;
-    let mut server = sidecar.attach().await;
-    let requests = server.waiting_create().await;
-    drop(requests);
-    sidecar.until(|state| state.waiting_requests().count() == 0).await;
-    assert_eq!(sidecar.raft.read(State::opens_len), 1, "no other client has the file open");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_is_only_read_while_there_is_room_for_requests() {
     let limits = Limits { outstanding_max: 256, ..Limits::DEFAULT };
@@ -347,14 +264,14 @@ async fn a_stream_is_only_read_while_there_is_room_for_requests() {
     let requests = server.handle().await;
     let Requests { incarnation, sender, mut responses } = requests;
     // Overfill the connection's buffers, first by count and then by size.
-    let image = vec![0; 64 * 1024];
+    let large = OpenDescription { image: vec![0; 64 * 1024].into(), ..description(1) };
     let (small, asked) = (6_000, 6_032);
     let asking = tokio::spawn(async move {
         for request_id in 0..asked {
             let request = Some(if request_id < small {
                 Wanted::Close(request_id)
             } else {
-                Wanted::Note(smb::Note { image: Some(image.clone()), ..smb::Note::default() })
+                Wanted::Grant(Box::new((&large).into()))
             });
             sender.send(pb::HandleRequest { incarnation, request_id, request }).await.expect("it lives");
         }
@@ -372,126 +289,61 @@ async fn a_stream_is_only_read_while_there_is_room_for_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiting_requests_leave_room_for_the_acknowledgement() {
-    let limits = Limits { outstanding_max: 2, ..Limits::DEFAULT };
-    let sidecar = Sidecar::start(limits).await;
-    let mut server = sidecar.attach().await;
-    let mut watch = server.watch(None).await;
-    server.create(&create(1, lease(7, RWH))).await;
-    let mut requests = server.handle().await;
-    let waiting = 8;
-    for client in 0..waiting {
-        let other = create(2 + client, Oplock::None);
-        requests.ask(client.into(), Wanted::Create(Box::new((&other).into()))).await;
-        assert_eq!(requests.hear_pending().await, u64::from(client));
-    }
-    let notice = loop {
-        if let Told::Event(events::Event { kind: Some(Kind::LeaseBreak(notice)), .. }) = watch.hear().await {
-            break notice;
-        }
-    };
-    requests.ask(100, Wanted::AckLeaseBreak(ack(&notice))).await;
-    for _ in 0..=waiting {
-        assert_eq!(requests.hear_answer().await.1.ntstatus, 0);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_break_without_an_acknowledgement_ends_with_a_single_entry() {
-    let limits = Limits { break_timeout: Millis(100), ..Limits::DEFAULT };
-    let sidecar = Sidecar::start(limits).await;
-    let mut server = sidecar.attach().await;
-    server.create(&create(1, lease(7, RWH))).await;
-    let answer = server.create(&create(2, Oplock::None)).await;
-    assert_eq!(answer.ntstatus, 0, "it has waited for the break");
-    let last_log_index = || sidecar.raft.status().last_log_index;
-    let index = last_log_index();
-    // Long enough for many checks by the leader.
-    tokio::time::sleep(Duration::from_millis(20 * TIMING.heartbeat_interval_ms)).await;
-    assert_eq!(last_log_index(), index);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_continues_after_the_last_seen_event() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
-    let mut server = sidecar.attach().await;
-    let mut watch = server.watch(None).await;
-    assert!(matches!(watch.hear().await, Told::Resync(_)));
-    assert!(matches!(watch.hear().await, Told::Synced(_)), "it has nothing yet");
-    let mut requests = server.handle().await;
-    let mut fight_for = async |inode: u8| {
-        let file = FileKey { inode: inode.into(), ..FILE };
-        let holder = Create { file, ..create(1, lease(inode, RWH)) };
-        requests.ask(inode.into(), Wanted::Create(Box::new((&holder).into()))).await;
-        opened(&requests.hear_answer().await.1);
-        let other = Create { file, ..create(2, Oplock::None) };
-        requests.ask(inode.into(), Wanted::Create(Box::new((&other).into()))).await;
-        requests.hear_pending().await;
-    };
-    fight_for(10).await;
-    let (seen, _) = watch.hear_event().await;
-    drop(watch);
+    sidecar.register(10).await;
+    let (seen, _) = sidecar.watch(Some(0)).await.hear_event().await;
     // Events without a listener.
-    fight_for(11).await;
-    fight_for(12).await;
+    sidecar.register(11).await;
+    sidecar.register(12).await;
 
-    let mut watch = server.watch(Some(seen)).await;
-    fight_for(13).await;
-    let mut last = seen;
-    for inode in 11..=13 {
-        let (sequence, Kind::LeaseBreak(notice)) = watch.hear_event().await else { panic!("no lease break") };
-        assert!(sequence > last, "in order");
-        last = sequence;
-        assert_eq!(notice.lease.map(|lease| lease.key), Some(vec![inode; 16]), "each once");
+    let mut watch = sidecar.watch(Some(seen)).await;
+    sidecar.register(13).await;
+    for (node, expected) in (11..=13).zip(seen + 1..) {
+        let (sequence, Kind::NodeUp(up)) = watch.hear_event().await else { panic!("another event") };
+        assert_eq!((sequence, up.node_id), (expected, node), "each once, and in order");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_watch_gets_the_current_state() {
+async fn a_late_watch_is_told_where_the_events_begin() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
-    let mut server = sidecar.attach().await;
-    let held = opened(&server.create(&create(1, lease(7, RWH))).await);
-    let mut requests = server.handle().await;
-    requests.ask(1, Wanted::Create(Box::new((&create(2, Oplock::None)).into()))).await;
-    requests.hear_pending().await;
+    sidecar.register(10).await;
+    sidecar.until(|state| state.next_event() > 1).await;
     // As after a snapshot from another node: the events before it are unknown here.
     let next_event = sidecar.raft.read(State::next_event);
-    assert!(next_event > 1);
     sidecar.raft.events().restart(next_event);
 
-    let mut watch = server.watch(Some(0)).await;
-    let Told::Resync(resync) = watch.hear().await else { panic!("no resync") };
-    assert_eq!(resync.next_sequence, next_event);
-    let Told::OpenNow(open) = watch.hear().await else { panic!("no open") };
-    assert_eq!(open.description.map(|open| open.durable_file_id), Some(held));
-    let Told::BreakNow(events::BreakNow { notice: Some(events::break_now::Notice::LeaseBreak(notice)) }) =
-        watch.hear().await
-    else {
-        panic!("no break")
-    };
-    assert!(notice.ack_until_ms.is_some());
-    assert!(matches!(watch.hear().await, Told::Synced(_)));
-    requests.ask(2, Wanted::AckLeaseBreak(ack(&notice))).await;
-    let mut answers = [requests.hear_answer().await.0, requests.hear_answer().await.0];
-    answers.sort_unstable();
-    assert_eq!(answers, [1, 2]);
-
-    // An operator gets only the first event number. An SMB server must not see other servers' events.
-    let request = events::WatchRequest { after_sequence: Some(0), incarnation: None };
-    let refused = server.watcher.watch(request).await.expect_err("no incarnation");
-    assert_eq!(refused.code(), Code::PermissionDenied);
-    let mut operator = EventServiceClient::new(sidecar.channel(Role::Operator).await);
-    let mut watch = Watch(operator.watch(request).await.expect("a stream").into_inner());
+    let mut watch = sidecar.watch(Some(0)).await;
     assert!(matches!(watch.hear().await, Told::Resync(resync) if resync.next_sequence == next_event));
     assert!(matches!(watch.hear().await, Told::Synced(_)));
+    sidecar.register(11).await;
     assert_eq!(watch.hear_event().await.0, next_event);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_can_list_only_a_share_that_it_serves() {
+    let sidecar = Sidecar::start(Limits::DEFAULT).await;
+    let mut server = sidecar.attach().await;
+    server.grant(1).await;
+    let refused = server.list("data").await.expect_err("nobody serves it");
+    assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
+
+    server
+        .ask(Wanted::ServeShareAt(smb::ServeShareAt { share: "data".to_owned(), directories: Vec::new() }))
+        .await;
+    let mut items = server.list("DATA").await.expect("it serves it");
+    let item = within(items.message()).await.expect("a message").and_then(|message| message.item);
+    let Some(pb::list_share_response::Item::Open(open)) = item else { panic!("{item:?}") };
+    assert_eq!(open.description, Some((&description(1)).into()));
+    assert_eq!(within(items.message()).await.expect("it ends well"), None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_attaches_again_and_keeps_its_incarnation() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
     let mut server = sidecar.attach().await;
-    let held = opened(&server.create(&create(1, lease(7, RWH))).await);
+    server.grant(1).await;
     let SmbServer { incarnation, ref mut client, .. } = server;
 
     // The old stream is still open, as if only the server had noticed the disconnect.
@@ -506,7 +358,7 @@ async fn a_server_attaches_again_and_keeps_its_incarnation() {
     assert_eq!(again, incarnation);
     let status = attach(client, 2).await.expect_err("the place is taken");
     assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
-    assert_eq!(server.close(held).await.ntstatus, 0, "it still has its open");
+    assert_eq!(server.close(1).await.ntstatus, 0, "it still has its open");
     drop(stream);
 }
 
@@ -524,19 +376,9 @@ async fn a_server_that_is_lost_right_after_a_restart_is_not_declared_down_at_onc
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_waited_before_a_restart_are_cancelled() {
-    let sidecar = Sidecar::start(Limits::DEFAULT).await;
-    let mut server = sidecar.attach().await;
-    let _requests = server.waiting_create().await;
-    let _restarted = sidecar.attach_again(server.incarnation).await;
-    assert_eq!(sidecar.raft.read(|state| state.waiting_requests().count()), 0);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fenced_server_gets_an_error_on_all_its_streams() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
     let mut server = sidecar.attach().await;
-    let mut watch = server.watch(None).await;
     let mut requests = server.handle().await;
     let owner = sidecar.point.attached(server.incarnation).expect("it is").owner;
     crate::cluster::registration::declare_down(&sidecar.raft, owner).await;
@@ -549,25 +391,11 @@ async fn a_fenced_server_gets_an_error_on_all_its_streams() {
         panic!("no Fenced event");
     };
     within(fenced).await;
-    let status = loop {
-        match within(watch.0.message()).await {
-            Ok(Some(_)) => {}
-            Ok(None) => panic!("the watch ends well"),
-            Err(status) => break status,
-        }
-    };
+    let status = server.list("data").await.expect_err("it is fenced");
     assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
     requests.ask(1, Wanted::Close(1)).await;
     let status = within(requests.responses.message()).await.expect_err("it is fenced");
     assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
-}
-
-/// Client 1 opens a separate file with a durable handle.
-fn durable(inode: u64) -> Create {
-    let create_guid = CreateGuid(u128::from(inode).to_be_bytes());
-    let request = DurableRequestV2 { timeout: Millis(60_000), persistent: false, create_guid };
-    let contexts = CreateContexts { durable_request_v2: Some(request), ..CreateContexts::default() };
-    Create { file: FileKey { inode, ..FILE }, contexts, ..create(1, Oplock::Batch) }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -575,8 +403,8 @@ async fn all_opens_of_a_dead_server_become_disconnected_by_several_entries() {
     const OPENS: u64 = 7;
     let sidecar = Sidecar::start(Limits { opens_per_entry_max: 2, ..Limits::DEFAULT }).await;
     let mut server = sidecar.attach().await;
-    for inode in 1..=OPENS {
-        opened(&server.create(&durable(inode)).await);
+    for id in 1..=OPENS {
+        server.grant(id).await;
     }
     let owner = sidecar.point.attached(server.incarnation).expect("it is").owner;
     crate::cluster::registration::declare_down(&sidecar.raft, owner).await;
@@ -593,13 +421,10 @@ async fn a_listing_reads_opens_when_the_caller_needs_them() {
     const OPENS: u64 = 800;
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
     let mut server = sidecar.attach().await;
-    let mut requests = server.handle().await;
-    let mut expected = Vec::new();
-    for inode in 1..=OPENS {
-        requests.ask(inode, Wanted::Create(Box::new((&durable(inode)).into()))).await;
-        expected.push(opened(&requests.hear_answer().await.1));
+    let mut expected: Vec<_> = (1..=OPENS).collect();
+    for id in &expected {
+        server.grant(*id).await;
     }
-    expected.sort_unstable();
 
     let listings = Listings::new(Arc::clone(&sidecar.raft), TIMEOUT);
     let all = proto::pb::ops::v1::HandlesRequest::default;
@@ -651,8 +476,7 @@ async fn opens_with_many_locks_are_listed_in_messages_that_clients_accept() {
     let sidecar = Sidecar::start(Limits::DEFAULT).await;
     let propose = async |command| sidecar.raft.propose_until_answered(command).await.expect("it runs").1;
     let owner = Owner { node: NodeId(2), incarnation: Incarnation(1) };
-    let (instance, arbiter) = (Instance([2; 16]), Arbiter::SmbServer);
-    propose(Command::RegisterNode { node: owner.node, instance, arbiter }).await;
+    sidecar.register(2).await;
     let lock = |number| ByteRangeLock { offset: (1 << 62) + number, length: 1, exclusive: true };
     let byte_range_locks: Vec<_> = (0..Limits::DEFAULT.locks_max).map(lock).collect();
     for id in 1..=OPENS {

@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use proto::pb::events::v1 as events;
-use statedb::{CloseReason, Incarnation, Limits, Millis, Oplock, Request, ShareName, Sid, Subject, fixtures};
+use statedb::{CloseReason, Incarnation, Limits, Millis, Request, ShareName, Sid, Subject, fixtures};
 
 use super::failover::OPENS_MAX;
 use super::*;
@@ -137,7 +137,7 @@ fn a_failover_is_known_from_the_last_sign_of_life_to_the_last_handle() {
 #[test]
 fn a_failover_is_complete_only_after_its_last_batch() {
     let (mut server, mut history) = (fixtures::OneServer::new(), ReplicatedHistory::default());
-    server.ask(Request::Create(Box::new(fixtures::create(1, Oplock::None))));
+    server.ask(Request::Grant(Box::new(fixtures::description(1))));
     let from = fixtures::OWNER;
     history.begin(7, from, Cause::Ended, None);
     let mut completions = |kinds: &[TransitionKind], state: &State| {

@@ -40,7 +40,7 @@ impl Role {
 }
 
 /// The roles that may call each method. A method without an entry is refused for all.
-pub const METHODS: [(&str, &[Role]); 34] = {
+pub const METHODS: [(&str, &[Role]); 35] = {
     use Role::{Node, Operator, SmbServer, Viewer};
     [
         // `Node` is allowed, because a starting node requests the status from its own address.
@@ -62,6 +62,7 @@ pub const METHODS: [(&str, &[Role]); 34] = {
         ("/holdfast.events.v1.EventService/Watch", &[SmbServer, Operator, Viewer]),
         ("/holdfast.handles.v1.HandleService/Attach", &[SmbServer]),
         ("/holdfast.handles.v1.HandleService/Handle", &[SmbServer]),
+        ("/holdfast.handles.v1.HandleService/ListShare", &[SmbServer]),
         ("/holdfast.raft.v1.Raft/Vote", &[Node]),
         ("/holdfast.raft.v1.Raft/InstallSnapshot", &[Node]),
         ("/holdfast.raft.v1.Raft/Settled", &[Node]),

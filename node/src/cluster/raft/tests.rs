@@ -12,15 +12,15 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{RaftMetrics, StorageError};
 use proto::pb::raft::v1 as pb;
-use statedb::fixtures::{FILE, RWH, create, create_with, description, dh2q, lease};
+use statedb::fixtures::{FILE, description, lease};
 use statedb::store::StoreError;
 use statedb::store::applied::AppliedStore;
 use statedb::store::election::{ElectionStore, Start};
 use statedb::store::log::{LogStore, Position};
 use statedb::{
-    Arbiter, ChangeSettings, ClusterVersion, Command, Create, DurableFileId, FileKey, Incarnation, Instance,
-    LeaseState, Limits, LogId, Millis, NodeId, OpenDescription, Operation, Oplock, Outcome, Owner, Record,
-    Request, SettingsChange, State,
+    Arbiter, ChangeSettings, ClusterVersion, Command, Durability, FileChanging, FileKey, Incarnation,
+    Instance, LeaseState, Limits, LogId, Millis, NodeId, OpenDescription, Outcome, Owner, Record, Request,
+    SettingsChange, State,
 };
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -367,7 +367,7 @@ impl Cluster {
 /// Registers each instance for a different node, so that every registration is the first.
 fn register(instance: u8) -> Command {
     let (node, instance) = (NodeId(instance.into()), Instance([instance; 16]));
-    Command::RegisterNode { node, instance, arbiter: Arbiter::Cluster }
+    Command::RegisterNode { node, instance, arbiter: Arbiter::SmbServer }
 }
 
 /// Makes a node take a snapshot and purge its log.
@@ -842,12 +842,12 @@ async fn a_vote_does_not_wait_for_the_disk_and_an_entry_does() {
 async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowledged() {
     use openraft::storage::RaftLogStorage;
 
-    let make_open = |persistent| {
-        let create = create_with(lease(7, RWH), dh2q(60_000, persistent));
+    let make_open = |durability| {
         let origin = statedb::Origin { owner: owner(1), sequence: 0, first_outstanding: 0 };
-        Command::FromSmbServer { origin, request: Request::Create(Box::new(create)) }
+        Command::FromSmbServer { origin, request: grant(OpenDescription { durability, ..description(1) }) }
     };
-    for (command, is_early) in [(make_open(false), true), (make_open(true), false), (register(1), false)] {
+    let (durable, persistent) = (make_open(Durability::DurableV2), make_open(Durability::Persistent));
+    for (command, is_early) in [(durable, true), (persistent, false), (register(1), false)] {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut log_storage, _state_machine) = open_stores(dir.path()).await;
         let acknowledgements = log_storage.acknowledgements();
@@ -866,6 +866,10 @@ async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowle
         let acknowledged = tokio::time::timeout(Duration::from_millis(50), acknowledgements.reach(0)).await;
         assert_eq!(acknowledged.is_ok(), is_early, "{command}");
     }
+}
+
+fn grant(open: OpenDescription) -> Request {
+    Request::Grant(Box::new(open))
 }
 
 /// The incarnation that `register(instance)` gets.
@@ -899,33 +903,34 @@ async fn ask(
     outcomes
 }
 
-/// The write of the third client breaks nothing any more. But a power failure must not undo the break.
+/// The second write breaks nothing any more. But a power failure must not undo the break.
 #[tokio::test]
 async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_synced_it() {
     let cluster = Cluster::new().await;
     let node = &cluster.running[&cluster.follower().await].node;
     cluster.register(node.identity.id, 1).await;
-    let open =
-        |id, create| Request::Create(Box::new(Create { durable_file_id: Some(DurableFileId(id)), ..create }));
-    let write = |id| Request::Operate { open: DurableFileId(id), operation: Operation::Write };
-    let reader = create_with(lease(1, LeaseState::READ | LeaseState::HANDLE), dh2q(60_000, false));
-    let opens = [open(1, reader), open(2, create(2, Oplock::None)), open(3, create(3, Oplock::None))];
-    ask(node, 1, 0, opens).await;
+    let oplock = lease(1, LeaseState::READ | LeaseState::HANDLE);
+    let reader = OpenDescription { file: FILE, oplock, ..description(1) };
+    let write = || {
+        let (file, opens) = (FILE, Vec::new());
+        Request::FileChanging(FileChanging { file, opens, until_ns: 1, changes_data: true, is_dirty: false })
+    };
+    assert_eq!(ask(node, 1, 0, [grant(reader)]).await, [Outcome::Granted]);
     let leader = cluster.node(cluster.leader().await);
     let has_unsynced_break = || {
         let applied = leader.read(State::applied).expect("it has entries");
         leader.applied.unsynced_revocation(applied.index, Some(FILE)).is_some()
     };
     assert!(!has_unsynced_break());
-    assert_eq!(ask(leader, 1, 3, [write(2)]).await, [Outcome::Proceed]);
+    assert_eq!(ask(leader, 1, 3, [write()]).await, [Outcome::Updated]);
     assert!(has_unsynced_break());
 
     let proposer = Proposer::start(Arc::clone(node), owner(1), 4, CancellationToken::new());
     let applied = leader.read(State::applied).expect("it has entries");
     assert!(leader.revocations_synced(applied, Some(FileKey { inode: FILE.inode + 1, ..FILE })).await);
     assert!(has_unsynced_break(), "a request for another file has waited for the disks");
-    let (_, outcome) = within(async || proposer.propose(write(3)).await).await.expect("it is answered");
-    assert_eq!(outcome, Outcome::Proceed);
+    let (_, outcome) = within(async || proposer.propose(write()).await).await.expect("it is answered");
+    assert_eq!(outcome, Outcome::Updated);
     assert!(!has_unsynced_break());
 }
 
@@ -935,42 +940,21 @@ fn tables(node: &RaftNode) -> Vec<Record> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn breaks_waiting_requests_and_deletions_are_in_snapshots_and_on_disk() {
+async fn opens_shares_and_deletions_are_in_snapshots_and_on_disk() {
     let mut cluster = Cluster::new().await;
     let leader = cluster.leader().await;
     cluster.register(leader, 55).await;
-    let of = |inode, create: Create| {
-        let file = FileKey { inode, ..FILE };
-        Request::Create(Box::new(Create { file, ..create }))
-    };
-    let outcomes = ask(
-        cluster.node(leader),
-        55,
-        0,
-        [
-            of(1, create(1, lease(7, RWH))),
-            of(1, create(2, Oplock::None)),
-            of(2, create(1, Oplock::Batch)),
-            of(2, create(2, Oplock::None)),
-            of(3, create(1, Oplock::None)),
-        ],
-    )
-    .await;
-    let [Outcome::Opened(_), Outcome::BreakPending, Outcome::Opened(_), Outcome::BreakPending, last] =
-        &outcomes[..]
-    else {
-        panic!("{outcomes:?}")
-    };
-    let Outcome::Opened(opened) = last else { panic!("{last}") };
-    let delete =
-        Request::Operate { open: opened.durable_file_id, operation: Operation::SetDeletePending(true) };
-    assert_eq!(ask(cluster.node(leader), 55, 10, [delete]).await, [Outcome::Proceed]);
+    let deleting = OpenDescription { delete_on_close: true, ..description(2) };
+    let (share, id) = (deleting.share.clone(), deleting.durable_file_id);
+    let serve = Request::ServeShareAt { share, directories: [statedb::Directory::new("/srv")].into() };
+    let requests = [serve, grant(description(1)), grant(deleting), Request::Disconnect(id)];
+    let outcomes = ask(cluster.node(leader), 55, 0, requests).await;
+    assert_eq!(outcomes, [Outcome::ShareServed, Outcome::Granted, Outcome::Granted, Outcome::Closed]);
     let upto = cluster.register(leader, 56).await;
 
     let kept = tables(cluster.node(leader));
     let count = |is: fn(&Record) -> bool| kept.iter().filter(|record| is(record)).count();
-    assert_eq!(count(|record| matches!(record, Record::Break(..))), 2);
-    assert_eq!(count(|record| matches!(record, Record::Waiting(_))), 2);
+    assert_eq!(count(|record| matches!(record, Record::Open(..))), 1);
     assert_eq!(count(|record| matches!(record, Record::Delete(..))), 1);
 
     let lost = cluster.follower().await;
@@ -1000,9 +984,12 @@ async fn cluster_time_stands_still_while_all_nodes_are_down() {
     let mut cluster = Cluster::new().await;
     cluster.register(1, 57).await;
     let timeout = Millis(60_000);
-    let create = create_with(lease(7, RWH), dh2q(timeout.0, true));
-    let outcomes = ask(cluster.node(1), 57, 0, [Request::Create(Box::new(create))]).await;
-    let [Outcome::Opened(opened)] = outcomes[..] else { panic!("{outcomes:?}") };
+    let open = OpenDescription {
+        durability: Durability::Persistent,
+        durable_open_timeout: timeout,
+        ..description(1)
+    };
+    assert_eq!(ask(cluster.node(1), 57, 0, [grant(open.clone())]).await, [Outcome::Granted]);
     let before = (1..=3).map(|id| cluster.node(id).read(State::now)).max().expect("three nodes");
 
     for id in 1..=3 {
@@ -1024,12 +1011,12 @@ async fn cluster_time_stands_still_while_all_nodes_are_down() {
     let verdict = Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence: None };
     let (log_id, outcome) =
         within(async || cluster.node(leader).propose(verdict).await).await.expect("a quorum");
-    let disconnected = vec![opened.durable_file_id];
+    let disconnected = vec![open.durable_file_id];
     assert_eq!(outcome, Outcome::NodeDown { disconnected, closed: Vec::new() });
     cluster.applied_everywhere(log_id).await;
     let (now, deadline) = cluster
         .node(leader)
-        .read(|state| (state.now(), state.open(opened.durable_file_id).and_then(statedb::Open::deadline)));
+        .read(|state| (state.now(), state.open(open.durable_file_id).and_then(statedb::Open::deadline)));
     assert_eq!(deadline, Some(now.after(timeout)));
 }
 
@@ -1078,7 +1065,7 @@ async fn a_command_that_is_too_long_is_refused_before_it_is_proposed() {
     let share = statedb::ShareName::new(&"x".repeat(COMMAND_LEN_MAX));
     let owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
     let origin = statedb::Origin { owner, sequence: 0, first_outstanding: 0 };
-    let command = Command::FromSmbServer { origin, request: statedb::Request::ServeShare(share) };
+    let command = Command::FromSmbServer { origin, request: statedb::Request::ReleaseShare(share) };
     for id in 1..=3 {
         let refused = within(async || {
             loop {
@@ -1258,7 +1245,7 @@ async fn child_that_proposes_until_it_fails() {
     // Long, so that few syncs fill even a slow disk.
     let share = statedb::ShareName::new(&"x".repeat(10_000));
     let origin = statedb::Origin { owner: owner(91), sequence: 0, first_outstanding: 0 };
-    let long = Command::FromSmbServer { origin, request: Request::ServeShare(share) };
+    let long = Command::FromSmbServer { origin, request: Request::ReleaseShare(share) };
     let propose = async {
         loop {
             let _ = node.propose(long.clone()).await;

@@ -1,17 +1,16 @@
-//! How an SMB server other than Samba uses the cluster: a client of its sidecar. Read it together with
-//! `proto/proto/handles.proto`, which describes the steps of such a server. The rest of the harness is not
-//! needed to understand or use it.
+//! The example of an SMB server other than Samba: the part that talks to the sidecar. Read it together with
+//! `docs/operating/grpc.md`. The rest of the harness is not needed to understand or use it.
 //!
 //! | event at the server | call |
 //! |---|---|
 //! | start; serve until [`SmbServer::stopped`] returns | [`SmbServer::attach`] |
-//! | CREATE | [`SmbServer::create`] |
-//! | CLOSE, LOCK, acknowledgement of a break, … | [`SmbServer::close`], [`SmbServer::lock`], … |
-//! | the cluster asks for a break, the end of an open, or the deletion of a file | [`SmbServer::watch`] |
-//! | a client is lost | [`SmbServer::end_session`] |
+//! | the first tree connect to a share | [`SmbServer::serve_share`] |
+//! | the end of the last one | [`SmbServer::release_share`] |
+//! | CREATE, CLOSE | [`SmbServer::grant`], [`SmbServer::close`] |
+//! | LOCK, a change of a lease, a request for resiliency | [`SmbServer::update`] |
+//! | a client is lost, and reconnects | [`SmbServer::disconnect`], [`SmbServer::reclaim`] |
 //!
-//! What concerns the file system or SMB on the wire is left out: finding the file, its sizes and times,
-//! volatile ids, channels and credits.
+//! What concerns the file system or SMB on the wire is left out, and so are the decisions about conflicts.
 //!
 //! # What must stay true
 //!
@@ -20,9 +19,7 @@
 //! - A lease that has ended is never continued, whatever arrives later.
 //! - Every queue is bounded, and every wait ends with the lease at the latest.
 
-mod notices;
-
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ffi::CString;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,13 +32,13 @@ use proto::WireError;
 use proto::convert::required;
 use proto::pb::handles::v1 as pb;
 use proto::pb::handles::v1::attach_event::Event as Heard;
-use proto::pb::handles::v1::handle_request::Request as Ask;
 use proto::pb::handles::v1::handle_response::Result as Said;
 use proto::pb::handles::v1::handle_service_client::HandleServiceClient;
+use proto::pb::handles::v1::list_share_response::Item;
 use proto::pb::smb::v1 as smb;
 use statedb::{
-    Create, DurableFileId, FileKey, Incarnation, Instance, LeaseId, LeaseState, Lock, NodeId,
-    OpenDescription, Opened, Operation, OplockLevel, Outcome, Owner, Request, SessionId, Sid,
+    Directory, DurableFileId, Incarnation, Instance, NodeId, Open, OpenDescription, Outcome, Owner, Reclaim,
+    Rejection, Request, ShareName, Timestamp, Update,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -50,33 +47,20 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
-pub use notices::{Notice, Notices, missed_break};
-
 /// Maximum number of unanswered requests. The sidecar does not read more from one server.
 const REQUESTS_MAX: usize = 4096;
 
-/// Pause between two attempts to reach a sidecar that is restarting.
+/// Pause between two attempts to reach a sidecar that is restarting, or to get a share.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SmbServerError {
     /// The cluster refused the request.
-    #[error("refused with {ntstatus:#010x}: {reason}")]
-    Rejected {
-        /// The status for the client.
-        ntstatus: u32,
-        /// The reason, for the log.
-        reason: String,
-    },
-    /// The file was to be deleted by a client that is disconnected. The server deletes it, reports that
-    /// (`Request::FileDeleted`), creates it again if the CreateDisposition allows that, and repeats the
-    /// request.
-    #[error("the file has to be deleted first")]
-    DeleteFirst(FileKey),
+    #[error("refused: {0}")]
+    Rejected(Rejection),
     /// The stream ended before the answer arrived, so the request may have been carried out. The server
-    /// disconnects the client and ends its session. The client reconnects, and reclaims its opens or replays
-    /// its CREATE.
+    /// serves the share again, and compares the listing with its own records.
     #[error("the sidecar was lost before it answered")]
     AnswerLost,
     /// This incarnation must not serve any more. The server disconnects all its clients. A new instance may
@@ -95,19 +79,21 @@ pub enum SmbServerError {
     /// This server could not decode the answer.
     #[error("the answer is malformed")]
     Wire(#[from] WireError),
-    /// The answer does not match the request.
-    #[error("this answer does not match the request: {0}")]
-    Unexpected(Outcome),
 }
 
-/// The result of a CREATE.
-#[derive(Clone, Debug)]
-pub struct Granted {
-    /// For the response to the client.
-    pub opened: Opened,
-    /// Describes an open that existed before. This server may not know it, and rebuilds its records from
-    /// this.
-    pub open: Option<OpenDescription>,
+impl From<Rejection> for SmbServerError {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
+    }
+}
+
+/// What the cluster knows of a share. The server rebuilds its own records from this.
+#[derive(Debug, Default)]
+pub struct ShareContents {
+    /// The orphans, and the opens of this server.
+    pub opens: BTreeMap<DurableFileId, Open>,
+    /// The files that a dead server should have deleted.
+    pub deletions: Vec<pb::Deletion>,
 }
 
 /// A server that is attached to its sidecar. All clones are the same server. When the last one is dropped,
@@ -122,20 +108,11 @@ pub struct SmbServer {
     _tasks: Arc<JoinSet<()>>,
 }
 
-/// A request on its way to the sidecar, with the channel for its first answer.
+/// A request on its way to the sidecar, with the channel for its answer.
 #[derive(Debug)]
 struct Asked {
     request: pb::HandleRequest,
-    reply: oneshot::Sender<Reply>,
-}
-
-/// An answer of the sidecar.
-#[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "nearly all are the large one")]
-enum Reply {
-    /// The request waits for a break. Its next answer comes through this channel.
-    Interim(oneshot::Receiver<Reply>),
-    Final(Said),
+    reply: oneshot::Sender<Said>,
 }
 
 impl SmbServer {
@@ -169,147 +146,113 @@ impl SmbServer {
         self.lease.clone().over().await
     }
 
-    /// A client opens a file or reclaims an open. If other clients have to acknowledge breaks first,
-    /// `interim` is called, which should send STATUS_PENDING. Dropping the future cancels the CREATE.
-    pub async fn create(&self, create: Create, interim: impl FnOnce()) -> Result<Granted, SmbServerError> {
-        let answer = self.ask(&Request::Create(Box::new(create)), interim).await?;
-        let open = answer.open.map(OpenDescription::try_from).transpose()?;
-        match required("FinalResponse", "outcome", answer.outcome)?.try_into()? {
-            Outcome::Opened(opened) => Ok(Granted { opened, open }),
-            Outcome::DeleteFirst { file } => Err(SmbServerError::DeleteFirst(file)),
-            outcome => Err(SmbServerError::Unexpected(outcome)),
+    /// Makes this server the one that serves a share. Call this before the first client gets its tree
+    /// connect. Waits for as long as another server has the share: that server may be dead, and not declared
+    /// down yet. Drop the future to give up.
+    pub async fn serve_share(&self, share: &ShareName) -> Result<ShareContents, SmbServerError> {
+        let directories = [Directory::new(&format!("/srv/{share}"))].into();
+        let serve = Request::ServeShareAt { share: share.clone(), directories };
+        loop {
+            match self.request(serve.clone()).await {
+                Ok(_) => return self.while_serving(self.list_share(share)).await,
+                Err(SmbServerError::Rejected(Rejection::ShareServedElsewhere { .. })) => {
+                    sleep(RETRY_AFTER).await;
+                }
+                Err(error) => return Err(error),
+            }
         }
     }
 
-    /// A client has closed an open.
+    async fn list_share(&self, share: &ShareName) -> Result<ShareContents, SmbServerError> {
+        let request =
+            pb::ListShareRequest { incarnation: self.owner.incarnation.0, share: share.to_string() };
+        let mut items =
+            HandleServiceClient::new(self.sidecar.clone()).list_share(request).await?.into_inner();
+        let mut contents = ShareContents::default();
+        while let Some(message) = items.message().await? {
+            match required("ListShareResponse", "item", message.item)? {
+                Item::Open(open) => {
+                    let open = Open::try_from(*open)?;
+                    contents.opens.insert(open.description.durable_file_id, open);
+                }
+                Item::Deletion(deletion) => contents.deletions.push(deletion),
+            }
+        }
+        Ok(contents)
+    }
+
+    /// The last client has left a share. Another server may have it now.
+    pub async fn release_share(&self, share: &ShareName) -> Result<(), SmbServerError> {
+        self.request(Request::ReleaseShare(share.clone())).await.map(drop)
+    }
+
+    /// Reports a new open. The client gets its response when this returns.
+    pub async fn grant(&self, open: &OpenDescription) -> Result<(), SmbServerError> {
+        self.request(Request::Grant(Box::new(open.clone()))).await.map(drop)
+    }
+
+    /// Reports changes of opens, or of their locks. The client gets its response when this returns.
+    pub async fn update(&self, update: impl Into<Update>) -> Result<(), SmbServerError> {
+        self.request(Request::Update(update.into())).await.map(drop)
+    }
+
+    /// An open has lost its connection. Returns whether its client can reclaim it.
+    pub async fn disconnect(&self, open: DurableFileId) -> Result<bool, SmbServerError> {
+        Ok(self.request(Request::Disconnect(open)).await? != Outcome::Closed)
+    }
+
+    /// Gives a disconnected open back to its client. The server has compared the client's request with the
+    /// open: the user, the CreateGuid, the ClientGuid, the lease key and the path.
+    pub async fn reclaim(&self, open: &Open) -> Result<(), SmbServerError> {
+        let OpenDescription { durable_file_id, create_guid, .. } = open.description;
+        let (_, now) = self.ask(Request::Claim(Reclaim { durable_file_id, create_guid })).await?;
+        // Here a real server opens the file, and compares it with `file_state`. If the file is missing or has
+        // changed, the server sends `RefuseClaim`.
+        let left = open.deadline().unwrap_or(now).since(now);
+        self.request(Request::GrantClaim { open: durable_file_id, left }).await.map(drop)
+    }
+
+    /// A client has closed an open, or the server has purged a disconnected one.
     pub async fn close(&self, open: DurableFileId) -> Result<(), SmbServerError> {
-        self.decide(Request::Close(open)).await.map(drop)
+        self.request(Request::Close(open)).await.map(drop)
     }
 
-    /// A client locks or unlocks ranges. Returns true for a repeated request that was carried out before.
-    pub async fn lock(&self, lock: Lock) -> Result<bool, SmbServerError> {
-        match self.decide(Request::Lock(lock)).await? {
-            Outcome::Locked { is_replay } => Ok(is_replay),
-            outcome => Err(SmbServerError::Unexpected(outcome)),
+    /// Sends any request. A rejection is an error.
+    pub async fn request(&self, request: Request) -> Result<Outcome, SmbServerError> {
+        Ok(self.ask(request).await?.0)
+    }
+
+    /// Returns the outcome of a request, and the cluster time.
+    async fn ask(&self, request: Request) -> Result<(Outcome, Timestamp), SmbServerError> {
+        let request = pb::HandleRequest {
+            incarnation: self.owner.incarnation.0,
+            request_id: self.next_request.fetch_add(1, Ordering::Relaxed),
+            request: Some((&request).into()),
+        };
+        let (reply, replied) = oneshot::channel();
+        let said = self.while_serving(async {
+            self.requests.send(Asked { request, reply }).await.map_err(|_| SmbServerError::Stopped)?;
+            replied.await.map_err(|_| SmbServerError::AnswerLost)
+        });
+        let answer = match said.await? {
+            Said::FinalResponse(answer) => answer,
+            refused => return Err(SmbServerError::Refused(format!("{refused:?}"))),
+        };
+        match required("FinalResponse", "outcome", answer.outcome)?.try_into()? {
+            Outcome::Rejected(rejection) => Err(rejection.into()),
+            outcome => Ok((outcome, Timestamp(answer.now_ms))),
         }
     }
 
-    /// A client writes. `write` does it, after others have given up what they cache. The client gets its
-    /// response when this returns. See [`SmbServer::create`] for `interim`. Other changes are reported in the
-    /// same two steps (`Operate` in `smb.proto`).
-    pub async fn write<T>(
+    /// Waits for an answer until the lease ends.
+    async fn while_serving<T>(
         &self,
-        open: DurableFileId,
-        interim: impl FnOnce(),
-        write: impl Future<Output = T>,
+        answer: impl Future<Output = Result<T, SmbServerError>>,
     ) -> Result<T, SmbServerError> {
-        let operate = Request::Operate { open, operation: Operation::Write };
-        self.ask(&operate, interim).await?;
-        let result = write.await;
-        // Another client may have begun to cache the old data before the write.
-        self.decide(operate).await?;
-        Ok(result)
-    }
-
-    /// A client has acknowledged the break of an oplock.
-    pub async fn ack_oplock_break(
-        &self,
-        open: DurableFileId,
-        level: OplockLevel,
-    ) -> Result<(), SmbServerError> {
-        self.decide(Request::AckOplockBreak { open, level }).await.map(drop)
-    }
-
-    /// A client has acknowledged the break of a lease.
-    pub async fn ack_lease_break(&self, lease: LeaseId, state: LeaseState) -> Result<(), SmbServerError> {
-        self.decide(Request::AckLeaseBreak { lease, state }).await.map(drop)
-    }
-
-    /// A client has logged off or lost its last connection. The outcome says which opens are disconnected and
-    /// which are closed.
-    pub async fn end_session(&self, session: SessionId) -> Result<Outcome, SmbServerError> {
-        self.decide(Request::EndSession(session)).await
-    }
-
-    /// A client has set up a session that replaces an earlier one, at any node. Call this before the client
-    /// gets the response. The outcome says which opens are disconnected and which are closed.
-    pub async fn replace_session(&self, previous: SessionId, user: Sid) -> Result<Outcome, SmbServerError> {
-        self.decide(Request::ReplaceSession { previous, user }).await
-    }
-
-    /// Subscribes to the events for this server that follow event `after`. `None`: starts with the present
-    /// state.
-    pub async fn watch(&self, after: Option<u64>) -> Result<Notices, SmbServerError> {
-        let lease = Some(self.lease.clone());
-        Notices::begin(self.sidecar.clone(), Some(self.owner.incarnation), after, lease).await
-    }
-
-    /// Sends any other request that never has to wait for a break.
-    pub async fn decide(&self, request: Request) -> Result<Outcome, SmbServerError> {
-        let answer = self.ask(&request, || {}).await?;
-        Ok(required("FinalResponse", "outcome", answer.outcome)?.try_into()?)
-    }
-
-    /// Sends a request, and waits for the answer until the lease ends.
-    async fn ask(
-        &self,
-        request: &Request,
-        interim: impl FnOnce(),
-    ) -> Result<pb::FinalResponse, SmbServerError> {
         tokio::select! {
             biased;
             _ = self.stopped() => Err(SmbServerError::Stopped),
-            answer = self.ask_and_wait(request, interim) => answer,
-        }
-    }
-
-    async fn ask_and_wait(
-        &self,
-        request: &Request,
-        interim: impl FnOnce(),
-    ) -> Result<pb::FinalResponse, SmbServerError> {
-        let (asked, reply) = self.asked(request.into());
-        let mut given_up = GivenUp { node: self, request_id: Some(asked.request.request_id) };
-        self.requests.send(asked).await.map_err(|_| SmbServerError::Stopped)?;
-        let mut reply = reply.await;
-        if let Ok(Reply::Interim(next)) = reply {
-            interim();
-            reply = next.await;
-        }
-        given_up.request_id = None;
-        match reply.map_err(|_| SmbServerError::AnswerLost)? {
-            Reply::Final(Said::FinalResponse(pb::FinalResponse { ntstatus, reason, .. }))
-                if ntstatus != 0 =>
-            {
-                Err(SmbServerError::Rejected { ntstatus, reason })
-            }
-            Reply::Final(Said::FinalResponse(answer)) => Ok(answer),
-            Reply::Final(Said::Refused(refused)) => Err(SmbServerError::Refused(refused.reason)),
-            _ => Err(SmbServerError::Unexpected(Outcome::BreakPending)),
-        }
-    }
-
-    fn asked(&self, request: Ask) -> (Asked, oneshot::Receiver<Reply>) {
-        let request_id = self.next_request.fetch_add(1, Ordering::Relaxed);
-        let incarnation = self.owner.incarnation.0;
-        let request = pb::HandleRequest { incarnation, request_id, request: Some(request) };
-        let (reply, replied) = oneshot::channel();
-        (Asked { request, reply }, replied)
-    }
-}
-
-/// Cancels the request with this number when it is dropped.
-struct GivenUp<'a> {
-    node: &'a SmbServer,
-    request_id: Option<u64>,
-}
-
-impl Drop for GivenUp<'_> {
-    fn drop(&mut self) {
-        if let Some(request_id) = self.request_id {
-            // If the queue is full, the request is decided after the break's timeout, and the open ends with
-            // its session.
-            let _ = self.node.requests.try_send(self.node.asked(Ask::Cancel(request_id)).0);
+            answer = answer => answer,
         }
     }
 }
@@ -319,7 +262,8 @@ async fn attach(
     sidecar: &Channel,
     instance: Instance,
 ) -> Result<(pb::Attached, Streaming<pb::AttachEvent>), SmbServerError> {
-    let request = pb::AttachRequest { instance: instance.0.to_vec(), arbiter: smb::Arbiter::Cluster.into() };
+    let request =
+        pb::AttachRequest { instance: instance.0.to_vec(), arbiter: smb::Arbiter::SmbServer.into() };
     let mut events = HandleServiceClient::new(sidecar.clone()).attach(request).await?.into_inner();
     match events.message().await?.and_then(|message| message.event) {
         Some(Heard::Attached(attached)) => Ok((attached, events)),
@@ -437,15 +381,8 @@ async fn converse(sidecar: Channel, mut asked: mpsc::Receiver<Asked>) {
                 response = responses.message() => {
                     let Ok(Some(pb::HandleResponse { request_id, result: Some(result) })) = response else { break };
                     let Some(caller) = waiting.remove(&request_id) else { continue };
-                    let reply = if let Said::Pending(_) = result {
-                        let (next, replied) = oneshot::channel();
-                        waiting.insert(request_id, next);
-                        Reply::Interim(replied)
-                    } else {
-                        Reply::Final(result)
-                    };
                     // The caller may have stopped waiting.
-                    let _ = caller.send(reply);
+                    let _ = caller.send(result);
                 }
             }
         }
