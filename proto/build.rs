@@ -38,13 +38,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         // The largest variants are boxed, so that the enums stay small.
         .boxed(".holdfast.handles.v1.ListShareResponse.item.open")
         .boxed(".holdfast.storage.v1.Record.record.open")
-        .boxed(".holdfast.storage.v1.Record.record.waiting")
         .boxed(".holdfast.storage.v1.Command.command.change_settings")
         .boxed(".holdfast.storage.v1.FromSmbServer.request.grant")
-        .boxed(".holdfast.storage.v1.FromSmbServer.request.create")
         .boxed(".holdfast.handles.v1.HandleRequest.request.grant")
-        .boxed(".holdfast.handles.v1.HandleRequest.request.create")
-        .boxed(".holdfast.events.v1.WatchResponse.response.open_now")
         .compile_fds(descriptors)?;
     Ok(())
 }

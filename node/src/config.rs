@@ -52,7 +52,7 @@ pub struct ClusterConfig {
     #[serde(default)]
     pub timing: WrittenTiming,
     /// The initial limits of a new cluster.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "LimitsConfig::without_retired_keys")]
     pub limits: LimitsConfig,
 }
 
@@ -222,7 +222,7 @@ impl ClusterConfig {
 
 #[cfg(test)]
 mod tests {
-    use statedb::{Limits, Millis};
+    use statedb::Limits;
 
     use super::*;
 
@@ -278,29 +278,12 @@ mod tests {
     #[test]
     fn limits_out_of_range_are_refused_with_their_range() {
         let problems = config(|config| {
-            config.cluster.limits = LimitsConfig {
-                state_bytes_max: 0,
-                user_bytes_max: 1,
-                waiting_max: 0,
-                locks_max: 32_769,
-                break_timeout_ms: 0,
-                persistent_oplock_break_timeout_ms: 600_001,
-                persistent_lease_break_timeout_ms: u64::MAX,
-                resiliency_timeout_max_ms: 86_400_001,
-            }
+            config.cluster.limits = LimitsConfig { state_bytes_max: 0, user_bytes_max: 1, locks_max: 32_769 }
         });
-        for expected in [
-            "state_bytes_max = 0: must be 1 to",
-            "waiting_max = 0: must be 1 to",
-            "locks_max = 32769: must be 1 to 32768",
-            " break_timeout_ms = 0: must be 1 to 600000",
-            "persistent_oplock_break_timeout_ms = 600001: must be",
-            "persistent_lease_break_timeout_ms = 18446744073709551615: must be",
-            "resiliency_timeout_max_ms = 86400001: must be 1 to 86400000",
-        ] {
+        for expected in ["state_bytes_max = 0: must be 1 to", "locks_max = 32769: must be 1 to 32768"] {
             assert!(problems.iter().any(|problem| problem.contains(expected)), "{expected}: {problems:?}");
         }
-        assert_eq!(problems.len(), 7);
+        assert_eq!(problems.len(), 2);
     }
 
     #[test]
@@ -313,21 +296,11 @@ mod tests {
             config.cluster.limits.into()
         };
         assert_eq!(limits(""), Limits::DEFAULT);
-        let text = "state_bytes_max = 1\nuser_bytes_max = 8\nwaiting_max = 2\nlocks_max = 3\nbreak_timeout_ms = 4\n\
-                    persistent_oplock_break_timeout_ms = 5\npersistent_lease_break_timeout_ms = 6\n\
-                    resiliency_timeout_max_ms = 7\n";
-        let expected = Limits {
-            state_bytes_max: 1,
-            user_bytes_max: 8,
-            waiting_max: 2,
-            locks_max: 3,
-            break_timeout: Millis(4),
-            persistent_oplock_break_timeout: Millis(5),
-            persistent_lease_break_timeout: Millis(6),
-            resiliency_timeout_max: Millis(7),
-            ..Limits::DEFAULT
-        };
+        let text = "state_bytes_max = 1\nuser_bytes_max = 8\nlocks_max = 3\n";
+        let expected = Limits { state_bytes_max: 1, user_bytes_max: 8, locks_max: 3, ..Limits::DEFAULT };
         assert_eq!(limits(text), expected);
+        let of_0_1_0 = format!("{text}waiting_max = 2\nbreak_timeout_ms = 4\n");
+        assert_eq!(limits(&of_0_1_0), expected, "retired keys are ignored");
     }
 
     #[test]

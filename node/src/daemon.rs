@@ -344,7 +344,7 @@ async fn serve_grpc(
     let process_nonce = rand::random();
     let peers = raft.server(Arc::clone(parts));
     let handles = HandleService::server(Arc::clone(raft), point.clone());
-    let events = EventService::server(Arc::clone(raft), point.clone());
+    let events = EventService::server(Arc::clone(raft), stop.clone());
     let ops = OpsService::new(Arc::clone(parts), process_nonce).server();
     let health = readiness::grpc(Arc::clone(parts), stop.clone()).await;
     // Every socket has the same services. The caller's role decides which calls are allowed.

@@ -21,6 +21,11 @@ use crate::WireError;
 
 pub use handles::{Attach, ReceivedRequest, final_response};
 
+/// What to do about the state of a gRPC server of release 0.1.0, which could let the cluster decide
+/// conflicts.
+const ABOUT_0_1_0: &str = "only release 0.1.0 can read the state of a gRPC server of that release: run \
+     0.1.0, or stop all nodes and form a new cluster with empty data directories, which loses all handles";
+
 /// Decodes a stored message.
 ///
 /// # Errors
@@ -32,7 +37,7 @@ pub fn decode_stored<M: Message + Default>(message: &'static str, bytes: &[u8]) 
     // fields would diverge from the other replicas.
     if decoded.encoded_len() != bytes.len() {
         let newer = "has fields that this release does not know; was it written by a newer one?";
-        return Err(WireError::invalid(message, "*", newer));
+        return Err(WireError::invalid(message, "*", format!("{newer} If not: {ABOUT_0_1_0}")));
     }
     Ok(decoded)
 }

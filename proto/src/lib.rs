@@ -10,7 +10,7 @@
 //!   peers cannot read.
 //! - Bytes that a release has written stay readable. `testdata` has samples, and a test decodes them.
 //! - Values that a checked type cannot have, or that SMB2 does not allow, are refused here: lengths of ids,
-//!   values of enumerations, the number of ranges in a LOCK. The receiver limits the size of whole messages.
+//!   and values of enumerations. The receiver limits the size of whole messages.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 

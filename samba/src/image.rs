@@ -473,9 +473,6 @@ impl OpenImage {
             share,
             path: self.path().into(),
             file: self.file(),
-            // smbd grants no durable handles on directories, and the known versions have no directory leases.
-            is_directory: false,
-            parent_directory: None,
             granted_access: self.entry.access_mask,
             share_access: self.entry.share_access,
             create_options: CreateOptions(if self.cookie().initial_delete_on_close {
@@ -484,8 +481,6 @@ impl OpenImage {
                 0
             }),
             create_action: self.create_action(),
-            // smbd handles replays itself.
-            is_replay_eligible: false,
             oplock: self.oplock(),
             oplock_state: if breaking { OplockState::Breaking } else { OplockState::Held },
             durability: if open.persistent {
@@ -530,13 +525,7 @@ impl OpenImage {
                     0 | 1 => (LeaseVersion::V1, LeaseEpoch::default()),
                     _ => (LeaseVersion::V2, lease.epoch),
                 };
-                Oplock::Lease(Lease {
-                    key: self.entry.lease_key,
-                    state: lease.current_state,
-                    epoch,
-                    version,
-                    parent: None,
-                })
+                Oplock::Lease(Lease { key: self.entry.lease_key, state: lease.current_state, epoch, version })
             }
             None => oplock_level(&self.entry).unwrap_or(Oplock::None),
         }

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
-use population::{Kind, Population};
+use population::Population;
 
 mod population;
 
@@ -20,14 +20,12 @@ const BATCH: u64 = 256;
 const IMAGE_LEN: usize = 1200;
 
 fn apply(criterion: &mut Criterion) {
-    for (name, kind) in [("create", Kind::Create), ("grant", Kind::Grant)] {
-        let mut group = criterion.benchmark_group(format!("apply/{name}"));
-        for opens in OPENS {
-            let mut population = Population::new(kind, opens, IMAGE_LEN);
-            group.bench_function(BenchmarkId::from_parameter(opens), |bencher| {
-                bencher.iter_custom(|iterations| apply_opens(&mut population, iterations));
-            });
-        }
+    let mut group = criterion.benchmark_group("apply/grant");
+    for opens in OPENS {
+        let mut population = Population::new(opens, IMAGE_LEN);
+        group.bench_function(BenchmarkId::from_parameter(opens), |bencher| {
+            bencher.iter_custom(|iterations| apply_opens(&mut population, iterations));
+        });
     }
 }
 

@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use population::{Kind, Population};
+use population::Population;
 use statedb::{Command, DurableFileId, Incarnation, LogId, Millis, NodeId, State};
 
 #[expect(dead_code, reason = "the other benchmark uses the rest")]
@@ -67,7 +67,7 @@ fn open(population: &mut Population, number: usize, steps: &mut Steps) {
 }
 
 fn main() {
-    let mut population = Population::empty(Kind::Grant, OPENS, IMAGE_LEN);
+    let mut population = Population::empty(OPENS, IMAGE_LEN);
     let mut steps = Steps::default();
     open(&mut population, OPENS - DEAD, &mut steps);
     population.use_node(NodeId(2));

@@ -1,4 +1,4 @@
-//! The memory that an open takes without its image, and the time to apply its CREATE and its CLOSE:
+//! The memory that an open takes without its image, and the time to apply its grant and its close:
 //! `cargo run --release -p holdfast-statedb --example memory [OPENS]`.
 
 #![expect(unsafe_code, reason = "an allocator is unsafe to implement")]
@@ -7,7 +7,7 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use population::{Kind, Population};
+use population::Population;
 
 #[path = "../benches/population/mod.rs"]
 mod population;
@@ -21,24 +21,19 @@ static ALLOCATOR: Counting = Counting { live: AtomicUsize::new(0) };
 #[expect(clippy::disallowed_methods, reason = "it measures time")]
 fn main() {
     let opens = std::env::args().nth(1).map_or(1_000_000, |opens| opens.parse().expect("a number of opens"));
-    for kind in [Kind::Create, Kind::Grant] {
-        let before = ALLOCATOR.live.load(Ordering::Relaxed);
-        let mut population = Population::new(kind, opens, 0);
-        let started = std::time::Instant::now();
-        for _ in 0..REPLACED {
-            let open = population.request_open();
-            population.apply(&open);
-            let close = population.request_close();
-            population.apply(&close);
-            population.forget_changes();
-        }
-        let (state, time) = (population.state, started.elapsed() / REPLACED);
-        let taken = ALLOCATOR.live.load(Ordering::Relaxed) - before;
-        println!(
-            "{opens} opens, {kind:?}: {} bytes each; {time:.1?} to open and close one",
-            taken / state.opens_len()
-        );
+    let before = ALLOCATOR.live.load(Ordering::Relaxed);
+    let mut population = Population::new(opens, 0);
+    let started = std::time::Instant::now();
+    for _ in 0..REPLACED {
+        let open = population.request_open();
+        population.apply(&open);
+        let close = population.request_close();
+        population.apply(&close);
+        population.forget_changes();
     }
+    let (state, time) = (population.state, started.elapsed() / REPLACED);
+    let taken = ALLOCATOR.live.load(Ordering::Relaxed) - before;
+    println!("{opens} opens: {} bytes each; {time:.1?} to open and close one", taken / state.opens_len());
 }
 
 /// The system's allocator, with a count of the allocated bytes.

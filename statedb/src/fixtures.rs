@@ -1,14 +1,13 @@
-//! Sample values for tests: a CREATE, and the open that it makes. Each test changes what matters to it.
+//! Sample values for tests: an open in its states. Each test changes what matters to it.
 
 use crate::{
-    AccessMask, Arbiter, Client, ClientGuid, Command, Create, CreateAction, CreateContexts, CreateGuid,
-    CreateOptions, Dialect, Durability, DurableFileId, DurableReconnectV2, DurableRequestV2, FileKey,
-    Incarnation, Instance, Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion, Limits, LogId, Millis,
-    NodeId, Open, OpenDescription, OpenState, Oplock, OplockState, Origin, Outcome, Owner, Request,
-    SessionId, Share, ShareAccess, ShareName, Sid, State, Timestamp, Timing,
+    AccessMask, Arbiter, ClientGuid, Command, CreateAction, CreateGuid, CreateOptions, Durability,
+    DurableFileId, FileKey, Incarnation, Instance, Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion,
+    Limits, LogId, Millis, NodeId, Open, OpenDescription, OpenState, Oplock, OplockState, Origin, Outcome,
+    Owner, Request, ShareAccess, ShareName, Sid, State, Timestamp, Timing,
 };
 
-/// The file of [`create`].
+/// The file of [`disconnected`].
 pub const FILE: FileKey = FileKey { device: 1, inode: 2, extid: 0 };
 /// The CreateGuid of v2 opens.
 pub const CREATE_GUID: CreateGuid = CreateGuid([7; 16]);
@@ -18,10 +17,8 @@ pub const ID: DurableFileId = DurableFileId(7);
 pub const DEADLINE: Timestamp = Timestamp(60_000);
 /// The owner of [`connected`].
 pub const OWNER: Owner = Owner { node: NodeId(1), incarnation: Incarnation(1) };
-/// The session of client 1.
-pub const SESSION: SessionId = SessionId(1);
 
-/// A lease state whose break other opens have to wait for.
+/// A lease state with read, write and handle caching.
 pub const RWH: u32 = LeaseState::READ | LeaseState::WRITE | LeaseState::HANDLE;
 
 /// The default timeouts.
@@ -34,72 +31,6 @@ pub const TIMING: Timing = Timing {
     node_down_after: Millis(600),
 };
 
-/// Client `client` opens [`FILE`] for reading and writing, in a session with the same number, and shares it.
-#[must_use]
-pub fn create(client: u8, requested: Oplock) -> Create {
-    Create {
-        durable_file_id: None,
-        client: Client {
-            client_guid: ClientGuid([client; 16]),
-            user: Sid("S-1-5-21-1-2-3-1000".into()),
-            session: SessionId(client.into()),
-            dialect: Dialect::Smb311,
-            persistent_handles: true,
-            may_read: true,
-            address: "192.0.2.7".into(),
-        },
-        share: Share {
-            name: ShareName::new("data"),
-            continuously_available: true,
-            // On a scale-out share no open gets write or handle caching, so no break would be needed.
-            scale_out: false,
-            ca_timeout: None,
-        },
-        path: "report.txt".into(),
-        file: FILE,
-        is_directory: false,
-        parent_directory: None,
-        granted_access: AccessMask(AccessMask::READ_DATA | AccessMask::WRITE_DATA),
-        share_access: ShareAccess(ShareAccess::READ | ShareAccess::WRITE | ShareAccess::DELETE),
-        create_options: CreateOptions::default(),
-        create_action: CreateAction::Opened,
-        requested,
-        contexts: CreateContexts::default(),
-        app_instance: None,
-        is_replay: false,
-        allocation_size: 0,
-        image: [].into(),
-    }
-}
-
-/// The CREATE of client 1, with durability contexts.
-#[must_use]
-pub fn create_with(requested: Oplock, contexts: CreateContexts) -> Create {
-    Create { contexts, ..create(1, requested) }
-}
-
-/// `DHnQ`.
-pub const DHNQ: CreateContexts = CreateContexts {
-    durable_request: true,
-    durable_reconnect: None,
-    durable_request_v2: None,
-    durable_reconnect_v2: None,
-};
-
-/// `DH2Q` with [`CREATE_GUID`].
-#[must_use]
-pub fn dh2q(timeout: u64, persistent: bool) -> CreateContexts {
-    let request = DurableRequestV2 { timeout: Millis(timeout), persistent, create_guid: CREATE_GUID };
-    CreateContexts { durable_request_v2: Some(request), ..CreateContexts::default() }
-}
-
-/// `DH2C` with [`CREATE_GUID`].
-#[must_use]
-pub fn dh2c(durable_file_id: DurableFileId, persistent: bool) -> CreateContexts {
-    let reconnect = DurableReconnectV2 { durable_file_id, create_guid: CREATE_GUID, persistent };
-    CreateContexts { durable_reconnect_v2: Some(reconnect), ..CreateContexts::default() }
-}
-
 /// A lease of version 2 in this state.
 #[must_use]
 pub fn lease(key: u8, state: u32) -> Oplock {
@@ -108,15 +39,7 @@ pub fn lease(key: u8, state: u32) -> Oplock {
         state: LeaseState(state),
         epoch: LeaseEpoch(0),
         version: LeaseVersion::V2,
-        parent: None,
     })
-}
-
-/// Every oplock and every lease state, with one key.
-#[must_use]
-pub fn every_oplock() -> Vec<Oplock> {
-    let oplocks = [Oplock::None, Oplock::LevelII, Oplock::Exclusive, Oplock::Batch];
-    oplocks.into_iter().chain((0..8).map(|state| lease(7, state))).collect()
 }
 
 /// An open of client 1: durable v2, a batch oplock, a timeout of one minute, and its own file.
@@ -131,8 +54,6 @@ pub fn description(id: u64) -> OpenDescription {
         share: ShareName::new("data"),
         path: "report.txt".into(),
         file: FileKey { device: 1, inode: 100 + id, extid: 0 },
-        is_directory: false,
-        parent_directory: None,
         granted_access: AccessMask(0x0012_019F),
         share_access: ShareAccess(7),
         create_options: CreateOptions(0),
@@ -146,14 +67,13 @@ pub fn description(id: u64) -> OpenDescription {
         delete_on_close: false,
         position: 0,
         allocation_size: 0,
-        is_replay_eligible: false,
         client_address: "192.0.2.7".into(),
         file_state: None,
         image: (*b"image").into(),
     }
 }
 
-/// The open of [`create`], after its client was disconnected.
+/// An open of [`FILE`] whose client is disconnected.
 #[must_use]
 pub fn disconnected(oplock: Oplock, durability: Durability) -> Open {
     let is_v2 = matches!(durability, Durability::DurableV2 | Durability::Persistent);
@@ -162,21 +82,20 @@ pub fn disconnected(oplock: Oplock, durability: Durability) -> Open {
         file: FILE,
         oplock,
         durability,
-        is_replay_eligible: is_v2,
         ..description(ID.0)
     };
     let state = OpenState::Disconnected { keeper: None, durable_open_scavenger_timeout: DEADLINE };
-    Open { description, arbiter: Arbiter::Cluster, state, opened_at: Timestamp(0) }
+    Open { description, arbiter: Arbiter::SmbServer, state, opened_at: Timestamp(0) }
 }
 
 /// The same open while its client is connected.
 #[must_use]
-pub fn connected(oplock: Oplock, durability: Durability, session: SessionId) -> Open {
-    let state = OpenState::Connected { owner: OWNER, session: Some(session) };
+pub fn connected(oplock: Oplock, durability: Durability) -> Open {
+    let state = OpenState::Connected { owner: OWNER };
     Open { state, ..disconnected(oplock, durability) }
 }
 
-/// A cluster with one SMB server, [`OWNER`], for which it decides.
+/// A cluster with one SMB server, [`OWNER`].
 #[derive(Debug)]
 pub struct OneServer {
     /// The state after the last command.
@@ -191,7 +110,7 @@ impl OneServer {
     pub fn new() -> Self {
         let mut server = Self { state: State::new(Limits::DEFAULT), next_sequence: 0 };
         let instance = Instance([1; 16]);
-        server.apply(&Command::RegisterNode { node: OWNER.node, instance, arbiter: Arbiter::Cluster });
+        server.apply(&Command::RegisterNode { node: OWNER.node, instance, arbiter: Arbiter::SmbServer });
         server
     }
 

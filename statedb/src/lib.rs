@@ -9,13 +9,10 @@
 //!
 //! # The arbiter
 //!
-//! An SMB server registers with an [`Arbiter`]: the party that resolves conflicts between opens.
+//! SMB servers decide who may open, cache and lock a file. They report the durable, resilient and persistent
+//! opens that they grant ([`Request`]). A server registers with an [`Arbiter`]: the party that resolves
+//! conflicts between opens.
 //!
-//! - *The cluster.* The server sends a [`Create`] before it opens a file, for every open, durable or not. The
-//!   cluster decides about share modes, oplocks, leases, byte-range locks, reconnects, replays and deletions,
-//!   by the rules of `SEMANTICS.md`. Several such servers can serve one share at the same time. [`Event`]s
-//!   tell them which oplocks and leases to break. A request that waits for a break is decided in the log
-//!   entry that ends the break.
 //! - *The server itself*, like a single Samba. The server reports its decisions. It does not know the opens
 //!   of other servers, so a share has one serving node at a time. If a reported open still contradicts an
 //!   open of another server, the cluster refuses it.
@@ -32,8 +29,9 @@
 //!     4         3 s   grant 1.1#4097 open=7 oplock=RWH    the client may now be told
 //!     5        10 s   node-down 1.1                       open 7 can be reclaimed until 70 s
 //!     6        10 s   serve-share 2.1#8192 share=data     node 2 serves the share now
-//!     7        11 s   reclaim 2.1#8193 open=7             node 2 owns the open
-//!     8        12 s   update 1.1#4098 open=7              refused: 1.1 was declared down
+//!     7        11 s   claim 2.1#8193 open=7               node 2 owns the open, and checks the file
+//!     8        11 s   grant-claim 2.1#8194 open=7         the client may now be told
+//!     9        12 s   update 1.1#4098 open=7              refused: 1.1 was declared down
 //! ```
 //!
 //! `testscripts/worked_log` runs it.
@@ -46,10 +44,6 @@
 //!   orphans before they affect any decision.
 //! - If a share has a serving node, each of its opens belongs to that node or is an orphan.
 //! - A disconnected open has a fixed deadline. After the deadline, the open cannot be reclaimed.
-//! - Opens that the cluster has arbitrated never exclude each other. While one of them caches writes, no
-//!   other open of the file caches anything.
-//! - A request waits only while a break that it needs is in progress. A break ends when it is acknowledged,
-//!   when it times out, or when its holder is gone.
 //! - Every orphan is reclaimable. For a durable open, this means handle caching and no break in progress.
 //! - Before an open or a share moves to another node, it has no owner or serving node for a moment.
 //! - A node's incarnation number never decreases. A superseded or dead incarnation is never up again.
@@ -60,12 +54,9 @@
 //!
 //! # What is left out
 //!
-//! - Sessions, connections, volatile ids and [`ChannelSequence`]s: they end with their node. An open contains
-//!   the id of its session, so that the session can be replaced through another node.
-//! - Non-durable opens of SMB servers that decide for themselves: no other server needs to know them.
-//! - The file system: names, sizes, times and data are the responsibility of the SMB server. The server finds
-//!   the file and checks the user's access before it asks the cluster.
-//! - Blocking byte-range locks: while a client waits for a lock, its SMB server retries the request.
+//! - Sessions, connections, volatile ids and requests in progress: they end with their node.
+//! - Opens that are not durable: no other server needs to know them.
+//! - The file system: names and data are the responsibility of the SMB server.
 
 #![cfg_attr(not(test), warn(clippy::missing_errors_doc, clippy::too_many_lines))]
 

@@ -4,12 +4,8 @@
 //! So nothing here reads a clock, draws a random number, reads a file or iterates a hash map. No type derives
 //! serialization, because the types may change at any time, but the stored format only with a release.
 //!
-//! This file has the tables and the dispatch. Data types (`open`, `command`, `outcome`, `create_request`, …)
-//! import no rules. The rules are `impl State` blocks:
-//!
-//! - those directly in `state/` apply to all SMB servers;
-//! - `reported` is for SMB servers that decide for themselves, like Samba, and report their decisions;
-//! - `decided` is for SMB servers that let the cluster decide. Samba does not use it.
+//! This file has the tables and the dispatch. Data types (`open`, `command`, `outcome`, …) import no rules.
+//! The rules are `impl State` blocks. Those for the reports of SMB servers begin in `reported`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,9 +16,7 @@ mod close;
 mod close_reason;
 mod cluster_version;
 mod command;
-mod create_request;
 mod databases;
-mod decided;
 mod delete_on_close;
 mod display;
 mod drain;
@@ -33,7 +27,6 @@ mod hook;
 mod ids;
 pub mod invariants;
 mod limits;
-mod lock_request;
 mod mode;
 mod node;
 mod open;
@@ -57,19 +50,12 @@ pub use byte_range_lock::ByteRangeLock;
 pub use close_reason::CloseReason;
 pub use cluster_version::ClusterVersion;
 pub use command::{
-    Command, LocksChange, Note, Observation, ObservationKind, Operation, Origin, Reclaim, Request, Silence,
-    Update,
-};
-pub use create_request::{
-    Client, Create, CreateContexts, Dialect, DurableReconnectV2, DurableRequestV2, Share,
+    Command, LocksChange, Observation, ObservationKind, Origin, Reclaim, Request, Silence, Update,
 };
 pub use databases::{
     DATABASE_BYTES_MAX, DatabaseChange, DatabaseCluster, DatabaseMember, Databases, RowKey, SealedRow,
     Transaction,
 };
-pub use decided::breaks::{Break, BreakTarget};
-pub use decided::channel_sequence::{ChannelSequence, CountedRequest, OutdatedRequest};
-pub use decided::waiting::{WaitingAction, WaitingRequest};
 pub use delete_on_close::{DeletePending, DeleteState};
 pub use event::{Event, EventKind, Subject};
 pub use file_state::{FileChanging, FileStamp, FileState, FileSynced};
@@ -77,18 +63,17 @@ pub use hash::fnv_1a;
 pub use hook::HookReport;
 pub use ids::{
     AppInstance, AppInstanceVersion, ClientGuid, CreateGuid, Directory, DurableFileId, FileKey, Incarnation,
-    Instance, LeaseId, LeaseKey, LogId, NodeId, Owner, SessionId, ShareName, Sid,
+    Instance, LeaseId, LeaseKey, LogId, NodeId, Owner, ShareName, Sid,
 };
 pub use limits::Limits;
-pub use lock_request::{Lock, LockElement, LockKind, LockSequence};
 pub use node::{Node, NodeState};
 pub use open::{
     AccessMask, CreateAction, CreateOptions, Durability, ImageDigest, Open, OpenDescription, OpenState,
     ShareAccess,
 };
 pub use open_table::{CopiedOpens, OpenCounts, Slot};
-pub use oplock::{Lease, LeaseEpoch, LeaseState, LeaseVersion, Oplock, OplockLevel, OplockState};
-pub use outcome::{DurableResponse, Opened, OpenedHow, Outcome};
+pub use oplock::{Lease, LeaseEpoch, LeaseState, LeaseVersion, Oplock, OplockState};
+pub use outcome::Outcome;
 pub use public_address::PublicAddress;
 pub use rejection::Rejection;
 pub use settings::{ChangeSettings, Mode, Settings, SettingsChange, Timing};
@@ -97,8 +82,6 @@ pub use snapshot::{Record, Snapshot, SnapshotError};
 pub use time::{Millis, Timestamp};
 pub use transition::{Loss, Transition, TransitionKind};
 
-use decided::breaks::BreakTable;
-use decided::waiting::WaitingTable;
 use open_table::OpenTable;
 
 /// What has changed since the last [`State::take_changes`], for updating a stored copy of the state.
@@ -110,10 +93,6 @@ pub struct Changes {
     pub nodes: BTreeSet<NodeId>,
     /// Shares that got or lost a serving node.
     pub shares: BTreeSet<ShareName>,
-    /// Breaks that began or ended.
-    pub breaks: BTreeSet<BreakTarget>,
-    /// Requests that began or stopped waiting, by log index.
-    pub waiting: BTreeSet<u64>,
     /// Files whose deletion was decided, became due or was done.
     pub deletes: BTreeSet<FileKey>,
     /// Public addresses whose owner has changed.
@@ -135,8 +114,6 @@ impl Changes {
             opens,
             nodes,
             shares,
-            breaks,
-            waiting,
             deletes,
             public_addresses,
             settings,
@@ -147,8 +124,6 @@ impl Changes {
         self.opens.extend(opens);
         self.nodes.extend(nodes);
         self.shares.extend(shares.iter().cloned());
-        self.breaks.extend(breaks);
-        self.waiting.extend(waiting);
         self.deletes.extend(deletes);
         self.public_addresses.extend(public_addresses.iter().cloned());
         self.settings |= settings;
@@ -174,8 +149,6 @@ pub struct State {
     /// The directories of the shares in use.
     directories: BTreeMap<ShareName, BTreeSet<Directory>>,
     opens: OpenTable,
-    breaks: BreakTable,
-    waiting: WaitingTable,
     deletes: BTreeMap<FileKey, DeletePending>,
     /// The bytes that `deletes` count against the budget.
     bytes_of_deletes: open_table::Usage,
@@ -189,9 +162,8 @@ pub struct State {
     transitions: Vec<Transition>,
     revoked: BTreeSet<FileKey>,
 
-    /// The files whose waiting requests are decided again at the end of the current command. Empty between
-    /// commands.
-    files_to_recheck: BTreeSet<FileKey>,
+    /// The files of which the current command has closed or disconnected an open. Empty between commands.
+    touched_files: BTreeSet<FileKey>,
 }
 
 impl PartialEq for State {
@@ -205,8 +177,6 @@ impl PartialEq for State {
             && self.shares == other.shares
             && self.directories == other.directories
             && self.opens == other.opens
-            && self.breaks == other.breaks
-            && self.waiting == other.waiting
             && self.deletes == other.deletes
             && self.bytes_of_deletes == other.bytes_of_deletes
             && self.public_addresses == other.public_addresses
@@ -231,8 +201,6 @@ impl State {
             shares: BTreeMap::new(),
             directories: BTreeMap::new(),
             opens: OpenTable::default(),
-            breaks: BreakTable::default(),
-            waiting: WaitingTable::default(),
             deletes: BTreeMap::new(),
             bytes_of_deletes: open_table::Usage::default(),
             public_addresses: BTreeMap::new(),
@@ -242,7 +210,7 @@ impl State {
             events: Vec::new(),
             transitions: Vec::new(),
             revoked: BTreeSet::new(),
-            files_to_recheck: BTreeSet::new(),
+            touched_files: BTreeSet::new(),
         }
     }
 
@@ -294,7 +262,7 @@ impl State {
             Command::MoveAddress { address, from, to } => Ok(self.move_address(address, *from, *to)),
             Command::FromSmbServer { origin, request } => self.respond(origin, request),
         };
-        self.decide_rechecked();
+        self.orphan_opens_of_touched_files();
         self.forget_dead_incarnations();
         decided.unwrap_or_else(Outcome::Rejected)
     }
@@ -320,8 +288,8 @@ impl State {
         }
         node.advance_window(origin, outstanding_max)?;
 
-        let outcome = self.decide(origin, request).unwrap_or_else(Outcome::Rejected);
-        self.report_reclaim(owner, request, &outcome);
+        let outcome = self.decide(owner, request).unwrap_or_else(Outcome::Rejected);
+        self.report_refused_claim(owner, request, &outcome);
 
         let node = self.live_node(owner).expect("a request does not fence its proposer");
         node.responses.insert(origin.sequence, outcome.clone());
@@ -329,31 +297,13 @@ impl State {
         Ok(outcome)
     }
 
-    fn decide(&mut self, origin: &Origin, request: &Request) -> Result<Outcome, Rejection> {
-        let Origin { owner, sequence, .. } = *origin;
-        if !request.is_for(self.arbiter_of(owner)) {
-            return Err(Rejection::WrongArbiter);
-        }
+    fn decide(&mut self, owner: Owner, request: &Request) -> Result<Outcome, Rejection> {
         self.orphan_affected_opens(request);
         match request {
-            Request::Create(create) => self.create(owner, sequence, create),
-            Request::Cancel { sequence } => Ok(self.cancel(owner, *sequence)),
-            Request::AckOplockBreak { open, level } => self.ack_oplock_break(owner, *open, *level),
-            Request::AckLeaseBreak { lease, state } => self.ack_lease_break(owner, *lease, *state),
-            Request::Lock(lock) => self.lock(owner, lock),
-            Request::Operate { open, operation } => self.operate(owner, sequence, *open, operation),
-            Request::Note(note) => self.note(owner, note),
-            Request::RequestResiliency { open, timeout, dialect } => {
-                self.request_resiliency(owner, *open, *timeout, *dialect)
-            }
-            Request::EndSession(session) => Ok(self.end_session(owner, *session)),
-            Request::ReplaceSession { previous, user } => Ok(self.replace_session(owner, *previous, user)),
-            Request::EndTreeConnect { session, share } => Ok(self.end_tree_connect(owner, *session, share)),
             Request::FileDeleted(file) => self.file_deleted(owner, *file),
             Request::Grant(description) => self.grant(owner, description),
             Request::Update(update) => self.update(owner, update),
             Request::Disconnect(open) => self.disconnect(owner, *open),
-            Request::Reclaim(reclaim) => self.reclaim(owner, reclaim),
             Request::Claim(claim) => self.claim(owner, claim),
             Request::GrantClaim { open, left } => self.grant_claim(owner, *open, *left),
             Request::RefuseClaim { open, reason } => self.refuse_claim(owner, *open, *reason),
@@ -368,24 +318,15 @@ impl State {
         }
     }
 
-    /// Emits an event that tells operators whether a reclaim has succeeded.
-    fn report_reclaim(&mut self, owner: Owner, request: &Request, outcome: &Outcome) {
-        let Some(open) = request.reclaims() else { return };
-        match outcome {
-            Outcome::Reclaimed if matches!(request, Request::Claim(_)) => {}
-            Outcome::Reclaimed => self.emit(None, EventKind::Reclaimed { open, owner }),
-            // A client may know a persistent open only by its CreateGuid.
-            Outcome::Opened(Opened { how: OpenedHow::Reconnected, durable_file_id: open, .. }) => {
-                self.emit(None, EventKind::Reclaimed { open: *open, owner });
-            }
-            // Emit no event: a restarted sidecar has lost the response to a successful reclaim, and has
-            // retried it.
-            Outcome::Rejected(Rejection::OpenConnected { owner: current, .. }) if *current == owner => {}
-            Outcome::Rejected(rejection) => {
-                self.emit(None, EventKind::ReclaimRefused { open, owner, rejection: rejection.clone() });
-            }
-            _ => {}
+    /// Emits an event that tells operators why a claim was refused.
+    fn report_refused_claim(&mut self, owner: Owner, request: &Request, outcome: &Outcome) {
+        let (Request::Claim(claim), Outcome::Rejected(rejection)) = (request, outcome) else { return };
+        // A restarted sidecar has lost the response to a successful claim, and has retried it.
+        if matches!(rejection, Rejection::OpenConnected { owner: current, .. } if *current == owner) {
+            return;
         }
+        let (open, rejection) = (claim.durable_file_id, rejection.clone());
+        self.emit(None, EventKind::ReclaimRefused { open, owner, rejection });
     }
 
     /// The newest applied entry.
@@ -491,45 +432,9 @@ impl State {
         self.opens.unsorted_in_share(share).map(|open| open.description.durable_file_id)
     }
 
-    /// The opens of a session, by id.
-    pub fn opens_of_session(&self, session: SessionId) -> impl Iterator<Item = &Open> {
-        self.opens.of_session(session)
-    }
-
-    /// The opens that a client made with a CreateGuid, by id.
-    pub fn opens_of_create_guid(
-        &self,
-        client_guid: ClientGuid,
-        create_guid: CreateGuid,
-    ) -> impl Iterator<Item = &Open> {
-        self.opens.of_create_guid(client_guid, create_guid)
-    }
-
     /// The opens of a lease, by id.
     pub fn opens_of_lease(&self, lease: LeaseId) -> impl Iterator<Item = &Open> {
         self.opens.of_lease(lease)
-    }
-
-    /// A break that is in progress.
-    #[must_use]
-    pub fn break_in_progress(&self, target: BreakTarget) -> Option<Break> {
-        self.breaks.get(target)
-    }
-
-    /// All breaks in progress.
-    pub fn breaks(&self) -> impl ExactSizeIterator<Item = (BreakTarget, Break)> {
-        self.breaks.iter()
-    }
-
-    /// A request that waits for breaks, by its log index.
-    #[must_use]
-    pub fn waiting_request(&self, index: u64) -> Option<&WaitingRequest> {
-        self.waiting.get(index)
-    }
-
-    /// All requests that wait for breaks, in the order of the log.
-    pub fn waiting_requests(&self) -> impl ExactSizeIterator<Item = &WaitingRequest> {
-        self.waiting.iter()
     }
 
     /// The delete-on-close opens of SMB servers that agree among themselves ([`Arbiter::SmbCluster`]), sorted
@@ -549,10 +454,10 @@ impl State {
         self.deletes.iter().map(|(file, pending)| (*file, pending))
     }
 
-    /// The earliest deadline of any disconnected open or break acknowledgement.
+    /// The earliest deadline of any disconnected open.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        [self.opens.next_deadline(), self.breaks.next_deadline()].into_iter().flatten().min()
+        self.opens.next_deadline()
     }
 
     /// The number that the next event will have.

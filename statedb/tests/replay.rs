@@ -4,8 +4,8 @@
 //! numbers, also if it was restored from a snapshot. A copy that applies the reported changes is complete.
 //! The answers to proposers are consistent with each other and with the protocol.
 //!
-//! Method: all kinds of commands, with so few objects that they interact: four nodes with all kinds of
-//! arbiters, three clients, three files in one directory, three shares. There are three replicas, and one of
+//! Method: all kinds of commands, with so few objects that they interact: four nodes with both kinds of
+//! arbiters, three clients, three files, three shares. There are three replicas, and one of
 //! them is restored at random points. The invariants are checked after every command. An independent
 //! reference checks the commands, answers and events.
 //!
@@ -25,31 +25,25 @@ use self::reference::Reference;
 use self::steps::{Proposers, Step, steps};
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
-use statedb::{Command, Limits, Millis, Outcome, Request, State, Timestamp};
+use statedb::{Limits, Millis, Outcome, State, Timestamp};
 
 use crate::common::{self, random};
 
 /// Small enough to be reached.
 const LIMITS: Limits = Limits {
-    state_bytes_max: 12_000,
+    state_bytes_max: 7_000,
     user_bytes_max: 24_000,
     open_bytes_max: 150,
     durable_open_timeout_max: Millis(5_000),
     shares_max: 2,
     outstanding_max: 8,
-    waiting_max: 2,
     locks_max: 3,
-    resiliency_timeout_max: Millis(2_000),
     opens_per_entry_max: 1,
-    break_timeout: Millis(500),
-    persistent_oplock_break_timeout: Millis(700),
-    persistent_lease_break_timeout: Millis(900),
+    ..Limits::DEFAULT
 };
 
-/// A refused command does not change the serving nodes and incarnations, and makes no open. A refused report
-/// of an SMB server that decides itself changes nothing. Other requests may have effects before they are
-/// refused: they cause breaks, and count as a use of an open.
-fn assert_refusal_changes_nothing(command: &Command, before: &State, after: &State) {
+/// A refused command does not change the serving nodes, incarnations and opens.
+fn assert_refusal_changes_nothing(before: &State, after: &State) {
     assert!(before.shares().eq(after.shares()), "a refused command changed a share");
     let nodes = |state: &State| {
         state.nodes().map(|(id, node)| (id, node.incarnation, node.state)).collect::<Vec<_>>()
@@ -57,18 +51,10 @@ fn assert_refusal_changes_nothing(command: &Command, before: &State, after: &Sta
     assert_eq!(nodes(before), nodes(after), "a refused command changed a node");
     let ids =
         |state: &State| state.opens().map(|open| open.description.durable_file_id).collect::<BTreeSet<_>>();
-    let waited = before.waiting_requests().count() > after.waiting_requests().count();
-    assert!(waited || ids(after).is_subset(&ids(before)), "a refused command made an open");
-    let is_report = matches!(
-        command,
-        Command::FromSmbServer {
-            request: Request::Grant(_) | Request::Update(_) | Request::Disconnect(_) | Request::Close(_),
-            ..
-        }
-    );
+    assert!(ids(after).is_subset(&ids(before)), "a refused command made an open");
     // The opens of a dead owner become orphans when their file is requested, whatever the answer is.
     let has_dead = before.dead_incarnations().next().is_some();
-    assert!(!is_report || has_dead || before.opens().eq(after.opens()), "a refused report changed an open");
+    assert!(has_dead || before.opens().eq(after.opens()), "a refused command changed an open");
 }
 
 /// The log of a failure: each command with its answer.
@@ -106,7 +92,7 @@ fn check(steps: Vec<Step>, log: &mut AppliedLog) {
         state.check_invariants();
         state.check_step_from(&before);
         if let Outcome::Rejected(_) = outcome {
-            assert_refusal_changes_nothing(&command, &before, state);
+            assert_refusal_changes_nothing(&before, state);
         }
         follower.follow(state, &changes);
         follower.assert_is_copy_of(state);
@@ -184,12 +170,7 @@ fn random_logs_reach_every_answer() {
     }
     let expected = [
         "ResponseEvicted",
-        "BreakAcknowledged",
-        "BreakPending",
-        "Cancelled",
         "Closed",
-        "ContextsExcludeEachOther",
-        "CreateGuidInUse",
         "CreateGuidMismatch",
         "DeletePending",
         "Disconnected",
@@ -198,40 +179,24 @@ fn random_logs_reach_every_answer() {
         "Fenced",
         "FileClosed",
         "Granted",
-        "HeldByPersistentOpen",
         "IdentityChanged",
-        "InvalidLockRequest",
-        "LeaseKeyInUse",
-        "LeaseNotBreaking",
-        "LeaseNotFound",
-        "LockNotGranted",
-        "Locked",
         "NodeDown",
         "NotOwner",
         "DeletionNotAssigned",
-        "NothingToReplay",
         "OpenConnected",
         "OpenNotFound",
         "OpenTooLarge",
-        "Opened",
-        "Proceed",
-        "RangeNotLocked",
         "Reclaimed",
         "Registered",
-        "ReplayMismatch",
-        "ResiliencyNotInDialect",
-        "ResiliencyTooLong",
-        "Resilient",
-        "SessionEnded",
         "ShareReleased",
         "ShareServed",
         "ShareServedElsewhere",
         "SharingViolation",
         "TimeoutTooLong",
         "ClusterOverBudget",
+        "TooManyLocks",
         "TooManyOutstanding",
         "Updated",
-        "WrongArbiter",
     ];
     let rare: Vec<_> =
         expected.iter().filter(|kind| reached.get(**kind).is_none_or(|times| *times < 20)).collect();

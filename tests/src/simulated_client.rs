@@ -47,7 +47,6 @@ impl SimulatedClient {
                 state: LeaseState(fixtures::RWH),
                 epoch: LeaseEpoch(1),
                 version: LeaseVersion::V2,
-                parent: None,
             }),
             durable_open_timeout: TIMEOUT,
             ..fixtures::description(id)

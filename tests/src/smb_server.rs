@@ -35,7 +35,6 @@ use proto::pb::handles::v1::attach_event::Event as Heard;
 use proto::pb::handles::v1::handle_response::Result as Said;
 use proto::pb::handles::v1::handle_service_client::HandleServiceClient;
 use proto::pb::handles::v1::list_share_response::Item;
-use proto::pb::smb::v1 as smb;
 use statedb::{
     Directory, DurableFileId, Incarnation, Instance, NodeId, Open, OpenDescription, Outcome, Owner, Reclaim,
     Rejection, Request, ShareName, Timestamp, Update,
@@ -262,8 +261,7 @@ async fn attach(
     sidecar: &Channel,
     instance: Instance,
 ) -> Result<(pb::Attached, Streaming<pb::AttachEvent>), SmbServerError> {
-    let request =
-        pb::AttachRequest { instance: instance.0.to_vec(), arbiter: smb::Arbiter::SmbServer.into() };
+    let request = pb::AttachRequest { instance: instance.0.to_vec() };
     let mut events = HandleServiceClient::new(sidecar.clone()).attach(request).await?.into_inner();
     match events.message().await?.and_then(|message| message.event) {
         Some(Heard::Attached(attached)) => Ok((attached, events)),

@@ -103,7 +103,7 @@ pub(super) fn text_of(registry: &Registry) -> String {
 
 /// The numbers of opens by durability and state.
 fn count(opens: &CopiedOpens) -> Family<[(&'static str, &'static str); 2], Gauge> {
-    const DURABILITIES: [&str; 5] = ["none", "durable-v1", "durable-v2", "resilient", "persistent"];
+    const DURABILITIES: [&str; 4] = ["durable-v1", "durable-v2", "resilient", "persistent"];
     const STATES: [&str; 3] = ["connected", "disconnected", "orphan"];
 
     // Alerts need every series to exist, even with a count of zero.
@@ -111,7 +111,6 @@ fn count(opens: &CopiedOpens) -> Family<[(&'static str, &'static str); 2], Gauge
     let mut counts: BTreeMap<_, i64> = series.map(|series| (series, 0)).collect();
     for open in opens.iter() {
         let durability = match open.description.durability {
-            Durability::NotDurable => "none",
             Durability::DurableV1 => "durable-v1",
             Durability::DurableV2 => "durable-v2",
             Durability::Resilient => "resilient",

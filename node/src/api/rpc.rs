@@ -3,7 +3,6 @@
 
 pub mod attach;
 mod authorize;
-mod delayed_reclaim;
 mod drain;
 pub mod events;
 pub mod handles;

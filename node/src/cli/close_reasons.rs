@@ -9,8 +9,6 @@ pub(super) fn close_reason(reason: events::CloseReason) -> Option<CloseReason> {
         events::CloseReason::Unspecified => return None,
         events::CloseReason::Expired => CloseReason::Expired,
         events::CloseReason::Purged => CloseReason::Purged,
-        events::CloseReason::AppInstanceReplaced => CloseReason::AppInstanceReplaced,
-        events::CloseReason::Reclaimed => CloseReason::Reclaimed,
         events::CloseReason::Operator => CloseReason::Operator,
         events::CloseReason::Dirty => CloseReason::Dirty,
         events::CloseReason::FileChanged => CloseReason::FileChanged,
@@ -35,8 +33,6 @@ pub(super) fn explained(reason: CloseReason) -> &'static str {
         CloseReason::Purged => {
             "its client was disconnected, and another client wanted the file, or no node could place it"
         }
-        CloseReason::AppInstanceReplaced => "a later instance of its application has opened the file",
-        CloseReason::Reclaimed => "its client has reclaimed it through another session",
         CloseReason::Operator => "an operator has closed it",
         CloseReason::Dirty => {
             "it was dirty: its smbd has died before acknowledged changes were on stable storage"

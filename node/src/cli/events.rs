@@ -6,7 +6,7 @@ use proto::pb::events::v1::WatchRequest;
 use proto::pb::events::v1::watch_response::Response as Told;
 use proto::pb::ops::v1::StatusRequest;
 use serde_json::json;
-use statedb::{CloseReason, Event, EventKind, HookReport, Timestamp};
+use statedb::{CloseReason, Event, EventKind, HookReport};
 use unicode_width::UnicodeWidthStr;
 
 use super::names;
@@ -42,7 +42,7 @@ pub(super) fn run(events: &Events) -> anyhow::Result<()> {
         if is_all(after_sequence.map_or(0, |seen| seen.saturating_add(1))) {
             return Ok(());
         }
-        let request = WatchRequest { after_sequence, incarnation: None };
+        let request = WatchRequest { after_sequence };
         let mut stream = node.answer(node.events().watch(request).await)?;
         loop {
             let message = if *follow {
@@ -70,7 +70,6 @@ pub(super) fn run(events: &Events) -> anyhow::Result<()> {
                     }
                     resync.next_sequence
                 }
-                Some(_) => continue,
                 None => anyhow::bail!("the sidecar at {} closed the event stream", node.address),
             };
             if is_all(next) {
@@ -87,7 +86,7 @@ pub(super) async fn newest_json(
     count: u64,
 ) -> anyhow::Result<Vec<serde_json::Value>> {
     let mut next = next_event.saturating_sub(count).max(1);
-    let request = WatchRequest { after_sequence: Some(next - 1), incarnation: None };
+    let request = WatchRequest { after_sequence: Some(next - 1) };
     let mut stream = node.answer(node.events().watch(request).await)?;
     let mut events = Vec::new();
     while next < next_event {
@@ -99,7 +98,6 @@ pub(super) async fn newest_json(
                 next = event.sequence.saturating_add(1);
             }
             Some(Told::Resync(resync)) => next = resync.next_sequence,
-            Some(_) => {}
             None => break,
         }
     }
@@ -124,20 +122,7 @@ fn line(event: &Event, unix_ms: u64, terminal: Option<usize>) -> String {
 
 /// Describes an event. Handles have the same ids as in `holdfast handles`.
 pub(super) fn sentence(event: &Event) -> String {
-    let awaited = |ack_until: &Option<Timestamp>| match ack_until {
-        Some(_) => ", which its client has to acknowledge",
-        None => "",
-    };
     match &event.kind {
-        EventKind::OplockBreak { open, to, ack_until } => {
-            format!("{open} loses its oplock: {to} is left{}", awaited(ack_until))
-        }
-        EventKind::LeaseBreak { from, to, ack_until, .. } => {
-            format!("a lease changes from {from} to {to}{}", awaited(ack_until))
-        }
-        EventKind::RequestFinished { outcome, .. } => {
-            format!("a request that has waited is decided: {outcome}")
-        }
         EventKind::Reclaimed { open, owner } => format!("{open} is reclaimed at {}", names::of(owner.node.0)),
         EventKind::ReclaimRefused { open, owner, rejection } => {
             format!("{open} is not given back at {}: {rejection}", names::of(owner.node.0))
@@ -145,12 +130,9 @@ pub(super) fn sentence(event: &Event) -> String {
         EventKind::OpenClosed { open, reason } => match reason {
             CloseReason::Expired => format!("{open} has expired"),
             CloseReason::Purged => format!("{open} is closed for another client"),
-            CloseReason::AppInstanceReplaced => format!("{open} is closed for a later application instance"),
-            CloseReason::Reclaimed => format!("{open} continues in another session"),
             CloseReason::Operator => format!("{open} is closed by an operator"),
             refusal => format!("{open} is lost: {}", super::close_reasons::explained(*refusal)),
         },
-        EventKind::SessionReplaced { session } => format!("session {session} is replaced by its client"),
         EventKind::DeleteFile { share, path, .. } => format!("a file is deleted: {share}/{path}"),
         EventKind::NodeUp { owner } => format!("{}: its SMB service is up", names::of(owner.node.0)),
         EventKind::NodeDown { owner, disconnected, closed, left } => {
@@ -203,23 +185,6 @@ fn owner(owner: statedb::Owner) -> serde_json::Value {
 /// The name of a kind of event, and its fields.
 fn kind_json(kind: &EventKind) -> (&'static str, serde_json::Value) {
     match kind {
-        EventKind::OplockBreak { open, to, ack_until } => (
-            "oplock-break",
-            json!({
-                "id": open.to_string(), "to": to.to_string(), "is_acknowledged": ack_until.is_some(),
-            }),
-        ),
-        EventKind::LeaseBreak { lease, from, to, epoch, version: _, ack_until } => (
-            "lease-break",
-            json!({
-                "client_guid": lease.client_guid.to_string(), "lease_key": lease.key.to_string(),
-                "from": from.to_string(), "to": to.to_string(), "epoch": epoch.0,
-                "is_acknowledged": ack_until.is_some(),
-            }),
-        ),
-        EventKind::RequestFinished { sequence, outcome } => {
-            ("request-finished", json!({ "sequence": sequence, "outcome": outcome.to_string() }))
-        }
         EventKind::Reclaimed { open, owner: by } => {
             ("reclaimed", json!({ "id": open.to_string(), "owner": owner(*by) }))
         }
@@ -229,9 +194,6 @@ fn kind_json(kind: &EventKind) -> (&'static str, serde_json::Value) {
         ),
         EventKind::OpenClosed { open, reason } => {
             ("open-closed", json!({ "id": open.to_string(), "reason": reason.to_string() }))
-        }
-        EventKind::SessionReplaced { session } => {
-            ("session-replaced", json!({ "session": session.to_string() }))
         }
         EventKind::DeleteFile { file, share, path } => (
             "delete-file",

@@ -262,7 +262,6 @@ fn open_json(open: &Open, clock: Clock, names: &UserNames) -> Value {
         "opened_at": rfc3339(clock.unix_ms(open.opened_at)),
         "state": state,
         "node_id": node,
-        "session": open.session().map(|session| session.to_string()),
         "reclaimable_for_ms": open.deadline().map(|deadline| deadline.since(clock.now).0),
         "durability": description.durability.to_string(),
         "durable_open_timeout_ms": description.durable_open_timeout.0,

@@ -74,8 +74,6 @@ pub(super) fn status_json(status: &StatusResponse) -> Value {
         "quorum_age_ms": status.quorum_age_ms,
         "opens": status.opens,
         "disconnected_opens": status.disconnected_opens,
-        "waiting_requests": status.waiting_requests,
-        "breaks_in_progress": status.breaks_in_progress,
         "deletes_pending": status.deletes_pending,
         "contradictions": status.contradictions,
         "conflicts_refused": status.conflicts_refused,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use statedb::{Limits, Millis};
 
 use crate::support::config::{is_host, is_host_and_port};
@@ -13,15 +13,8 @@ use crate::support::config::{is_host, is_host_and_port};
 /// records.
 const BYTES_MAX_MAX: u64 = 12 << 30;
 
-/// The upper limit of `waiting_max`. A million waiting CREATEs of 2 KiB each take 2 GiB.
-const WAITING_MAX_MAX: u64 = 1_000_000;
-
 /// The upper limit of `locks_max`. These locks take up to 0.9 MB of a log entry, whose limit is 1 MiB.
 const LOCKS_MAX_MAX: u64 = 32_768;
-
-/// The longest wait for the acknowledgement of a break. SMB clients wait for a response for a few minutes at
-/// most.
-const BREAK_TIMEOUT_MAX_MS: u64 = 10 * 60 * 1000;
 
 /// The largest `node_down_after_ms`. No service lease is longer.
 pub(crate) const NODE_DOWN_AFTER_MAX: Duration = Duration::from_secs(60);
@@ -90,8 +83,7 @@ pub struct TimingConfig {
     pub node_down_after_ms: u64,
 }
 
-/// Limits of the replicated state, and how long the cluster waits for clients. See [`Limits`]. These are the
-/// initial limits of a new cluster.
+/// Limits of the replicated state. See [`Limits`]. These are the initial limits of a new cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitsConfig {
@@ -99,18 +91,8 @@ pub struct LimitsConfig {
     pub state_bytes_max: u64,
     /// The budget in bytes for the opens of one user.
     pub user_bytes_max: u64,
-    /// How many CREATEs in the cluster may wait for a break.
-    pub waiting_max: u64,
     /// How many byte-range locks one open may have.
     pub locks_max: u64,
-    /// How long a client may take to acknowledge a break. After this time, the break counts as acknowledged.
-    pub break_timeout_ms: u64,
-    /// The break timeout for the oplock of a persistent open.
-    pub persistent_oplock_break_timeout_ms: u64,
-    /// The break timeout for the lease of a persistent open.
-    pub persistent_lease_break_timeout_ms: u64,
-    /// The longest timeout that a client may request for a resilient open.
-    pub resiliency_timeout_max_ms: u64,
 }
 
 impl Peer {
@@ -254,21 +236,32 @@ impl Default for LimitsConfig {
 }
 
 impl LimitsConfig {
+    /// Reads the table. Keys of release 0.1.0 that have no effect any more must not keep an upgraded node
+    /// from starting, so they only cause a warning.
+    pub(crate) fn without_retired_keys<'de, D: Deserializer<'de>>(table: D) -> Result<Self, D::Error> {
+        let mut table = toml::Table::deserialize(table)?;
+        for key in [
+            "waiting_max",
+            "break_timeout_ms",
+            "persistent_oplock_break_timeout_ms",
+            "persistent_lease_break_timeout_ms",
+            "resiliency_timeout_max_ms",
+        ] {
+            if table.remove(key).is_some() {
+                // The log is not set up before the configuration is read.
+                eprintln!("holdfast: [cluster.limits] {key} has no effect any more; remove it from the file");
+            }
+        }
+        table.try_into().map_err(serde::de::Error::custom)
+    }
+
     /// Appends one message for each invalid value.
     pub(crate) fn problems(&self, problems: &mut Vec<String>) {
         let memory = "no node has the memory for more";
-        let breaks = (BREAK_TIMEOUT_MAX_MS, "waiting clients would give up");
-        let durable =
-            (Limits::DEFAULT.durable_open_timeout_max.0, "no open outlives its connection for longer");
         for (name, value, (max, why)) in [
             ("state_bytes_max", self.state_bytes_max, (BYTES_MAX_MAX, memory)),
             ("user_bytes_max", self.user_bytes_max, (BYTES_MAX_MAX, memory)),
-            ("waiting_max", self.waiting_max, (WAITING_MAX_MAX, memory)),
             ("locks_max", self.locks_max, (LOCKS_MAX_MAX, "more would not fit into a message between nodes")),
-            ("break_timeout_ms", self.break_timeout_ms, breaks),
-            ("persistent_oplock_break_timeout_ms", self.persistent_oplock_break_timeout_ms, breaks),
-            ("persistent_lease_break_timeout_ms", self.persistent_lease_break_timeout_ms, breaks),
-            ("resiliency_timeout_max_ms", self.resiliency_timeout_max_ms, durable),
         ] {
             if !(1..=max).contains(&value) {
                 problems.push(format!("[cluster.limits] {name} = {value}: must be 1 to {max}; {why}"));
@@ -381,12 +374,7 @@ impl From<LimitsConfig> for Limits {
         Self {
             state_bytes_max: limits.state_bytes_max,
             user_bytes_max: limits.user_bytes_max,
-            waiting_max: limits.waiting_max,
             locks_max: limits.locks_max,
-            break_timeout: Millis(limits.break_timeout_ms),
-            persistent_oplock_break_timeout: Millis(limits.persistent_oplock_break_timeout_ms),
-            persistent_lease_break_timeout: Millis(limits.persistent_lease_break_timeout_ms),
-            resiliency_timeout_max: Millis(limits.resiliency_timeout_max_ms),
             ..Self::DEFAULT
         }
     }
@@ -397,12 +385,7 @@ impl From<Limits> for LimitsConfig {
         Self {
             state_bytes_max: limits.state_bytes_max,
             user_bytes_max: limits.user_bytes_max,
-            waiting_max: limits.waiting_max,
             locks_max: limits.locks_max,
-            break_timeout_ms: limits.break_timeout.0,
-            persistent_oplock_break_timeout_ms: limits.persistent_oplock_break_timeout.0,
-            persistent_lease_break_timeout_ms: limits.persistent_lease_break_timeout.0,
-            resiliency_timeout_max_ms: limits.resiliency_timeout_max.0,
         }
     }
 }

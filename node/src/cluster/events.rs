@@ -2,7 +2,7 @@
 //!
 //! Every replica gives the same events the same numbers (see [`statedb::Event`]). So a listener can continue
 //! at another node without missing or repeating an event. If events that it has not read were dropped, it
-//! gets [`Missed`], and must read the current state instead.
+//! gets [`Missed`].
 //!
 //! # What must stay true
 //!
@@ -20,8 +20,7 @@ use statedb::{Event, EventKind};
 use tokio::sync::watch;
 use tracing::{error, warn};
 
-/// How many events are kept: enough for one minute at a thousand breaks a second. A listener that was
-/// disconnected for longer reads the state instead.
+/// How many events are kept: enough for one minute at a thousand reclaims a second.
 const EVENTS_MAX: usize = 65_536;
 
 /// How many bytes the kept events may take together. Only events with the path of a file to delete are long:
@@ -72,9 +71,9 @@ pub struct AnomalyCounts {
     pub contradictions: u64,
 }
 
-/// The requested events are not in this node's ring. The listener must read the current state instead.
+/// The requested events are not in this node's ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this node does not retain events before {first}: read the current state instead")]
+#[error("this node does not retain events before {first}")]
 pub struct Missed {
     /// The first event that is kept.
     pub first: u64,
@@ -242,7 +241,7 @@ impl Subscription {
         self.position
     }
 
-    /// Continues at another event. After [`Missed`], read the state and pass the number of its next event.
+    /// Continues at another event. After [`Missed`], pass the number of the first kept event.
     pub fn continue_at(&mut self, position: u64) {
         self.position = position;
     }
@@ -267,7 +266,7 @@ impl Subscription {
 mod tests {
     use std::time::Duration;
 
-    use statedb::{DurableFileId, FileKey, SessionId, ShareName, Timestamp};
+    use statedb::{CloseReason, DurableFileId, FileKey, ShareName, Timestamp};
     use tokio::time::timeout;
 
     use super::*;
@@ -276,7 +275,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     fn event(sequence: u64) -> Event {
-        let kind = EventKind::SessionReplaced { session: SessionId(sequence) };
+        let kind = EventKind::OpenClosed { open: DurableFileId(sequence), reason: CloseReason::Expired };
         Event { sequence, to: None, kind, at: Timestamp(sequence), subject: None }
     }
 
@@ -392,7 +391,7 @@ mod tests {
         let kinds = [
             EventKind::ConflictRefused { open, with, holder: None },
             EventKind::Contradiction { open, with },
-            EventKind::SessionReplaced { session: SessionId(1) },
+            event(1).kind,
             EventKind::Contradiction { open, with },
         ];
         let event = |(sequence, kind)| Event { sequence, to: None, kind, at: Timestamp(0), subject: None };

@@ -71,8 +71,8 @@ async fn commit_due_work(raft: &RaftNode) -> Option<Duration> {
                 disconnected += more.len();
                 closed += gone.len();
             }
-            Ok((_, Outcome::Expired { closed, breaks_ended })) => {
-                info!(closed = closed.len(), breaks_ended, "expired opens and breaks");
+            Ok((_, Outcome::Expired { closed })) => {
+                info!(closed = closed.len(), "expired opens");
             }
             Ok(_) => {}
             Err(error) => {

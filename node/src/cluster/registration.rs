@@ -50,7 +50,7 @@ pub async fn register(
     raft.applied_through(log_id.index).await;
     let owner = Owner { node, incarnation };
     let ended = CancellationToken::new();
-    let proposer = Proposer::start(Arc::clone(raft), owner, first_sequence, ended.clone());
+    let proposer = Proposer::new(Arc::clone(raft), owner, first_sequence, ended.clone());
     Some(Registered { owner, proposer, ended })
 }
 

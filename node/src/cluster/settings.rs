@@ -38,7 +38,7 @@ impl Values {
         }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 15] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 10] {
         let Self { timing, limits, observe } = self;
         [
             ("observe", observe),
@@ -50,12 +50,7 @@ impl Values {
             ("node_down_after_ms", &mut timing.node_down_after_ms),
             ("state_bytes_max", &mut limits.state_bytes_max),
             ("user_bytes_max", &mut limits.user_bytes_max),
-            ("waiting_max", &mut limits.waiting_max),
             ("locks_max", &mut limits.locks_max),
-            ("break_timeout_ms", &mut limits.break_timeout_ms),
-            ("persistent_oplock_break_timeout_ms", &mut limits.persistent_oplock_break_timeout_ms),
-            ("persistent_lease_break_timeout_ms", &mut limits.persistent_lease_break_timeout_ms),
-            ("resiliency_timeout_max_ms", &mut limits.resiliency_timeout_max_ms),
         ]
     }
 

@@ -10,7 +10,8 @@
 //!   it: if they stopped, every client would lose its opens.
 //!
 //! The digest covers the stored form of the records. A field that an older release does not know is omitted
-//! while it has its default value. So nodes of two releases compute the same digest.
+//! while it has its default value. So nodes of two releases compute the same digest. For the same reason, a
+//! stored field that an older release sets must stay, even if no rule reads it any more.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -183,7 +184,36 @@ fn differs(data_dir: &Path, place: String) -> StoreError {
 
 #[cfg(test)]
 mod tests {
+    use proto::pb::smb::v1 as smb;
+    use statedb::{Command, Limits, LogId, State, Timestamp};
+
     use super::*;
+
+    /// During an upgrade, both releases apply the same log, send each other commands, outcomes and snapshots,
+    /// and compare their digests. The file has random commands of the kinds that Samba's nodes propose, also
+    /// with settings that are not the defaults. Each `ProposedCommand` is followed by its `Outcome`, and by
+    /// the digest after it in 8 bytes. Release 0.1.0 has computed and encoded all of them.
+    #[test]
+    fn a_log_of_release_0_1_0_gives_the_same_outcomes_and_digests() {
+        let file = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../proto/testdata/release-0.1.0.log"));
+        let file = file.expect("the file is committed");
+        let mut log = file.as_slice();
+        let (mut state, mut index) = (State::new(Limits::DEFAULT), 0);
+        while !log.is_empty() {
+            let proposed = pb::ProposedCommand::decode_length_delimited(&mut log).expect("a command");
+            let expected = smb::Outcome::decode_length_delimited(&mut log).expect("an outcome");
+            let (sum, rest) = log.split_first_chunk().expect("a digest");
+            let stored = proposed.command.expect("a command");
+            let command = Command::try_from(stored.clone()).expect("this release knows it");
+            assert_eq!(pb::Command::from(&command), stored, "entry {index}");
+            let outcome = state.apply(LogId { term: 1, index }, Timestamp(proposed.proposed_at_ms), &command);
+            assert_eq!(smb::Outcome::from(&outcome), expected, "entry {index}: {command}");
+            let digest = StateDigest::of(index, &state.snapshot());
+            assert_eq!(digest.sum, u64::from_le_bytes(*sum), "entry {index}: {command}");
+            (log, index) = (rest, index + 1);
+        }
+        assert!(index >= 1000, "the log has only {index} entries");
+    }
 
     /// Compares the states of node 1 and of its peers, of which some have no digest of this entry yet.
     fn compare<const PEERS: usize>(own: u64, peers: [Option<u64>; PEERS]) -> Comparison {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use statedb::{CloseReason, Command, Loss, Millis, NodeId, Outcome, Transition, TransitionKind};
+use statedb::{CloseReason, Command, Loss, Millis, NodeId, Outcome, Request, Transition, TransitionKind};
 
 use crate::support::metrics::counters;
 
@@ -78,7 +78,7 @@ impl Reclaims {
             }
             TransitionKind::Closed { reason: Some(reason), loss: Loss::Client } => match reason {
                 CloseReason::Expired => _ = self.expired.inc(),
-                CloseReason::Purged | CloseReason::AppInstanceReplaced => _ = self.purged.inc(),
+                CloseReason::Purged => _ = self.purged.inc(),
                 // Refusals are counted with their failovers.
                 _ => {}
             },
@@ -92,7 +92,7 @@ impl Reclaims {
     /// Counts a refused attempt to reclaim an open. Does nothing for any other command or outcome.
     pub(super) fn add_refused(&self, command: &Command, outcome: &Outcome) {
         let Command::FromSmbServer { request, .. } = command else { return };
-        if request.reclaims().is_some() && matches!(outcome, Outcome::Rejected(_)) {
+        if matches!(request, Request::Claim(_)) && matches!(outcome, Outcome::Rejected(_)) {
             self.refused.inc();
         }
     }
@@ -115,7 +115,7 @@ mod tests {
             TransitionKind::Reclaimed { by, left: Millis(59_000) },
             TransitionKind::Closed { reason: Some(CloseReason::Expired), loss: Loss::Client },
             TransitionKind::Closed { reason: Some(CloseReason::Purged), loss: Loss::Client },
-            TransitionKind::Closed { reason: Some(CloseReason::AppInstanceReplaced), loss: Loss::Nothing },
+            TransitionKind::Closed { reason: Some(CloseReason::Purged), loss: Loss::Nothing },
             TransitionKind::Closed { reason: None, loss: Loss::Client },
         ] {
             let subject = Subject::from(&fixtures::description(1));
@@ -133,12 +133,11 @@ mod tests {
     }
 
     #[test]
-    fn refused_claims_and_reclaims_are_counted_and_no_other_refusal() {
+    fn refused_claims_are_counted_and_no_other_refusal() {
         let reclaim = Reclaim { durable_file_id: fixtures::ID, create_guid: fixtures::CREATE_GUID };
         let refusal = Outcome::Rejected(Rejection::OpenNotFound(fixtures::ID));
         for (request, outcome, count) in [
             (Request::Claim(reclaim), &refusal, 1),
-            (Request::Reclaim(reclaim), &refusal, 1),
             (Request::Claim(reclaim), &Outcome::Updated, 0),
             (Request::Close(fixtures::ID), &refusal, 0),
         ] {

@@ -164,7 +164,6 @@ impl Client {
                 state: held.caching,
                 epoch: LeaseEpoch(held.epoch),
                 version: LeaseVersion::V2,
-                parent: None,
             }),
             durability: if is_persistent { Durability::Persistent } else { Durability::DurableV2 },
             durable_open_timeout: TIMEOUT,

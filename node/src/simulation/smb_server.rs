@@ -8,9 +8,9 @@ use futures::StreamExt;
 use proto::pb::handles::v1::AttachEvent;
 use proto::pb::handles::v1::attach_event::Event;
 use statedb::{
-    Arbiter, ByteRangeLock, Directory, FileChanging, FileStamp, FileSynced, Incarnation, Instance, Lease,
-    LeaseEpoch, LeaseState, LocksChange, LogId, Open, OpenDescription, Oplock, Outcome, Owner, Reclaim,
-    Request, ShareName,
+    ByteRangeLock, Directory, FileChanging, FileStamp, FileSynced, Incarnation, Instance, Lease, LeaseEpoch,
+    LeaseState, LocksChange, LogId, Open, OpenDescription, Oplock, Outcome, Owner, Reclaim, Request,
+    ShareName,
 };
 use tokio::sync::mpsc;
 use tokio::time::Duration;
@@ -98,7 +98,7 @@ pub(super) async fn run(
         // No two servers start at the same moment on one node.
         let started_at = u128::from(LeaseInstant::now().as_ns());
         let instance = Instance((started_at << 8 | u128::from(node.0)).to_be_bytes());
-        if let Ok(events) = point.attach(instance, Arbiter::SmbServer, None) {
+        if let Ok(events) = point.attach(instance, None) {
             serve(&raft, &point, events, &shared, &mut asked).await;
             *shared.serving.lock().expect("no holder of this lock can panic") = None;
         }

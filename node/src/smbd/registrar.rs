@@ -14,7 +14,7 @@ use std::time::Duration;
 use frame::NodeSlot;
 use proto::pb::ops::v1::{Cost, Finding};
 use samba::config::ConfigError;
-use statedb::{Arbiter, Instance, NodeState, Owner};
+use statedb::{Instance, NodeState, Owner};
 use tokio::sync::{Mutex, watch};
 use tracing::{debug, error, info, warn};
 
@@ -276,9 +276,7 @@ impl Registrar {
         let other = replica.read(|state| {
             let mut others =
                 state.nodes().filter(|(id, it)| *id != replica.id() && it.state == NodeState::Up);
-            others
-                .find(|(_, it)| ![topology.arbiter(), Arbiter::Cluster].contains(&it.arbiter))
-                .map(|(id, _)| id)
+            others.find(|(_, it)| it.arbiter != topology.arbiter()).map(|(id, _)| id)
         });
         if let Some(node) = other {
             return Err(Refusal::MixedClustering(node));

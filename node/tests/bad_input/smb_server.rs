@@ -9,7 +9,6 @@ use proto::pb::handles::v1 as pb;
 use proto::pb::handles::v1::handle_request::Request;
 use proto::pb::handles::v1::handle_response::Result as Said;
 use proto::pb::handles::v1::handle_service_client::HandleServiceClient;
-use proto::pb::smb::v1 as smb;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 
@@ -17,7 +16,7 @@ use crate::hostile_peers::{Lonely, assert_refused};
 use crate::sidecar::{Sidecar, Site, TIMEOUT, assert_says, refused};
 
 pub(crate) fn attach(start: u8) -> pb::AttachRequest {
-    pb::AttachRequest { instance: vec![start; 16], arbiter: smb::Arbiter::SmbServer.into() }
+    pb::AttachRequest { instance: vec![start; 16] }
 }
 
 /// Attaches, and returns the incarnation and the stream that keeps the server attached.

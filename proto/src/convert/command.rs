@@ -116,10 +116,11 @@ messages! {
 /// Implements the conversions of `Limits`. No limit can be 0, so a 0 means that the data predate the limit.
 /// The default applies then.
 macro_rules! limits {
-    ($($field:ident = $pb_field:ident),+) => {
+    ($($field:ident = $pb_field:ident),+; $($retired:ident),+) => {
         impl From<&Limits> for pb::Limits {
             fn from(limits: &Limits) -> Self {
-                Self { opens_max: 0, $($pb_field: limits.$field.encode()),+ }
+                let [$($retired),+] = limits.retired;
+                Self { opens_max: 0, $($pb_field: limits.$field.encode(),)+ $($retired),+ }
             }
         }
 
@@ -133,7 +134,8 @@ macro_rules! limits {
                     $($field: Field::decode(
                         or(limits.$pb_field, default.$pb_field),
                         ("Limits", stringify!($pb_field)),
-                    )?),+
+                    )?,)+
+                    retired: [$(or(limits.$retired, default.$retired)),+],
                 })
             }
         }
@@ -146,12 +148,8 @@ limits! {
     durable_open_timeout_max = durable_open_timeout_max_ms,
     shares_max = shares_max,
     outstanding_max = outstanding_max,
-    waiting_max = waiting_max,
     locks_max = locks_max,
-    opens_per_entry_max = opens_per_entry_max,
-    resiliency_timeout_max = resiliency_timeout_max_ms,
-    break_timeout = break_timeout_ms,
-    persistent_oplock_break_timeout = persistent_oplock_break_timeout_ms,
-    persistent_lease_break_timeout = persistent_lease_break_timeout_ms
+    opens_per_entry_max = opens_per_entry_max;
+    retired_6, retired_8, retired_9, retired_10, retired_11
 }
 message_fields!(Limits = pb::Limits);

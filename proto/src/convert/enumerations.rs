@@ -1,10 +1,8 @@
 //! Conversions of enumerations without data, with one table for each.
 
-use statedb::{
-    Arbiter, CloseReason, CreateAction, Dialect, Durability, LeaseVersion, LockKind, OpenedHow, OplockLevel,
-    OplockState,
-};
+use statedb::{Arbiter, CloseReason, CreateAction, Durability, LeaseVersion, OplockState};
 
+use super::ABOUT_0_1_0;
 use super::field::*;
 use crate::pb::events::v1 as events;
 use crate::pb::smb::v1 as pb;
@@ -44,24 +42,35 @@ macro_rules! enumerations {
 }
 
 enumerations! {
-    // Data without an arbiter predate this field. At that time, all SMB servers decided conflicts themselves.
-    Arbiter or SmbServer = pb::Arbiter { Cluster, SmbServer, SmbCluster }
     CloseReason = events::CloseReason {
-        Expired, Purged, AppInstanceReplaced, Reclaimed, Operator, Dirty, FileChanged, FileRolledBack,
+        Expired, Purged, Operator, Dirty, FileChanged, FileRolledBack,
         FileMissing, OtherDevice, OtherSharePath, SeveralOpens, SambaRefused, UserBudget, ClusterBudget,
         TooLarge, DiskFull, NotReplicated
     }
     CreateAction or Opened = pb::CreateAction { Superseded, Opened, Created, Overwritten }
-    Dialect = pb::Dialect { Smb202, Smb302, Smb311; Smb210 = Smb21, Smb300 = Smb30 }
-    Durability = pb::Durability { NotDurable, Resilient, Persistent; DurableV1 = V1, DurableV2 = V2 }
+    Durability = pb::Durability { Resilient, Persistent; DurableV1 = V1, DurableV2 = V2 }
     LeaseVersion = pb::LeaseVersion { V1, V2 }
-    LockKind = pb::LockKind { Shared, Exclusive, Unlock }
-    OpenedHow = pb::OpenedHow { Created, Replayed, Reconnected }
-    OplockLevel = pb::OplockLevel { None, Exclusive, Batch, Lease; LevelII = Ii }
     OplockState = pb::OplockState { Held, Breaking }
 }
 
-/// Decodes the arbiter of a message in which "not set" means `Arbiter::Cluster`.
-pub(super) fn arbiter_or_cluster(value: i32, at: At) -> Result<Arbiter, WireError> {
-    if value == 0 { Ok(Arbiter::Cluster) } else { Field::decode(value, at) }
+/// `ARBITER_CLUSTER` of release 0.1.0: the cluster decided the conflicts of a gRPC server.
+pub(super) const ARBITER_CLUSTER: i32 = 1;
+
+impl Field<i32> for Arbiter {
+    fn encode(&self) -> i32 {
+        i32::from(match self {
+            Self::SmbServer => pb::Arbiter::SmbServer,
+            Self::SmbCluster => pb::Arbiter::SmbCluster,
+        })
+    }
+
+    fn decode(value: i32, at: At) -> Result<Self, WireError> {
+        match pb::Arbiter::try_from(value) {
+            // Data without an arbiter predate this field, and all their SMB servers were separate.
+            Ok(pb::Arbiter::Unspecified | pb::Arbiter::SmbServer) => Ok(Self::SmbServer),
+            Ok(pb::Arbiter::SmbCluster) => Ok(Self::SmbCluster),
+            Err(_) if value == ARBITER_CLUSTER => Err(invalid(at, format!("is the cluster; {ABOUT_0_1_0}"))),
+            Err(error) => Err(invalid(at, error.to_string())),
+        }
+    }
 }

@@ -19,12 +19,9 @@ oneofs! {
     EventKind = Kind {
         value: HookEnded;
         one:
-            SessionReplaced { session } = SessionReplaced, NodeUp { owner } = NodeUp,
+            NodeUp { owner } = NodeUp,
             NodeDrained { owner } = NodeDrained, NodeUndrained { owner } = NodeUndrained;
         message:
-            OplockBreak = pb::OplockBreak { to; open = durable_file_id, ack_until = ack_until_ms }
-            LeaseBreak = pb::LeaseBreak { lease, from, to, epoch, version; ack_until = ack_until_ms }
-            RequestFinished = pb::RequestFinished { sequence, outcome }
             Reclaimed = pb::Reclaimed { owner; open = durable_file_id }
             ReclaimRefused = pb::ReclaimRefused { owner, rejection; open = durable_file_id }
             OpenClosed = pb::OpenClosed { reason; open = durable_file_id }

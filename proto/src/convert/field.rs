@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use statedb::{
     AccessMask, ClientGuid, ClusterVersion, CreateGuid, CreateOptions, Directory, DurableFileId, ImageDigest,
-    LeaseEpoch, LeaseKey, LeaseState, Millis, PublicAddress, SessionId, ShareAccess, Sid,
+    LeaseEpoch, LeaseKey, LeaseState, Millis, PublicAddress, ShareAccess, Sid,
 };
 pub(super) use statedb::{Incarnation, Instance, NodeId, ShareName, Timestamp};
 
@@ -72,7 +72,7 @@ macro_rules! newtypes {
 }
 newtypes! {
     u32: AccessMask ClusterVersion CreateOptions LeaseEpoch LeaseState ShareAccess;
-    u64: DurableFileId ImageDigest Incarnation Millis NodeId SessionId Timestamp;
+    u64: DurableFileId ImageDigest Incarnation Millis NodeId Timestamp;
     Vec<u8>: ClientGuid CreateGuid Instance LeaseKey;
     String: Sid;
 }
@@ -178,10 +178,9 @@ impl<P, T: Field<P> + Ord> Field<Vec<P>> for BTreeSet<T> {
     }
 }
 
-/// Implements `Field` for types that are represented as a message or a oneof. A missing field is an error,
-/// unless the table names a default with `or`.
+/// Implements `Field` for types that are represented as a message or a oneof. A missing field is an error.
 macro_rules! message_fields {
-    ($($checked:ident $(or $default:ident)? = $pb:ty),+) => {$(
+    ($($checked:ident = $pb:ty),+) => {$(
         impl From<$checked> for $pb {
             fn from(value: $checked) -> Self {
                 (&value).into()
@@ -204,7 +203,6 @@ macro_rules! message_fields {
             }
 
             fn decode(value: Option<$pb>, (message, field): At) -> Result<Self, WireError> {
-                $(let value = value.or_else(|| Some((&Self::$default()).into()));)?
                 converted(required(message, field, value)?)
             }
         }
@@ -215,7 +213,7 @@ macro_rules! message_fields {
 /// differ come last, as `field = field_of_the_message`. After `+` come fields that need their own conversion
 /// code.
 macro_rules! messages {
-    ($($checked:ident $(or $default:ident)? = $module:ident::$message:ident {
+    ($($checked:ident = $module:ident::$message:ident {
         $($same:ident),* $(; $($field:ident = $pb_field:ident),+)?
     } $(+ {
         $(encode($value:pat) { $($encoded:ident: $encode:expr),+ })?
@@ -246,7 +244,7 @@ macro_rules! messages {
             }
         }
 
-        message_fields!($checked $(or $default)? = $module::$message);
+        message_fields!($checked = $module::$message);
     )+};
 }
 

@@ -1,8 +1,7 @@
 //! Conversions of the requests of an SMB server, and of the responses.
 
-use statedb::{Arbiter, OpenDescription, Outcome, Request};
+use statedb::{Outcome, Request};
 
-use super::enumerations::arbiter_or_cluster;
 use super::field::*;
 use crate::pb::handles::v1 as pb;
 
@@ -11,18 +10,13 @@ use crate::pb::handles::v1 as pb;
 pub struct Attach {
     /// The instance of the server.
     pub instance: Instance,
-    /// The arbiter between its opens and those of other SMB servers.
-    pub arbiter: Arbiter,
 }
 
 impl TryFrom<pb::AttachRequest> for Attach {
     type Error = WireError;
 
     fn try_from(attach: pb::AttachRequest) -> Result<Self, WireError> {
-        Ok(Self {
-            instance: Field::decode(attach.instance, ("AttachRequest", "instance"))?,
-            arbiter: arbiter_or_cluster(attach.arbiter, ("AttachRequest", "arbiter"))?,
-        })
+        Ok(Self { instance: Field::decode(attach.instance, ("AttachRequest", "instance"))? })
     }
 }
 
@@ -31,8 +25,7 @@ impl TryFrom<pb::AttachRequest> for Attach {
 pub struct ReceivedRequest {
     /// The incarnation that makes the request.
     pub incarnation: Incarnation,
-    /// The request. A `Cancel` names the request to cancel by its `request_id`, not yet by its sequence
-    /// number.
+    /// The request.
     pub request: Request,
 }
 
@@ -45,25 +38,14 @@ impl TryFrom<pb::HandleRequest> for ReceivedRequest {
     }
 }
 
-/// The response to a decided request. If the outcome is `Opened` and the SMB server may not know that open
-/// yet, `open` describes it. `now` is cluster time at this node.
+/// The response to a decided request. `now` is cluster time at this node.
 #[must_use]
-pub fn final_response(
-    outcome: &Outcome,
-    open: Option<&OpenDescription>,
-    now: Timestamp,
-) -> pb::FinalResponse {
+pub fn final_response(outcome: &Outcome, now: Timestamp) -> pb::FinalResponse {
     let (ntstatus, reason) = match outcome {
         Outcome::Rejected(rejection) => (rejection.ntstatus(), rejection.to_string()),
         _ => (STATUS_SUCCESS, String::new()),
     };
-    pb::FinalResponse {
-        outcome: Some(outcome.into()),
-        ntstatus,
-        reason,
-        open: open.map(Into::into),
-        now_ms: now.0,
-    }
+    pb::FinalResponse { outcome: Some(outcome.into()), ntstatus, reason, now_ms: now.0 }
 }
 
 /// The NTSTATUS of every outcome except a rejection (MS-ERREF 2.3.1).

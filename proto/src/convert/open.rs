@@ -1,15 +1,14 @@
 //! Conversions of opens, with their oplocks, leases and byte-range locks.
 
 use statedb::{
-    AppInstance, AppInstanceVersion, ByteRangeLock, FileKey, FileStamp, FileState, Lease, LeaseId, Open,
-    OpenDescription, OpenState, Oplock, OplockLevel, Owner,
+    AppInstance, AppInstanceVersion, ByteRangeLock, FileKey, FileStamp, FileState, Lease, Open,
+    OpenDescription, OpenState, Oplock, Owner,
 };
 
 use super::field::*;
 use crate::pb::smb::v1 as pb;
 use pb::open::State;
-use pb::open_description::Oplock as OplockOfOpen;
-use pb::oplock::Oplock as OplockOfCreate;
+use pb::open_description::Oplock as PbOplock;
 
 /// The largest LockSequenceIndex in an open's LockSequenceArray (MS-SMB2 3.3.1.10).
 const LOCK_SEQUENCES_MAX: usize = 64;
@@ -31,17 +30,14 @@ messages! {
     FileKey = pb::FileKey { device, inode, extid }
     FileStamp = pb::FileStamp { size, write_time_ns, change_time_ns }
     FileState = pb::FileState { synced, changing_until_ns, is_dirty, is_stale, root_device }
-    LeaseId = pb::LeaseId { client_guid, key }
-    AppInstance = pb::AppInstance { id, version }
     AppInstanceVersion = pb::AppInstanceVersion { high, low }
     ByteRangeLock = pb::ByteRangeLock { offset, length, exclusive }
-    Lease = pb::Lease { key, state, epoch, version; parent = parent_key }
+    Lease = pb::Lease { key, state, epoch, version }
     Open = pb::Open { description, state, arbiter; opened_at = opened_at_ms }
     OpenDescription = pb::OpenDescription {
-        durable_file_id, create_guid, client_guid, durable_owner, share, path, file, is_directory,
-        parent_directory, granted_access, share_access, create_options, create_action, oplock, oplock_state,
-        durability, byte_range_locks, delete_on_close, position, allocation_size, is_replay_eligible,
-        client_address, file_state, image;
+        durable_file_id, create_guid, client_guid, durable_owner, share, path, file, granted_access,
+        share_access, create_options, create_action, oplock, oplock_state, durability, byte_range_locks,
+        delete_on_close, position, allocation_size, client_address, file_state, image;
         durable_open_timeout = durable_open_timeout_ms
     } + {
         encode(open) {
@@ -58,7 +54,7 @@ messages! {
 oneofs! {
     OpenState = State {
         message:
-            Connected = pb::Connected { owner; session = session_id }
+            Connected = pb::Connected { owner }
             Disconnected = pb::Disconnected { keeper; durable_open_scavenger_timeout = until_ms }
     }
 }
@@ -83,46 +79,34 @@ fn lock_sequence_array(open: &pb::OpenDescription) -> Result<Vec<u8>, WireError>
     }
 }
 
-/// The messages of an open and of a CREATE both have an oplock level or a lease.
-macro_rules! oplocks {
-    ($($pb:ident::$level:ident in $message:ident.$field:ident;)+) => {$(
-        impl From<&Oplock> for $pb {
-            fn from(oplock: &Oplock) -> Self {
-                match oplock.lease() {
-                    Some(lease) => Self::Lease((&lease).into()),
-                    None => Self::$level(oplock.level().encode()),
-                }
-            }
-        }
-
-        impl TryFrom<$pb> for Oplock {
-            type Error = WireError;
-
-            fn try_from(oplock: $pb) -> Result<Self, WireError> {
-                const LEVEL: At = (stringify!($message), stringify!($field));
-                match oplock {
-                    $pb::Lease(lease) => Ok(Self::Lease(lease.try_into()?)),
-                    $pb::$level(level) => without_lease(Field::decode(level, LEVEL)?)
-                        .ok_or_else(|| invalid(LEVEL, "must not be LEASE".to_owned())),
-                }
-            }
-        }
-
-        message_fields!(Oplock = $pb);
-    )+};
-}
-oplocks! {
-    OplockOfOpen::OplockLevel in OpenDescription.oplock_level;
-    OplockOfCreate::Level in Oplock.level;
-}
-oneof_messages! { Oplock = pb::Oplock { oplock } }
-
-fn without_lease(level: OplockLevel) -> Option<Oplock> {
-    match level {
-        OplockLevel::None => Some(Oplock::None),
-        OplockLevel::LevelII => Some(Oplock::LevelII),
-        OplockLevel::Exclusive => Some(Oplock::Exclusive),
-        OplockLevel::Batch => Some(Oplock::Batch),
-        OplockLevel::Lease => None,
+impl From<&Oplock> for PbOplock {
+    fn from(oplock: &Oplock) -> Self {
+        Self::OplockLevel(i32::from(match oplock {
+            Oplock::None => pb::OplockLevel::None,
+            Oplock::LevelII => pb::OplockLevel::Ii,
+            Oplock::Exclusive => pb::OplockLevel::Exclusive,
+            Oplock::Batch => pb::OplockLevel::Batch,
+            Oplock::Lease(lease) => return Self::Lease(lease.into()),
+        }))
     }
 }
+
+impl TryFrom<PbOplock> for Oplock {
+    type Error = WireError;
+
+    fn try_from(oplock: PbOplock) -> Result<Self, WireError> {
+        const LEVEL: At = ("OpenDescription", "oplock_level");
+        let level = match oplock {
+            PbOplock::Lease(lease) => return Ok(Self::Lease(lease.try_into()?)),
+            PbOplock::OplockLevel(level) => pb::OplockLevel::try_from(level),
+        };
+        match level.map_err(|error| invalid(LEVEL, error.to_string()))? {
+            pb::OplockLevel::Unspecified => Err(invalid(LEVEL, "is not specified".to_owned())),
+            pb::OplockLevel::None => Ok(Self::None),
+            pb::OplockLevel::Ii => Ok(Self::LevelII),
+            pb::OplockLevel::Exclusive => Ok(Self::Exclusive),
+            pb::OplockLevel::Batch => Ok(Self::Batch),
+        }
+    }
+}
+message_fields!(Oplock = PbOplock);

@@ -3,19 +3,15 @@
 use std::collections::BTreeMap;
 
 use statedb::{
-    Arbiter, Break, BreakTarget, DeletePending, DeleteState, Node, NodeState, Outcome, Owner, PublicAddress,
-    Record, ServingNode, WaitingAction, WaitingRequest,
+    DeletePending, DeleteState, Node, NodeState, Outcome, Owner, PublicAddress, Record, ServingNode,
 };
 
-use super::enumerations::arbiter_or_cluster;
+use super::enumerations::ARBITER_CLUSTER;
 use super::field::*;
-use crate::pb::smb::v1 as smb;
 use crate::pb::storage::v1 as pb;
-use pb::break_record::Target;
 use pb::delete_record::State as PbDeleteState;
 use pb::node_record::State as PbNodeState;
 use pb::record::Record as PbRecord;
-use pb::waiting_record::Action;
 
 impl From<&Record> for PbRecord {
     fn from(record: &Record) -> Self {
@@ -34,10 +30,6 @@ impl From<&Record> for PbRecord {
                 directories: directories.encode(),
             }),
             Record::Open(open) => Self::Open(open.encode()),
-            Record::Break(target, in_progress) => {
-                Self::BreakInProgress(pb::BreakRecord { target: target.encode(), ..in_progress.into() })
-            }
-            Record::Waiting(waiting) => Self::Waiting(waiting.encode()),
             Record::Delete(file, pending) => {
                 Self::Delete(pb::DeleteRecord { file: file.encode(), ..pending.into() })
             }
@@ -73,11 +65,6 @@ impl TryFrom<PbRecord> for Record {
                 Field::decode(record.directories, ("DirectoriesRecord", "directories"))?,
             ),
             PbRecord::Open(open) => Self::Open(Box::new((*open).try_into()?)),
-            PbRecord::BreakInProgress(mut record) => {
-                let target = Field::decode(record.target.take(), ("BreakRecord", "target"))?;
-                Self::Break(target, record.try_into()?)
-            }
-            PbRecord::Waiting(waiting) => Self::Waiting(Box::new((*waiting).try_into()?)),
             PbRecord::Delete(record) => {
                 Self::Delete(Field::decode(record.file, ("DeleteRecord", "file"))?, record.try_into()?)
             }
@@ -106,29 +93,20 @@ messages! {
         dead_incarnations, drained_at
     } + { encode(_) { node_id: 0 } }
     ServingNode = pb::ShareRecord { owner } + { encode(_) { share: String::new() } }
-    Break = pb::BreakRecord { to, required; ack_until = ack_until_ms } + { encode(_) { target: None } }
-    DeletePending = pb::DeleteRecord {
-        durable_owner, share, path, image, file_state, state, parent_directory, parent_lease
-    } + {
-        encode(pending) {
-            file: None,
-            arbiter: if pending.arbiter == Arbiter::Cluster { 0 } else { pending.arbiter.encode() }
-        }
+    DeletePending = pb::DeleteRecord { durable_owner, share, path, image, file_state, state } + {
+        encode(pending) { file: None, arbiter: pending.arbiter.encode() }
         decode(pending) {
-            arbiter: arbiter_or_cluster(pending.arbiter, ("DeleteRecord", "arbiter"))?
+            // In this record, release 0.1.0 has stored `ARBITER_CLUSTER` as "not set".
+            arbiter: Field::decode(
+                if pending.arbiter == 0 { ARBITER_CLUSTER } else { pending.arbiter },
+                ("DeleteRecord", "arbiter"),
+            )?
         }
     }
-    WaitingRequest = pb::WaitingRecord { index, owner, sequence, file, action }
 }
 oneofs! {
     NodeState = PbNodeState { empty: Up; message: Down = pb::Down { ; since = since_ms } }
-    BreakTarget = Target { value: Oplock Lease; }
     DeleteState = PbDeleteState { empty: Pending; value: Due; }
-    WaitingAction = Action {
-        message:
-            Create = pb::WaitingCreate { durable_file_id, create }
-            Operation = smb::Operate { operation; open = durable_file_id }
-    }
 }
 
 impl Field<pb::DeleteDue> for Option<Owner> {

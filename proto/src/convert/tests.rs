@@ -8,11 +8,11 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use prost::Message;
 use statedb::{
-    Arbiter, Command, Create, DurableFileId, Event, Incarnation, Instance, Lease, LeaseEpoch, LeaseKey,
-    LeaseState, LeaseVersion, Lock, OpenDescription, Outcome, Record, Rejection, Timestamp,
+    Command, DurableFileId, Event, Incarnation, Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion,
+    OpenDescription, Outcome, Record, Rejection, Timestamp,
 };
 
-use super::{Attach, ReceivedRequest, decode, final_response};
+use super::{ReceivedRequest, decode, final_response};
 use crate::WireError;
 use crate::pb::{events::v1 as events, handles::v1 as handles, smb::v1 as smb, storage::v1 as storage};
 use strategies::{command, event, outcome, record, request};
@@ -79,28 +79,13 @@ proptest! {
 }
 
 #[test]
-fn the_cluster_decides_if_a_server_names_no_arbiter() {
-    let attach = |arbiter| Attach::try_from(handles::AttachRequest { instance: vec![1; 16], arbiter });
-    let instance = Instance([1; 16]);
-    assert_eq!(attach(0), Ok(Attach { instance, arbiter: Arbiter::Cluster }));
-    for arbiter in strategies::ARBITERS {
-        assert_eq!(attach(smb::Arbiter::from(arbiter).into()), Ok(Attach { instance, arbiter }));
-    }
-    let error = attach(9).expect_err("there is no such arbiter").to_string();
-    assert_eq!(error, "AttachRequest.arbiter: unknown enumeration value 9");
-}
-
-#[test]
-fn an_answer_has_the_status_and_open_for_the_client() {
-    let decided = final_response(&Outcome::Proceed, None, Timestamp(5));
+fn an_answer_has_the_status_for_the_client() {
+    let decided = final_response(&Outcome::Granted, Timestamp(5));
     assert_eq!((decided.ntstatus, decided.reason.as_str(), decided.now_ms), (0, "", 5));
-    assert_eq!(decided.open, None);
 
     let rejection = Rejection::FileClosed(DurableFileId(3));
-    let description = golden::first_description();
-    let rejected = final_response(&Outcome::Rejected(rejection.clone()), Some(&description), Timestamp(6));
+    let rejected = final_response(&Outcome::Rejected(rejection.clone()), Timestamp(6));
     assert_eq!((rejected.ntstatus, rejected.reason), (rejection.ntstatus(), rejection.to_string()));
-    assert_eq!(rejected.open.map(OpenDescription::try_from), Some(Ok(description)));
 }
 
 /// The error for a message after this change.
@@ -136,85 +121,17 @@ fn an_error_names_the_message_and_the_field() {
         }),
         "OpenDescription.app_instance_id: is missing"
     );
-    let level = smb::OplockLevel::Lease.into();
-    let lease_without_lease = smb::Oplock { oplock: Some(smb::oplock::Oplock::Level(level)) };
-    assert_eq!(
-        statedb::Oplock::try_from(lease_without_lease).expect_err("which lease?").to_string(),
-        "Oplock.level: must not be LEASE"
-    );
     let lease = smb::Lease::from(Lease {
         key: LeaseKey([1; 16]),
         state: LeaseState(1),
         epoch: LeaseEpoch(1),
         version: LeaseVersion::V1,
-        parent: None,
     });
     let lease = |change| nonsense::<_, Lease>(&lease, change);
     assert_eq!(lease(|lease| lease.epoch = 65_536), "Lease.epoch: 65536 exceeds 65535");
     assert_eq!(lease(|lease| lease.version = 0), "Lease.version: is not specified");
-    assert_eq!(lease(|lease| lease.parent_key = Some(Vec::new())), "Lease.parent_key: 0 bytes, not 16");
     let empty = Command::try_from(storage::Command { command: None }).expect_err("it is invalid");
     assert_eq!(empty, WireError::missing("Command", "command"));
-}
-
-#[test]
-fn a_create_without_a_required_field_is_refused() {
-    let client = smb::Client {
-        client_guid: vec![1; 16],
-        dialect: smb::Dialect::Smb311.into(),
-        ..smb::Client::default()
-    };
-    let level = smb::oplock::Oplock::Level(smb::OplockLevel::None.into());
-    let create = smb::Create {
-        client: Some(client),
-        share: Some(smb::Share::default()),
-        file: Some(smb::FileKey::default()),
-        requested_oplock: Some(smb::Oplock { oplock: Some(level) }),
-        ..smb::Create::default()
-    };
-    let plain = Create::try_from(create.clone()).expect("nothing that must be there is missing");
-    assert_eq!((plain.durable_file_id, plain.app_instance), (None, None));
-    assert_eq!(plain.contexts, statedb::CreateContexts::default());
-
-    let create = |change| nonsense::<_, Create>(&create, change);
-    assert_eq!(create(|create| create.client = None), "Create.client: is missing");
-    assert_eq!(create(|create| create.share = None), "Create.share: is missing");
-    assert_eq!(create(|create| create.file = None), "Create.file: is missing");
-    assert_eq!(create(|create| create.requested_oplock = None), "Create.requested_oplock: is missing");
-    assert_eq!(
-        create(|create| create.client.as_mut().expect("it has one").dialect = 0),
-        "Client.dialect: is not specified"
-    );
-    assert_eq!(
-        create(|create| {
-            let request = smb::DurableRequestV2 { create_guid: vec![1; 17], ..Default::default() };
-            create.contexts =
-                Some(smb::CreateContexts { durable_request_v2: Some(request), ..Default::default() });
-        }),
-        "DurableRequestV2.create_guid: 17 bytes, not 16"
-    );
-}
-
-#[test]
-fn a_lock_has_a_bounded_number_of_ranges() {
-    let element = smb::LockElement { offset: 0, length: 1, kind: smb::LockKind::Exclusive.into() };
-    let lock = smb::Lock {
-        elements: vec![element; 256],
-        dialect: smb::Dialect::Smb21.into(),
-        ..smb::Lock::default()
-    };
-    assert_eq!(Lock::try_from(lock.clone()).map(|lock| lock.elements.len()), Ok(256));
-    let lock = |change| nonsense::<_, Lock>(&lock, change);
-    assert_eq!(
-        lock(|lock| lock.elements.push(smb::LockElement::default())),
-        "Lock.elements: 257 elements, more than 256"
-    );
-    assert_eq!(lock(|lock| lock.elements[0].kind = 0), "LockElement.kind: is not specified");
-    assert_eq!(lock(|lock| lock.dialect = 0x02FF), "Lock.dialect: unknown enumeration value 767");
-    assert_eq!(
-        lock(|lock| lock.sequence = Some(smb::LockSequence { index: 1, number: 16 })),
-        "LockSequence.number: 16 exceeds 15"
-    );
 }
 
 /// A newer release may have added the unknown field or command. A replica that skipped it would diverge.

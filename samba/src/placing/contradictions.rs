@@ -220,7 +220,9 @@ mod tests {
         for held in locks.iter().flat_map(|one| locks.iter().map(|other| [*one, *other])) {
             let ranges = Ranges::of(held.iter());
             for wanted in &locks {
-                let expected = held.iter().any(|held| held.conflicts_with_lock(*wanted, false));
+                // MS-FSA 2.1.4.10: a range of length 0 overlaps only a range with the bytes on both sides.
+                let (begin, end) = bounds(*wanted);
+                let expected = held.map(bounds).iter().any(|held| held.0 < end && begin < held.1);
                 assert_eq!(ranges.overlap(*wanted), expected, "{held:?} and {wanted:?}");
             }
         }

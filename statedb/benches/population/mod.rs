@@ -6,9 +6,8 @@
 use std::sync::Arc;
 
 use statedb::{
-    Arbiter, Client, ClientGuid, Command, Create, CreateContexts, CreateGuid, DurableFileId,
-    DurableRequestV2, FileKey, Incarnation, Instance, Lease, LeaseKey, Limits, LogId, Millis, NodeId,
-    OpenDescription, Oplock, Origin, Outcome, Owner, Request, SessionId, Share, ShareName, Sid, State,
+    Arbiter, ClientGuid, Command, CreateGuid, DurableFileId, FileKey, Incarnation, Instance, Lease, LeaseKey,
+    Limits, LogId, NodeId, OpenDescription, Oplock, Origin, Outcome, Owner, Request, ShareName, Sid, State,
     Timestamp, fixtures,
 };
 
@@ -24,28 +23,9 @@ const OUTSTANDING: u64 = 64;
 /// How many opens can be added later.
 const ROOM: u64 = 4096;
 
-/// How an SMB server gets its opens.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// The cluster decides. Each open is durable v2, and has a lease with RWH.
-    Create,
-    /// The server reports its decisions, as Samba does: the same opens, with images.
-    Grant,
-}
-
-impl Kind {
-    fn arbiter(self) -> Arbiter {
-        match self {
-            Self::Create => Arbiter::Cluster,
-            Self::Grant => Arbiter::SmbServer,
-        }
-    }
-}
-
-/// A state, and the SMB server that adds opens to it.
+/// A state, and the SMB server that adds opens to it. Each open is durable v2, and has a lease with RWH.
 pub(crate) struct Population {
     pub(crate) state: State,
-    kind: Kind,
     owner: Owner,
     image_len: usize,
     random: SplitMix64,
@@ -55,8 +35,8 @@ pub(crate) struct Population {
 
 impl Population {
     /// A cluster with this many opens.
-    pub(crate) fn new(kind: Kind, opens: usize, image_len: usize) -> Self {
-        let mut population = Self::empty(kind, opens, image_len);
+    pub(crate) fn new(opens: usize, image_len: usize) -> Self {
+        let mut population = Self::empty(opens, image_len);
         while population.open.len() < opens {
             let command = population.request_open();
             population.apply(&command);
@@ -66,11 +46,10 @@ impl Population {
     }
 
     /// A cluster without opens, whose limits allow this many.
-    pub(crate) fn empty(kind: Kind, opens: usize, image_len: usize) -> Self {
+    pub(crate) fn empty(opens: usize, image_len: usize) -> Self {
         let limits = Limits { state_bytes_max: u64::MAX, user_bytes_max: u64::MAX, ..Limits::DEFAULT };
         let mut population = Self {
             state: State::new(limits),
-            kind,
             owner: Owner { node: NodeId(1), incarnation: Incarnation(1) },
             image_len,
             random: SplitMix64(1),
@@ -85,17 +64,14 @@ impl Population {
     pub(crate) fn use_node(&mut self, node: NodeId) {
         self.owner = Owner { node, incarnation: Incarnation(1) };
         let instance = Instance([1; 16]);
-        self.apply(&Command::RegisterNode { node, instance, arbiter: self.kind.arbiter() });
+        self.apply(&Command::RegisterNode { node, instance, arbiter: Arbiter::SmbServer });
     }
 
     /// A request for one more open. As when it is read from the log, it shares no memory with other requests.
     pub(crate) fn request_open(&mut self) -> Command {
         let id = DurableFileId(self.random.next() >> 1);
         self.open.push(id);
-        let request = match self.kind {
-            Kind::Create => Request::Create(Box::new(self.create(id))),
-            Kind::Grant => Request::Grant(Box::new(self.description(id))),
-        };
+        let request = Request::Grant(Box::new(self.description(id)));
         self.propose(request)
     }
 
@@ -114,7 +90,7 @@ impl Population {
     pub(crate) fn apply(&mut self, command: &Command) {
         let index = self.state.applied().map_or(0, |applied| applied.index + 1);
         let outcome = self.state.apply(LogId { term: 1, index }, Timestamp(index), command);
-        assert!(!matches!(outcome, Outcome::Rejected(_) | Outcome::BreakPending), "{command}: {outcome}");
+        assert!(!matches!(outcome, Outcome::Rejected(_)), "{command}: {outcome}");
     }
 
     /// Drops the changes and events, which a node stores and sends.
@@ -130,28 +106,6 @@ impl Population {
         Command::FromSmbServer {
             origin: Origin { owner: self.owner, sequence: self.sequence, first_outstanding },
             request,
-        }
-    }
-
-    fn create(&mut self, id: DurableFileId) -> Create {
-        let client = self.random.below(CLIENTS);
-        let create_guid = CreateGuid(self.random.sixteen());
-        let request = DurableRequestV2 { timeout: Millis(60_000), persistent: false, create_guid };
-        let sample = fixtures::create(0, self.lease());
-        Create {
-            durable_file_id: Some(id),
-            client: Client {
-                client_guid: client_guid(client),
-                user: user(client),
-                session: SessionId(client),
-                ..sample.client
-            },
-            share: Share { name: self.share(), ..sample.share },
-            path: self.path(),
-            file: self.file(),
-            contexts: CreateContexts { durable_request_v2: Some(request), ..sample.contexts },
-            image: self.image(),
-            ..sample
         }
     }
 

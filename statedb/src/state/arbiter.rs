@@ -5,9 +5,6 @@ use crate::state::display::display_names;
 /// The party that resolves conflicts between opens: which of them may share a file, and cache it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arbiter {
-    /// The cluster. The SMB server asks the cluster before it opens a file. Several servers can serve one
-    /// share at the same time.
-    Cluster,
     /// The SMB server itself, for its own opens. It does not know other servers' opens, so a share has one
     /// serving node. The cluster refuses an open that conflicts with an open of another server.
     SmbServer,
@@ -16,7 +13,6 @@ pub enum Arbiter {
 }
 
 display_names! { Arbiter:
-    Cluster => "cluster",
     SmbServer => "smb-server",
     SmbCluster => "smb-cluster",
 }

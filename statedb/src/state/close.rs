@@ -1,9 +1,8 @@
 //! How opens are closed or disconnected, for whatever reason.
 
 use crate::state::{
-    Arbiter, CloseReason, Durability, DurableFileId, EventKind, LeaseState, Loss, Open, OpenDescription,
-    OpenState, OplockState, Outcome, Owner, Rejection, SessionId, State, Subject, Timestamp, Transition,
-    TransitionKind, WaitingAction, WaitingRequest,
+    CloseReason, Durability, DurableFileId, EventKind, LeaseState, Loss, Open, OpenDescription, OpenState,
+    Outcome, Owner, Rejection, State, Subject, Timestamp, Transition, TransitionKind,
 };
 
 impl State {
@@ -58,7 +57,6 @@ impl State {
         let open = |state: &Self| state.opens.get(id).cloned().ok_or(Rejection::OpenNotFound(id));
         // An open of a dead incarnation may not be an orphan yet.
         self.orphan_opens_of_file(open(self)?.description.file);
-        self.decide_rechecked();
         if let Some(owner) = open(self)?.connected_through() {
             return Err(Rejection::OpenConnected { open: id, owner });
         }
@@ -68,38 +66,14 @@ impl State {
 
     pub(super) fn expire_opens(&mut self) -> Outcome {
         let max = usize::try_from(self.limits.opens_per_entry_max).unwrap_or(usize::MAX);
-        let mut closed = Vec::new();
-        let mut close_all = |state: &mut Self, opens: Vec<DurableFileId>| {
-            opens.iter().for_each(|open| state.close_open(*open, Some(CloseReason::Expired)));
-            closed.extend(opens);
-        };
-        let due = self.opens.due(self.now).take(max).collect();
-        close_all(self, due);
-        let breaks_ended = self.end_overdue_breaks(max);
-        // Waiting requests are decided at the end of this entry. First close the expired opens that could
-        // block them.
-        while let overdue = self.overdue_opens_before_recheck()
-            && !overdue.is_empty()
-        {
-            close_all(self, overdue);
-        }
-        Outcome::Expired { closed, breaks_ended }
+        let closed: Vec<_> = self.opens.due(self.now).take(max).collect();
+        closed.iter().for_each(|open| self.close_open(*open, Some(CloseReason::Expired)));
+        Outcome::Expired { closed }
     }
 
     /// Removes an open and everything that belongs to it. A `reason` means that the client did not request
-    /// the close. In that case an event notifies the open's SMB server.
+    /// the close. In that case an event reports it.
     pub(super) fn close_open(&mut self, id: DurableFileId, reason: Option<CloseReason>) {
-        self.close_open_for(id, reason, None);
-    }
-
-    /// Like `close_open`, but on behalf of an SMB server that wants the file (`requested_by`). If the file
-    /// has to be deleted after this close, that server deletes it.
-    pub(super) fn close_open_for(
-        &mut self,
-        id: DurableFileId,
-        reason: Option<CloseReason>,
-        requested_by: Option<Owner>,
-    ) {
         let Some(open) = self.remove_open(id) else { return };
         let loss = self.loss_of(&open);
         self.transitions.push(Transition::of(&open, TransitionKind::Closed { reason, loss }));
@@ -117,15 +91,8 @@ impl State {
             let subject = Subject::from(&open.description);
             self.emit_about(holder, EventKind::OpenClosed { open: id, reason }, Some(subject));
         }
-        let target = open.description.break_target();
-        if self.opens_of(target).next().is_none() {
-            self.remove_break(target);
-        } else {
-            self.holder_disconnected(target);
-        }
-        self.cancel_operations_of(&open);
-        self.delete_after_close(&open, requested_by);
-        self.recheck_waiting_for(open.description.file);
+        self.delete_after_close(&open.description);
+        self.touched_files.insert(open.description.file);
         self.forget_unused_share(&open.description.share);
     }
 
@@ -137,7 +104,7 @@ impl State {
     /// open that is already disconnected keeps its first deadline.
     pub(super) fn disconnect_open(&mut self, id: DurableFileId, keeper: Option<Owner>) -> Option<Timestamp> {
         let open = self.opens.get(id)?;
-        if deletes_its_file(open) || !open.description.outlives_its_connection() || loses_its_locks(open) {
+        if deletes_its_file(open) || !open.description.outlives_its_connection() {
             let (file, caching) = (open.description.file, open.description.caching_after_reclaim());
             if deletes_its_file(open) {
                 let (description, arbiter) = (open.description.clone(), open.arbiter);
@@ -155,7 +122,7 @@ impl State {
             let lost_at = self.declared_down_at(open).unwrap_or(self.now);
             lost_at.after(open.description.durable_open_timeout)
         });
-        let (file, target) = (open.description.file, open.description.break_target());
+        self.touched_files.insert(open.description.file);
         let dead = open.holder().filter(|_| self.declared_down_at(open).is_some());
         let drained = open.connected_through().filter(|owner| self.is_drained(owner.node));
         let moved = match (dead, drained) {
@@ -163,36 +130,9 @@ impl State {
             (None, Some(from)) => Some(TransitionKind::Disconnected { from }),
             (None, None) => None,
         };
-        let open = open.clone();
-        self.cancel_operations_of(&open);
-        self.transitions.extend(moved.map(|kind| Transition::of(&open, kind)));
+        self.transitions.extend(moved.map(|kind| Transition::of(open, kind)));
         self.set_open_state(id, OpenState::Disconnected { keeper, durable_open_scavenger_timeout: until });
-        self.holder_disconnected(target);
-        // This client can no longer acknowledge a break, so recheck the requests that wait for it.
-        self.recheck_waiting_for(file);
         Some(until)
-    }
-
-    /// Reconnects an open that its client has reclaimed through `owner`. A break that was deferred during the
-    /// disconnection starts now. If its lease is being broken, the open joins that break.
-    pub(super) fn connect_reclaimed_open(
-        &mut self,
-        id: DurableFileId,
-        owner: Owner,
-        session: Option<SessionId>,
-    ) {
-        if let Some(open) = self.opens.get(id)
-            && let Some(deadline) = open.deadline()
-        {
-            let reclaimed = TransitionKind::Reclaimed { by: owner, left: deadline.since(self.now) };
-            self.transitions.push(Transition::of(open, reclaimed));
-        }
-        self.set_open_state(id, OpenState::Connected { owner, session });
-        let target = self.opens.get(id).map(|open| open.description.break_target());
-        if target.is_some_and(|target| self.breaks.get(target).is_some()) {
-            self.edit_open(id, |open| open.oplock_state = OplockState::Breaking);
-        }
-        self.start_saved_break(id);
     }
 
     /// The open, if `owner` is its owner or keeper.
@@ -212,8 +152,7 @@ impl State {
             .ok_or(Rejection::FileClosed(id))
     }
 
-    /// Changes the description of an open. `edit` must not change an indexed field: the id, ClientGuid,
-    /// CreateGuid, file or lease key.
+    /// Changes the description of an open. `edit` must not change an indexed field: the id, share or file.
     pub(super) fn edit_open(&mut self, id: DurableFileId, edit: impl FnOnce(&mut OpenDescription)) {
         let caching = self.opens.edit(id, |description| {
             let before = description.caching_after_reclaim();
@@ -225,44 +164,13 @@ impl State {
             self.changes.opens.insert(id);
         }
     }
-
-    /// Records that a client has used its open. The client has therefore received the CREATE response, and
-    /// will not replay the CREATE (MS-SMB2 3.3.5.14, 3.3.5.22).
-    pub(super) fn clear_replay_eligible(&mut self, id: DurableFileId) {
-        self.edit_open(id, |open| open.is_replay_eligible = false);
-    }
-
-    /// Cancels the waiting operations of an open.
-    fn cancel_operations_of(&mut self, open: &Open) {
-        let id = open.description.durable_file_id;
-        for index in self.waiting.of_file(open.description.file) {
-            let is_affected = |waiting: &WaitingRequest| matches!(waiting.action, WaitingAction::Operation { open, .. } if open == id);
-            if self.waiting.get(index).is_some_and(is_affected) {
-                self.cancel_waiting(index, Rejection::FileClosed(id));
-            }
-        }
-    }
 }
 
-/// Whether a reported durable open has delete-on-close, and so must be closed at a disconnect. Samba never
+/// Whether a durable open has delete-on-close, and so must be closed at a disconnect. Samba never
 /// preserves such an open, whether the flag was set in the CREATE or later. After a lost connection, Samba
 /// reports the close itself. If Samba dies, the cluster has to apply this rule.
 fn deletes_its_file(open: &Open) -> bool {
     let description = &open.description;
-    open.arbiter != Arbiter::Cluster
-        && matches!(description.durability, Durability::DurableV1 | Durability::DurableV2)
+    matches!(description.durability, Durability::DurableV1 | Durability::DurableV2)
         && description.deletes_its_file()
-}
-
-/// Whether a durable open must be closed at a disconnect, because nothing would protect its byte-range locks.
-/// Only connected opens are checked. A disconnected open has already passed the check, so it survives the
-/// death of its keeper even if its lease has lost write caching since.
-///
-/// SMB servers that decide for themselves have their own rules for such locks. The rules of each Samba
-/// version are in `samba/src/placing.rs`.
-fn loses_its_locks(open: &Open) -> bool {
-    open.arbiter == Arbiter::Cluster
-        && open.connected_through().is_some()
-        && matches!(open.description.durability, Durability::DurableV1 | Durability::DurableV2)
-        && open.description.has_unprotected_locks()
 }

@@ -9,10 +9,6 @@ pub enum CloseReason {
     Expired,
     /// The open was disconnected, and either another client wants the file or no node could place the open.
     Purged,
-    /// A later instance of its application has taken over the file (MS-SMB2 3.3.5.9.13).
-    AppInstanceReplaced,
-    /// The client has reclaimed the open in another session. Only the old session's handle is closed.
-    Reclaimed,
     /// An operator has closed the open.
     Operator,
     /// The open's process or node has died while acknowledged changes were not on stable storage.
@@ -52,18 +48,13 @@ impl CloseReason {
     /// in time could not get it back.
     #[must_use]
     pub fn is_refusal(self) -> bool {
-        !matches!(
-            self,
-            Self::Expired | Self::Purged | Self::AppInstanceReplaced | Self::Reclaimed | Self::Operator
-        ) && !Self::UNPROTECTED.contains(&self)
+        !matches!(self, Self::Expired | Self::Purged | Self::Operator) && !Self::UNPROTECTED.contains(&self)
     }
 }
 
 display_names! { CloseReason:
     Expired => "expired",
     Purged => "purged",
-    AppInstanceReplaced => "app-instance-replaced",
-    Reclaimed => "reclaimed",
     Operator => "operator",
     Dirty => "dirty",
     FileChanged => "file-changed",

@@ -2,15 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::Arc;
 
 use derive_more::Display;
 
 use crate::state::{
-    Arbiter, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion, Create, CreateGuid, DatabaseChange,
-    Dialect, Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport, ImageDigest,
-    Incarnation, Instance, LeaseId, LeaseState, Lock, Millis, NodeId, OpenDescription, OplockLevel, Owner,
-    PublicAddress, SessionId, SettingsChange, ShareName, Sid,
+    Arbiter, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion, CreateGuid, DatabaseChange,
+    Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport, ImageDigest, Incarnation,
+    Instance, Millis, NodeId, OpenDescription, Owner, PublicAddress, SettingsChange, ShareName,
 };
 
 /// One entry of the log that changes the state.
@@ -39,8 +37,8 @@ pub enum Command {
         /// end of its SMB service. No rule depends on this field.
         silence: Option<Silence>,
     },
-    /// Closes the disconnected opens whose deadline has passed, and ends the breaks that have timed out. One
-    /// entry handles at most [`Limits::opens_per_entry_max`](super::Limits::opens_per_entry_max) of each.
+    /// Closes the disconnected opens whose deadline has passed. One entry handles at most
+    /// [`Limits::opens_per_entry_max`](super::Limits::opens_per_entry_max) of them.
     /// Cluster time decides what has expired, not the proposer's clock.
     ExpireOpens,
     /// Turns opens of dead incarnations into orphans, or closes them if the protocol does not preserve them.
@@ -148,71 +146,9 @@ pub struct Origin {
     pub first_outstanding: u64,
 }
 
-/// What an SMB server may ask for.
-///
-/// If the cluster decides ([`Arbiter::Cluster`]), the SMB server sends a `Create` for every open. Otherwise
-/// it reports its own decisions: `Grant`, `Update`, `Reclaim`.
+/// What an SMB server reports or asks for. The server itself decides who may open, cache and lock a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// A client opens a file, or reclaims an open.
-    Create(Box<Create>),
-    /// A request that waits for a break is cancelled, or its client is gone.
-    Cancel {
-        /// The sequence of that request.
-        sequence: u64,
-    },
-    /// A client acknowledges an oplock break (MS-SMB2 3.3.5.22.1).
-    AckOplockBreak {
-        /// The open.
-        open: DurableFileId,
-        /// The acknowledged level.
-        level: OplockLevel,
-    },
-    /// A client acknowledges a lease break (MS-SMB2 3.3.5.22.2).
-    AckLeaseBreak {
-        /// The lease.
-        lease: LeaseId,
-        /// The acknowledged state.
-        state: LeaseState,
-    },
-    /// A client locks or unlocks byte ranges (MS-SMB2 3.3.5.14).
-    Lock(Lock),
-    /// A client is about to change a file, which may require breaks of other clients' oplocks or leases.
-    Operate {
-        /// The open that it uses.
-        open: DurableFileId,
-        /// The change.
-        operation: Operation,
-    },
-    /// An open of the proposer has changed in a way that concerns no other open.
-    Note(Note),
-    /// FSCTL_LMR_REQUEST_RESILIENCY (MS-SMB2 3.3.5.15.9).
-    RequestResiliency {
-        /// The open.
-        open: DurableFileId,
-        /// How long the open shall outlive its connection; 0 means the server's default.
-        timeout: Millis,
-        /// The dialect of the connection.
-        dialect: Dialect,
-    },
-    /// A session has ended: its last connection is lost, or its client has logged off. Its opens are kept or
-    /// closed as the protocol says.
-    EndSession(SessionId),
-    /// A client of the proposer has set up a session that replaces `previous`. The previous session may be on
-    /// another node.
-    ReplaceSession {
-        /// `PreviousSessionId`.
-        previous: SessionId,
-        /// The user of the new session. The session of another user is not replaced.
-        user: Sid,
-    },
-    /// A client has disconnected from a share. Its opens there are closed (MS-SMB2 3.3.5.8).
-    EndTreeConnect {
-        /// The client's session.
-        session: SessionId,
-        /// The share.
-        share: ShareName,
-    },
     /// The SMB server has deleted a file as instructed, or has failed to delete it.
     FileDeleted(FileKey),
     /// A client is about to be told that this open is granted.
@@ -224,8 +160,6 @@ pub enum Request {
     /// The open has lost its connection, and the proposer's SMB server keeps it for a reclaim. If the
     /// protocol does not preserve the open, the cluster closes it.
     Disconnect(DurableFileId),
-    /// A client is about to be told that it has reclaimed its open.
-    Reclaim(Reclaim),
     /// The open is closed, or purged because another client wants the file. The serving node of a share can
     /// purge its orphans.
     Close(DurableFileId),
@@ -242,8 +176,9 @@ pub enum Request {
         /// Directories of the share. The set may be incomplete, because the path can depend on the client.
         directories: BTreeSet<Directory>,
     },
-    /// Like [`Self::Reclaim`], for a proposer that has further checks to make. The reclaim is complete only
-    /// after [`Self::GrantClaim`]. If the proposer sends [`Self::Disconnect`] instead, the client can retry.
+    /// A client reconnects. The proposer owns the open while it checks the request and the file. The reclaim
+    /// is complete only after [`Self::GrantClaim`]. If the proposer sends [`Self::Disconnect`] instead, the
+    /// client can retry.
     Claim(Reclaim),
     /// The SMB server is about to grant a claimed reclaim.
     GrantClaim {
@@ -373,37 +308,6 @@ pub struct Reclaim {
     pub create_guid: CreateGuid,
 }
 
-/// An operation on a file that may affect what others cache (MS-FSA 2.1.4.12).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Operation {
-    /// Data is written, or the size of the file changes.
-    Write,
-    /// Times, attributes or a security descriptor change. This affects only leases on the parent directory.
-    SetMetadata,
-    /// The file is renamed.
-    Rename {
-        /// Its new path.
-        path: Arc<str>,
-        /// Its new parent directory.
-        parent_directory: Option<FileKey>,
-    },
-    /// FileDispositionInformation: whether the file shall be deleted after its last close.
-    SetDeletePending(bool),
-}
-
-/// Changes of an open. Fields that have not changed are `None`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Note {
-    /// The open.
-    pub open: DurableFileId,
-    /// FilePositionInformation.
-    pub position: Option<u64>,
-    /// What the SMB server needs to rebuild the open.
-    pub image: Option<Arc<[u8]>>,
-    /// Whether the client has used the open. If so, the CREATE can no longer be replayed.
-    pub is_used: bool,
-}
-
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -462,72 +366,14 @@ impl Command {
 }
 
 impl Request {
-    /// Whether an SMB server with this arbiter may make the request.
-    pub(super) fn is_for(&self, arbiter: Arbiter) -> bool {
-        match self {
-            Self::Disconnect(_)
-            | Self::Close(_)
-            | Self::FileDeleted(_)
-            | Self::ServeShare(_)
-            | Self::ReleaseShare(_)
-            | Self::ServeShareAt { .. } => true,
-            Self::Grant(_)
-            | Self::Update(_)
-            | Self::Reclaim(_)
-            | Self::Claim(_)
-            | Self::GrantClaim { .. }
-            | Self::RefuseClaim { .. }
-            | Self::Unprotect { .. }
-            | Self::FileChanging(_)
-            | Self::FileSynced(_)
-            | Self::KeepFile(_) => arbiter != Arbiter::Cluster,
-            _ => arbiter == Arbiter::Cluster,
-        }
-    }
-
-    /// The open that a client wants to reclaim by this request.
-    #[must_use]
-    pub fn reclaims(&self) -> Option<DurableFileId> {
-        match self {
-            Self::Reclaim(reclaim) | Self::Claim(reclaim) => Some(reclaim.durable_file_id),
-            Self::Create(create) => {
-                let again = create.contexts.durable_reconnect_v2.map(|again| again.durable_file_id);
-                create.contexts.durable_reconnect.or(again)
-            }
-            _ => None,
-        }
-    }
-
-    /// Whether the request may add an open.
-    #[must_use]
-    pub fn adds_open(&self) -> bool {
-        match self {
-            Self::Grant(_) => true,
-            Self::Create(create) => !create.is_replay && self.reclaims().is_none(),
-            _ => false,
-        }
-    }
-
     /// The name in logs and scripts.
     #[must_use]
     pub fn verb(&self) -> &'static str {
         match self {
-            Self::Create(_) => "create",
-            Self::Cancel { .. } => "cancel",
-            Self::AckOplockBreak { .. } => "ack-oplock-break",
-            Self::AckLeaseBreak { .. } => "ack-lease-break",
-            Self::Lock(_) => "lock",
-            Self::Operate { operation, .. } => operation.verb(),
-            Self::Note(_) => "note",
-            Self::RequestResiliency { .. } => "request-resiliency",
-            Self::EndSession(_) => "end-session",
-            Self::ReplaceSession { .. } => "replace-session",
-            Self::EndTreeConnect { .. } => "end-tree-connect",
             Self::FileDeleted(_) => "file-deleted",
             Self::Grant(_) => "grant",
             Self::Update(_) => "update",
             Self::Disconnect(_) => "disconnect",
-            Self::Reclaim(_) => "reclaim",
             Self::Close(_) => "close",
             Self::ServeShare(_) => "serve-share",
             Self::ReleaseShare(_) => "release-share",
@@ -543,17 +389,6 @@ impl Request {
     }
 }
 
-impl Operation {
-    fn verb(&self) -> &'static str {
-        match self {
-            Self::Write => "write",
-            Self::SetMetadata => "set-metadata",
-            Self::Rename { .. } => "rename",
-            Self::SetDeletePending(_) => "set-delete-pending",
-        }
-    }
-}
-
 impl fmt::Display for Request {
     /// Writes the verb and the arguments. The alternate form omits the verb.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -561,25 +396,6 @@ impl fmt::Display for Request {
             f.write_str(self.verb())?;
         }
         match self {
-            Self::Create(create) => {
-                write!(f, " share={} path={} oplock={}", create.share.name, create.path, create.requested)
-            }
-            Self::Cancel { sequence } => write!(f, " sequence={sequence}"),
-            Self::AckOplockBreak { open, level } => write!(f, " open={open} level={level}"),
-            Self::AckLeaseBreak { lease, state } => write!(f, " key={} state={state}", lease.key),
-            Self::Lock(lock) => write!(f, " open={}", lock.open),
-            Self::Operate { open, operation: Operation::SetDeletePending(pending) } => {
-                write!(f, " open={open} pending={pending}")
-            }
-            Self::Operate { open, operation: Operation::Rename { path, .. } } => {
-                write!(f, " open={open} path={path}")
-            }
-            Self::Operate { open, .. } => write!(f, " open={open}"),
-            Self::Note(note) => write!(f, " open={}", note.open),
-            Self::RequestResiliency { open, timeout, .. } => write!(f, " open={open} timeout={timeout}"),
-            Self::EndSession(session) => write!(f, " session={session}"),
-            Self::ReplaceSession { previous, user } => write!(f, " previous={previous} user={user}"),
-            Self::EndTreeConnect { session, share } => write!(f, " session={session} share={share}"),
             Self::FileDeleted(file) => write!(f, " file={file}"),
             Self::Grant(open) => write!(f, " open={} oplock={}", open.durable_file_id, open.oplock),
             Self::Update(update) => {
@@ -588,7 +404,6 @@ impl fmt::Display for Request {
                 opens.try_for_each(|open| write!(f, " open={open}"))
             }
             Self::Disconnect(id) | Self::Close(id) => write!(f, " open={id}"),
-            Self::Reclaim(reclaim) => write!(f, " open={}", reclaim.durable_file_id),
             Self::ServeShare(share) | Self::ReleaseShare(share) => write!(f, " share={share}"),
             Self::ServeShareAt { share, directories } => {
                 write!(f, " share={share}")?;
@@ -610,7 +425,7 @@ impl fmt::Display for Request {
 mod tests {
     use super::*;
     use crate::fixtures;
-    use crate::state::{ClientGuid, Durability, LeaseKey, Limits, LockSequence, Oplock};
+    use crate::state::{Durability, Limits, Oplock};
 
     #[test]
     fn a_repeated_change_takes_no_lock_twice() {
@@ -629,17 +444,7 @@ mod tests {
         let open = DurableFileId(7);
         let reclaim = Reclaim { durable_file_id: open, create_guid: CreateGuid::default() };
         let share = ShareName::new("Data");
-        let lease = LeaseId { client_guid: ClientGuid([1; 16]), key: LeaseKey([9; 16]) };
-        let session = SessionId(70);
         let file = FileKey { device: 0xFD01, inode: 42, extid: 0 };
-        let lock = Lock {
-            open,
-            elements: Vec::new(),
-            sequence: LockSequence::default(),
-            dialect: Dialect::Smb311,
-            multichannel: false,
-        };
-        let note = Note { open, position: None, image: None, is_used: true };
         let granted = fixtures::disconnected(Oplock::Batch, Durability::DurableV2).description;
         let node_down =
             |silence| Command::NodeDown { node: owner.node, incarnation: owner.incarnation, silence };
@@ -650,7 +455,6 @@ mod tests {
             Command::FromSmbServer { origin, request }
         };
         let address = PublicAddress::new("192.0.2.10");
-        let operate = |operation| ask(Request::Operate { open, operation });
         let hook = HookReport {
             node: NodeId(1),
             program: "drbd".into(),
@@ -717,46 +521,11 @@ mod tests {
                 })),
                 "upgrade-cluster after=3 version=2",
             ),
-            (
-                ask(Request::Create(Box::new(fixtures::create(1, Oplock::Batch)))),
-                "create 1.2#5 share=data path=report.txt oplock=batch",
-            ),
-            (ask(Request::Cancel { sequence: 4 }), "cancel 1.2#5 sequence=4"),
-            (
-                ask(Request::AckOplockBreak { open, level: OplockLevel::LevelII }),
-                "ack-oplock-break 1.2#5 open=7 level=level2",
-            ),
-            (
-                ask(Request::AckLeaseBreak { lease, state: LeaseState(LeaseState::READ) }),
-                "ack-lease-break 1.2#5 key=09090909090909090909090909090909 state=R",
-            ),
-            (ask(Request::Lock(lock)), "lock 1.2#5 open=7"),
-            (operate(Operation::Write), "write 1.2#5 open=7"),
-            (operate(Operation::SetMetadata), "set-metadata 1.2#5 open=7"),
-            (
-                operate(Operation::Rename { path: "new.txt".into(), parent_directory: None }),
-                "rename 1.2#5 open=7 path=new.txt",
-            ),
-            (operate(Operation::SetDeletePending(true)), "set-delete-pending 1.2#5 open=7 pending=true"),
-            (ask(Request::Note(note)), "note 1.2#5 open=7"),
-            (
-                ask(Request::RequestResiliency { open, timeout: Millis(1_500), dialect: Dialect::Smb210 }),
-                "request-resiliency 1.2#5 open=7 timeout=1500ms",
-            ),
-            (ask(Request::EndSession(session)), "end-session 1.2#5 session=70"),
-            (
-                ask(Request::ReplaceSession { previous: session, user: Sid("S-1-1-0".into()) }),
-                "replace-session 1.2#5 previous=70 user=S-1-1-0",
-            ),
-            (
-                ask(Request::EndTreeConnect { session, share: share.clone() }),
-                "end-tree-connect 1.2#5 session=70 share=data",
-            ),
             (ask(Request::FileDeleted(file)), "file-deleted 1.2#5 file=fd01:42:0"),
             (ask(Request::Grant(Box::new(granted))), "grant 1.2#5 open=7 oplock=batch"),
             (ask(Request::Update(Vec::new().into())), "update 1.2#5"),
             (ask(Request::Disconnect(open)), "disconnect 1.2#5 open=7"),
-            (ask(Request::Reclaim(reclaim)), "reclaim 1.2#5 open=7"),
+            (ask(Request::Claim(reclaim)), "claim 1.2#5 open=7"),
             (ask(Request::Close(open)), "close 1.2#5 open=7"),
             (ask(Request::ServeShare(share.clone())), "serve-share 1.2#5 share=data"),
             (ask(Request::ReleaseShare(share.clone())), "release-share 1.2#5 share=data"),

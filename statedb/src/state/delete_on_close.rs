@@ -1,21 +1,17 @@
 //! Files that are to be deleted: FileDeleteOnClose (MS-SMB2 3.3.1.12, MS-FSA 2.1.5.5).
 //!
-//! The deletion of a file is *pending* once it is decided: an open with delete-on-close was closed, or the
-//! client has set FileDispositionInformation. The deletion is *due* when the file has no opens any more. Then
-//! one SMB server is told to delete the file. The file cannot be opened until that server reports the
-//! deletion. If the server dies, the deletion is reassigned.
-//!
-//! SMB servers that decide for themselves normally delete their files themselves. The cluster takes over only
-//! if such a server dies with a delete-on-close open. Then the next serving node of the share, or any SMB
-//! server with the same records, deletes the file. If a client saves the file first, the deletion is
-//! cancelled.
+//! An SMB server normally deletes its files itself. The cluster takes over only if a durable open with
+//! delete-on-close loses its process or its node. The deletion is then *pending*, and becomes *due* when the
+//! file has no opens any more. The next serving node of the share, or any SMB server with the same records,
+//! is told to delete the file. The file cannot be opened until that server reports the deletion. If the
+//! server dies, the deletion is reassigned. If a client saves the file first, the deletion is cancelled.
 
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use crate::state::{
-    Arbiter, EventKind, FileKey, FileState, LeaseId, NodeState, Open, OpenDescription, Outcome, Owner,
-    Rejection, ShareName, Sid, State,
+    Arbiter, EventKind, FileKey, FileState, NodeState, OpenDescription, Outcome, Owner, Rejection, ShareName,
+    Sid, State,
 };
 
 /// A file that is to be deleted.
@@ -27,14 +23,9 @@ pub struct DeletePending {
     pub share: ShareName,
     /// The path in that share.
     pub path: Arc<str>,
-    /// The directory of the file. `None` if leases on it do not matter.
-    pub parent_directory: Option<FileKey>,
-    /// The parent lease that the deleting client has named. The deletion does not break this lease.
-    pub parent_lease: Option<LeaseId>,
     /// The arbiter of its opens.
     pub arbiter: Arbiter,
     /// The image of the open that requested the deletion. Another SMB server uses it to identify the file.
-    /// Empty if the cluster is the arbiter.
     pub image: Arc<[u8]>,
     /// The file state that the deleting client knew. If the file differs from this state, it was saved after
     /// the deletion was requested.
@@ -61,38 +52,24 @@ pub enum DeleteState {
 }
 
 impl State {
-    /// Updates the deletion of a file after one of its opens is closed. If the open was closed because
-    /// another SMB server wanted the file, `requested_by` is that server.
-    pub(super) fn delete_after_close(&mut self, closed: &Open, requested_by: Option<Owner>) {
-        let description = &closed.description;
-        if description.delete_on_close && closed.arbiter == Arbiter::Cluster {
-            self.set_delete_pending(description, Arbiter::Cluster);
-        }
+    /// Updates the deletion of a file after one of its opens is closed.
+    pub(super) fn delete_after_close(&mut self, description: &OpenDescription) {
         let pending = self.deletes.get(&description.file).map(|pending| (pending.state, pending.arbiter));
         let Some((DeleteState::Pending, arbiter)) = pending else { return };
         if self.opens.of_file(description.file).next().is_none() {
-            // Prefer the SMB server that wants the file, then the server that last had the file open.
-            let closest = requested_by.or(closed.holder());
-            let closest = closest.filter(|owner| arbiter == Arbiter::Cluster && self.is_up(*owner));
-            let deleter = closest.or_else(|| self.some_deleter(arbiter, &description.share));
+            let deleter = self.some_deleter(arbiter, &description.share);
             self.assign_delete(description.file, deleter);
         }
     }
 
     /// Marks the file of this open for deletion after its last close.
     pub(super) fn set_delete_pending(&mut self, description: &OpenDescription, arbiter: Arbiter) {
-        let image = match arbiter {
-            Arbiter::Cluster => Arc::default(),
-            Arbiter::SmbServer | Arbiter::SmbCluster => Arc::clone(&description.image),
-        };
         let pending = DeletePending {
             durable_owner: description.durable_owner.clone(),
             share: description.share.clone(),
             path: Arc::clone(&description.path),
-            parent_directory: description.parent_directory,
-            parent_lease: description.parent_lease(),
             arbiter,
-            image,
+            image: Arc::clone(&description.image),
             file_state: description.file_state,
             state: DeleteState::Pending,
         };
@@ -128,14 +105,12 @@ impl State {
         Ok(Outcome::Updated)
     }
 
-    /// Whether a pending deletion prevents opening the file (STATUS_DELETE_PENDING, MS-FSA 2.1.5.1.2). With
-    /// SMB servers that decide for themselves, it does so only while the file has a connected open, or after
-    /// a server has been told to delete the file.
+    /// Whether a pending deletion prevents opening the file (STATUS_DELETE_PENDING, MS-FSA 2.1.5.1.2). It
+    /// does so only while the file has a connected open, or after a server has been told to delete the file.
     #[must_use]
     pub fn is_delete_pending(&self, file: FileKey) -> bool {
         self.deletes.get(&file).is_some_and(|pending| {
-            pending.arbiter == Arbiter::Cluster
-                || matches!(pending.state, DeleteState::Due(Some(_)))
+            matches!(pending.state, DeleteState::Due(Some(_)))
                 || self.opens.of_file(file).any(|open| open.connected_through().is_some())
         })
     }
@@ -204,12 +179,9 @@ impl State {
     }
 
     pub(super) fn file_deleted(&mut self, owner: Owner, file: FileKey) -> Result<Outcome, Rejection> {
-        match self.deletes.get(&file).cloned() {
+        match self.deletes.get(&file) {
             Some(pending) if pending.state == DeleteState::Due(Some(owner)) => {
                 self.clear_delete_pending(file);
-                if let Some(directory) = pending.parent_directory {
-                    self.break_directory(directory, owner, pending.parent_lease);
-                }
                 Ok(Outcome::Updated)
             }
             // The deletion has been reassigned to another SMB server, or is already done.

@@ -1,15 +1,15 @@
-//! Events: the cluster's notifications to SMB servers and operators.
+//! Events: what the cluster reports to operators, hooks and SMB servers.
 //!
 //! All replicas number the events alike, so a listener can resume at another node. The state contains only
-//! the next number, not the events. A listener that has missed events reads the current state instead.
+//! the next number, not the events.
 
 use std::fmt;
 
 use std::sync::Arc;
 
 use crate::state::{
-    CloseReason, DurableFileId, FileKey, HookReport, LeaseEpoch, LeaseId, LeaseState, LeaseVersion,
-    OpenDescription, OplockLevel, Outcome, Owner, Rejection, SessionId, ShareName, Sid, State, Timestamp,
+    CloseReason, DurableFileId, FileKey, HookReport, OpenDescription, Owner, Rejection, ShareName, Sid,
+    State, Timestamp,
 };
 
 /// Something that happened, for the SMB server that has to act on it and for all listeners.
@@ -45,17 +45,13 @@ impl EventKind {
     #[must_use]
     pub fn is_about(&self, id: DurableFileId) -> bool {
         match self {
-            Self::OplockBreak { open, .. }
-            | Self::Reclaimed { open, .. }
+            Self::Reclaimed { open, .. }
             | Self::ReclaimRefused { open, .. }
             | Self::OpenClosed { open, .. } => *open == id,
             Self::ConflictRefused { open, with, .. } | Self::Contradiction { open, with } => {
                 [open, with].contains(&&id)
             }
-            Self::LeaseBreak { .. }
-            | Self::RequestFinished { .. }
-            | Self::SessionReplaced { .. }
-            | Self::DeleteFile { .. }
+            Self::DeleteFile { .. }
             | Self::NodeUp { .. }
             | Self::NodeDown { .. }
             | Self::NodeDrained { .. }
@@ -79,37 +75,6 @@ impl From<&OpenDescription> for Subject {
 /// What happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EventKind {
-    /// The client of an open must give up caching: OPLOCK_BREAK Notification (MS-SMB2 2.2.23.1, 3.3.4.6).
-    OplockBreak {
-        /// The open.
-        open: DurableFileId,
-        /// The oplock level after the break.
-        to: OplockLevel,
-        /// The deadline for the acknowledgement; `None` if none is needed.
-        ack_until: Option<Timestamp>,
-    },
-    /// A client must give up caching under a lease: Lease Break Notification (MS-SMB2 2.2.23.2, 3.3.4.7).
-    LeaseBreak {
-        /// The lease.
-        lease: LeaseId,
-        /// The lease state before the break.
-        from: LeaseState,
-        /// The lease state after the break. It applies after the acknowledgement, if one is needed.
-        to: LeaseState,
-        /// `NewEpoch`: 0 for a lease of version 1.
-        epoch: LeaseEpoch,
-        /// The version of the lease, which decides the form of the notification.
-        version: LeaseVersion,
-        /// The deadline for the acknowledgement; `None` if none is needed.
-        ack_until: Option<Timestamp>,
-    },
-    /// A request that waited for a break has been decided.
-    RequestFinished {
-        /// The sequence of the request.
-        sequence: u64,
-        /// The result.
-        outcome: Outcome,
-    },
     /// A client has reclaimed its open.
     Reclaimed {
         /// The open.
@@ -132,12 +97,6 @@ pub enum EventKind {
         open: DurableFileId,
         /// Why the open was closed.
         reason: CloseReason,
-    },
-    /// A client has replaced this session by another one. The session and its opens on this SMB server have
-    /// ended (MS-SMB2 3.3.5.5.3).
-    SessionReplaced {
-        /// The session.
-        session: SessionId,
     },
     /// The file is to be deleted, and has no opens any more.
     DeleteFile {
@@ -187,7 +146,7 @@ pub enum EventKind {
         /// The owner or keeper of the existing open.
         holder: Option<Owner>,
     },
-    /// An SMB server that decides for itself has reported an open that conflicts with an existing open.
+    /// An SMB server has reported an open that conflicts with an existing open.
     /// Normally both stay recorded. If the report comes from a separate SMB server, a conflicting orphan is
     /// closed.
     Contradiction {
@@ -212,18 +171,14 @@ impl State {
 
     fn subject_of(&self, kind: &EventKind) -> Option<Subject> {
         let open = match kind {
-            EventKind::OplockBreak { open, .. }
-            | EventKind::Reclaimed { open, .. }
+            EventKind::Reclaimed { open, .. }
             | EventKind::ReclaimRefused { open, .. }
             | EventKind::OpenClosed { open, .. } => self.opens.get(*open)?,
             // Use `with`, because `open` may not exist. Both are opens of the same file.
             EventKind::ConflictRefused { with, .. } | EventKind::Contradiction { with, .. } => {
                 self.opens.get(*with)?
             }
-            EventKind::LeaseBreak { lease, .. } => self.opens.of_lease(*lease).next()?,
-            EventKind::RequestFinished { .. }
-            | EventKind::SessionReplaced { .. }
-            | EventKind::DeleteFile { .. }
+            EventKind::DeleteFile { .. }
             | EventKind::NodeUp { .. }
             | EventKind::NodeDown { .. }
             | EventKind::NodeDrained { .. }
@@ -244,36 +199,14 @@ impl fmt::Display for Event {
     }
 }
 
-/// Displays the deadline of an acknowledgement: `ack until=70s`, or `no ack`.
-struct Ack(Option<Timestamp>);
-
-impl fmt::Display for Ack {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            Some(until) => write!(f, "ack until={until}"),
-            None => f.write_str("no ack"),
-        }
-    }
-}
-
 impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::OplockBreak { open, to, ack_until } => {
-                write!(f, "oplock-break open={open} to={to} {}", Ack(*ack_until))
-            }
-            Self::LeaseBreak { lease, from, to, epoch, version: _, ack_until } => {
-                write!(f, "lease-break key={} {from}->{to} epoch={} {}", lease.key, epoch.0, Ack(*ack_until))
-            }
-            Self::RequestFinished { sequence, outcome } => {
-                write!(f, "request-finished sequence={sequence} {outcome}")
-            }
             Self::Reclaimed { open, owner } => write!(f, "reclaimed open={open} by={owner}"),
             Self::ReclaimRefused { open, owner, rejection } => {
                 write!(f, "reclaim-refused open={open} by={owner}: {rejection}")
             }
             Self::OpenClosed { open, reason } => write!(f, "open-closed open={open} reason={reason}"),
-            Self::SessionReplaced { session } => write!(f, "session-replaced session={session}"),
             Self::DeleteFile { file, share, path } => {
                 write!(f, "delete-file file={file} share={share} path={path}")
             }
@@ -299,7 +232,7 @@ impl fmt::Display for EventKind {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{ClientGuid, Incarnation, LeaseKey, NodeId};
+    use crate::state::{Incarnation, NodeId};
 
     const OPEN: DurableFileId = DurableFileId(7);
     const OWNER: Owner = Owner { node: NodeId(1), incarnation: Incarnation(2) };
@@ -307,34 +240,8 @@ mod tests {
 
     #[test]
     fn every_event_is_one_line() {
-        let until = Some(Timestamp(35_000));
-        let lease_break = |ack_until| EventKind::LeaseBreak {
-            lease: LeaseId { client_guid: ClientGuid([1; 16]), key: LeaseKey([9; 16]) },
-            from: LeaseState(LeaseState::READ | LeaseState::HANDLE),
-            to: LeaseState(LeaseState::READ),
-            epoch: LeaseEpoch(3),
-            version: LeaseVersion::V2,
-            ack_until,
-        };
         let other = DurableFileId(8);
         for (kind, line) in [
-            (
-                EventKind::OplockBreak { open: OPEN, to: OplockLevel::LevelII, ack_until: until },
-                "oplock-break open=7 to=level2 ack until=35s",
-            ),
-            (
-                EventKind::OplockBreak { open: OPEN, to: OplockLevel::None, ack_until: None },
-                "oplock-break open=7 to=none no ack",
-            ),
-            (
-                lease_break(until),
-                "lease-break key=09090909090909090909090909090909 RH->R epoch=3 ack until=35s",
-            ),
-            (lease_break(None), "lease-break key=09090909090909090909090909090909 RH->R epoch=3 no ack"),
-            (
-                EventKind::RequestFinished { sequence: 5, outcome: Outcome::Proceed },
-                "request-finished sequence=5 proceed",
-            ),
             (EventKind::Reclaimed { open: OPEN, owner: OWNER }, "reclaimed open=7 by=1.2"),
             (
                 EventKind::ReclaimRefused {
@@ -344,7 +251,6 @@ mod tests {
                 },
                 "reclaim-refused open=7 by=1.2: there is no open 7",
             ),
-            (EventKind::SessionReplaced { session: SessionId(70) }, "session-replaced session=70"),
             (
                 EventKind::DeleteFile { file: FILE, share: ShareName::new("data"), path: "a.txt".into() },
                 "delete-file file=fd01:42:0 share=data path=a.txt",
@@ -375,8 +281,6 @@ mod tests {
         for (reason, name) in [
             (CloseReason::Expired, "expired"),
             (CloseReason::Purged, "purged"),
-            (CloseReason::AppInstanceReplaced, "app-instance-replaced"),
-            (CloseReason::Reclaimed, "reclaimed"),
             (CloseReason::Operator, "operator"),
         ] {
             let kind = EventKind::OpenClosed { open: OPEN, reason };

@@ -130,12 +130,6 @@ impl Directory {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sid(pub Arc<str>);
 
-/// `Session.SessionId` (MS-SMB2 3.3.1.8). Sessions end with their node. The cluster stores only the id, to
-/// find a session's opens when its client replaces the session through another node. The ids must be unique
-/// in the cluster, so each SMB server chooses them from its own range.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SessionId(pub u64);
-
 /// The identity of a clustered application. It lets a new instance of the application take over the files of
 /// the earlier instance (MS-SMB2 2.2.13.2.13 and 2.2.13.2.15).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -165,7 +159,7 @@ pub struct LeaseId {
     pub key: LeaseKey,
 }
 
-display_inner!(NodeId, Incarnation, SessionId, ShareName, Directory, Sid);
+display_inner!(NodeId, Incarnation, ShareName, Directory, Sid);
 
 /// In hexadecimal digits, as in all commands and logs.
 impl fmt::Display for DurableFileId {

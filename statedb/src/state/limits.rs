@@ -24,21 +24,14 @@ pub struct Limits {
     /// How far a proposer's sequence may be ahead of its oldest outstanding request. A proposer that stays
     /// within this window never gets `TooManyOutstanding`. At least 1.
     pub outstanding_max: u64,
-    /// The maximum number of requests that wait for breaks.
-    pub waiting_max: u64,
     /// The maximum number of byte-range locks of one open.
     pub locks_max: u64,
-    /// `MaxResiliencyTimeout` (MS-SMB2 3.3.1.5).
-    pub resiliency_timeout_max: Millis,
     /// The maximum number of opens that one log entry expires, or disconnects after the death of their node.
     /// Further entries handle the rest. At least 1.
     pub opens_per_entry_max: u64,
-    /// The timeout for the acknowledgement of a break (MS-SMB2 3.3.2.1, 3.3.2.5).
-    pub break_timeout: Millis,
-    /// The break timeout for the oplock of a persistent open.
-    pub persistent_oplock_break_timeout: Millis,
-    /// The break timeout for the lease of a persistent open.
-    pub persistent_lease_break_timeout: Millis,
+    /// Five limits of release 0.1.0 that no rule reads. A node of that release has them in its settings, and
+    /// so in the digest of its state. Every replica must therefore store the values that the log gives it.
+    pub retired: [u64; 5],
 }
 
 impl Limits {
@@ -52,11 +45,10 @@ impl Limits {
     ///   hours.
     /// - `shares_max`: every home directory can be a share.
     /// - `outstanding_max`: more than the number of a node's SMB server processes that wait at the same time.
-    /// - `waiting_max`: a waiting request takes no more memory than an open.
     /// - `locks_max`: a database may lock tens of thousands of records in one file.
     /// - `opens_per_entry_max`: disconnecting a thousand opens blocks all other requests for some
     ///   milliseconds.
-    /// - The timeouts are those of Windows (MS-SMB2 appendix A, notes on 3.3.4.6, 3.3.4.7 and 3.3.5.15.9).
+    /// - `retired`: the defaults of release 0.1.0.
     pub const DEFAULT: Self = Self {
         state_bytes_max: 512 * 1024 * 1024,
         user_bytes_max: 128 * 1024 * 1024,
@@ -64,13 +56,9 @@ impl Limits {
         durable_open_timeout_max: Millis(24 * 60 * 60 * 1000),
         shares_max: 65_536,
         outstanding_max: 4096,
-        waiting_max: 65_536,
         locks_max: 32_768,
-        resiliency_timeout_max: Millis(300_000),
         opens_per_entry_max: 1000,
-        break_timeout: Millis(35_000),
-        persistent_oplock_break_timeout: Millis(60_000),
-        persistent_lease_break_timeout: Millis(180_000),
+        retired: [65_536, 300_000, 35_000, 60_000, 180_000],
     };
 }
 

@@ -9,12 +9,9 @@
 //!
 //! - There are orphans only in `Protect`. In the other modes, the cluster forgets the opens of a dead SMB
 //!   server, and deletes no file for them. Nothing fences that server, so it may still have the opens.
-//! - When `Protect` begins, there are no reported opens, and no incarnation from observe mode is up.
-//!
-//! The mode does not apply to SMB servers that let the cluster decide ([`Arbiter::Cluster`]), because they
-//! cannot work without the cluster.
+//! - When `Protect` begins, there are no opens, and no incarnation from observe mode is up.
 
-use crate::state::{Arbiter, CloseReason, DurableFileId, Mode, NodeState, Open, Owner, ShareName, State};
+use crate::state::{CloseReason, DurableFileId, Mode, NodeState, Open, Owner, ShareName, State};
 
 /// The maximum number of forgotten opens that a `NodeDown` outcome lists, so that it fits into a message.
 const LISTED_MAX: usize = 100_000;
@@ -40,25 +37,23 @@ impl State {
     /// Drops the opens and pending deletions of dead SMB servers, at the switch to observe mode. The work of
     /// this log entry is not bounded, but the switch is rare, and no service lease waits for it.
     pub(super) fn end_protection(&mut self) {
-        for id in self.reported_opens(|open| open.holder().is_none_or(|holder| !self.is_up(holder))) {
+        for id in self.ids_of_opens(|open| open.holder().is_none_or(|holder| !self.is_up(holder))) {
             self.close_open(id, Some(CloseReason::Operator));
         }
-        let deletes = self.deletes_pending().filter(|(_, delete)| delete.arbiter != Arbiter::Cluster);
-        for file in deletes.map(|(file, _)| file).collect::<Vec<_>>() {
+        for file in self.deletes.keys().copied().collect::<Vec<_>>() {
             self.clear_delete_pending(file);
         }
     }
 
-    /// Declares down the incarnations that registered before the entry `armed_at`, and forgets all reported
-    /// opens. The mode is still `Arming` during this call.
+    /// Declares down the incarnations that registered before the entry `armed_at`, and forgets all opens.
+    /// The mode is still `Arming` during this call.
     pub(super) fn prepare_protection(&mut self, armed_at: u64) {
-        let observers = self.nodes().filter(|(_, node)| {
-            node.state == NodeState::Up && node.registered_at < armed_at && node.arbiter != Arbiter::Cluster
-        });
+        let observers =
+            self.nodes().filter(|(_, node)| node.state == NodeState::Up && node.registered_at < armed_at);
         for (id, incarnation) in observers.map(|(id, node)| (id, node.incarnation)).collect::<Vec<_>>() {
             self.node_down(id, incarnation);
         }
-        for id in self.reported_opens(|_| true) {
+        for id in self.ids_of_opens(|_| true) {
             self.remove_open(id);
         }
     }
@@ -73,11 +68,12 @@ impl State {
         ids
     }
 
-    /// The ids of the reported opens that match `is_wanted`, sorted.
-    fn reported_opens(&self, is_wanted: impl Fn(&Open) -> bool) -> Vec<DurableFileId> {
-        let opens = self.opens.iter().filter(|open| open.arbiter != Arbiter::Cluster && is_wanted(open));
-        let mut ids: Vec<_> = opens.map(|open| open.description.durable_file_id).collect();
-        ids.sort_unstable();
-        ids
+    /// The ids of the opens that match `is_wanted`, sorted.
+    fn ids_of_opens(&self, is_wanted: impl Fn(&Open) -> bool) -> Vec<DurableFileId> {
+        self.opens
+            .iter()
+            .filter(|open| is_wanted(open))
+            .map(|open| open.description.durable_file_id)
+            .collect()
     }
 }

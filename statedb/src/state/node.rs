@@ -221,10 +221,9 @@ impl State {
 
         self.release_shares_of(owner);
         self.free_addresses_of(owner);
-        self.forget_waiting_of(owner);
         // Without protection, emit no `NodeDown` event, because no hook may run and no failover may be
         // reported.
-        if !self.protects() && self.arbiter_of(owner) != Arbiter::Cluster {
+        if !self.protects() {
             return Outcome::NodeDown { disconnected, closed: self.forget_opens_of(owner) };
         }
         let mut left = self.opens.counts(owner).len() as u64;
@@ -255,7 +254,7 @@ mod tests {
 
     #[test]
     fn the_window_moves_forward_and_no_further_than_its_limit() {
-        let mut node = Node::first(Instance([1; 16]), Arbiter::Cluster, 1);
+        let mut node = Node::first(Instance([1; 16]), Arbiter::SmbServer, 1);
         node.first_outstanding = 10;
         for (sequence, first_outstanding, expected, moved_to) in [
             (9, 0, Err(Rejection::ResponseEvicted { sequence: 9 }), 10),
@@ -275,8 +274,8 @@ mod tests {
     fn the_newest_superseded_instances_are_remembered() {
         let instance = |start: u8| Instance([start; 16]);
         let starts = SUPERSEDED_INSTANCES_MAX as u8 + 2;
-        let node = (1..starts).fold(Node::first(instance(0), Arbiter::Cluster, 1), |node, start| {
-            node.superseded_by(instance(start), Arbiter::Cluster, 2)
+        let node = (1..starts).fold(Node::first(instance(0), Arbiter::SmbServer, 1), |node, start| {
+            node.superseded_by(instance(start), Arbiter::SmbServer, 2)
         });
         assert_eq!(node.incarnation, Incarnation(u64::from(starts)));
         assert_eq!(node.superseded.len(), SUPERSEDED_INSTANCES_MAX);

@@ -1,9 +1,9 @@
 //! An open: its description and its states.
 //!
 //! ```text
-//!   grant, create    disconnect, node-down          expire, close
+//!   grant            disconnect, node-down          expire, close
 //! ────────► Connected ────────────────► Disconnected ────────────► (gone)
-//!               ▲         reclaim            │
+//!               ▲          claim             │
 //!               └────────────────────────────┘
 //! ```
 
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use crate::state::display::display_names;
 use crate::state::{
     AppInstance, Arbiter, ByteRangeLock, ClientGuid, CreateGuid, DurableFileId, FileKey, FileState, LeaseId,
-    Millis, Oplock, OplockState, Owner, SessionId, ShareName, Sid, Timestamp, fnv_1a,
+    Millis, Oplock, OplockState, Owner, ShareName, Sid, Timestamp, fnv_1a,
 };
 
 /// An access mask (MS-SMB2 2.2.13.1): the access that an open was granted.
@@ -55,9 +55,6 @@ pub enum CreateAction {
 /// What the client was promised about its open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// No promise: the open is closed with its connection. If the cluster is the arbiter, it records such
-    /// opens too, because they count for share modes and caching.
-    NotDurable,
     /// Durable handle, version 1 (MS-SMB2 3.3.5.9.6).
     DurableV1,
     /// Durable handle, version 2 (MS-SMB2 3.3.5.9.10).
@@ -82,6 +79,9 @@ impl ImageDigest {
 
 /// What an SMB server reports about an open, when it is granted and whenever it changes. A flat structure,
 /// like `Open` of MS-SMB2 3.3.1.10.
+///
+/// No rule reads `app_instance`, `create_action`, `lock_sequence_array`, `position` or `allocation_size`.
+/// They are for the server that rebuilds the open. Samba's opens have them, so they are part of the digest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenDescription {
     /// The persistent half of its FileId.
@@ -100,11 +100,6 @@ pub struct OpenDescription {
     pub path: Arc<str>,
     /// The file.
     pub file: FileKey,
-    /// Whether the file is a directory.
-    pub is_directory: bool,
-    /// The directory that contains the file, if the SMB server reports it. Changes to the file break the
-    /// leases on that directory.
-    pub parent_directory: Option<FileKey>,
     /// The granted access.
     pub granted_access: AccessMask,
     /// What other opens may do at the same time.
@@ -133,8 +128,6 @@ pub struct OpenDescription {
     pub position: u64,
     /// The allocation size in the CREATE, in bytes. It is reported to the client while the file is smaller.
     pub allocation_size: u64,
-    /// `Open.IsReplayEligible`: whether the CREATE of this open can still be replayed.
-    pub is_replay_eligible: bool,
     /// The address of the client's machine when it opened the file. Empty if unknown. For operators only.
     pub client_address: Arc<str>,
     /// The last synced state of the file, and the announced changes. `None` if the SMB server reports none.
@@ -172,12 +165,11 @@ impl OpenDescription {
 
     /// Whether the open outlives the loss of its connection (MS-SMB2 3.3.7.1). A durable open is not
     /// preserved during a break, because its client can no longer acknowledge the break.
-    /// `State::disconnect_open` also closes some opens because of their locks, or because their file is
-    /// deleted.
+    /// `State::disconnect_open` also closes some opens because they are dirty or stale, or because their
+    /// file is deleted.
     #[must_use]
     pub fn outlives_its_connection(&self) -> bool {
         match self.durability {
-            Durability::NotDurable => false,
             Durability::Resilient | Durability::Persistent => true,
             Durability::DurableV1 | Durability::DurableV2 => {
                 self.oplock.has_handle_caching() && self.oplock_state == OplockState::Held
@@ -185,29 +177,10 @@ impl OpenDescription {
         }
     }
 
-    /// Whether the open has byte-range locks and no write caching. Then nothing protects the locked ranges
-    /// while its client is disconnected.
-    pub(super) fn has_unprotected_locks(&self) -> bool {
-        !self.byte_range_locks.is_empty() && !self.oplock.caching().has_write_caching()
-    }
-
-    /// Whether a break of a disconnected persistent open can be deferred until its client has reclaimed the
-    /// open. Requests that need the break wait until then.
-    pub(super) fn can_break_after_reclaim(&self) -> bool {
-        self.oplock.has_handle_caching() && !self.has_unprotected_locks()
-    }
-
     /// The lease of the open, if it has one.
     #[must_use]
     pub fn lease_id(&self) -> Option<LeaseId> {
         self.oplock.lease().map(|lease| LeaseId { client_guid: self.client_guid, key: lease.key })
-    }
-
-    /// The parent directory's lease, if the client has named one. Changes through this open do not break that
-    /// lease (MS-SMB2 3.3.4.20).
-    pub(super) fn parent_lease(&self) -> Option<LeaseId> {
-        let key = self.oplock.lease()?.parent?;
-        Some(LeaseId { client_guid: self.client_guid, key })
     }
 
     /// Whether `other` describes the same open at a later time. The CreateGuid of `other` may be zero,
@@ -236,8 +209,6 @@ pub enum OpenState {
     Connected {
         /// The incarnation through which the client is connected.
         owner: Owner,
-        /// The client's session, if the SMB server reports sessions.
-        session: Option<SessionId>,
     },
     /// Its client is disconnected, and may reclaim it.
     Disconnected {
@@ -308,26 +279,9 @@ impl Open {
             OpenState::Disconnected { .. } => None,
         }
     }
-
-    /// The session of a connected open.
-    #[must_use]
-    pub fn session(&self) -> Option<SessionId> {
-        match self.state {
-            OpenState::Connected { session, .. } => session,
-            OpenState::Disconnected { .. } => None,
-        }
-    }
-}
-
-display_names! { CreateAction:
-    Superseded => "superseded",
-    Opened => "opened",
-    Created => "created",
-    Overwritten => "overwritten",
 }
 
 display_names! { Durability:
-    NotDurable => "not-durable",
     DurableV1 => "durable-v1",
     DurableV2 => "durable-v2",
     Resilient => "resilient",
@@ -337,10 +291,7 @@ display_names! { Durability:
 impl fmt::Display for OpenState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Connected { owner, session: None } => write!(f, "connected {owner}"),
-            Self::Connected { owner, session: Some(session) } => {
-                write!(f, "connected {owner} session={session}")
-            }
+            Self::Connected { owner } => write!(f, "connected {owner}"),
             Self::Disconnected { keeper: Some(keeper), durable_open_scavenger_timeout: until } => {
                 write!(f, "disconnected until={until} keeper={keeper}")
             }
@@ -354,7 +305,7 @@ impl fmt::Display for OpenState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{DEADLINE, SESSION, connected, description, disconnected, lease};
+    use crate::fixtures::{DEADLINE, connected, description, disconnected, lease};
     use crate::state::LeaseState;
 
     /// The table of MS-SMB2 3.3.7.1: for each oplock, whether a durable open with it is kept if no break is
@@ -379,7 +330,6 @@ mod tests {
         for (oplock, kept_while_held) in kept_while_held {
             for oplock_state in [OplockState::Held, OplockState::Breaking] {
                 for (durability, expected) in [
-                    (Durability::NotDurable, false),
                     (Durability::DurableV1, kept_while_held && oplock_state == OplockState::Held),
                     (Durability::DurableV2, kept_while_held && oplock_state == OplockState::Held),
                     (Durability::Resilient, true),
@@ -421,12 +371,10 @@ mod tests {
         }
     }
 
-    /// row 3.3.durable: no timer runs while it is connected.
-    /// row 3.3.minimum: the open stays until its deadline.
     #[test]
     fn only_disconnected_opens_expire() {
         let disconnected_open = disconnected(Oplock::Batch, Durability::DurableV2);
-        let connected_open = connected(Oplock::Batch, Durability::DurableV2, SESSION);
+        let connected_open = connected(Oplock::Batch, Durability::DurableV2);
         for (now, expected) in [(0, false), (DEADLINE.0 - 1, false), (DEADLINE.0, true), (u64::MAX, true)] {
             assert_eq!(disconnected_open.has_expired(Timestamp(now)), expected, "{now}");
             assert!(!connected_open.has_expired(Timestamp(now)), "{now}");
@@ -456,7 +404,7 @@ mod tests {
 
         let owner = Owner { node: NodeId(1), incarnation: Incarnation(2) };
         let until = Timestamp(70_000);
-        let connected = OpenState::Connected { owner, session: None };
+        let connected = OpenState::Connected { owner };
         let kept = OpenState::Disconnected { keeper: Some(owner), durable_open_scavenger_timeout: until };
         let orphan = OpenState::Disconnected { keeper: None, durable_open_scavenger_timeout: until };
         for (state, holder, deadline, display) in [

@@ -9,8 +9,8 @@ mod unordered_map;
 pub use slots::{CopiedOpens, Slot};
 
 use crate::state::{
-    Arbiter, ClientGuid, CreateGuid, DurableFileId, FileKey, LeaseId, Open, OpenDescription, OpenState,
-    Owner, SessionId, ShareName, Sid, Timestamp,
+    Arbiter, DurableFileId, FileKey, LeaseId, Open, OpenDescription, OpenState, Owner, ShareName, Sid,
+    Timestamp,
 };
 use slots::{Index, Slots};
 use unordered_map::UnorderedMap;
@@ -31,10 +31,6 @@ pub(super) struct OpenTable {
     by_holder: UnorderedMap<Owner, Slot>,
     by_share: UnorderedMap<ShareName, Slot>,
     by_lease: UnorderedMap<LeaseId, Slot>,
-    by_session: UnorderedMap<SessionId, Slot>,
-    /// Excludes v1 opens, which have no CreateGuid.
-    by_create_guid: UnorderedMap<(ClientGuid, CreateGuid), Slot>,
-    by_app_instance: UnorderedMap<[u8; 16], Slot>,
     by_deadline: BTreeSet<(Timestamp, DurableFileId)>,
     /// The opens for which [`deletes_in_smb_cluster`] is true.
     deleting: BTreeSet<DurableFileId>,
@@ -80,29 +76,6 @@ pub struct OpenCounts {
     pub kept: usize,
 }
 
-/// The index keys of an open, apart from its id and its state.
-#[derive(Clone, PartialEq, Eq)]
-struct Keys {
-    file: FileKey,
-    share: ShareName,
-    lease: Option<LeaseId>,
-    create_guid: Option<(ClientGuid, CreateGuid)>,
-    app_instance: Option<[u8; 16]>,
-}
-
-impl Keys {
-    fn of(description: &OpenDescription) -> Self {
-        let has_guid = description.create_guid != CreateGuid::default();
-        Self {
-            file: description.file,
-            share: description.share.clone(),
-            lease: description.lease_id(),
-            create_guid: has_guid.then_some((description.client_guid, description.create_guid)),
-            app_instance: description.app_instance.map(|instance| instance.id),
-        }
-    }
-}
-
 impl OpenTable {
     pub(super) fn get(&self, id: DurableFileId) -> Option<&Open> {
         self.by_id.get(&id).map(|slot| self.slots.get(*slot))
@@ -122,11 +95,6 @@ impl OpenTable {
     /// The opens of a file, by id.
     pub(super) fn of_file(&self, file: FileKey) -> impl Iterator<Item = &Open> {
         self.slots.sorted(self.by_file.get(&file), Index::File)
-    }
-
-    /// The ids of the opens of a file.
-    pub(super) fn ids_of_file(&self, file: FileKey) -> Vec<DurableFileId> {
-        self.of_file(file).map(|open| open.description.durable_file_id).collect()
     }
 
     /// The opens of a share, by id.
@@ -170,25 +138,6 @@ impl OpenTable {
     /// The opens of a lease, by id.
     pub(super) fn of_lease(&self, lease: LeaseId) -> impl Iterator<Item = &Open> {
         self.slots.sorted(self.by_lease.get(&lease), Index::Lease)
-    }
-
-    /// The opens of a session, by id.
-    pub(super) fn of_session(&self, session: SessionId) -> impl Iterator<Item = &Open> {
-        self.slots.sorted(self.by_session.get(&session), Index::Session)
-    }
-
-    /// The opens that a client made with a CreateGuid, by id.
-    pub(super) fn of_create_guid(
-        &self,
-        client_guid: ClientGuid,
-        create_guid: CreateGuid,
-    ) -> impl Iterator<Item = &Open> {
-        self.slots.sorted(self.by_create_guid.get(&(client_guid, create_guid)), Index::CreateGuid)
-    }
-
-    /// The opens of an application, by id.
-    pub(super) fn of_app_instance(&self, id: [u8; 16]) -> impl Iterator<Item = &Open> {
-        self.slots.sorted(self.by_app_instance.get(&id), Index::AppInstance)
     }
 
     /// The opens that an SMB server has, by id.
@@ -271,7 +220,7 @@ impl OpenTable {
         // Most changes affect no index.
         let has_same_keys = known.state == open.state
             && deletes_in_smb_cluster(known) == deletes_in_smb_cluster(&open)
-            && Keys::of(&known.description) == Keys::of(&open.description);
+            && keys(known) == keys(&open);
         if !has_same_keys {
             self.unindex(id, slot);
         }
@@ -299,13 +248,11 @@ impl OpenTable {
     }
 
     fn index(&mut self, id: DurableFileId, slot: Slot) {
-        let Self { slots, by_file, by_share, by_lease, by_create_guid, by_app_instance, .. } = self;
-        let Keys { file, share, lease, create_guid, app_instance } = Keys::of(&slots.get(slot).description);
+        let Self { slots, by_file, by_share, by_lease, .. } = self;
+        let (file, share, lease) = keys(slots.get(slot));
         slots.chain(by_file, Index::File, file, slot);
         slots.chain(by_share, Index::Share, share, slot);
         lease.into_iter().for_each(|key| slots.chain(by_lease, Index::Lease, key, slot));
-        create_guid.into_iter().for_each(|key| slots.chain(by_create_guid, Index::CreateGuid, key, slot));
-        app_instance.into_iter().for_each(|key| slots.chain(by_app_instance, Index::AppInstance, key, slot));
         if deletes_in_smb_cluster(self.slots.get(slot)) {
             self.deleting.insert(id);
         }
@@ -313,19 +260,17 @@ impl OpenTable {
     }
 
     fn unindex(&mut self, id: DurableFileId, slot: Slot) {
-        let Self { slots, by_file, by_share, by_lease, by_create_guid, by_app_instance, .. } = self;
-        let Keys { file, share, lease, create_guid, app_instance } = Keys::of(&slots.get(slot).description);
+        let Self { slots, by_file, by_share, by_lease, .. } = self;
+        let (file, share, lease) = keys(slots.get(slot));
         slots.unchain(by_file, Index::File, &file, slot);
         slots.unchain(by_share, Index::Share, &share, slot);
         lease.iter().for_each(|key| slots.unchain(by_lease, Index::Lease, key, slot));
-        create_guid.iter().for_each(|key| slots.unchain(by_create_guid, Index::CreateGuid, key, slot));
-        app_instance.iter().for_each(|key| slots.unchain(by_app_instance, Index::AppInstance, key, slot));
         self.deleting.remove(&id);
         self.unindex_state(id, slot);
     }
 
     fn index_state(&mut self, id: DurableFileId, slot: Slot) {
-        let Self { slots, by_holder, by_session, by_deadline, counts, counts_in_share, .. } = self;
+        let Self { slots, by_holder, by_deadline, counts, counts_in_share, .. } = self;
         let Open { state, ref description, .. } = *slots.get(slot);
         let share = &description.share;
         if counts_in_share.get(share).is_none() {
@@ -337,12 +282,11 @@ impl OpenTable {
             *counts.entry(holder).or_default().number_of(state) += 1;
             slots.chain(by_holder, Index::Holder, holder, slot);
         }
-        session_of(state).into_iter().for_each(|key| slots.chain(by_session, Index::Session, key, slot));
         by_deadline.extend(state.deadline().map(|deadline| (deadline, id)));
     }
 
     fn unindex_state(&mut self, id: DurableFileId, slot: Slot) {
-        let Self { slots, by_holder, by_session, by_deadline, counts, counts_in_share, .. } = self;
+        let Self { slots, by_holder, by_deadline, counts, counts_in_share, .. } = self;
         let Open { state, ref description, .. } = *slots.get(slot);
         let share = &description.share;
         let of_share = counts_in_share.get_mut(share).expect("the open is in its share");
@@ -354,7 +298,6 @@ impl OpenTable {
             subtract_one(counts, holder, state);
             slots.unchain(by_holder, Index::Holder, &holder, slot);
         }
-        session_of(state).iter().for_each(|key| slots.unchain(by_session, Index::Session, key, slot));
         if let Some(deadline) = state.deadline() {
             by_deadline.remove(&(deadline, id));
         }
@@ -384,42 +327,27 @@ impl PartialEq for OpenTable {
     /// Whether both tables have the same opens, and their indexes return the same results. Slots and the
     /// order of chains do not matter.
     fn eq(&self, other: &Self) -> bool {
-        let keys = |open: &Open| Keys::of(&open.description);
         self.iter().eq(other.iter())
             && self.by_deadline == other.by_deadline
             && self.deleting == other.deleting
             && self.usage == other.usage
             && self.counts == other.counts
             && self.counts_in_share == other.counts_in_share
-            && self.finds_the_same(other, Index::File, |table| &table.by_file, |open| Some(keys(open).file))
+            && self.finds_the_same(other, Index::File, |table| &table.by_file, |open| Some(keys(open).0))
             && self.finds_the_same(other, Index::Holder, |table| &table.by_holder, Open::holder)
-            && self.finds_the_same(
-                other,
-                Index::Share,
-                |table| &table.by_share,
-                |open| Some(keys(open).share),
-            )
-            && self.finds_the_same(other, Index::Lease, |table| &table.by_lease, |open| keys(open).lease)
-            && self.finds_the_same(other, Index::Session, |table| &table.by_session, Open::session)
-            && self.finds_the_same(
-                other,
-                Index::CreateGuid,
-                |table| &table.by_create_guid,
-                |open| keys(open).create_guid,
-            )
-            && self.finds_the_same(
-                other,
-                Index::AppInstance,
-                |table| &table.by_app_instance,
-                |open| keys(open).app_instance,
-            )
+            && self.finds_the_same(other, Index::Share, |table| &table.by_share, |open| Some(keys(open).1))
+            && self.finds_the_same(other, Index::Lease, |table| &table.by_lease, |open| keys(open).2)
     }
 }
 
 impl Eq for OpenTable {}
 
-/// Whether an open has delete-on-close and belongs to SMB servers that agree among themselves. Opens that the
-/// cluster arbitrates are excluded, because their descriptions can change without an update of the indexes.
+/// The index keys of an open, apart from its id and its state.
+fn keys(Open { description, .. }: &Open) -> (FileKey, ShareName, Option<LeaseId>) {
+    (description.file, description.share.clone(), description.lease_id())
+}
+
+/// Whether an open has delete-on-close and belongs to SMB servers that agree among themselves.
 fn deletes_in_smb_cluster(open: &Open) -> bool {
     open.arbiter == Arbiter::SmbCluster && open.description.deletes_its_file()
 }
@@ -454,23 +382,13 @@ fn subtract_one<K: Ord>(counts: &mut BTreeMap<K, OpenCounts>, holder: K, state: 
     }
 }
 
-fn session_of(state: OpenState) -> Option<SessionId> {
-    match state {
-        OpenState::Connected { session, .. } => session,
-        OpenState::Disconnected { .. } => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::fixtures::{connected, disconnected};
-    use crate::state::{
-        AppInstance, Durability, Incarnation, Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion, NodeId,
-        Oplock,
-    };
+    use crate::fixtures::{RWH, connected, disconnected, lease};
+    use crate::state::{Durability, Incarnation, NodeId, Oplock};
 
     /// How many different values each property of an open takes.
     const VALUES: u64 = 3;
@@ -492,33 +410,22 @@ mod tests {
             let owner = Owner { node: NodeId(self.below(VALUES)), incarnation: Incarnation(1) };
             let until = Timestamp(self.below(VALUES));
             match self.below(4) {
-                0 => OpenState::Connected { owner, session: None },
-                1 => OpenState::Connected { owner, session: Some(SessionId(self.below(VALUES))) },
+                0 | 1 => OpenState::Connected { owner },
                 2 => OpenState::Disconnected { keeper: Some(owner), durable_open_scavenger_timeout: until },
                 _ => OpenState::Disconnected { keeper: None, durable_open_scavenger_timeout: until },
             }
         }
 
         fn open(&mut self) -> Open {
-            let lease = Oplock::Lease(Lease {
-                key: LeaseKey([self.byte(); 16]),
-                state: LeaseState(LeaseState::READ),
-                epoch: LeaseEpoch(1),
-                version: LeaseVersion::V2,
-                parent: None,
-            });
-            let oplock = if self.below(2) == 0 { lease } else { Oplock::Batch };
+            let oplock = if self.below(2) == 0 { lease(self.byte(), RWH) } else { Oplock::Batch };
             let mut open = disconnected(oplock, Durability::DurableV2);
             open.state = self.state();
             let description = &mut open.description;
             description.durable_file_id = DurableFileId(self.below(20));
             description.file.inode = self.below(VALUES);
             description.share = ShareName::new(["data", "home", "scratch"][usize::from(self.byte())]);
-            description.create_guid = CreateGuid([self.byte(); 16]);
-            let instance = AppInstance { id: [self.byte(); 16], version: None };
-            description.app_instance = (self.below(2) == 0).then_some(instance);
             description.delete_on_close = self.below(VALUES) == 0;
-            open.arbiter = [Arbiter::Cluster, Arbiter::SmbCluster][usize::from(self.below(2) == 0)];
+            open.arbiter = [Arbiter::SmbServer, Arbiter::SmbCluster][usize::from(self.below(2) == 0)];
             open
         }
     }
@@ -536,8 +443,7 @@ mod tests {
             OpenCounts { connected, kept: held().count() - connected }
         };
         for open in table.iter() {
-            let Open { description, state, .. } = open;
-            let Keys { file, share, lease, create_guid, app_instance } = Keys::of(description);
+            let (file, share, lease) = keys(open);
             assert_eq!(ids(table.of_file(file)), meant(&|open| open.description.file == file));
             assert_eq!(ids(table.of_share(&share)), meant(&|open| open.description.share == share));
             assert_eq!(table.len_of_share(&share), table.of_share(&share).count());
@@ -546,27 +452,13 @@ mod tests {
             for (owner, counts) in table.holders_in_share(&share) {
                 assert_eq!(counts, count(owner, &|open| open.description.share == share));
             }
-            if let Some(lease) = lease {
-                assert_eq!(
-                    ids(table.of_lease(lease)),
-                    meant(&|open| open.description.lease_id() == Some(lease))
-                );
+            if let Some(id) = lease {
+                assert_eq!(ids(table.of_lease(id)), meant(&|open| open.description.lease_id() == lease));
             }
-            if let Some((client, guid)) = create_guid {
-                let found = ids(table.of_create_guid(client, guid));
-                assert_eq!(found, meant(&|open| Keys::of(&open.description).create_guid == create_guid));
-            }
-            if let Some(id) = app_instance {
-                let found = ids(table.of_app_instance(id));
-                assert_eq!(found, meant(&|open| Keys::of(&open.description).app_instance == app_instance));
-            }
-            if let Some(holder) = state.holder() {
+            if let Some(holder) = open.holder() {
                 assert_eq!(table.held_by(holder), meant(&|open| open.holder() == Some(holder)));
                 assert_eq!(table.counts(holder), count(holder, &|_| true));
                 assert!(table.holders_in_share(&share).any(|(owner, _)| owner == holder));
-            }
-            if let Some(session) = open.session() {
-                assert_eq!(ids(table.of_session(session)), meant(&|open| open.session() == Some(session)));
             }
         }
         assert_eq!(table.next_deadline(), table.iter().filter_map(Open::deadline).min());
@@ -607,19 +499,16 @@ mod tests {
 
     #[test]
     fn tables_with_other_opens_or_other_indexes_differ() {
-        let open = connected(Oplock::Batch, Durability::DurableV2, SessionId(1));
+        let open = connected(Oplock::Batch, Durability::DurableV2);
         let mut table = OpenTable::default();
         table.insert(open.clone());
         let mut other = table.clone();
         assert_eq!(table, other);
         other.set_state(
             open.description.durable_file_id,
-            OpenState::Connected {
-                owner: Owner { node: NodeId(1), incarnation: Incarnation(1) },
-                session: Some(SessionId(2)),
-            },
+            OpenState::Connected { owner: Owner { node: NodeId(2), incarnation: Incarnation(1) } },
         );
-        assert_ne!(table, other, "another session");
+        assert_ne!(table, other, "another owner");
 
         // No caller does this: a key of the open changes, and the index does not.
         let mut stale = table.clone();

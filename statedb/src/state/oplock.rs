@@ -1,4 +1,4 @@
-//! What an open may cache: oplocks and leases. `caching` decides which of them can exist together.
+//! What an open may cache: oplocks and leases.
 
 use std::fmt;
 
@@ -49,12 +49,6 @@ impl LeaseState {
     pub fn and(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
-
-    /// This state without the bits in `caching`.
-    #[must_use]
-    pub fn without(self, caching: u32) -> Self {
-        Self(self.0 & !caching)
-    }
 }
 
 /// Counts the changes of a lease's state (MS-SMB2 3.3.1.12). Zero for a v1 lease.
@@ -78,7 +72,7 @@ pub enum LeaseVersion {
     V2,
 }
 
-/// The lease of an open. All opens of a lease have the same values here, except for the parent key.
+/// The lease of an open. All opens of a lease have the same values here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// Its key; unique within the ClientGuid.
@@ -89,36 +83,6 @@ pub struct Lease {
     pub epoch: LeaseEpoch,
     /// The version, which decides the form of break notifications.
     pub version: LeaseVersion,
-    /// The key of the lease on the parent directory, if the client named one (`Lease.ParentLeaseKey`).
-    /// Changes through this open do not break that lease.
-    pub parent: Option<LeaseKey>,
-}
-
-impl Lease {
-    /// The epoch after the next grant, upgrade or break: the current epoch plus one for a v2 lease, and
-    /// always 0 for a v1 lease (MS-SMB2 3.3.1.12).
-    #[must_use]
-    pub fn next_epoch(self) -> LeaseEpoch {
-        match self.version {
-            LeaseVersion::V1 => LeaseEpoch(0),
-            LeaseVersion::V2 => LeaseEpoch(self.epoch.0.wrapping_add(1)),
-        }
-    }
-}
-
-/// The OplockLevel of a CREATE or of an acknowledgement (MS-SMB2 2.2.13, 2.2.24.1).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum OplockLevel {
-    /// SMB2_OPLOCK_LEVEL_NONE.
-    None,
-    /// SMB2_OPLOCK_LEVEL_II.
-    LevelII,
-    /// SMB2_OPLOCK_LEVEL_EXCLUSIVE.
-    Exclusive,
-    /// SMB2_OPLOCK_LEVEL_BATCH.
-    Batch,
-    /// SMB2_OPLOCK_LEVEL_LEASE.
-    Lease,
 }
 
 /// What the open may cache: `Open.OplockLevel` (MS-SMB2 3.3.1.10).
@@ -137,18 +101,6 @@ pub enum Oplock {
 }
 
 impl Oplock {
-    /// Its level.
-    #[must_use]
-    pub fn level(self) -> OplockLevel {
-        match self {
-            Self::None => OplockLevel::None,
-            Self::LevelII => OplockLevel::LevelII,
-            Self::Exclusive => OplockLevel::Exclusive,
-            Self::Batch => OplockLevel::Batch,
-            Self::Lease(_) => OplockLevel::Lease,
-        }
-    }
-
     /// The caching that the oplock or lease allows, expressed as a lease state.
     #[must_use]
     pub fn caching(self) -> LeaseState {
@@ -206,17 +158,12 @@ impl fmt::Display for Oplock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Lease(lease) => lease.state.fmt(f),
-            oplock => oplock.level().fmt(f),
+            Self::None => f.write_str("none"),
+            Self::LevelII => f.write_str("level2"),
+            Self::Exclusive => f.write_str("exclusive"),
+            Self::Batch => f.write_str("batch"),
         }
     }
-}
-
-display_names! { OplockLevel:
-    None => "none",
-    LevelII => "level2",
-    Exclusive => "exclusive",
-    Batch => "batch",
-    Lease => "lease",
 }
 
 display_names! { OplockState:
@@ -245,7 +192,6 @@ mod tests {
             state: LeaseState(3),
             epoch: LeaseEpoch(1),
             version: LeaseVersion::V1,
-            parent: None,
         };
         for (oplock, display) in [
             (Oplock::None, "none"),

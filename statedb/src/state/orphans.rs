@@ -15,8 +15,7 @@
 use std::collections::BTreeSet;
 
 use crate::state::{
-    Create, DurableFileId, FileChanging, FileKey, FileSynced, Open, Operation, Outcome, Owner, Request,
-    State, Timestamp, WaitingAction,
+    DurableFileId, FileChanging, FileKey, FileSynced, Open, Outcome, Owner, Request, State, Timestamp,
 };
 
 impl State {
@@ -29,17 +28,15 @@ impl State {
     }
 
     /// Selects up to `max` opens of dead incarnations for the next
-    /// [`OrphanOpens`](super::Command::OrphanOpens). Opens that block a deletion or a waiting request come
-    /// first. The order differs between replicas.
+    /// [`OrphanOpens`](super::Command::OrphanOpens). Opens that block a deletion come first. The order
+    /// differs between replicas.
     #[must_use]
     pub fn opens_to_orphan(&self, max: usize) -> Vec<DurableFileId> {
         if self.dead_incarnations().next().is_none() {
             return Vec::new();
         }
         let id = |open: &Open| open.description.durable_file_id;
-        let files: BTreeSet<_> = self.waiting.iter().take(max).map(|waiting| waiting.file).collect();
-        let waited_for = files.into_iter().flat_map(|file| self.opens.of_file(file));
-        let urgent = self.opens.deleting().take(max).chain(waited_for);
+        let urgent = self.opens.deleting().take(max);
         let urgent: BTreeSet<_> =
             urgent.filter(|open| self.declared_down_at(open).is_some()).map(id).collect();
         let others = self.dead_incarnations().flat_map(|(owner, _)| self.opens.some_held_by(owner));
@@ -58,8 +55,7 @@ impl State {
         Outcome::NodeDown { disconnected, closed }
     }
 
-    /// Disconnects the opens of dead incarnations that could affect `request`. Then decides the waiting
-    /// requests that this unblocks, because they are earlier in the log than `request`.
+    /// Disconnects the opens of dead incarnations that could affect `request`.
     pub(super) fn orphan_affected_opens(&mut self, request: &Request) {
         if self.dead_incarnations().next().is_none() {
             return;
@@ -67,7 +63,15 @@ impl State {
         for file in self.affected_files(request) {
             self.orphan_opens_of_file(file);
         }
-        self.decide_rechecked();
+    }
+
+    /// Disconnects the opens that dead incarnations have of the files of which this command has closed or
+    /// disconnected an open. Release 0.1.0 does so at the end of each command, and all replicas must make the
+    /// same orphans in the same entry.
+    pub(super) fn orphan_opens_of_touched_files(&mut self) {
+        while let Some(file) = self.touched_files.pop_first() {
+            self.orphan_opens_of_file(file);
+        }
     }
 
     /// Disconnects the opens that dead incarnations have of a file.
@@ -94,18 +98,6 @@ impl State {
 
     fn affected_files(&self, request: &Request) -> BTreeSet<FileKey> {
         match request {
-            Request::Create(create) => self.files_affected_by_create(create),
-            Request::AckLeaseBreak { lease, .. } => {
-                self.opens.of_lease(*lease).map(|open| open.description.file).collect()
-            }
-            // The end of a session does not affect its opens on a dead node, so skip those opens.
-            Request::EndSession(session)
-            | Request::ReplaceSession { previous: session, .. }
-            | Request::EndTreeConnect { session, .. } => {
-                let living =
-                    self.opens.of_session(*session).filter(|open| self.declared_down_at(open).is_none());
-                living.map(|open| open.description.file).collect()
-            }
             Request::Grant(open) => {
                 self.file_of(open.durable_file_id).into_iter().chain([open.file]).collect()
             }
@@ -114,69 +106,21 @@ impl State {
                 let opens = update.opens.iter().map(|open| open.durable_file_id).chain(locks);
                 opens.filter_map(|open| self.file_of(open)).collect()
             }
-            Request::Operate { open, operation } => self.files_affected_by_operation(*open, operation),
-            Request::AckOplockBreak { open, .. }
-            | Request::RequestResiliency { open, .. }
-            | Request::GrantClaim { open, .. }
+            Request::GrantClaim { open, .. }
             | Request::RefuseClaim { open, .. }
             | Request::Unprotect { open, .. }
             | Request::Disconnect(open)
             | Request::Close(open) => self.file_of(*open).into_iter().collect(),
-            Request::Lock(lock) => self.file_of(lock.open).into_iter().collect(),
-            Request::Note(note) => self.file_of(note.open).into_iter().collect(),
             Request::FileChanging(FileChanging { file, .. })
             | Request::FileSynced(FileSynced { file, .. })
             | Request::KeepFile(file) => [*file].into(),
-            Request::Reclaim(reclaim) | Request::Claim(reclaim) => {
-                self.file_of(reclaim.durable_file_id).into_iter().collect()
-            }
-            // These requests name no open. If one of them breaks a lease, `break_for` disconnects the opens
-            // of dead nodes first.
-            Request::Cancel { .. }
-            | Request::FileDeleted(_)
+            Request::Claim(reclaim) => self.file_of(reclaim.durable_file_id).into_iter().collect(),
+            // These requests name no open.
+            Request::FileDeleted(_)
             | Request::ServeShare(_)
             | Request::ReleaseShare(_)
             | Request::ServeShareAt { .. } => BTreeSet::new(),
         }
-    }
-
-    /// The files whose opens could affect a waiting request.
-    pub(super) fn files_affected_by(&self, action: &WaitingAction) -> BTreeSet<FileKey> {
-        match action {
-            WaitingAction::Create { create, .. } => self.files_affected_by_create(create),
-            WaitingAction::Operation { open, operation } => {
-                self.files_affected_by_operation(*open, operation)
-            }
-        }
-    }
-
-    /// The file of the open. For the rename of a directory, also the open files below the directory.
-    fn files_affected_by_operation(&self, open: DurableFileId, operation: &Operation) -> BTreeSet<FileKey> {
-        let mut files = match operation {
-            Operation::Rename { .. } => self.files_below(open),
-            Operation::Write | Operation::SetMetadata | Operation::SetDeletePending(_) => BTreeSet::new(),
-        };
-        files.extend(self.file_of(open));
-        files
-    }
-
-    /// The file of the CREATE, and the files of related opens: opens that the CREATE may reclaim, replay or
-    /// replace, and opens of the same lease.
-    fn files_affected_by_create(&self, create: &Create) -> BTreeSet<FileKey> {
-        let contexts = &create.contexts;
-        let again = contexts.durable_reconnect_v2;
-        let ids =
-            [create.durable_file_id, contexts.durable_reconnect, again.map(|again| again.durable_file_id)];
-        let guids =
-            [contexts.durable_request_v2.map(|new| new.create_guid), again.map(|again| again.create_guid)];
-        let client = create.client.client_guid;
-        let by_guid = guids.into_iter().flatten().flat_map(|guid| self.opens.of_create_guid(client, guid));
-        let by_instance =
-            create.app_instance.into_iter().flat_map(|instance| self.opens.of_app_instance(instance.id));
-        let by_lease = create.lease_id().into_iter().flat_map(|lease| self.opens.of_lease(lease));
-        let by_id = ids.into_iter().flatten().filter_map(|id| self.opens.get(id));
-        let found = by_id.chain(by_guid).chain(by_instance).chain(by_lease);
-        found.map(|open| open.description.file).chain([create.file]).collect()
     }
 
     fn file_of(&self, id: DurableFileId) -> Option<FileKey> {

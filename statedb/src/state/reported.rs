@@ -1,7 +1,9 @@
-//! Rules for SMB servers that decide for themselves, like Samba ([`Arbiter::SmbServer`] and
-//! [`Arbiter::SmbCluster`]). Such a server reports its grants, changes and reclaims. The cluster checks only
-//! what the server cannot know: conflicts with opens of other servers ([`conflicts`]), and whether an open
-//! can still be reclaimed through this node.
+//! Rules for the reports of SMB servers. A server reports its grants, changes and reclaims. The cluster
+//! checks only what the server cannot know: conflicts with opens of other servers ([`conflicts`]), and
+//! whether an open can still be reclaimed through this node.
+//!
+//! Servers with common records ([`Arbiter::SmbCluster`]) need no serving node. Each of them may update or
+//! close any of their opens, and claim any disconnected one. Only the owner reports a lost connection.
 
 mod conflicts;
 mod file_state;
@@ -18,7 +20,9 @@ impl State {
         description: &OpenDescription,
     ) -> Result<Outcome, Rejection> {
         let id = description.durable_file_id;
-        self.check_id_is_free(id)?;
+        if self.opens.get(id).is_some() {
+            return Err(Rejection::DurableFileIdInUse(id));
+        }
         if self.protects() {
             self.check_serving_node(owner, &description.share)?;
         }
@@ -32,7 +36,7 @@ impl State {
         if self.protects() {
             self.record_contradictions(owner, arbiter, description);
         }
-        let state = OpenState::Connected { owner, session: None };
+        let state = OpenState::Connected { owner };
         self.keep_reopened_file(description.file);
         self.put_open(Open { description: description.clone(), arbiter, state, opened_at: self.now });
         Ok(Outcome::Granted)
@@ -94,21 +98,13 @@ impl State {
         Ok(Outcome::Updated)
     }
 
-    /// Accepts or refuses a reclaim that an SMB server reports. The server has already checked the user, the
-    /// ClientGuid, the lease context and the file name.
-    pub(super) fn reclaim(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<Outcome, Rejection> {
-        self.take_over_open(owner, reclaim)?;
-        self.connect_reclaimed_open(reclaim.durable_file_id, owner, None);
-        Ok(Outcome::Reclaimed)
-    }
-
-    /// Like `reclaim`, for a server that has further checks to make. The server owns the open during these
-    /// checks.
+    /// Gives a disconnected open to `owner`, which then checks the user, the ClientGuid, the lease context,
+    /// the name and the file.
     pub(super) fn claim(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<Outcome, Rejection> {
         let id = reclaim.durable_file_id;
         self.take_over_open(owner, reclaim)?;
         self.transitions.extend(self.opens.get(id).map(|open| Transition::of(open, TransitionKind::Claimed)));
-        self.set_open_state(id, OpenState::Connected { owner, session: None });
+        self.set_open_state(id, OpenState::Connected { owner });
         Ok(Outcome::Reclaimed)
     }
 
@@ -139,9 +135,6 @@ impl State {
     fn take_over_open(&mut self, owner: Owner, reclaim: &Reclaim) -> Result<(), Rejection> {
         let id = reclaim.durable_file_id;
         let open = self.opens.get(id).ok_or(Rejection::OpenNotFound(id))?;
-        if open.arbiter == Arbiter::Cluster {
-            return Err(Rejection::WrongArbiter);
-        }
         check_reclaimable(open, reclaim, self.now)?;
         // Among SMB servers with common records, a client can reclaim its open through any server, not only
         // through the keeper.

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::state::{Arbiter, FileKey, LeaseState, OpenDescription, Request, State};
+use crate::state::{FileKey, LeaseState, OpenDescription, Request, State};
 
 impl OpenDescription {
     /// The caching that the client would get back if it lost its connection now and reclaimed the open.
@@ -24,16 +24,15 @@ impl State {
     }
 
     /// The only file whose revocations matter to a request. `None` if any may: a tree connect leads to all
-    /// files, and a request that the cluster decides may also break the lease of a directory.
+    /// files.
     #[must_use]
     pub fn only_file_of(&self, request: &Request) -> Option<FileKey> {
-        let of_open =
-            |id| self.open(id).filter(|it| it.arbiter != Arbiter::Cluster).map(|it| it.description.file);
+        let of_open = |id| self.open(id).map(|it| it.description.file);
         match request {
             Request::Grant(open) => Some(open.file),
             Request::FileChanging(report) => Some(report.file),
             Request::FileSynced(report) => Some(report.file),
-            Request::Claim(claim) | Request::Reclaim(claim) => of_open(claim.durable_file_id),
+            Request::Claim(claim) => of_open(claim.durable_file_id),
             Request::GrantClaim { open, .. } | Request::Disconnect(open) | Request::Close(open) => {
                 of_open(*open)
             }
@@ -57,18 +56,22 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{OWNER, RWH, create, create_with, description, dh2q, lease};
+    use crate::fixtures::{OWNER, RWH, description, lease};
     use crate::state::{
-        Arbiter, Command, Create, DurableFileId, Instance, Limits, LogId, Operation, Oplock, OplockState,
-        Origin, Outcome, Request, Timestamp, Update,
+        Arbiter, Command, DurableFileId, Instance, Limits, LogId, Oplock, OplockState, Origin, Outcome,
+        Request, Timestamp, Update,
     };
 
     const RH: u32 = LeaseState::READ | LeaseState::HANDLE;
 
     /// Applies the requests of one SMB server. Returns whether each of them revokes caching.
-    fn revoke<const N: usize>(arbiter: Arbiter, requests: [Request; N]) -> [bool; N] {
+    fn revoke<const N: usize>(requests: [Request; N]) -> [bool; N] {
         let mut state = State::new(Limits::DEFAULT);
-        let register = Command::RegisterNode { node: OWNER.node, instance: Instance([1; 16]), arbiter };
+        let register = Command::RegisterNode {
+            node: OWNER.node,
+            instance: Instance([1; 16]),
+            arbiter: Arbiter::SmbServer,
+        };
         state.apply(LogId { term: 1, index: 0 }, Timestamp(0), &register);
         let mut index = 0;
         requests.map(|request| {
@@ -87,7 +90,7 @@ mod tests {
         let (serve, grant) =
             (Request::ServeShare(open.share.clone()), Request::Grant(Box::new(open.clone())));
         let [first, second] = requests;
-        let [false, false, first, second] = revoke(Arbiter::SmbServer, [serve, grant, first, second]) else {
+        let [false, false, first, second] = revoke([serve, grant, first, second]) else {
             panic!("a new open revokes nothing");
         };
         [first, second]
@@ -104,7 +107,6 @@ mod tests {
             (Request::Update(vec![one.clone(), other, one.clone()].into()), None),
             (Request::Close(one.durable_file_id), None),
             (Request::ServeShare(one.share), None),
-            (Request::Create(Box::new(create(1, Oplock::None))), None),
         ] {
             assert_eq!(state.only_file_of(&request), file, "{request:?}");
         }
@@ -130,21 +132,6 @@ mod tests {
             ([disconnect, close()], [false, true]),
         ] {
             assert_eq!(revoke_granted(&open, requests.clone()), revoked, "{requests:?}");
-        }
-    }
-
-    #[test]
-    fn the_break_by_a_write_revokes_only_what_could_be_reclaimed() {
-        let durable = create_with(lease(1, RH), dh2q(60_000, false));
-        for (reader, revokes) in [(durable, true), (create(1, lease(1, RH)), false)] {
-            let writer = DurableFileId(2);
-            let open = |id, create| Request::Create(Box::new(Create { durable_file_id: Some(id), ..create }));
-            let requests = [
-                open(DurableFileId(1), reader),
-                open(writer, create(2, Oplock::None)),
-                Request::Operate { open: writer, operation: Operation::Write },
-            ];
-            assert_eq!(revoke(Arbiter::Cluster, requests), [false, false, revokes]);
         }
     }
 }

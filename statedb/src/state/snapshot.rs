@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::state::{
-    Break, BreakTarget, CopiedOpens, DatabaseCluster, Databases, DeletePending, Directory, FileKey, Limits,
-    LogId, Node, NodeId, Open, Owner, PublicAddress, RowKey, ServingNode, Settings, ShareName, State,
-    Timestamp, Transaction, WaitingRequest,
+    CopiedOpens, DatabaseCluster, Databases, DeletePending, Directory, FileKey, Limits, LogId, Node, NodeId,
+    Open, Owner, PublicAddress, RowKey, ServingNode, Settings, ShareName, State, Timestamp, Transaction,
 };
 
 /// A row of one of the tables. A snapshot is the stream of all rows. The stored copy of the state keeps the
@@ -30,10 +29,6 @@ pub enum Record {
     Directories(ShareName, BTreeSet<Directory>),
     /// An open.
     Open(Box<Open>),
-    /// A break in progress.
-    Break(BreakTarget, Break),
-    /// A request that waits for breaks.
-    Waiting(Box<WaitingRequest>),
     /// A file that is to be deleted.
     Delete(FileKey, DeletePending),
     /// A public address and its owner.
@@ -70,7 +65,7 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// All records in a deterministic order: the meta record, the settings, nodes, shares, their directories,
-    /// breaks, waiting requests, deletions, public addresses, databases, opens. Each table is sorted by key,
+    /// deletions, public addresses, databases, opens. Each table is sorted by key,
     /// which takes a moment for a million opens.
     pub fn into_records(self) -> impl Iterator<Item = Record> {
         let mut opens: Vec<_> = self.opens.iter().cloned().map(Box::new).collect();
@@ -104,13 +99,11 @@ impl State {
         let shares = self.shares().map(|(name, serving)| Record::Share(name.clone(), serving));
         let directories = self.directories.clone().into_iter();
         let directories = directories.map(|(name, directories)| Record::Directories(name, directories));
-        let breaks = self.breaks().map(|(target, in_progress)| Record::Break(target, in_progress));
-        let waiting = self.waiting_requests().map(|waiting| Record::Waiting(Box::new(waiting.clone())));
         let deletes = self.deletes_pending().map(|(file, pending)| Record::Delete(file, pending.clone()));
         let addresses = self.public_addresses();
         let addresses = addresses.map(|(address, owner)| Record::Address(address.clone(), owner));
         let shares = shares.chain(directories);
-        let others = settings.into_iter().chain(nodes).chain(shares).chain(breaks).chain(waiting);
+        let others = settings.into_iter().chain(nodes).chain(shares);
         Snapshot {
             meta: Record::Meta { applied: self.applied(), now: self.now(), next_event: self.next_event() },
             others: others.chain(deletes).chain(addresses).chain(self.databases.records()).collect(),
@@ -145,8 +138,6 @@ impl State {
                     state.directories.insert(name, directories).is_none()
                 }
                 Record::Open(open) => state.opens.insert(*open).is_none(),
-                Record::Break(target, in_progress) => state.breaks.insert(target, in_progress).is_none(),
-                Record::Waiting(waiting) => state.waiting.insert(*waiting).is_none(),
                 Record::Delete(file, pending) => {
                     state.bytes_of_deletes.change(&pending.durable_owner, 0, pending.held_bytes());
                     state.deletes.insert(file, pending).is_none()

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
     use crate::fixtures::{DEADLINE, OWNER, description};
     use crate::state::{
-        Arbiter, Command, Durability, Incarnation, Instance, Limits, LogId, NodeId, OpenDescription, Origin,
+        Arbiter, Command, Incarnation, Instance, Limits, LogId, NodeId, OpenDescription, Oplock, Origin,
         Reclaim, Request, Timestamp,
     };
 
@@ -126,7 +126,7 @@ mod tests {
         log.register(2);
         let serve = || Request::ServeShare(description(1).share);
         log.ask(0, OWNER, serve());
-        let plain = OpenDescription { durability: Durability::NotDurable, ..description(4) };
+        let plain = OpenDescription { oplock: Oplock::None, ..description(4) };
         for open in [description(1), description(2), description(3), plain] {
             assert_eq!(log.ask(0, OWNER, Request::Grant(Box::new(open))), []);
         }
@@ -143,9 +143,11 @@ mod tests {
 
         log.ask(0, OTHER, serve());
         let create_guid = description(1).create_guid;
-        let reclaim = Request::Reclaim(Reclaim { durable_file_id: DurableFileId(1), create_guid });
-        let reclaimed = TransitionKind::Reclaimed { by: OTHER, left: Millis(DEADLINE.0 - 1_000) };
-        assert_eq!(log.ask(1_000, OTHER, reclaim), [(1, reclaimed)]);
+        let claim = Request::Claim(Reclaim { durable_file_id: DurableFileId(1), create_guid });
+        assert_eq!(log.ask(1_000, OTHER, claim), [(1, TransitionKind::Claimed)]);
+        let left = Millis(DEADLINE.0 - 1_000);
+        let grant = Request::GrantClaim { open: DurableFileId(1), left };
+        assert_eq!(log.ask(1_000, OTHER, grant), [(1, TransitionKind::Reclaimed { by: OTHER, left })]);
         let expired = closed(Some(CloseReason::Expired), Loss::Client);
         assert_eq!(log.apply(DEADLINE.0, Command::ExpireOpens), [(2, expired)]);
     }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use statedb::{
-    Break, BreakTarget, Changes, DeletePending, Directory, DurableFileId, FileKey, Node, NodeId, Open, Owner,
-    PublicAddress, ServingNode, ShareName, State, WaitingRequest,
+    Changes, DeletePending, Directory, DurableFileId, FileKey, Node, NodeId, Open, Owner, PublicAddress,
+    ServingNode, ShareName, State,
 };
 
 /// A copy of all tables.
@@ -14,8 +14,6 @@ pub(crate) struct Follower {
     shares: BTreeMap<ShareName, ServingNode>,
     directories: BTreeMap<ShareName, BTreeSet<Directory>>,
     opens: BTreeMap<DurableFileId, Open>,
-    breaks: BTreeMap<BreakTarget, Break>,
-    waiting: BTreeMap<u64, WaitingRequest>,
     deletes: BTreeMap<FileKey, DeletePending>,
     public_addresses: BTreeMap<PublicAddress, Owner>,
 }
@@ -31,12 +29,6 @@ impl Follower {
         }
         for id in &changes.opens {
             copy_row(&mut self.opens, id, state.open(*id).cloned());
-        }
-        for target in &changes.breaks {
-            copy_row(&mut self.breaks, target, state.break_in_progress(*target));
-        }
-        for index in &changes.waiting {
-            copy_row(&mut self.waiting, index, state.waiting_request(*index).cloned());
         }
         for address in &changes.public_addresses {
             copy_row(&mut self.public_addresses, address, state.address_owner(address));
@@ -60,14 +52,6 @@ impl Follower {
             "an unreported change of a share's directories"
         );
         assert!(state.opens().eq(self.opens.values()), "an unreported change of an open");
-        assert!(
-            state.breaks().eq(self.breaks.iter().map(|(target, under_way)| (*target, *under_way))),
-            "an unreported change of a break"
-        );
-        assert!(
-            state.waiting_requests().eq(self.waiting.values()),
-            "an unreported change of a waiting request"
-        );
         assert!(
             state.deletes_pending().eq(self.deletes.iter().map(|(file, pending)| (*file, pending))),
             "an unreported change of a deletion"

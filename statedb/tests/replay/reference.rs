@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use statedb::{
-    Arbiter, CloseReason, Command, DurableFileId, Event, EventKind, Incarnation, Instance, NodeId, Opened,
-    OpenedHow, Origin, Outcome, Owner, Rejection, Request,
+    Arbiter, Command, DurableFileId, Event, EventKind, Incarnation, Instance, NodeId, Origin, Outcome, Owner,
+    Rejection, Request,
 };
 
 /// What proposers know from their answers.
@@ -20,10 +20,7 @@ pub(crate) struct Reference {
     /// The incarnations that share their records.
     together: BTreeSet<Owner>,
     answers: BTreeMap<(Owner, u64), Outcome>,
-    waiting: BTreeMap<(Owner, u64), Request>,
     events: u64,
-    /// Owners that have lost an open to their client's next session, and did not get the event yet.
-    taken_over: BTreeSet<(DurableFileId, Owner)>,
 }
 
 impl Reference {
@@ -48,7 +45,7 @@ impl Reference {
                 }
             }
             Command::ExpireOpens => {
-                let Outcome::Expired { closed, .. } = outcome else { panic!("{command}: {outcome}") };
+                let Outcome::Expired { closed } = outcome else { panic!("{command}: {outcome}") };
                 assert!(closed.iter().all(|open| !self.owners.contains_key(open)), "an owned open expired");
             }
             // A dead owner has no opens any more, even before they are handled.
@@ -83,7 +80,6 @@ impl Reference {
             assert_eq!(event.sequence, self.events, "the events are not counted from 1 without a gap");
             self.happened(event);
         }
-        assert!(self.taken_over.is_empty(), "{:?} have lost opens without an event", self.taken_over);
     }
 
     fn registered(&mut self, owner: Owner) {
@@ -99,7 +95,6 @@ impl Reference {
     fn fence(&mut self, owner: Owner) {
         self.live.remove(&owner.node);
         self.owners.retain(|_, other| *other != owner);
-        self.waiting.retain(|(other, _), _| *other != owner);
         self.fenced.push(owner);
     }
 
@@ -123,9 +118,6 @@ impl Reference {
             return;
         }
         self.answers.insert(key, outcome.clone());
-        if *outcome == Outcome::BreakPending {
-            self.waiting.insert(key, request.clone());
-        }
         self.decided(owner, request, outcome);
     }
 
@@ -133,41 +125,23 @@ impl Reference {
         if let Some(to) = event.to {
             assert_eq!(self.live.get(&to.node), Some(&to.incarnation), "{to} is not up and gets {event}");
         }
-        match (&event.kind, event.to) {
-            (EventKind::RequestFinished { sequence, outcome }, Some(owner)) => {
-                let request = self.waiting.remove(&(owner, *sequence)).expect("what is finished has waited");
-                assert_ne!(*outcome, Outcome::BreakPending, "a request that is finished waits");
-                self.answers.insert((owner, *sequence), outcome.clone());
-                self.decided(owner, &request, outcome);
-            }
-            // The previous owner or keeper is notified that the client has reclaimed the open elsewhere.
-            (EventKind::OpenClosed { open, reason: CloseReason::Reclaimed }, Some(owner)) => {
-                self.taken_over.remove(&(*open, owner));
-            }
-            (EventKind::OpenClosed { open, .. }, Some(owner)) => {
-                let other = self.owners.remove(open).filter(|other| *other != owner);
-                assert_eq!(other, None, "{owner} gets the end of another owner's open");
-            }
-            _ => {}
+        if let (EventKind::OpenClosed { open, .. }, Some(owner)) = (&event.kind, event.to) {
+            let other = self.owners.remove(open).filter(|other| *other != owner);
+            assert_eq!(other, None, "{owner} gets the end of another owner's open");
         }
     }
 
     fn decided(&mut self, owner: Owner, request: &Request, outcome: &Outcome) {
         match (request, outcome) {
             (Request::Grant(open), Outcome::Granted) => self.take(open.durable_file_id, owner),
-            (Request::Reclaim(reclaim), Outcome::Reclaimed) => self.take(reclaim.durable_file_id, owner),
-            (Request::Create(_), Outcome::Opened(Opened { durable_file_id, how, .. })) => match how {
-                OpenedHow::Created => self.take(*durable_file_id, owner),
-                // The client may notice the lost connection earlier than its SMB server.
-                OpenedHow::Reconnected => {
-                    let before = self.owners.insert(*durable_file_id, owner);
-                    self.taken_over.extend(before.map(|before| (*durable_file_id, before)));
-                }
-                OpenedHow::Replayed => {
-                    let holder = self.owners.get(durable_file_id);
-                    assert_eq!(holder, Some(&owner), "{owner} got another's open by a replay");
-                }
-            },
+            (Request::Claim(claim), Outcome::Reclaimed) => self.take(claim.durable_file_id, owner),
+            (Request::GrantClaim { open, .. }, Outcome::Updated) => {
+                assert_eq!(
+                    self.owners.get(open),
+                    Some(&owner),
+                    "{owner} granted the reclaim of another's open"
+                );
+            }
             (Request::Update(update), Outcome::Updated) => {
                 let locks = update.locks.iter().map(|change| change.open);
                 for open in update.opens.iter().map(|open| open.durable_file_id).chain(locks) {
@@ -176,7 +150,10 @@ impl Reference {
                     assert_eq!(other, None, "{owner} changed an open of another");
                 }
             }
-            (Request::Close(open), Outcome::Closed) => {
+            (
+                Request::Close(open) | Request::RefuseClaim { open, .. } | Request::Unprotect { open, .. },
+                Outcome::Closed,
+            ) => {
                 let other = self.owners.remove(open).filter(|other| !self.may_speak_for(owner, *other));
                 assert_eq!(other, None, "{owner} closed an open of another");
             }
@@ -184,29 +161,9 @@ impl Reference {
                 let other = self.owners.remove(open).filter(|other| *other != owner);
                 assert_eq!(other, None, "{owner} took an open from its owner");
             }
-            (
-                Request::EndSession(_) | Request::EndTreeConnect { .. },
-                Outcome::SessionEnded { disconnected, closed },
-            ) => {
-                for open in disconnected.iter().chain(closed) {
-                    let had = self.owners.remove(open);
-                    assert_eq!(had, Some(owner), "{owner} ended the session of another");
-                }
-            }
-            // The session has ended at every node.
-            (Request::ReplaceSession { .. }, Outcome::SessionEnded { disconnected, closed }) => {
-                for open in disconnected.iter().chain(closed) {
-                    assert!(self.owners.remove(open).is_some(), "an open without an owner was in a session");
-                }
-            }
             (_, Outcome::Rejected(_))
-            | (Request::Create(_), Outcome::BreakPending | Outcome::DeleteFirst { .. })
-            | (Request::Operate { .. }, Outcome::BreakPending | Outcome::Proceed)
-            | (Request::Cancel { .. }, Outcome::Cancelled)
-            | (Request::AckOplockBreak { .. } | Request::AckLeaseBreak { .. }, Outcome::BreakAcknowledged)
-            | (Request::Lock(_), Outcome::Locked { .. })
-            | (Request::Note(_) | Request::FileDeleted(_), Outcome::Updated)
-            | (Request::RequestResiliency { .. }, Outcome::Resilient { .. })
+            | (Request::FileChanging(_) | Request::FileSynced(_), Outcome::Updated)
+            | (Request::FileDeleted(_) | Request::KeepFile(_), Outcome::Updated)
             | (Request::ServeShare(_) | Request::ServeShareAt { .. }, Outcome::ShareServed)
             | (Request::ReleaseShare(_), Outcome::ShareServed | Outcome::ShareReleased) => {}
             _ => panic!("{outcome} is no answer to {request}"),

@@ -8,9 +8,7 @@
 //! states are compared.
 
 use proptest::test_runner::TestCaseError;
-use statedb::{
-    Command, DeletePending, DeleteState, DurableFileId, Limits, Open, Outcome, Request, State, Timestamp,
-};
+use statedb::{Command, DeletePending, DeleteState, Limits, Open, Outcome, Request, State, Timestamp};
 
 use super::steps::{Action, Proposers, Step};
 use crate::common;
@@ -50,9 +48,9 @@ impl Comparison {
         Ok(at_once)
     }
 
-    /// Handles opens as the leader does, until `next` returns none.
-    fn orphan(&mut self, next: impl Fn(&State) -> Option<DurableFileId>) -> Result<(), TestCaseError> {
-        while let Some(open) = next(&self.stepwise) {
+    /// Handles all opens of dead nodes, as the leader does.
+    fn orphan_all(&mut self) -> Result<(), TestCaseError> {
+        while let Some(open) = self.stepwise.opens_to_orphan(1).pop() {
             self.apply(&Command::OrphanOpens { opens: vec![open] })?;
         }
         Ok(())
@@ -66,12 +64,6 @@ impl Comparison {
         let opens = |state: &State| state.opens().cloned().collect::<Vec<Open>>();
         if opens(&self.at_once) != opens(&self.stepwise) {
             return Err(self.failure("the opens differ"));
-        }
-        if !self.at_once.breaks().eq(self.stepwise.breaks()) {
-            return Err(self.failure("the breaks differ"));
-        }
-        if !self.at_once.waiting_requests().eq(self.stepwise.waiting_requests()) {
-            return Err(self.failure("different requests wait"));
         }
         if !self.at_once.shares().eq(self.stepwise.shares()) {
             return Err(self.failure("shares are served by different nodes"));
@@ -89,13 +81,6 @@ impl Comparison {
         }
         Ok(())
     }
-}
-
-/// An open of a dead node whose file a waiting request needs.
-fn waited_for(state: &State) -> Option<DurableFileId> {
-    let left = state.opens_to_orphan(usize::MAX);
-    let files: Vec<_> = state.waiting_requests().map(|waiting| waiting.file).collect();
-    left.into_iter().find(|id| state.open(*id).is_some_and(|open| files.contains(&open.description.file)))
 }
 
 /// Applies a log. Returns the number of entries that were applied before all opens of a dead node were
@@ -120,7 +105,7 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
             Command::FromSmbServer {
                 request: Request::ServeShare(_) | Request::ServeShareAt { .. }, ..
             } => {
-                states.orphan(|state| state.opens_to_orphan(1).pop())?;
+                states.orphan_all()?;
             }
             _ => {}
         }
@@ -130,11 +115,9 @@ pub(crate) fn check(steps: Vec<Step>) -> Result<u64, TestCaseError> {
             states.stepwise = common::restored(&states.stepwise);
         }
         proposers.learn(&command, &outcome);
-        // The leader handles these first.
-        states.orphan(waited_for)?;
         entries_in_between += u64::from(states.stepwise.dead_incarnations().next().is_some());
     }
-    states.orphan(|state| state.opens_to_orphan(1).pop())?;
+    states.orphan_all()?;
     states.compare()?;
     Ok(entries_in_between)
 }

@@ -3,9 +3,7 @@
 use std::collections::VecDeque;
 
 use goldenscript::ArgumentConsumer;
-use statedb::{
-    AccessMask, CreateAction, DurableFileId, LeaseState, LockKind, Millis, NodeId, OplockLevel, ShareAccess,
-};
+use statedb::{AccessMask, DurableFileId, LeaseState, Millis, NodeId};
 
 use super::Result;
 
@@ -59,10 +57,6 @@ pub(crate) fn text(value: &str) -> Result<String> {
     Ok(value.to_owned())
 }
 
-pub(crate) fn truth(value: &str) -> Result<bool> {
-    Ok(value.parse()?)
-}
-
 pub(crate) fn length(value: &str) -> Result<Millis> {
     if let Some(millis) = value.strip_suffix("ms") {
         return Ok(Millis(millis.parse()?));
@@ -102,50 +96,10 @@ pub(crate) fn lease_state(value: &str) -> Result<LeaseState> {
     Ok(LeaseState(state))
 }
 
-pub(crate) fn oplock_level(value: &str) -> Result<OplockLevel> {
-    use OplockLevel::{Batch, Exclusive, Lease, LevelII, None};
-    [None, LevelII, Exclusive, Batch, Lease]
-        .into_iter()
-        .find(|level| level.to_string() == value)
-        .ok_or_else(|| format!("there is no oplock level {value}").into())
-}
-
-/// The bits for the letters `r`, `w` and `d`.
-fn letters(value: &str, bits: [u32; 3]) -> Result<u32> {
-    let mut mask = 0;
-    for letter in value.chars() {
-        let position =
-            "rwd".find(letter).ok_or_else(|| format!("{value} is not of the letters r, w and d"))?;
-        mask |= bits[position];
-    }
-    Ok(mask)
-}
-
-/// FILE_SHARE_READ, _WRITE and _DELETE by their letters, or `none`.
-pub(crate) fn sharing(value: &str) -> Result<ShareAccess> {
-    Ok(ShareAccess(letters(value.strip_prefix("none").unwrap_or(value), [1, 2, 4])?))
-}
-
-/// FILE_READ_DATA, FILE_WRITE_DATA and DELETE by their letters, or none of them (`stat`).
-/// FILE_READ_ATTRIBUTES and SYNCHRONIZE are always included.
+/// `stat`: only FILE_READ_ATTRIBUTES and SYNCHRONIZE.
 pub(crate) fn access(value: &str) -> Result<AccessMask> {
-    let data = letters(value.strip_prefix("stat").unwrap_or(value), [0x1, 0x2, 0x1_0000])?;
-    Ok(AccessMask(data | 0x0010_0080))
-}
-
-pub(crate) fn create_action(value: &str) -> Result<CreateAction> {
-    use CreateAction::{Created, Opened, Overwritten, Superseded};
-    [Superseded, Opened, Created, Overwritten]
-        .into_iter()
-        .find(|action| action.to_string() == value)
-        .ok_or_else(|| format!("there is no action {value}").into())
-}
-
-pub(crate) fn lock_kind(value: &str) -> Result<LockKind> {
     match value {
-        "shared" => Ok(LockKind::Shared),
-        "exclusive" => Ok(LockKind::Exclusive),
-        "unlock" => Ok(LockKind::Unlock),
-        _ => Err(format!("there is no kind of lock {value}").into()),
+        "stat" => Ok(AccessMask(AccessMask::READ_ATTRIBUTES | AccessMask::SYNCHRONIZE)),
+        _ => Err(format!("there is no access {value}").into()),
     }
 }

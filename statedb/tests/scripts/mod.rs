@@ -6,11 +6,11 @@
 //! restored from a snapshot of itself each time, and has to stay equal.
 //!
 //! ```text
-//! reset                                     a new cluster; nodes n1 and n2 let it decide between opens
+//! reset                                     a new cluster
 //! limits [bytes=N] [user_bytes=N] [open_bytes=N] [timeout=T] [shares=N] [outstanding=N] [per_entry=N]
 //!        [locks=N]
 //!                                           before anything else
-//! register-node NODE instance=NAME [arbiter=cluster|smb-server|smb-cluster]
+//! register-node NODE instance=NAME [arbiter=smb-server|smb-cluster]
 //! node-down OWNER
 //! expire-opens
 //! orphan-opens [open=ID]                    the next ones, or this one
@@ -21,52 +21,31 @@
 //! settle-settings after=ENTRY
 //! move-address address=IP [from=OWNER] [to=OWNER]
 //! show                                      all nodes, shares and opens
-//! inspect open=ID                           everything about one open
 //! blank                                     an entry of Raft's own
 //!
-//! Requests of an SMB server, if the cluster decides:
-//!
-//! create OWNER [open=ID] [path=a] [client=c1] [session=1] [user=SID] [dialect=3.1.1] [OPLOCK] [CONTEXTS]
-//!     [replay] [access=LETTERS|stat] [sharing=LETTERS|none] [share=data] [ca] [ca-timeout=T] [scale-out]
-//!     [directory] [in=DIRECTORY] [delete-on-close] [action=opened] [app=NAME [version=N.N]] [allocation=N]
-//!     [bytes=N] [may-not-read] [no-persistent-handles]
-//! cancel OWNER of=SEQUENCE
-//! ack-oplock-break OWNER open=ID level=LEVEL
-//! ack-lease-break OWNER client=NAME [key=k1] state=STATE
-//! lock OWNER open=ID range=OFFSET/LENGTH [kind=exclusive|shared|unlock] [index=N number=N] [multichannel]
-//! write|set-metadata|rename|set-delete-pending OWNER open=ID [to=PATH] [in=DIRECTORY] [pending=true]
-//! note OWNER open=ID [used] [position=N] [bytes=N]
-//! request-resiliency OWNER open=ID timeout=T
-//! end-session OWNER session=N
-//! replace-session OWNER previous=N [user=SID]
-//! end-tree-connect OWNER session=N share=NAME
-//! file-deleted OWNER file=NAME
-//!
-//! Reports of an SMB server that decides itself:
+//! Requests of an SMB server:
 //!
 //! grant OWNER open=ID [DESCRIPTION]
 //! update OWNER open=ID [DESCRIPTION]        changes only the named fields
 //! disconnect|close OWNER open=ID
-//! reclaim|claim OWNER open=ID [create_guid=NAME]
+//! claim OWNER open=ID [create_guid=NAME]
 //! grant-claim OWNER open=ID left=T
 //! unprotect OWNER open=ID                   its user is over budget
 //! refuse-claim OWNER open=ID                its file has gone back to an older state
 //! file-changing OWNER file=NAME [open=ID] [data] [dirty]
 //! file-synced OWNER file=NAME open=ID
+//! file-deleted OWNER file=NAME
 //! serve-share|release-share OWNER share=NAME
 //! serve-share-at OWNER share=NAME directory=PATH
 //!
 //! OWNER        n1, the newest incarnation of node 1, or n1.2, its second one
-//! OPLOCK       oplock=LEVEL, or lease=STATE [key=k1] [epoch=N] [parent=KEY] [v1]
-//! CONTEXTS     [DHnQ] [DHnC=ID] [DH2Q=GUID [timeout=T]] [DH2C=ID/GUID] [persistent]
-//! LETTERS      of r, w and d: FILE_READ_DATA or FILE_SHARE_READ, and so on
 //! DESCRIPTION  create_guid= client_guid= user= share= file= access= oplock= oplock_state= durability=
 //!              timeout= locks=N, bytes=N of image; [delete-on-close]
 //! any command  at=T, when it was proposed (else when the one before it was); term=N
 //! a request    sequence=N (else the next), first_outstanding=N (else its own: all before it are answered)
 //! ```
 //!
-//! Identities of 16 bytes are short names in scripts and in their output.
+//! Identities of 16 bytes are short names in scripts.
 
 mod arguments;
 mod requests;
@@ -77,9 +56,9 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use statedb::{
-    Arbiter, ChangeSettings, Changes, ClusterVersion, Command, CreateGuid, DurableFileId, EventKind,
-    Incarnation, Instance, Limits, Millis, NodeId, OplockState, Origin, Outcome, Owner, PublicAddress,
-    SettingsChange, ShareName, State, Timestamp, Timing,
+    Arbiter, ChangeSettings, Changes, ClusterVersion, Command, DurableFileId, Incarnation, Instance, Limits,
+    Millis, NodeId, OplockState, Origin, Outcome, Owner, PublicAddress, SettingsChange, ShareName, State,
+    Timestamp, Timing,
 };
 
 use crate::common;
@@ -89,32 +68,22 @@ use requests::Files;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// Defines a test for every script. Scripts in a subdirectory are named after a colon.
+/// Defines a test for every script.
 macro_rules! scripts {
-    ($($name:ident),+ $(,)? ; $folder:ident: $($inner:ident),+ $(,)?) => {
+    ($($name:ident,)+) => {
         $(
             #[test]
             fn $name() -> std::io::Result<()> {
-                run(stringify!($name))
+                goldenscript::run(&mut Runner::new(), testscripts().join(stringify!($name)))
             }
         )+
 
-        /// The scripts in the subdirectory.
-        mod $folder {
-            $(
-                #[test]
-                fn $inner() -> std::io::Result<()> {
-                    super::run(concat!(stringify!($folder), "/", stringify!($inner)))
-                }
-            )+
-        }
-
         #[test]
         fn every_script_is_run() -> std::io::Result<()> {
-            let mut listed = vec![$(stringify!($name).to_owned()),+];
-            listed.extend([$(concat!(stringify!($folder), "/", stringify!($inner)).to_owned()),+]);
-            listed.sort();
-            assert_eq!(scripts_below(&testscripts())?, listed, "testscripts, and the list in {}", file!());
+            let found = testscripts().read_dir()?.map(|entry| Ok(entry?.file_name()));
+            let mut found = found.collect::<std::io::Result<Vec<_>>>()?;
+            found.sort();
+            assert_eq!(found, [$(stringify!($name)),+], "testscripts, and the list in {}", file!());
             Ok(())
         }
     };
@@ -142,6 +111,7 @@ scripts! {
     node_down_and_reclaim,
     node_down_in_steps,
     observe_mode,
+    persistent_and_resilient,
     public_addresses,
     purge_of_an_orphan,
     restarted_sidecar,
@@ -151,54 +121,11 @@ scripts! {
     share_moves,
     smb_cluster,
     unacknowledged_break,
-    worked_log;
-
-    rows:
-    app_instance,
-    breaks,
-    conflicts_with_durable,
-    conflicts_with_persistent,
-    contradictory_contexts,
-    create_replay,
-    delete_on_close,
-    directories,
-    disconnect,
-    durable_v1,
-    durable_v2,
-    ignored_fields,
-    kept_properties,
-    lease_epoch,
-    lock_replay,
-    persistent,
-    reconnect_answer,
-    reconnect_v1,
-    reconnect_v2,
-    resilient,
-    timers,
+    worked_log,
 }
 
 fn testscripts() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("testscripts")
-}
-
-fn run(script: &str) -> std::io::Result<()> {
-    goldenscript::run(&mut Runner::new(), testscripts().join(script))
-}
-
-/// The names of all scripts, with their subdirectory.
-fn scripts_below(directory: &Path) -> std::io::Result<Vec<String>> {
-    let mut found = Vec::new();
-    for entry in directory.read_dir()? {
-        let path = entry?.path();
-        if path.is_dir() {
-            found.extend(scripts_below(&path)?);
-        } else if path.extension().is_none() {
-            let name = path.strip_prefix(testscripts()).expect("it is below that");
-            found.push(name.display().to_string());
-        }
-    }
-    found.sort();
-    Ok(found)
 }
 
 struct Runner {
@@ -217,10 +144,12 @@ impl goldenscript::Runner for Runner {
     fn run(&mut self, step: &goldenscript::Command, _: &goldenscript::Context) -> Result<String> {
         let mut args = Arguments::new(step);
         let output = match step.name.as_str() {
-            "reset" => self.reset()?,
+            "reset" => {
+                *self = Self::new();
+                String::new()
+            }
             "limits" => self.set_limits(&mut args)?,
             "show" => self.show()?,
-            "inspect" => self.inspect(args.required("open", open_id)?)?,
             "blank" => self.skip(),
             _ => {
                 self.at = args.take("at", length)?.map_or(self.at, |at| Timestamp(at.0));
@@ -230,7 +159,7 @@ impl goldenscript::Runner for Runner {
             }
         };
         args.finish()?;
-        Ok(short_names(&output))
+        Ok(output)
     }
 }
 
@@ -245,15 +174,6 @@ impl Runner {
             next_sequence: BTreeMap::new(),
             files: Files::default(),
         }
-    }
-
-    fn reset(&mut self) -> Result<String> {
-        *self = Self::new();
-        for node in [NodeId(1), NodeId(2)] {
-            let instance = Instance(bytes16("a"));
-            self.apply(&Command::RegisterNode { node, instance, arbiter: Arbiter::Cluster })?;
-        }
-        Ok(String::new())
     }
 
     fn set_limits(&mut self, args: &mut Arguments<'_>) -> Result<String> {
@@ -390,11 +310,11 @@ impl Runner {
         {
             self.next_sequence.insert(Owner { node: *node, incarnation: *incarnation }, *first_sequence);
         }
-        let mut output = format!("{outcome}{}\n", status(&outcome)?);
+        let mut output = format!("{outcome}{}\n", status(&outcome));
         let changes = self.state.take_changes();
         self.show_changes(&before, &changes, &mut output)?;
         for event in events {
-            writeln!(output, "{event}{}", status_of_event(&event.kind)?)?;
+            writeln!(output, "{event}")?;
         }
         Ok(output)
     }
@@ -478,40 +398,6 @@ impl Runner {
         }
         Ok(writeln!(output)?)
     }
-
-    fn inspect(&self, id: DurableFileId) -> Result<String> {
-        let open = self.state.open(id).ok_or_else(|| format!("there is no open {id}"))?;
-        let about = &open.description;
-        let mut output = String::new();
-        writeln!(output, "open {id} {} durability={}", open.state, about.durability)?;
-        writeln!(output, "create_guid={} client_guid={}", about.create_guid, about.client_guid)?;
-        writeln!(output, "user={} timeout={}", about.durable_owner, about.durable_open_timeout)?;
-        writeln!(output, "share={} path={} action={}", about.share, about.path, about.create_action)?;
-        writeln!(
-            output,
-            "access={:#x} sharing={:#x} options={:#x}",
-            about.granted_access.0, about.share_access.0, about.create_options.0
-        )?;
-        write!(output, "oplock={} oplock_state={}", about.oplock, about.oplock_state)?;
-        if let Some(lease) = about.oplock.lease() {
-            write!(output, " key={} epoch={} version={:?}", lease.key, lease.epoch.0, lease.version)?;
-        }
-        writeln!(output)?;
-        writeln!(
-            output,
-            "position={} allocation={} locks={} delete_on_close={} replayable={}",
-            about.position,
-            about.allocation_size,
-            about.byte_range_locks.len(),
-            about.delete_on_close,
-            about.is_replay_eligible
-        )?;
-        if let Some(app) = about.app_instance {
-            let version = app.version.map(|version| format!(" version={}.{}", version.high, version.low));
-            writeln!(output, "app={}{}", CreateGuid(app.id), version.unwrap_or_default())?;
-        }
-        Ok(output)
-    }
 }
 
 fn change_settings(args: &mut Arguments<'_>, change: SettingsChange) -> Result<Command> {
@@ -521,51 +407,14 @@ fn change_settings(args: &mut Arguments<'_>, change: SettingsChange) -> Result<C
 }
 
 fn arbiter(value: &str) -> Result<Arbiter> {
-    [Arbiter::Cluster, Arbiter::SmbServer, Arbiter::SmbCluster]
+    [Arbiter::SmbServer, Arbiter::SmbCluster]
         .into_iter()
         .find(|arbiter| arbiter.to_string() == value)
         .ok_or_else(|| format!("there is no arbiter {value}").into())
 }
 
-/// The status of a refusal: the number, and its name in `SEMANTICS.md`.
-fn status(outcome: &Outcome) -> Result<String> {
-    let Outcome::Rejected(rejection) = outcome else { return Ok(String::new()) };
-    let value = format!("{:#010X}", rejection.ntstatus());
-    let semantics = include_str!("../../SEMANTICS.md");
-    let cells: Vec<_> = semantics.lines().flat_map(|line| line.split('|').map(str::trim)).collect();
-    let position = cells.iter().position(|cell| *cell == value);
-    let position = position.ok_or_else(|| format!("SEMANTICS.md has no status {value}"))?;
-    Ok(format!(" ({value} {})", cells[position - 1]))
-}
-
-fn status_of_event(event: &EventKind) -> Result<String> {
-    match event {
-        EventKind::RequestFinished { outcome, .. } => status(outcome),
-        _ => Ok(String::new()),
-    }
-}
-
-/// Replaces identities of 16 bytes in the output by the names in the script.
-fn short_names(output: &str) -> String {
-    let mut shortened = String::new();
-    let mut rest = output;
-    while let Some(start) = rest.find(|letter: char| letter.is_ascii_hexdigit()) {
-        let digits = &rest[start..];
-        let end = digits.find(|letter: char| !letter.is_ascii_hexdigit()).unwrap_or(digits.len());
-        shortened += &rest[..start];
-        shortened += &short_name(&digits[..end]).unwrap_or_else(|| digits[..end].to_owned());
-        rest = &digits[end..];
-    }
-    shortened + rest
-}
-
-/// The name from which [`bytes16`] made these 32 digits.
-fn short_name(digits: &str) -> Option<String> {
-    let value = u128::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 32)?;
-    let name = String::from_utf8(value.to_be_bytes().to_vec()).ok()?;
-    let name = name.trim_end_matches('\0');
-    if name.is_empty() {
-        return Some("zero".to_owned());
-    }
-    name.chars().all(|letter| letter.is_ascii_graphic()).then(|| name.to_owned())
+/// The NTSTATUS of a refusal.
+fn status(outcome: &Outcome) -> String {
+    let Outcome::Rejected(rejection) = outcome else { return String::new() };
+    format!(" ({:#010X})", rejection.ntstatus())
 }

@@ -16,8 +16,7 @@ use proto::pb::raft::v1 as raft;
 use proto::pb::smb::v1 as smb;
 use proto::pb::storage::v1 as storage;
 use statedb::{
-    Command, Create, Event, Limits, Lock, LogId, Open, OpenDescription, Outcome, Record, Rejection, Request,
-    State,
+    Command, Event, Limits, LogId, Open, OpenDescription, Outcome, Record, Rejection, Request, State,
 };
 
 use crate::{Seed, sample_logs};
@@ -43,8 +42,6 @@ messages! {
     smb::Rejection => converts::<_, Rejection>,
     smb::Open => converts::<_, Open>,
     smb::OpenDescription => converts::<_, OpenDescription>,
-    smb::Create => converts::<_, Create>,
-    smb::Lock => converts::<_, Lock>,
     raft::AppendRequest => |request| {
         let payloads = request.entries.iter().map(|entry| storage::LogEntry::decode(&entry.payload[..]));
         payloads.filter_map(Result::ok).for_each(entry_converts);
@@ -83,10 +80,10 @@ messages! {
     },
     handles::FinalResponse => answer_converts,
     events::WatchRequest => drop,
-    events::WatchResponse => |response| match response.response {
-        Some(events::watch_response::Response::Event(event)) => converts::<_, Event>(event),
-        Some(events::watch_response::Response::OpenNow(open)) => converts::<_, Open>(*open),
-        _ => {}
+    events::WatchResponse => |response| {
+        if let Some(events::watch_response::Response::Event(event)) = response.response {
+            converts::<_, Event>(event);
+        }
     },
     raft::Hello => drop,
     raft::HelloResponse => drop,
@@ -170,7 +167,6 @@ fn asks(message: handles::HandleRequest) {
 
 fn answer_converts(answer: handles::FinalResponse) {
     answer.outcome.into_iter().for_each(converts::<_, Outcome>);
-    answer.open.into_iter().for_each(converts::<_, OpenDescription>);
 }
 
 fn entry_converts(entry: storage::LogEntry) {
@@ -211,7 +207,7 @@ fn add_sample_log(seeds: &mut Seeds, name: &str, log: &sample_logs::Log) {
             seeds.add(&name, &handles::HandleRequest { incarnation, request_id, request });
         }
         let outcome = state.apply(LogId { term: 1, index }, *at, command);
-        seeds.add(&name, &final_response(&outcome, None, *at));
+        seeds.add(&name, &final_response(&outcome, *at));
         for event in state.take_events() {
             let response = Some(events::watch_response::Response::Event((&event).into()));
             seeds.add(
@@ -325,15 +321,12 @@ fn add_others(seeds: &mut Seeds) {
     seeds.add("sample", &ops::DrainNodeResponse { non_durable_opens, ..Default::default() });
     seeds.add("sample", &ops::HandlesRequest { share: Some("data".to_owned()), ..Default::default() });
 
-    seeds.add(
-        "sample",
-        &handles::AttachRequest { instance: vec![19; 16], arbiter: smb::Arbiter::Cluster.into() },
-    );
+    seeds.add("sample", &handles::AttachRequest { instance: vec![19; 16] });
     let attached =
         handles::Attached { incarnation: 2, lease_ms: 3000, node_id: 1, lease_until_monotonic_ns: 5 };
     let event = Some(handles::attach_event::Event::Attached(attached));
     seeds.add("sample", &handles::AttachEvent { event });
-    seeds.add("sample", &events::WatchRequest { after_sequence: Some(3), incarnation: Some(2) });
+    seeds.add("sample", &events::WatchRequest { after_sequence: Some(3) });
 }
 
 /// Seeds by the names of their messages.

@@ -44,7 +44,7 @@ async fn durable_opens_that_were_answered_survive_the_loss_of_all_nodes_and_othe
     for kind in KINDS.into_iter().filter(|kind| *kind != Durability::Persistent) {
         opens.extend(open_files(&servers[0], &client, kind).await);
     }
-    let plain = OpenDescription { durability: Durability::NotDurable, ..client.description("plain") };
+    let plain = OpenDescription { oplock: statedb::Oplock::None, ..client.description("plain") };
     servers[0].grant(&plain).await.unwrap();
 
     lose_all_nodes(&mut cluster, &mut servers, Duration::ZERO).await;

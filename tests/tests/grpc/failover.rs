@@ -22,7 +22,7 @@ use super::{KINDS, open_files, options, reclaim_all, start};
 async fn events(cluster: &Cluster, node: usize, after: u64, count: usize) -> Vec<(u64, Option<Kind>)> {
     let channel = Endpoint::from_shared(cluster.sidecar(node)).unwrap().connect().await.unwrap();
     let mut client = EventServiceClient::new(channel);
-    let request = WatchRequest { after_sequence: Some(after), ..WatchRequest::default() };
+    let request = WatchRequest { after_sequence: Some(after) };
     let events = client.watch(request).await.unwrap().into_inner().map_ok(|told| match told.response {
         Some(Response::Event(event)) => (event.sequence, event.kind),
         other => panic!("{other:?}"),

@@ -30,7 +30,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 use crate::cluster::proposer::Proposer;
 use crate::cluster::raft::RaftNode;
@@ -73,7 +73,6 @@ pub struct AttachPoint {
 #[derive(Clone, Copy, Debug)]
 struct Server {
     instance: Instance,
-    arbiter: Arbiter,
     process: Option<u32>,
 }
 
@@ -150,12 +149,7 @@ impl AttachPoint {
     /// # Errors
     ///
     /// If another server is attached, or if this sidecar accepts none.
-    pub fn attach(
-        &self,
-        instance: Instance,
-        arbiter: Arbiter,
-        process: Option<u32>,
-    ) -> Result<AttachStream, Status> {
+    pub fn attach(&self, instance: Instance, process: Option<u32>) -> Result<AttachStream, Status> {
         if !self.accepts {
             return Err(Status::failed_precondition(
                 "this sidecar serves a Samba (see [samba] in its configuration), and accepts no other SMB server",
@@ -167,7 +161,7 @@ impl AttachPoint {
             None => {
                 let (sender, streams) = mpsc::channel(STREAMS_LEN);
                 *place = Some(AttachedInstance { instance, streams: sender, attached: None });
-                let server = Server { instance, arbiter, process };
+                let server = Server { instance, process };
                 tasks::spawn("smb-server", self.clone().serve(server, events, streams));
             }
             Some(occupant) if occupant.instance == instance => {
@@ -285,23 +279,15 @@ impl AttachPoint {
         })
     }
 
-    /// Registers an instance, and cancels its waiting requests from before the sidecar's restart. The server
-    /// may replace the stream meanwhile. Returns `None` if the stream was closed, and `Some(None)` if the
-    /// registration was refused.
+    /// Registers an instance. The server may replace the stream meanwhile. Returns `None` if the stream was
+    /// closed, and `Some(None)` if the registration was refused.
     async fn register(
         &self,
         server: Server,
         events: &mut Events,
         streams: &mut mpsc::Receiver<Events>,
     ) -> Option<Option<Registered>> {
-        let registering = async {
-            let registered =
-                registration::register(&self.raft, self.node, server.instance, server.arbiter).await?;
-            if let Err(error) = registered.proposer.cancel_earlier_requests().await {
-                debug!(%error, "failed to cancel requests from before the restart");
-            }
-            Some(registered)
-        };
+        let registering = registration::register(&self.raft, self.node, server.instance, Arbiter::SmbServer);
         let mut registering = std::pin::pin!(registering);
         loop {
             tokio::select! {

@@ -77,8 +77,7 @@ const BACKLOG: i32 = 128;
 /// File mode of a unix socket: the user that runs this process and its group may use it.
 const SOCKET_MODE: u32 = 0o660;
 
-/// Maximum concurrent streams per connection: an SMB server's limit of outstanding requests, plus as many
-/// that wait for breaks.
+/// Maximum concurrent streams per connection: twice an SMB server's limit of outstanding requests.
 const STREAMS_MAX: u32 = 8192;
 
 /// A gRPC server builder with authorization, flow control and keepalive.

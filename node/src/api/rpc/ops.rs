@@ -220,8 +220,6 @@ impl Ops for OpsService {
             summary,
             relaxed_shares: verdict.relaxed_shares.into_iter().collect(),
             process_nonce: self.process_nonce,
-            waiting_requests: state.waiting_requests().len() as u64,
-            breaks_in_progress: state.breaks().len() as u64,
             deletes_pending: state.deletes_pending().len() as u64,
             contradictions: troubles.contradictions,
             conflicts_refused: troubles.conflicts_refused,

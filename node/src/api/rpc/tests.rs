@@ -93,7 +93,7 @@ impl Sidecar {
         for role in [Role::SmbServer, Role::Operator] {
             let server = listen::server()
                 .add_service(HandleService::server(Arc::clone(&raft), point.clone()))
-                .add_service(EventService::server(Arc::clone(&raft), point.clone()));
+                .add_service(EventService::server(Arc::clone(&raft), point.stop().clone()));
             let socket = listen::at_socket("handle_socket", &dir.path().join(role.to_string()));
             let incoming = listen::incoming(socket.expect("it is free"), role);
             tokio::spawn(server.serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned()));
@@ -113,8 +113,7 @@ impl Sidecar {
     async fn attach_again(&self, incarnation: u64) -> (AttachPoint, AttachStream) {
         let (raft, stop) = (Arc::clone(&self.raft), self.point.stop().clone());
         let restarted = AttachPoint::new(raft, Arc::new(ServiceLease::new()), NODE, true, stop);
-        let stream =
-            restarted.attach(Instance([1; 16]), Arbiter::SmbServer, None).expect("the place is free");
+        let stream = restarted.attach(Instance([1; 16]), None).expect("the place is free");
         within(async {
             while restarted.attached(incarnation).is_err() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -133,7 +132,7 @@ impl Sidecar {
     /// Subscribes to the events as an operator.
     async fn watch(&self, after_sequence: Option<u64>) -> Watch {
         let mut operator = EventServiceClient::new(self.channel(Role::Operator).await);
-        let request = events::WatchRequest { after_sequence, ..events::WatchRequest::default() };
+        let request = events::WatchRequest { after_sequence };
         Watch(operator.watch(request).await.expect("a stream").into_inner())
     }
 
@@ -160,8 +159,7 @@ async fn attach(
     client: &mut HandleServiceClient<Channel>,
     instance: u8,
 ) -> Result<(u64, Streaming<pb::AttachEvent>), Status> {
-    let arbiter = smb::Arbiter::SmbServer.into();
-    let request = pb::AttachRequest { instance: vec![instance; 16], arbiter };
+    let request = pb::AttachRequest { instance: vec![instance; 16] };
     let mut stream = client.attach(request).await?.into_inner();
     let event = within(stream.message()).await?.and_then(|event| event.event);
     let Some(Event::Attached(attached)) = event else { panic!("{event:?}") };
@@ -316,9 +314,28 @@ async fn a_late_watch_is_told_where_the_events_begin() {
 
     let mut watch = sidecar.watch(Some(0)).await;
     assert!(matches!(watch.hear().await, Told::Resync(resync) if resync.next_sequence == next_event));
-    assert!(matches!(watch.hear().await, Told::Synced(_)));
     sidecar.register(11).await;
     assert_eq!(watch.hear_event().await.0, next_event);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_smb_server_sees_only_the_events_for_its_node() {
+    let sidecar = Sidecar::start(Limits::DEFAULT).await;
+    let _server = sidecar.attach().await;
+    sidecar.register(10).await;
+    sidecar.register(11).await;
+    let own = sidecar.raft.id();
+    for node in [NodeId(10), own] {
+        sidecar.raft.propose_until_answered(Command::DrainNode { node }).await.expect("it is committed");
+    }
+
+    let mut server = EventServiceClient::new(sidecar.channel(Role::SmbServer).await);
+    let watch = server.watch(events::WatchRequest { after_sequence: Some(0) }).await.expect("it may watch");
+    let first = watch.into_inner().message().await.expect("no error").and_then(|first| first.response);
+    let Some(Told::Event(events::Event { kind: Some(Kind::NodeDrained(drained)), .. })) = first else {
+        panic!("{first:?}");
+    };
+    assert_eq!(drained.node_id, own.0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -47,8 +47,8 @@ pub(super) fn always_waits_for_disk(payload: &Payload) -> bool {
 pub(super) fn makes_persistent(command: &Command) -> bool {
     let Command::FromSmbServer { request, .. } = command else { return false };
     match request {
-        Request::Create(create) => create.contexts.durable_request_v2.is_some_and(|asked| asked.persistent),
         Request::Grant(open) => open.durability == Durability::Persistent,
+        Request::Update(update) => update.opens.iter().any(|open| open.durability == Durability::Persistent),
         _ => false,
     }
 }

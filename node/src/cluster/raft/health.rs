@@ -161,10 +161,6 @@ impl RaftNode {
             let up = nodes.map(|(id, node)| (id, node.state == statedb::NodeState::Up));
             let help = "Whether the SMB service of a node is up, as the cluster has decided";
             registry.register("smb_service_up", help, gauges("node", up));
-            let help = "Requests that wait for an oplock or lease break";
-            registry.register("waiting_requests", help, gauge(state.waiting_requests().len()));
-            let help = "Oplock and lease breaks that are not acknowledged yet";
-            registry.register("breaks_in_progress", help, gauge(state.breaks().len()));
         });
         self.register_canary_metrics(registry);
         self.events().register_metrics(registry);

@@ -757,7 +757,7 @@ mod tests {
                 ..smb::OpenDescription::default()
             };
             let owner = smb::Owner { node_id: 1, incarnation: 1 };
-            let state = smb::open::State::Connected(smb::Connected { owner: Some(owner), session_id: None });
+            let state = smb::open::State::Connected(smb::Connected { owner: Some(owner) });
             let open = smb::Open {
                 description: Some(description),
                 state: Some(state),

@@ -22,8 +22,8 @@ use crate::cluster::history::ReplicatedHistory;
 use crate::cluster::net::access::Caller;
 use crate::support::{os, tasks};
 
-/// The maximum number of records in a snapshot. It exceeds the sum of the largest limits on opens, breaks,
-/// waiting requests, shares and deletions.
+/// The maximum number of records in a snapshot. It exceeds the sum of the largest limits on opens, shares
+/// and deletions.
 const SNAPSHOT_RECORDS_MAX: usize = 16 * 1024 * 1024;
 
 /// The maximum size of the history in a snapshot. It has room for [`SNAPSHOT_RECORDS_MAX`] waiting opens.

@@ -21,9 +21,8 @@ use statedb::store::StoreError;
 use statedb::store::applied::{Applied, AppliedStore, RecordChange, StoredRecord, Table};
 use statedb::store::log::LogState;
 use statedb::{
-    BreakTarget, Changes, Command, Durability, DurableFileId, Event, EventKind, FileKey, Incarnation, Limits,
-    NodeId, NodeState, Outcome, Owner, PublicAddress, Record, ShareName, Snapshot, State, Transition,
-    TransitionKind,
+    Changes, Command, Durability, DurableFileId, Event, EventKind, FileKey, Incarnation, Limits, NodeId,
+    NodeState, Outcome, Owner, PublicAddress, Record, ShareName, Snapshot, State, Transition, TransitionKind,
 };
 use tokio::sync::{broadcast, watch};
 use tracing::trace;
@@ -56,12 +55,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How many opens are looked up while the lock is held. This takes less than a millisecond.
 const LOOK_UP_MAX: usize = 4096;
 
-/// The tables of the stored copy. The numbers are part of the disk format.
+/// The tables of the stored copy. The numbers are part of the disk format. Release 0.1.0 has used 4 and 5.
 const NODES: Table = Table::new(1);
 const SHARES: Table = Table::new(2);
 const OPENS: Table = Table::new(3);
-const BREAKS: Table = Table::new(4);
-const WAITING: Table = Table::new(5);
 const DELETES: Table = Table::new(6);
 const SETTINGS: Table = Table::new(7);
 const DIRECTORIES: Table = Table::new(8);
@@ -684,15 +681,6 @@ impl Machine {
                 directories.map(|known| Record::Directories(name.clone(), known)),
             )
         });
-        let breaks = changes.breaks.iter().map(|target| {
-            let record = state.break_in_progress(*target).map(|under_way| Record::Break(*target, under_way));
-            (RecordKey::of_break(*target), record)
-        });
-        let waiting = changes.waiting.iter().map(|index| {
-            let record =
-                state.waiting_request(*index).map(|waiting| Record::Waiting(Box::new(waiting.clone())));
-            (RecordKey::of_waiting(*index), record)
-        });
         let deletes = changes.deletes.iter().map(|file| {
             let record = state.delete_pending(*file).map(|pending| Record::Delete(*file, pending.clone()));
             (RecordKey::of_delete(*file), record)
@@ -720,8 +708,6 @@ impl Machine {
         nodes
             .chain(shares)
             .chain(directories)
-            .chain(breaks)
-            .chain(waiting)
             .chain(deletes)
             .chain(addresses)
             .chain(settings)
@@ -744,8 +730,6 @@ fn stored_record(record: &Record) -> Option<StoredRecord> {
         Record::Share(name, _) => RecordKey::of_share(name),
         Record::Directories(name, _) => RecordKey::of_directories(name),
         Record::Open(open) => RecordKey::of_open(open.description.durable_file_id),
-        Record::Break(target, _) => RecordKey::of_break(*target),
-        Record::Waiting(waiting) => RecordKey::of_waiting(waiting.index),
         Record::Delete(file, _) => RecordKey::of_delete(*file),
         Record::Address(address, _) => RecordKey::of_address(address),
         Record::Settings(_) => RecordKey::of_settings(),
@@ -778,19 +762,6 @@ impl RecordKey {
 
     fn of_open(id: DurableFileId) -> Self {
         Self { table: OPENS, key: id.0.to_be_bytes().to_vec() }
-    }
-
-    /// The keys of oplocks (8 bytes) and leases (32 bytes) have different lengths.
-    fn of_break(target: BreakTarget) -> Self {
-        let key = match target {
-            BreakTarget::Oplock(open) => open.0.to_be_bytes().to_vec(),
-            BreakTarget::Lease(lease) => [lease.client_guid.0, lease.key.0].concat(),
-        };
-        Self { table: BREAKS, key }
-    }
-
-    fn of_waiting(index: u64) -> Self {
-        Self { table: WAITING, key: index.to_be_bytes().to_vec() }
     }
 
     fn of_database_cluster() -> Self {

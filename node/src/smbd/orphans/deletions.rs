@@ -20,7 +20,7 @@ use std::time::Duration;
 use frame::{Deleted, Deletion, Reply};
 use samba::OpenImage;
 use samba::records::file_key;
-use statedb::{Arbiter, DeletePending, DeleteState, FileKey, Outcome, Request, ShareName};
+use statedb::{DeletePending, DeleteState, FileKey, Outcome, Request, ShareName};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
@@ -156,8 +156,8 @@ impl Deletions {
     fn follow_state(&self) {
         let (due_here, mut work) = (DeleteState::Due(Some(self.opens.proposer.owner())), self.work());
         let pending: BTreeMap<_, _> = self.opens.replica.read(|state| {
-            let of_samba = state.deletes_pending().filter(|(_, pending)| pending.arbiter != Arbiter::Cluster);
-            of_samba
+            state
+                .deletes_pending()
                 .map(|(file, pending)| (file, (pending.state == due_here).then(|| pending.share.clone())))
                 .collect()
         });

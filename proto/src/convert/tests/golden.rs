@@ -5,17 +5,14 @@ use std::path::PathBuf;
 
 use prost::Message;
 use statedb::{
-    AccessMask, AppInstance, AppInstanceVersion, Arbiter, Break, BreakTarget, ByteRangeLock, ChangeSettings,
-    Client, ClientGuid, CloseReason, ClusterVersion, Command, Create, CreateAction, CreateContexts,
-    CreateGuid, CreateOptions, DatabaseChange, DatabaseCluster, DatabaseMember, DeletePending, DeleteState,
-    Dialect, Directory, Durability, DurableFileId, DurableReconnectV2, DurableRequestV2, DurableResponse,
+    AccessMask, AppInstance, AppInstanceVersion, Arbiter, ByteRangeLock, ChangeSettings, ClientGuid,
+    CloseReason, ClusterVersion, Command, CreateAction, CreateGuid, CreateOptions, DatabaseChange,
+    DatabaseCluster, DatabaseMember, DeletePending, DeleteState, Directory, Durability, DurableFileId,
     FileChanging, FileKey, FileStamp, FileState, FileSynced, HookReport, ImageDigest, Incarnation, Instance,
-    Lease, LeaseEpoch, LeaseId, LeaseKey, LeaseState, LeaseVersion, Limits, Lock, LockElement, LockKind,
-    LockSequence, LocksChange, LogId, Millis, Node, NodeId, NodeState, Note, Observation, ObservationKind,
-    Open, OpenDescription, OpenState, Opened, OpenedHow, Operation, Oplock, OplockLevel, OplockState, Origin,
-    Outcome, Owner, PublicAddress, Reclaim, Record, Rejection, Request, SealedRow, ServingNode, SessionId,
-    Settings, SettingsChange, Share, ShareAccess, ShareName, Sid, Silence, Timestamp, Timing, Transaction,
-    Update, WaitingAction, WaitingRequest,
+    Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion, Limits, LocksChange, LogId, Millis, Node, NodeId,
+    NodeState, Observation, ObservationKind, Open, OpenDescription, OpenState, Oplock, OplockState, Origin,
+    Outcome, Owner, PublicAddress, Reclaim, Record, Rejection, Request, SealedRow, ServingNode, Settings,
+    SettingsChange, ShareAccess, ShareName, Sid, Silence, Timestamp, Timing, Transaction, Update,
 };
 
 use super::super::decode;
@@ -26,8 +23,6 @@ const OWNER: Owner = Owner { node: NodeId(1), incarnation: Incarnation(2) };
 const OPEN: DurableFileId = DurableFileId(0x1234_5678);
 const OTHER_OPEN: DurableFileId = DurableFileId(7);
 const FILE: FileKey = FileKey { device: 4, inode: 5, extid: 6 };
-const DIRECTORY: FileKey = FileKey { device: 4, inode: 2, extid: 0 };
-const LEASE: LeaseId = LeaseId { client_guid: ClientGuid([2; 16]), key: LeaseKey([10; 16]) };
 const FILE_STATE: FileState = FileState {
     synced: FileStamp { size: 61, write_time_ns: -62, change_time_ns: 63 },
     changing_until_ns: 64,
@@ -72,8 +67,6 @@ pub(super) fn first_description() -> OpenDescription {
         share: share(),
         path: "dir/file.txt".into(),
         file: FILE,
-        is_directory: false,
-        parent_directory: None,
         granted_access: AccessMask(7),
         share_access: ShareAccess(8),
         create_options: CreateOptions(9),
@@ -83,7 +76,6 @@ pub(super) fn first_description() -> OpenDescription {
             state: LeaseState(LeaseState::READ | LeaseState::HANDLE | LeaseState::WRITE),
             epoch: LeaseEpoch(11),
             version: LeaseVersion::V2,
-            parent: None,
         }),
         oplock_state: OplockState::Held,
         durability: Durability::DurableV2,
@@ -93,7 +85,6 @@ pub(super) fn first_description() -> OpenDescription {
         delete_on_close: true,
         position: 15,
         allocation_size: 0,
-        is_replay_eligible: false,
         client_address: "".into(),
         file_state: None,
         image: vec![16, 17, 18].into(),
@@ -105,76 +96,20 @@ fn description() -> OpenDescription {
     let version = Some(AppInstanceVersion { high: 30, low: 31 });
     OpenDescription {
         app_instance: Some(AppInstance { id: [3; 16], version }),
-        is_directory: true,
-        parent_directory: Some(DIRECTORY),
         create_action: CreateAction::Overwritten,
         oplock: Oplock::Lease(lease()),
         oplock_state: OplockState::Breaking,
-        durability: Durability::NotDurable,
         allocation_size: 32,
-        is_replay_eligible: true,
         ..first_description()
     }
 }
 
 fn lease() -> Lease {
     Lease {
-        key: LEASE.key,
+        key: LeaseKey([10; 16]),
         state: LeaseState(LeaseState::READ | LeaseState::HANDLE),
         epoch: LeaseEpoch(33),
         version: LeaseVersion::V2,
-        parent: Some(LeaseKey([34; 16])),
-    }
-}
-
-fn create() -> Create {
-    Create {
-        durable_file_id: Some(OPEN),
-        client: Client {
-            client_guid: ClientGuid([2; 16]),
-            user: user(),
-            session: SessionId(40),
-            dialect: Dialect::Smb311,
-            persistent_handles: true,
-            may_read: true,
-            address: "".into(),
-        },
-        share: Share {
-            name: share(),
-            continuously_available: true,
-            scale_out: true,
-            ca_timeout: Some(Millis(41)),
-        },
-        path: "dir/file.txt".into(),
-        file: FILE,
-        is_directory: true,
-        parent_directory: Some(DIRECTORY),
-        granted_access: AccessMask(42),
-        share_access: ShareAccess(43),
-        create_options: CreateOptions(44),
-        create_action: CreateAction::Superseded,
-        requested: Oplock::Lease(lease()),
-        contexts: CreateContexts {
-            durable_request: true,
-            durable_reconnect: Some(DurableFileId(45)),
-            durable_request_v2: Some(DurableRequestV2 {
-                timeout: Millis(46),
-                persistent: true,
-                create_guid: CreateGuid([47; 16]),
-            }),
-            durable_reconnect_v2: Some(DurableReconnectV2 {
-                durable_file_id: DurableFileId(48),
-                create_guid: CreateGuid([49; 16]),
-                persistent: true,
-            }),
-        },
-        app_instance: Some(AppInstance {
-            id: [50; 16],
-            version: Some(AppInstanceVersion { high: 54, low: 55 }),
-        }),
-        is_replay: true,
-        allocation_size: 51,
-        image: vec![52, 53].into(),
     }
 }
 
@@ -191,19 +126,7 @@ fn commands() -> Named<Command> {
     let other_owner = Owner { node: NodeId(2), incarnation: Incarnation(1) };
     let silence = Silence { lasted: Millis(600), leader: NodeId(3), led_for: Millis(90) };
     let observe = |kind| Command::Observe(Observation { failover: 9, node: NodeId(2), kind });
-    let operate = |operation| from(Request::Operate { open: OPEN, operation });
     let batch = OpenDescription { oplock: Oplock::Batch, app_instance: None, ..first_description() };
-    let lock = Lock {
-        open: OPEN,
-        elements: vec![
-            LockElement { offset: 60, length: 61, kind: LockKind::Exclusive },
-            LockElement { offset: 62, length: 63, kind: LockKind::Shared },
-            LockElement { offset: 64, length: 65, kind: LockKind::Unlock },
-        ],
-        sequence: LockSequence { index: 7, number: 15 },
-        dialect: Dialect::Smb302,
-        multichannel: true,
-    };
     let hook = HookReport {
         node: NodeId(2),
         program: "50-drbd".into(),
@@ -211,8 +134,6 @@ fn commands() -> Named<Command> {
         failure: Some("exit status: 1".into()),
         output: "no such resource".into(),
     };
-    let mut create_with_address = create();
-    create_with_address.client.address = "192.0.2.7".into();
     vec![
         ("register-node", register(Arbiter::SmbServer)),
         ("node-down", node_down(None)),
@@ -223,10 +144,6 @@ fn commands() -> Named<Command> {
         ("grant", from(Request::Grant(Box::new(first_description())))),
         ("update", from(Request::Update(vec![batch, first_description()].into()))),
         ("disconnect", from(Request::Disconnect(OPEN))),
-        (
-            "reclaim",
-            from(Request::Reclaim(Reclaim { durable_file_id: OPEN, create_guid: CreateGuid([1; 16]) })),
-        ),
         ("close", from(Request::Close(OPEN))),
         ("serve-share", from(Request::ServeShare(share()))),
         ("release-share", from(Request::ReleaseShare(share()))),
@@ -269,46 +186,10 @@ fn commands() -> Named<Command> {
                 ..first_description()
             }))),
         ),
-        ("register-node-cluster", register(Arbiter::Cluster)),
-        ("grant-all-fields", from(Request::Grant(Box::new(description())))),
-        ("create", from(Request::Create(Box::new(create())))),
-        (
-            "create-oplock",
-            from(Request::Create(Box::new(Create { requested: Oplock::Exclusive, ..create() }))),
-        ),
-        ("cancel", from(Request::Cancel { sequence: 39 })),
-        ("ack-oplock-break", from(Request::AckOplockBreak { open: OPEN, level: OplockLevel::LevelII })),
-        (
-            "ack-lease-break",
-            from(Request::AckLeaseBreak { lease: LEASE, state: LeaseState(LeaseState::READ) }),
-        ),
-        ("lock", from(Request::Lock(lock))),
-        ("write", operate(Operation::Write)),
-        ("set-metadata", operate(Operation::SetMetadata)),
-        (
-            "rename",
-            operate(Operation::Rename { path: "dir/new.txt".into(), parent_directory: Some(DIRECTORY) }),
-        ),
-        ("set-delete-pending", operate(Operation::SetDeletePending(true))),
-        (
-            "note",
-            from(Request::Note(Note {
-                open: OPEN,
-                position: Some(0),
-                image: Some(vec![66].into()),
-                is_used: true,
-            })),
-        ),
-        (
-            "request-resiliency",
-            from(Request::RequestResiliency { open: OPEN, timeout: Millis(67), dialect: Dialect::Smb210 }),
-        ),
-        ("end-session", from(Request::EndSession(SessionId(68)))),
-        ("replace-session", from(Request::ReplaceSession { previous: SessionId(68), user: user() })),
-        ("end-tree-connect", from(Request::EndTreeConnect { session: SessionId(68), share: share() })),
+        ("grant-app-instance", from(Request::Grant(Box::new(description())))),
         ("file-deleted", from(Request::FileDeleted(FILE))),
         (
-            "update-replacing",
+            "update-by-digest",
             from(Request::Update(Update {
                 opens: vec![description()],
                 replaces: vec![ImageDigest(0x0102_0304_0506_0708)],
@@ -373,26 +254,14 @@ fn commands() -> Named<Command> {
             "move-address",
             Command::MoveAddress { address: public_address(), from: Some(OWNER), to: Some(other_owner) },
         ),
-        ("create-client-address", from(Request::Create(Box::new(create_with_address)))),
     ]
 }
 
 fn outcomes() -> Named<Outcome> {
-    let opened = |durable| {
-        Outcome::Opened(Opened {
-            durable_file_id: OPEN,
-            how: OpenedHow::Reconnected,
-            create_action: CreateAction::Created,
-            oplock: Oplock::Lease(lease()),
-            is_lease_breaking: true,
-            durable,
-        })
-    };
-    let v2 = DurableResponse::V2 { timeout: Millis(70), persistent: true };
     vec![
         ("registered", Outcome::Registered { incarnation: Incarnation(2), first_sequence: 4096 }),
         ("node-down", Outcome::NodeDown { disconnected: vec![OPEN], closed: vec![OTHER_OPEN] }),
-        ("expired", Outcome::Expired { closed: vec![OPEN], breaks_ended: 0 }),
+        ("expired", Outcome::Expired { closed: vec![OPEN] }),
         ("granted", Outcome::Granted),
         ("updated", Outcome::Updated),
         ("disconnected", Outcome::Disconnected { until: Timestamp(70_000) }),
@@ -401,18 +270,6 @@ fn outcomes() -> Named<Outcome> {
         ("share-served", Outcome::ShareServed),
         ("share-released", Outcome::ShareReleased),
         ("rejected-fenced", Outcome::Rejected(fenced())),
-        ("expired-breaks", Outcome::Expired { closed: vec![OPEN], breaks_ended: 71 }),
-        ("opened", opened(None)),
-        ("opened-v1", opened(Some(DurableResponse::V1))),
-        ("opened-v2", opened(Some(v2))),
-        ("break-pending", Outcome::BreakPending),
-        ("delete-first", Outcome::DeleteFirst { file: FILE }),
-        ("cancelled", Outcome::Cancelled),
-        ("break-acknowledged", Outcome::BreakAcknowledged),
-        ("locked", Outcome::Locked { is_replay: true }),
-        ("proceed", Outcome::Proceed),
-        ("resilient", Outcome::Resilient { timeout: Millis(72) }),
-        ("session-ended", Outcome::SessionEnded { disconnected: vec![OPEN], closed: vec![OTHER_OPEN] }),
         ("settings-changed", Outcome::SettingsChanged),
         ("rejected-settings-outdated", Outcome::Rejected(Rejection::SettingsOutdated)),
         ("rejected-user-over-budget", Outcome::Rejected(Rejection::UserOverBudget { limit: 74 })),
@@ -438,43 +295,11 @@ fn rejections() -> Vec<Rejection> {
         Rejection::NotOwner { open: OPEN, holder: Some(OWNER) },
         Rejection::OpenConnected { open: OPEN, owner: OWNER },
         Rejection::CreateGuidMismatch(OPEN),
-        Rejection::ContextsExcludeEachOther,
-        Rejection::ClientGuidMismatch(OPEN),
-        Rejection::LeaseContextMismatch(OPEN),
-        Rejection::LeaseKeyMismatch(OPEN),
-        Rejection::NotPreserved(OPEN),
-        Rejection::PersistentFlagMissing(OPEN),
-        Rejection::PersistentFlagMismatch(OPEN),
-        Rejection::PathMismatch(OPEN),
-        Rejection::UserMismatch(OPEN),
         Rejection::SharingViolation { with: OTHER_OPEN },
-        Rejection::HeldByPersistentOpen(OPEN),
-        Rejection::OpenBelowDirectory(OPEN),
         Rejection::DeletePending(FILE),
         Rejection::DeletionNotAssigned(FILE),
-        Rejection::CreateGuidInUse(OPEN),
-        Rejection::CreatePending,
-        Rejection::NothingToReplay,
-        Rejection::ReplayMismatch(OPEN),
-        Rejection::AppInstanceNotLater(OPEN),
-        Rejection::LeaseKeyInUse(LEASE),
-        Rejection::LockNotGranted { with: OTHER_OPEN },
-        Rejection::RangeNotLocked(OPEN),
-        Rejection::InvalidLockRequest(OPEN),
-        Rejection::InvalidLockRange(OPEN),
         Rejection::TooManyLocks { limit: 82 },
         Rejection::FileClosed(OPEN),
-        Rejection::OplockNotBreaking(OPEN),
-        Rejection::OplockLevelNotAccepted(OPEN),
-        Rejection::OplockLevelIsLease(OPEN),
-        Rejection::LeaseNotFound(LEASE),
-        Rejection::LeaseNotBreaking(LEASE),
-        Rejection::LeaseStateNotAccepted(LEASE),
-        Rejection::ResiliencyNotInDialect,
-        Rejection::ResiliencyTooLong { limit: Millis(83) },
-        Rejection::Cancelled,
-        Rejection::TooManyWaiting { limit: 84 },
-        Rejection::WrongArbiter,
         Rejection::IdentityChanged(OPEN),
         Rejection::ShareServedElsewhere { share: share(), owner: OWNER },
         Rejection::ClusterOverBudget { limit: 85 },
@@ -510,7 +335,7 @@ fn records() -> Named<Record> {
     let drained = Node { drained_at: Some(100), ..node.clone() };
     let dead_incarnations = [(Incarnation(1), Timestamp(96))].into();
     let after_a_death = Node { dead_incarnations, ..node.clone() };
-    let node_cluster = Node { arbiter: Arbiter::Cluster, responses: rejected, ..node.clone() };
+    let with_rejections = Node { responses: rejected, ..node.clone() };
 
     let open_since = |description, arbiter, state, opened_at| {
         Record::Open(Box::new(Open { description, arbiter, state, opened_at }))
@@ -518,47 +343,24 @@ fn records() -> Named<Record> {
     let open = |description, arbiter, state| open_since(description, arbiter, state, Timestamp(0));
     let with_address = OpenDescription { client_address: "192.0.2.7".into(), ..description() };
     let batch = OpenDescription { oplock: Oplock::Batch, app_instance: None, ..first_description() };
-    let connected = |session| OpenState::Connected { owner: OWNER, session };
+    let connected = OpenState::Connected { owner: OWNER };
     let waits =
         |keeper| OpenState::Disconnected { keeper, durable_open_scavenger_timeout: Timestamp(70_000) };
 
-    let in_progress = Break {
-        to: LeaseState(LeaseState::READ | LeaseState::HANDLE),
-        required: LeaseState(LeaseState::READ),
-        ack_until: Some(Timestamp(90)),
-    };
-    let waiting = |action| {
-        Record::Waiting(Box::new(WaitingRequest {
-            index: 91,
-            owner: OWNER,
-            sequence: 92,
-            file: FILE,
-            action,
-        }))
-    };
-    let delete = |state| Record::Delete(FILE, delete_pending(Arbiter::Cluster, &[], state));
+    let delete = |state| Record::Delete(FILE, delete_pending(Arbiter::SmbCluster, &[], state));
     vec![
         ("meta", meta(0)),
         ("node-up", Record::Node(NodeId(1), node)),
         ("node-down", Record::Node(NodeId(2), down)),
         ("share", Record::Share(share(), ServingNode { owner: OWNER })),
         ("directories", Record::Directories(share(), ["/srv/a", "/srv/b"].map(Directory::new).into())),
-        ("open-connected", open(first_description(), Arbiter::SmbServer, connected(None))),
+        ("open-connected", open(first_description(), Arbiter::SmbServer, connected)),
         ("open-kept", open(batch.clone(), Arbiter::SmbServer, waits(Some(OWNER)))),
         ("open-orphaned", open(batch, Arbiter::SmbServer, waits(None))),
         ("meta-next-event", meta(93)),
-        ("node-cluster", Record::Node(NodeId(1), node_cluster)),
-        ("open-cluster", open(description(), Arbiter::Cluster, connected(Some(SessionId(94))))),
-        ("break-oplock", Record::Break(BreakTarget::Oplock(OPEN), Break { ack_until: None, ..in_progress })),
-        ("break-lease", Record::Break(BreakTarget::Lease(LEASE), in_progress)),
-        (
-            "waiting-create",
-            waiting(WaitingAction::Create { durable_file_id: OPEN, create: Box::new(create()) }),
-        ),
-        ("waiting-operation", waiting(WaitingAction::Operation { open: OPEN, operation: Operation::Write })),
-        ("delete-pending", delete(DeleteState::Pending)),
+        ("node-rejections", Record::Node(NodeId(1), with_rejections)),
         ("node-smb-cluster", Record::Node(NodeId(1), together)),
-        ("delete-due", delete(DeleteState::Due(Some(OWNER)))),
+        ("delete-assigned", delete(DeleteState::Due(Some(OWNER)))),
         (
             "delete-due-smb-server",
             Record::Delete(FILE, delete_pending(Arbiter::SmbServer, b"image", DeleteState::Due(None))),
@@ -590,22 +392,11 @@ fn records() -> Named<Record> {
         ("transaction", Record::Transaction(transaction())),
         ("row", Record::Row(("passdb.tdb".into(), [1; 16]), [2].into())),
         ("address", Record::Address(public_address(), OWNER)),
-        (
-            "delete-directory",
-            Record::Delete(
-                FILE,
-                DeletePending {
-                    parent_directory: Some(DIRECTORY),
-                    parent_lease: Some(LEASE),
-                    ..delete_pending(Arbiter::Cluster, &[], DeleteState::Pending)
-                },
-            ),
-        ),
         ("settings", settings(None, 0)),
         ("settings-earlier", settings(Some(timing(10)), 0)),
         ("settings-version", settings(None, 133)),
         ("settings-arming", arming(settings(None, 0))),
-        ("open-client-address", open_since(with_address, Arbiter::SmbServer, connected(None), Timestamp(99))),
+        ("open-opened-at", open_since(with_address, Arbiter::SmbServer, connected, Timestamp(99))),
     ]
 }
 
@@ -652,12 +443,8 @@ fn limits() -> Limits {
         durable_open_timeout_max: Millis(123),
         shares_max: 124,
         outstanding_max: 125,
-        waiting_max: 126,
         locks_max: 127,
-        resiliency_timeout_max: Millis(128),
-        break_timeout: Millis(129),
-        persistent_oplock_break_timeout: Millis(130),
-        persistent_lease_break_timeout: Millis(131),
+        retired: [126, 128, 129, 130, 131],
         opens_per_entry_max: 132,
         ..Limits::DEFAULT
     }
@@ -740,6 +527,24 @@ fn data_of_earlier_releases_can_still_be_read() {
     check_message("AppliedMeta", "meta-unix-origin", &pb::AppliedMeta { unix_origin_ms, ..meta });
 }
 
+/// Release 0.1.0 has stored these messages for a gRPC server that let the cluster decide conflicts.
+#[test]
+fn state_of_a_grpc_server_of_0_1_0_is_refused_with_advice() {
+    let read = |name| {
+        let file = format!("{}/testdata/unsupported/{name}.bin", env!("CARGO_MANIFEST_DIR"));
+        std::fs::read(file).expect("the file is committed")
+    };
+    let commands = ["command/register-node-cluster", "command/create"];
+    let records =
+        ["record/node-cluster", "record/open-cluster", "record/break-lease", "record/delete-pending"];
+    let commands = commands.map(|name| decode::<pb::Command, Command>("Command", &read(name)).map(drop));
+    let records = records.map(|name| decode::<pb::Record, Record>("Record", &read(name)).map(drop));
+    for decoded in commands.into_iter().chain(records) {
+        let error = decoded.expect_err("no rule can apply it").to_string();
+        assert!(error.contains("run 0.1.0, or stop all nodes"), "{error}");
+    }
+}
+
 fn history_rows() -> [(&'static str, pb::history_record::Row); 5] {
     use crate::pb::{events::v1 as events, ops::v1 as ops, smb::v1 as smb};
     use pb::history_record::Row;
@@ -802,8 +607,6 @@ fn delete_pending(arbiter: Arbiter, image: &[u8], state: DeleteState) -> DeleteP
         durable_owner: Sid("".into()),
         share: share(),
         path: "dir/file.txt".into(),
-        parent_directory: None,
-        parent_lease: None,
         arbiter,
         image: image.into(),
         file_state: None,

@@ -6,49 +6,29 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
 use statedb::{
-    AccessMask, AppInstance, AppInstanceVersion, Arbiter, Break, BreakTarget, ByteRangeLock, ChangeSettings,
-    Client, ClientGuid, CloseReason, ClusterVersion, Command, Create, CreateAction, CreateContexts,
-    CreateGuid, CreateOptions, DeletePending, DeleteState, Dialect, Directory, Durability, DurableFileId,
-    DurableReconnectV2, DurableRequestV2, DurableResponse, Event, EventKind, FileChanging, FileKey,
-    FileStamp, FileState, FileSynced, HookReport, ImageDigest, Incarnation, Instance, Lease, LeaseEpoch,
-    LeaseId, LeaseKey, LeaseState, LeaseVersion, Limits, Lock, LockElement, LockKind, LockSequence,
-    LocksChange, LogId, Millis, Node, NodeId, NodeState, Note, Observation, ObservationKind, Open,
-    OpenDescription, OpenState, Opened, OpenedHow, Operation, Oplock, OplockLevel, OplockState, Origin,
-    Outcome, Owner, PublicAddress, Reclaim, Record, Rejection, Request, ServingNode, SessionId, Settings,
-    SettingsChange, Share, ShareAccess, ShareName, Sid, Silence, Subject, Timestamp, Timing, Update,
-    WaitingAction, WaitingRequest,
+    AccessMask, AppInstance, AppInstanceVersion, Arbiter, ByteRangeLock, ChangeSettings, ClientGuid,
+    CloseReason, ClusterVersion, Command, CreateAction, CreateGuid, CreateOptions, DeletePending,
+    DeleteState, Directory, Durability, DurableFileId, Event, EventKind, FileChanging, FileKey, FileStamp,
+    FileState, FileSynced, HookReport, ImageDigest, Incarnation, Instance, Lease, LeaseEpoch, LeaseKey,
+    LeaseState, LeaseVersion, Limits, LocksChange, LogId, Millis, Node, NodeId, NodeState, Observation,
+    ObservationKind, Open, OpenDescription, OpenState, Oplock, OplockState, Origin, Outcome, Owner,
+    PublicAddress, Reclaim, Record, Rejection, Request, ServingNode, Settings, SettingsChange, ShareAccess,
+    ShareName, Sid, Silence, Subject, Timestamp, Timing, Update,
 };
 
-pub(super) const ARBITERS: [Arbiter; 3] = [Arbiter::Cluster, Arbiter::SmbServer, Arbiter::SmbCluster];
-
-const DIALECTS: [Dialect; 5] =
-    [Dialect::Smb202, Dialect::Smb210, Dialect::Smb300, Dialect::Smb302, Dialect::Smb311];
+const ARBITERS: [Arbiter; 2] = [Arbiter::SmbServer, Arbiter::SmbCluster];
 
 const CREATE_ACTIONS: [CreateAction; 4] =
     [CreateAction::Superseded, CreateAction::Opened, CreateAction::Created, CreateAction::Overwritten];
 
-const OPLOCK_LEVELS: [OplockLevel; 5] =
-    [OplockLevel::None, OplockLevel::LevelII, OplockLevel::Exclusive, OplockLevel::Batch, OplockLevel::Lease];
-
 const LEASE_VERSIONS: [LeaseVersion; 2] = [LeaseVersion::V1, LeaseVersion::V2];
 
-const DURABILITIES: [Durability; 5] = [
-    Durability::NotDurable,
-    Durability::DurableV1,
-    Durability::DurableV2,
-    Durability::Resilient,
-    Durability::Persistent,
-];
+const DURABILITIES: [Durability; 4] =
+    [Durability::DurableV1, Durability::DurableV2, Durability::Resilient, Durability::Persistent];
 
-const LOCK_KINDS: [LockKind; 3] = [LockKind::Shared, LockKind::Exclusive, LockKind::Unlock];
-
-const HOWS: [OpenedHow; 3] = [OpenedHow::Created, OpenedHow::Replayed, OpenedHow::Reconnected];
-
-const CLOSE_REASONS: [CloseReason; 18] = [
+const CLOSE_REASONS: [CloseReason; 16] = [
     CloseReason::Expired,
     CloseReason::Purged,
-    CloseReason::AppInstanceReplaced,
-    CloseReason::Reclaimed,
     CloseReason::Operator,
     CloseReason::Dirty,
     CloseReason::FileChanged,
@@ -102,10 +82,6 @@ fn file() -> impl Strategy<Value = FileKey> {
     any::<(u64, u64, u64)>().prop_map(|(device, inode, extid)| FileKey { device, inode, extid })
 }
 
-fn session() -> impl Strategy<Value = SessionId> {
-    any::<u64>().prop_map(SessionId)
-}
-
 fn millis() -> impl Strategy<Value = Millis> {
     any::<u64>().prop_map(Millis)
 }
@@ -122,15 +98,6 @@ fn create_guid() -> impl Strategy<Value = CreateGuid> {
     any::<[u8; 16]>().prop_map(CreateGuid)
 }
 
-fn lease_state() -> impl Strategy<Value = LeaseState> {
-    any::<u32>().prop_map(LeaseState)
-}
-
-fn lease_id() -> impl Strategy<Value = LeaseId> {
-    any::<([u8; 16], [u8; 16])>()
-        .prop_map(|(client, key)| LeaseId { client_guid: ClientGuid(client), key: LeaseKey(key) })
-}
-
 fn app_instance() -> impl Strategy<Value = AppInstance> {
     any::<([u8; 16], Option<(u64, u64)>)>().prop_map(|(id, version)| AppInstance {
         id,
@@ -139,13 +106,12 @@ fn app_instance() -> impl Strategy<Value = AppInstance> {
 }
 
 fn oplock() -> impl Strategy<Value = Oplock> {
-    let lease = (any::<([u8; 16], u32, u16, Option<[u8; 16]>)>(), select(&LEASE_VERSIONS[..])).prop_map(
-        |((key, state, epoch, parent), version)| Lease {
+    let lease = (any::<([u8; 16], u32, u16)>(), select(&LEASE_VERSIONS[..])).prop_map(
+        |((key, state, epoch), version)| Lease {
             key: LeaseKey(key),
             state: LeaseState(state),
             epoch: LeaseEpoch(epoch),
             version,
-            parent: parent.map(LeaseKey),
         },
     );
     prop_oneof![
@@ -195,14 +161,14 @@ prop_compose! {
         guids in any::<([u8; 16], [u8; 16])>(),
         app_instance in option::of(app_instance()),
         (durable_owner, share, path) in (user(), share_name(), path()),
-        (file, parent_directory) in (file(), option::of(file())),
+        file in file(),
         (id, access, share_access, options) in any::<(u64, u32, u32, u32)>(),
         create_action in select(&CREATE_ACTIONS[..]),
         (oplock, oplock_state) in (oplock(), select(&[OplockState::Held, OplockState::Breaking][..])),
         (durability, timeout) in (select(&DURABILITIES[..]), millis()),
         byte_range_locks in vec(byte_range_lock(), 0..4),
         lock_sequence_array in vec(any::<u8>(), 0..=64),
-        (is_directory, delete_on_close, is_replay_eligible) in any::<(bool, bool, bool)>(),
+        delete_on_close in any::<bool>(),
         (position, allocation_size) in any::<(u64, u64)>(),
         (client_address, file_state, image) in (address(), option::of(file_state()), image()),
     ) -> OpenDescription {
@@ -215,8 +181,6 @@ prop_compose! {
             share,
             path,
             file,
-            is_directory,
-            parent_directory,
             granted_access: AccessMask(access),
             share_access: ShareAccess(share_access),
             create_options: CreateOptions(options),
@@ -230,7 +194,6 @@ prop_compose! {
             delete_on_close,
             position,
             allocation_size,
-            is_replay_eligible,
             client_address,
             file_state,
             image,
@@ -239,8 +202,7 @@ prop_compose! {
 }
 
 fn open() -> impl Strategy<Value = Open> {
-    let connected =
-        (owner(), option::of(session())).prop_map(|(owner, session)| OpenState::Connected { owner, session });
+    let connected = owner().prop_map(|owner| OpenState::Connected { owner });
     let disconnected = (option::of(owner()), until()).prop_map(|(keeper, until)| OpenState::Disconnected {
         keeper,
         durable_open_scavenger_timeout: until,
@@ -249,130 +211,14 @@ fn open() -> impl Strategy<Value = Open> {
         .prop_map(|(description, arbiter, state, opened_at)| Open { description, arbiter, state, opened_at })
 }
 
-prop_compose! {
-    fn contexts()(
-        durable_request in any::<bool>(),
-        durable_reconnect in option::of(id()),
-        request in option::of((millis(), any::<bool>(), create_guid())),
-        reconnect in option::of((id(), create_guid(), any::<bool>())),
-    ) -> CreateContexts {
-        CreateContexts {
-            durable_request,
-            durable_reconnect,
-            durable_request_v2: request.map(|(timeout, persistent, create_guid)| {
-                DurableRequestV2 { timeout, persistent, create_guid }
-            }),
-            durable_reconnect_v2: reconnect.map(|(durable_file_id, create_guid, persistent)| {
-                DurableReconnectV2 { durable_file_id, create_guid, persistent }
-            }),
-        }
-    }
-}
-
-prop_compose! {
-    fn create()(
-        durable_file_id in option::of(id()),
-        (client_guid, user, session, dialect) in
-            (any::<[u8; 16]>(), user(), session(), select(&DIALECTS[..])),
-        (persistent_handles, may_read, continuously_available, scale_out) in
-            any::<(bool, bool, bool, bool)>(),
-        (name, ca_timeout, path) in (share_name(), option::of(millis()), path()),
-        (file, is_directory, parent_directory) in (file(), any::<bool>(), option::of(file())),
-        (access, share_access, options) in any::<(u32, u32, u32)>(),
-        create_action in select(&CREATE_ACTIONS[..]),
-        (requested, contexts, app_instance) in (oplock(), contexts(), option::of(app_instance())),
-        (is_replay, allocation_size) in any::<(bool, u64)>(),
-        (address, image) in (address(), image()),
-    ) -> Create {
-        Create {
-            durable_file_id,
-            client: Client {
-                client_guid: ClientGuid(client_guid),
-                user,
-                session,
-                dialect,
-                persistent_handles,
-                may_read,
-                address,
-            },
-            share: Share { name, continuously_available, scale_out, ca_timeout },
-            path,
-            file,
-            is_directory,
-            parent_directory,
-            granted_access: AccessMask(access),
-            share_access: ShareAccess(share_access),
-            create_options: CreateOptions(options),
-            create_action,
-            requested,
-            contexts,
-            app_instance,
-            is_replay,
-            allocation_size,
-            image,
-        }
-    }
-}
-
-prop_compose! {
-    fn lock()(
-        open in id(),
-        elements in vec((any::<(u64, u64)>(), select(&LOCK_KINDS[..])), 0..=64),
-        (index, number) in (any::<u32>(), 0..16_u8),
-        dialect in select(&DIALECTS[..]),
-        multichannel in any::<bool>(),
-    ) -> Lock {
-        Lock {
-            open,
-            elements: elements
-                .into_iter()
-                .map(|((offset, length), kind)| LockElement { offset, length, kind })
-                .collect(),
-            sequence: LockSequence { index, number },
-            dialect,
-            multichannel,
-        }
-    }
-}
-
-fn operation() -> impl Strategy<Value = Operation> {
-    prop_oneof![
-        Just(Operation::Write),
-        Just(Operation::SetMetadata),
-        (path(), option::of(file()))
-            .prop_map(|(path, parent_directory)| Operation::Rename { path, parent_directory }),
-        any::<bool>().prop_map(Operation::SetDeletePending),
-    ]
-}
-
-fn note() -> impl Strategy<Value = Note> {
-    (id(), any::<Option<u64>>(), option::of(image()), any::<bool>())
-        .prop_map(|(open, position, image, is_used)| Note { open, position, image, is_used })
-}
-
 pub(super) fn request() -> impl Strategy<Value = Request> {
     prop_oneof![
-        create().prop_map(|create| Request::Create(Box::new(create))),
-        any::<u64>().prop_map(|sequence| Request::Cancel { sequence }),
-        (id(), select(&OPLOCK_LEVELS[..])).prop_map(|(open, level)| Request::AckOplockBreak { open, level }),
-        (lease_id(), lease_state()).prop_map(|(lease, state)| Request::AckLeaseBreak { lease, state }),
-        lock().prop_map(Request::Lock),
-        (id(), operation()).prop_map(|(open, operation)| Request::Operate { open, operation }),
-        note().prop_map(Request::Note),
-        (id(), millis(), select(&DIALECTS[..]))
-            .prop_map(|(open, timeout, dialect)| Request::RequestResiliency { open, timeout, dialect }),
-        session().prop_map(Request::EndSession),
-        (session(), user()).prop_map(|(previous, user)| Request::ReplaceSession { previous, user }),
-        (session(), share_name()).prop_map(|(session, share)| Request::EndTreeConnect { session, share }),
         file().prop_map(Request::FileDeleted),
         description().prop_map(|open| Request::Grant(Box::new(open))),
         (vec(description(), 0..3), vec(any::<u64>().prop_map(ImageDigest), 0..3), vec(locks_change(), 0..3))
             .prop_map(|(opens, replaces, locks)| Request::Update(Update { opens, replaces, locks })),
         id().prop_map(Request::Disconnect),
         id().prop_map(Request::Close),
-        (id(), create_guid()).prop_map(|(durable_file_id, create_guid)| {
-            Request::Reclaim(Reclaim { durable_file_id, create_guid })
-        }),
         (id(), create_guid()).prop_map(|(durable_file_id, create_guid)| {
             Request::Claim(Reclaim { durable_file_id, create_guid })
         }),
@@ -456,17 +302,13 @@ fn limits() -> impl Strategy<Value = Limits> {
     // No limit is 0.
     array::uniform13(1..=u64::MAX).prop_map(|limits| Limits {
         state_bytes_max: limits[0],
-        user_bytes_max: limits[12],
+        user_bytes_max: limits[5],
         open_bytes_max: limits[1],
         durable_open_timeout_max: Millis(limits[2]),
         shares_max: limits[3],
         outstanding_max: limits[4],
-        waiting_max: limits[5],
         locks_max: limits[6],
-        resiliency_timeout_max: Millis(limits[7]),
-        break_timeout: Millis(limits[8]),
-        persistent_oplock_break_timeout: Millis(limits[9]),
-        persistent_lease_break_timeout: Millis(limits[10]),
+        retired: [limits[7], limits[8], limits[9], limits[10], limits[12]],
         opens_per_entry_max: limits[11],
     })
 }
@@ -507,57 +349,21 @@ fn change_settings() -> impl Strategy<Value = ChangeSettings> {
 
 fn rejection() -> impl Strategy<Value = Rejection> {
     let limit = any::<u64>();
-    let of_nothing = select(vec![
-        Rejection::ContextsExcludeEachOther,
-        Rejection::CreatePending,
-        Rejection::NothingToReplay,
-        Rejection::ResiliencyNotInDialect,
-        Rejection::Cancelled,
-        Rejection::SettingsOutdated,
-        Rejection::UnsafeTiming,
-        Rejection::WrongArbiter,
-    ]);
+    let of_nothing = select(vec![Rejection::SettingsOutdated, Rejection::UnsafeTiming]);
     let of_open = select(vec![
         Rejection::OpenNotFound,
         Rejection::DurableFileIdInUse,
         Rejection::CreateGuidMismatch,
         Rejection::IdentityChanged,
         Rejection::OpenChanged,
-        Rejection::ClientGuidMismatch,
-        Rejection::LeaseContextMismatch,
-        Rejection::LeaseKeyMismatch,
-        Rejection::NotPreserved,
-        Rejection::PersistentFlagMissing,
-        Rejection::PersistentFlagMismatch,
-        Rejection::PathMismatch,
-        Rejection::UserMismatch,
-        Rejection::HeldByPersistentOpen,
-        Rejection::OpenBelowDirectory,
-        Rejection::CreateGuidInUse,
-        Rejection::ReplayMismatch,
-        Rejection::AppInstanceNotLater,
-        Rejection::RangeNotLocked,
-        Rejection::InvalidLockRequest,
-        Rejection::InvalidLockRange,
         Rejection::FileClosed,
-        Rejection::OplockNotBreaking,
-        Rejection::OplockLevelNotAccepted,
-        Rejection::OplockLevelIsLease,
     ] as Vec<fn(DurableFileId) -> Rejection>);
-    let of_lease = select(vec![
-        Rejection::LeaseKeyInUse,
-        Rejection::LeaseNotFound,
-        Rejection::LeaseNotBreaking,
-        Rejection::LeaseStateNotAccepted,
-    ] as Vec<fn(LeaseId) -> Rejection>);
     prop_oneof![
         of_nothing,
         (of_open, id()).prop_map(|(rejection, open)| rejection(open)),
-        (of_lease, lease_id()).prop_map(|(rejection, lease)| rejection(lease)),
         file().prop_map(Rejection::DeletePending),
         file().prop_map(Rejection::DeletionNotAssigned),
         id().prop_map(|with| Rejection::SharingViolation { with }),
-        id().prop_map(|with| Rejection::LockNotGranted { with }),
         (owner(), any::<Option<u64>>()).prop_map(|(proposer, current)| Rejection::Fenced {
             proposer,
             current: current.map(Incarnation)
@@ -569,11 +375,9 @@ fn rejection() -> impl Strategy<Value = Rejection> {
         Just(Rejection::DiskFull),
         limit.prop_map(|limit| Rejection::TooManyShares { limit }),
         limit.prop_map(|limit| Rejection::TooManyLocks { limit }),
-        limit.prop_map(|limit| Rejection::TooManyWaiting { limit }),
         limit.prop_map(|limit| Rejection::TooManyNodes { limit }),
         limit.prop_map(|node| Rejection::NodeDrained(NodeId(node))),
         limit.prop_map(|node| Rejection::NodeNotFound(NodeId(node))),
-        millis().prop_map(|limit| Rejection::ResiliencyTooLong { limit }),
         (id(), option::of(owner())).prop_map(|(open, holder)| Rejection::NotOwner { open, holder }),
         (id(), owner()).prop_map(|(open, owner)| Rejection::OpenConnected { open, owner }),
         (share_name(), owner()).prop_map(|(share, owner)| Rejection::ShareServedElsewhere { share, owner }),
@@ -582,29 +386,8 @@ fn rejection() -> impl Strategy<Value = Rejection> {
     ]
 }
 
-prop_compose! {
-    fn opened()(
-        durable_file_id in id(),
-        how in select(&HOWS[..]),
-        create_action in select(&CREATE_ACTIONS[..]),
-        oplock in oplock(),
-        is_lease_breaking in any::<bool>(),
-        durable in option::of(option::of((millis(), any::<bool>()))),
-    ) -> Opened {
-        let durable = durable.map(|v2| match v2 {
-            None => DurableResponse::V1,
-            Some((timeout, persistent)) => DurableResponse::V2 { timeout, persistent },
-        });
-        Opened { durable_file_id, how, create_action, oplock, is_lease_breaking, durable }
-    }
-}
-
 pub(super) fn outcome() -> impl Strategy<Value = Outcome> {
     let of_nothing = select(vec![
-        Outcome::BreakPending,
-        Outcome::Cancelled,
-        Outcome::BreakAcknowledged,
-        Outcome::Proceed,
         Outcome::Granted,
         Outcome::Updated,
         Outcome::Reclaimed,
@@ -620,12 +403,7 @@ pub(super) fn outcome() -> impl Strategy<Value = Outcome> {
             first_sequence
         }),
         (ids(), ids()).prop_map(|(disconnected, closed)| Outcome::NodeDown { disconnected, closed }),
-        (ids(), any::<u64>()).prop_map(|(closed, breaks_ended)| Outcome::Expired { closed, breaks_ended }),
-        opened().prop_map(Outcome::Opened),
-        file().prop_map(|file| Outcome::DeleteFirst { file }),
-        any::<bool>().prop_map(|is_replay| Outcome::Locked { is_replay }),
-        millis().prop_map(|timeout| Outcome::Resilient { timeout }),
-        (ids(), ids()).prop_map(|(disconnected, closed)| Outcome::SessionEnded { disconnected, closed }),
+        ids().prop_map(|closed| Outcome::Expired { closed }),
         until().prop_map(|until| Outcome::Disconnected { until }),
         rejection().prop_map(Outcome::Rejected),
     ]
@@ -658,55 +436,24 @@ prop_compose! {
     }
 }
 
-prop_compose! {
-    fn waiting()(
-        (index, sequence) in any::<(u64, u64)>(),
-        owner in owner(),
-        file in file(),
-        action in prop_oneof![
-            (id(), create()).prop_map(|(durable_file_id, create)| {
-                WaitingAction::Create { durable_file_id, create: Box::new(create) }
-            }),
-            (id(), operation()).prop_map(|(open, operation)| WaitingAction::Operation { open, operation }),
-        ],
-    ) -> WaitingRequest {
-        WaitingRequest { index, owner, sequence, file, action }
-    }
-}
-
 fn public_address() -> impl Strategy<Value = PublicAddress> {
     any::<String>().prop_map(|address| PublicAddress::new(&address))
 }
 
 pub(super) fn record() -> impl Strategy<Value = Record> {
     let log_id = any::<(u64, u64)>().prop_map(|(term, index)| LogId { term, index });
-    let target = prop_oneof![id().prop_map(BreakTarget::Oplock), lease_id().prop_map(BreakTarget::Lease)];
-    let in_progress = (lease_state(), lease_state(), option::of(until()))
-        .prop_map(|(to, required, ack_until)| Break { to, required, ack_until });
     let delete_state =
         prop_oneof![Just(DeleteState::Pending), option::of(owner()).prop_map(DeleteState::Due),];
-    let parent = (option::of(file()), option::of(lease_id()));
     let of_open = (image(), option::of(file_state()), user());
-    let pending = (share_name(), path(), parent, select(&ARBITERS[..]), of_open, delete_state).prop_map(
-        |(
+    let pending = (share_name(), path(), select(&ARBITERS[..]), of_open, delete_state).prop_map(
+        |(share, path, arbiter, (image, file_state, durable_owner), state)| DeletePending {
+            durable_owner,
+            file_state,
             share,
             path,
-            (parent_directory, parent_lease),
             arbiter,
-            (image, file_state, durable_owner),
+            image,
             state,
-        )| {
-            DeletePending {
-                durable_owner,
-                file_state,
-                share,
-                path,
-                parent_directory,
-                parent_lease,
-                arbiter,
-                image,
-                state,
-            }
         },
     );
     prop_oneof![
@@ -720,8 +467,6 @@ pub(super) fn record() -> impl Strategy<Value = Record> {
         (share_name(), btree_set(directory(), 0..3))
             .prop_map(|(share, directories)| Record::Directories(share, directories)),
         open().prop_map(|open| Record::Open(Box::new(open))),
-        (target, in_progress).prop_map(|(target, in_progress)| Record::Break(target, in_progress)),
-        waiting().prop_map(|waiting| Record::Waiting(Box::new(waiting))),
         (file(), pending).prop_map(|(file, pending)| Record::Delete(file, pending)),
         (public_address(), owner()).prop_map(|(address, owner)| Record::Address(address, owner)),
         settings().prop_map(Record::Settings),
@@ -741,24 +486,7 @@ fn hook_report() -> impl Strategy<Value = HookReport> {
 }
 
 fn event_kind() -> impl Strategy<Value = EventKind> {
-    let ack = || option::of(until());
     prop_oneof![
-        (id(), select(&OPLOCK_LEVELS[..]), ack()).prop_map(|(open, to, ack_until)| EventKind::OplockBreak {
-            open,
-            to,
-            ack_until
-        }),
-        (lease_id(), lease_state(), lease_state(), any::<u16>(), select(&LEASE_VERSIONS[..]), ack())
-            .prop_map(|(lease, from, to, epoch, version, ack_until)| EventKind::LeaseBreak {
-                lease,
-                from,
-                to,
-                epoch: LeaseEpoch(epoch),
-                version,
-                ack_until
-            }),
-        (any::<u64>(), outcome())
-            .prop_map(|(sequence, outcome)| EventKind::RequestFinished { sequence, outcome }),
         (id(), owner()).prop_map(|(open, owner)| EventKind::Reclaimed { open, owner }),
         (id(), owner(), rejection()).prop_map(|(open, owner, rejection)| EventKind::ReclaimRefused {
             open,
@@ -766,7 +494,6 @@ fn event_kind() -> impl Strategy<Value = EventKind> {
             rejection
         }),
         (id(), select(&CLOSE_REASONS[..])).prop_map(|(open, reason)| EventKind::OpenClosed { open, reason }),
-        session().prop_map(|session| EventKind::SessionReplaced { session }),
         (file(), share_name(), path()).prop_map(|(file, share, path)| EventKind::DeleteFile {
             file,
             share,

@@ -56,13 +56,10 @@ pub(super) enum Index {
     Holder,
     Share,
     Lease,
-    Session,
-    CreateGuid,
-    AppInstance,
 }
 
 /// The number of indexes.
-const INDEXES: usize = Index::AppInstance as usize + 1;
+const INDEXES: usize = Index::Lease as usize + 1;
 
 impl Slots {
     pub(super) fn get(&self, slot: Slot) -> &Open {

@@ -1,4 +1,13 @@
 //! How the announcements and sync reports of an SMB server change the [`FileState`] of opens.
+//!
+//! - An announcement is recorded in the opens of the announcing process, of their leases, and of the same
+//!   server's records. It is not recorded in other opens, so the comparison of the file fails at their
+//!   reclaim.
+//! - A change of the data affects every open of another client that caches reads. A disconnected one is
+//!   closed. A connected one is stale until it gives up read caching.
+//! - A sync report makes the opens of the reporting process clean. It ends the announcement, unless there is
+//!   a later one.
+//! - A dirty or stale open is closed when its connection is lost or its server dies.
 
 use crate::state::{
     CloseReason, DurableFileId, FileChanging, FileKey, FileState, FileSynced, LeaseState, Open,
