@@ -136,7 +136,7 @@ fn action() -> impl Strategy<Value = Action> {
 fn request() -> impl Strategy<Value = Request> {
     prop_oneof![
         2 => file().prop_map(Request::FileDeleted),
-        1 => file().prop_map(Request::KeepFile),
+        4 => file().prop_map(Request::KeepFile),
         24 => description().prop_map(|open| Request::Grant(Box::new(open))),
         6 => prop::collection::vec(description(), 1..3).prop_map(|opens| Request::Update(opens.into())),
         2 => locks_change().prop_map(|change| Request::Update(change.into())),
@@ -350,6 +350,9 @@ fn aimed(which: Index, owner: Owner, request: Request, state: &State) -> (Owner,
         Request::GrantClaim { left, .. } => (by, Request::GrantClaim { open: id(open), left }),
         Request::FileChanging(report) => {
             (by, Request::FileChanging(FileChanging { file: target.file, opens: vec![id(open)], ..report }))
+        }
+        Request::KeepFile(file) => {
+            (owner, Request::KeepFile(state.deletes_pending().next().map_or(file, |(file, _)| file)))
         }
         Request::FileDeleted(file) => {
             let due = state.deletes_pending().find_map(|(file, pending)| match pending.state {
