@@ -140,7 +140,7 @@ fn irrelevant_or_slow_replies_do_not_extend_the_time_limit() {
             if stream.write_all(&[byte]).is_err() {
                 return;
             }
-            thread::sleep(Duration::from_millis(10));
+            wait::blocking_let_pass("the pace of a slow server", Duration::from_millis(10));
         }
     };
     let answer = ask(slow, |socket| Connection::open(socket, TIMEOUT).map(drop));

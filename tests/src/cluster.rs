@@ -5,6 +5,20 @@
 //! The harness counts nodes from 0; their ids in the cluster start at 1. Each sidecar is a process of its
 //! own, so that it can be killed, paused and restarted alone. All processes end with the harness.
 
+/// [`wait::try_until`] for a cluster. It also fails when a sidecar has ended, and shows the logs.
+macro_rules! until {
+    ($cluster:ident, $condition:expr, $($what:tt)+) => {
+        wait::try_until!({
+            let outcome = wait::Condition::outcome($condition);
+            if outcome.is_err() {
+                $cluster.supervise()?;
+            }
+            outcome
+        }, $($what)+)
+        .map_err(|wait| $cluster.timed_out(wait))
+    };
+}
+
 mod clusterd;
 mod membership;
 
@@ -17,7 +31,7 @@ use std::{
     process::Command,
     sync::Arc,
     thread,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
 use node::cluster::config::{Profile, TimingConfig};
@@ -30,8 +44,8 @@ use proto::pb::ops::v1::{
 };
 use statedb::{ClusterVersion, Instance, Open};
 use tempfile::TempDir;
-use tokio::time;
 use tonic::transport::{Channel, Endpoint};
+use wait::Condition;
 
 pub use self::clusterd::Clusterd;
 use crate::{
@@ -61,18 +75,8 @@ pub const RUN_AS_HOLDFAST: &str = "holdfast";
 /// The value of [`RUN_AS`] for [`Release::Next`].
 pub(crate) const RUN_AS_NEXT_RELEASE: &str = "next-release";
 
-/// Time limit for the cluster to have a leader, or for a node to be up. A slow machine needs seconds; more is
-/// a bug.
-const READY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Time limit for one status request.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Time limit for a sidecar to end after SIGTERM.
-const SIDECAR_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Pause between two polls.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Time limit for one request of an operator.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Longer than any test takes, and long enough that `holdfast status` does not warn about the end.
 const CERTIFICATES_VALID_FOR: Duration = Duration::from_secs(100 * 24 * 60 * 60);
@@ -383,12 +387,10 @@ pub enum ClusterError {
     #[error("{0}")]
     Command(String),
     /// A state was not reached in time.
-    #[error("after {timeout:?} there was still not {what}; the ends of the sidecars' logs:\n{logs}")]
+    #[error("{wait}; the ends of the sidecars' logs:\n{logs}")]
     TimedOut {
-        /// The expected state.
-        what: String,
-        /// The time limit.
-        timeout: Duration,
+        /// The expected state, and the last one.
+        wait: wait::TimedOut,
         /// The ends of the sidecars' logs.
         logs: String,
     },
@@ -818,35 +820,35 @@ impl Cluster {
     /// meanwhile, because its heartbeats were late on a busy machine and it was fenced, it is started again,
     /// as by a service manager.
     pub async fn start_smbd(&mut self, node: usize) -> Result<(), ClusterError> {
-        let (id, deadline) = (node_id(node), Instant::now() + READY_TIMEOUT);
-        let mut newest = if self.protected { self.incarnation(node).await } else { 0 };
-        loop {
-            self.join_databases(node).await?;
-            let Node { smbd: Some(smbd), clusterd, .. } = &mut self.nodes[node] else { return Ok(()) };
-            // The cluster may not know yet that the previous `smbd` has ended.
-            let wanted = if smbd.is_running() { newest } else { newest + 1 };
-            match smbd.start().await {
-                // Its `clusterd` was evicted meanwhile.
-                Err(_) if clusterd.is_some() && Instant::now() < deadline => continue,
-                started => started?,
-            }
-            if !self.protected {
-                return Ok(());
-            }
-            while self.nodes[node].smbd.as_mut().is_some_and(Smbd::is_running) {
-                let counted = self.status(node).await.is_ok_and(|status| {
-                    status
-                        .nodes
-                        .iter()
-                        .any(|node| node.node_id == id && node.up && node.incarnation >= wanted)
-                });
-                if counted {
-                    return Ok(());
-                }
-                self.look_again(deadline, &format!("node {node} up")).await?;
-            }
-            newest = self.incarnation(node).await;
+        until!(self, self.start_smbd_once(node).await?, "an smbd of node {node} that stays")
+    }
+
+    /// Returns false if the `smbd` ends before it counts as up.
+    async fn start_smbd_once(&mut self, node: usize) -> Result<bool, ClusterError> {
+        let newest = if self.protected { self.incarnation(node).await } else { 0 };
+        self.join_databases(node).await?;
+        let Node { smbd: Some(smbd), clusterd, .. } = &mut self.nodes[node] else { return Ok(true) };
+        // The cluster may not know yet that the previous `smbd` has ended.
+        let wanted = if smbd.is_running() { newest } else { newest + 1 };
+        match smbd.start().await {
+            // Its `clusterd` was evicted meanwhile.
+            Err(_) if clusterd.is_some() => return Ok(false),
+            started => started?,
         }
+        if !self.protected {
+            return Ok(true);
+        }
+        let is_up = |status: StatusResponse| {
+            status.nodes.iter().any(|it| it.node_id == node_id(node) && it.up && it.incarnation >= wanted)
+        };
+        until!(
+            self,
+            match self.smbd_mut(node).is_running() {
+                true => self.status(node).await.is_ok_and(is_up).then_some(true),
+                false => Some(false),
+            },
+            "node {node} up"
+        )
     }
 
     /// Starts every `smbd` again that has ended by itself while its sidecar runs, as a service manager does
@@ -962,7 +964,7 @@ impl Cluster {
     /// Stops a node's sidecar with SIGTERM, and waits until it has ended.
     pub async fn stop_sidecar(&mut self, node: usize) -> Result<(), ClusterError> {
         if let Some(mut sidecar) = self.nodes[node].sidecar.take() {
-            sidecar.terminate(SIDECAR_EXIT_TIMEOUT).await?;
+            sidecar.terminate(wait::LIMIT).await?;
         }
         Ok(())
     }
@@ -1080,8 +1082,12 @@ impl Cluster {
             .map_err(|err| ClusterError::NoAnswer { node, source: err.into() })
     }
 
-    /// An operator's connection to a node's sidecar. Every request on it has a time limit.
+    /// An operator's connection to a node's sidecar. Every request on it has a time limit. Fails at once if
+    /// the sidecar is paused.
     pub async fn operator(&self, node: usize) -> Result<OpsClient<Channel>, ClusterError> {
+        if self.nodes[node].sidecar.as_ref().is_some_and(ProcessGroup::is_paused) {
+            return Err(ClusterError::NoAnswer { node, source: "it is paused".into() });
+        }
         let connect = async {
             let socket = self.nodes[node].operator_socket.display();
             let endpoint = Endpoint::from_shared(format!("unix:{socket}"))?;
@@ -1111,15 +1117,18 @@ impl Cluster {
         node: usize,
         wanted: impl Fn(&Failover) -> bool,
     ) -> Result<Failover, ClusterError> {
-        let deadline = Instant::now() + READY_TIMEOUT;
-        loop {
-            let answer = self.operator(node).await?.failovers(FailoversRequest::default()).await;
-            let answer = answer.map_err(|err| ClusterError::NoAnswer { node, source: err.into() })?;
-            match answer.into_inner().failovers.into_iter().next() {
-                Some(newest) if wanted(&newest) => return Ok(newest),
-                _ => self.look_again(deadline, "the expected failover").await?,
-            }
-        }
+        let newest = until!(
+            self,
+            wait::is(self.newest_failover(node).await?, |it| it.as_ref().is_some_and(&wanted)),
+            "the expected failover"
+        );
+        Ok(newest?.expect("it is wanted"))
+    }
+
+    async fn newest_failover(&self, node: usize) -> Result<Option<Failover>, ClusterError> {
+        let answer = self.operator(node).await?.failovers(FailoversRequest::default()).await;
+        let answer = answer.map_err(|err| ClusterError::NoAnswer { node, source: err.into() })?;
+        Ok(answer.into_inner().failovers.into_iter().next())
     }
 
     /// All opens, as a node's sidecar knows them.
@@ -1140,35 +1149,33 @@ impl Cluster {
 
     /// The leader, once a majority of all nodes agree on it.
     pub async fn leader(&mut self) -> Result<usize, ClusterError> {
-        let deadline = Instant::now() + READY_TIMEOUT;
-        loop {
-            let mut votes = vec![0; self.len()];
-            for node in 0..self.len() {
-                let leader = self.status(node).await.ok().and_then(|status| status.leader);
-                if let Some(votes) = leader.and_then(|id| votes.get_mut(node_index(id)?)) {
-                    *votes += 1;
-                }
+        until!(self, self.agreed_leader().await, "a leader")
+    }
+
+    async fn agreed_leader(&self) -> Option<usize> {
+        let mut votes = vec![0; self.len()];
+        for node in 0..self.len() {
+            let leader = self.status(node).await.ok().and_then(|status| status.leader);
+            if let Some(votes) = leader.and_then(|id| votes.get_mut(node_index(id)?)) {
+                *votes += 1;
             }
-            if let Some(leader) = votes.iter().position(|&votes| 2 * votes > self.members().len()) {
-                return Ok(leader);
-            }
-            self.look_again(deadline, "a leader").await?;
         }
+        votes.iter().position(|&votes| 2 * votes > self.members().len())
     }
 
     /// Makes a node the leader.
     pub async fn lead(&mut self, node: usize) -> Result<(), ClusterError> {
-        let deadline = Instant::now() + READY_TIMEOUT;
-        loop {
-            let asked = self.leader().await?;
-            if asked == node {
-                return Ok(());
-            }
-            // On a busy machine, the leader may refuse, or another node may win.
-            let request = TransferLeadershipRequest { node_id: Some(node_id(node)) };
-            let response = self.operator(asked).await?.transfer_leadership(request).await;
-            self.look_again(deadline, &format!("node {node} as the leader, after {response:?}")).await?;
-        }
+        // On a busy machine, the leader may refuse, or another node may win.
+        let request = TransferLeadershipRequest { node_id: Some(node_id(node)) };
+        until!(
+            self,
+            match self.leader().await? {
+                leader if leader == node => Ok(()),
+                leader =>
+                    Err(format!("{:?}", self.operator(leader).await?.transfer_leadership(request).await)),
+            },
+            "node {node} as the leader"
+        )
     }
 
     /// Waits until `wanted` holds for the status of a node, and returns that status.
@@ -1178,13 +1185,7 @@ impl Cluster {
         node: usize,
         wanted: impl Fn(&StatusResponse) -> bool,
     ) -> Result<StatusResponse, ClusterError> {
-        let deadline = Instant::now() + READY_TIMEOUT;
-        loop {
-            match self.status(node).await {
-                Ok(status) if wanted(&status) => return Ok(status),
-                _ => self.look_again(deadline, what).await?,
-            }
-        }
+        until!(self, self.status(node).await.outcome().and_then(|status| wait::is(status, &wanted)), "{what}")
     }
 
     /// Waits until a node says that every durable handle is protected.
@@ -1203,28 +1204,23 @@ impl Cluster {
 
     /// Waits until the log of a node's sidecar contains a text.
     pub async fn wait_for_log(&mut self, node: usize, text: &str) -> Result<(), ClusterError> {
-        let deadline = Instant::now() + READY_TIMEOUT;
-        while !self.sidecar_log(node).contains(text) {
-            self.look_again(deadline, text).await?;
-        }
-        Ok(())
+        until!(self, self.sidecar_log(node).contains(text), "{text:?} in the log of node {node}")
     }
 
-    /// Waits for the next poll. Fails if a sidecar has ended or the deadline has passed.
-    async fn look_again(&mut self, deadline: Instant, what: &str) -> Result<(), ClusterError> {
+    /// Restarts each evicted `clusterd`, as a service manager does. Fails if a sidecar has ended.
+    fn supervise(&mut self) -> Result<(), ClusterError> {
         self.restart_evicted()?;
         for (node, Node { sidecar, log, .. }) in self.nodes.iter_mut().enumerate() {
             if let Some(status) = sidecar.as_mut().and_then(ProcessGroup::try_exit_status) {
                 return Err(ClusterError::SidecarEnded { node, status, log: last_lines(&[log]) });
             }
         }
-        if Instant::now() >= deadline {
-            let logs =
-                self.nodes.iter().map(|node| last_lines(&[&node.log])).collect::<Vec<_>>().join("\n--\n");
-            return Err(ClusterError::TimedOut { what: what.to_owned(), timeout: READY_TIMEOUT, logs });
-        }
-        time::sleep(POLL_INTERVAL).await;
         Ok(())
+    }
+
+    fn timed_out(&self, wait: wait::TimedOut) -> ClusterError {
+        let logs: Vec<_> = self.nodes.iter().map(|node| last_lines(&[&node.log])).collect();
+        ClusterError::TimedOut { wait, logs: logs.join("\n--\n") }
     }
 }
 

@@ -15,10 +15,9 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::Command,
-    time::{Duration, Instant},
 };
 
-use tokio::{task, time};
+use tokio::task;
 
 use crate::{
     net,
@@ -36,14 +35,8 @@ const PROGRAM_DIR: &str = "programs";
 /// The port of every `ctdbd`. It is not configurable.
 const PORT: u16 = 4379;
 
-/// Time limit for a cluster to recover and be healthy. It usually takes 7 to 12 s.
-const HEALTHY_TIMEOUT: Duration = Duration::from_secs(90);
-
 /// Time limit for one call of `ctdb`, in seconds.
 const QUESTION_TIMEOUT_S: u32 = 5;
-
-/// Pause between two calls, each of which starts a process.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why CTDB does not work.
 #[derive(Debug, thiserror::Error)]
@@ -237,26 +230,23 @@ impl Ctdbd {
 
     /// Waits until it has recovered, and reports exactly these nodes as healthy.
     pub async fn wait_until_healthy(&mut self, nodes: &[usize]) -> Result<CtdbStatus, CtdbError> {
-        let deadline = Instant::now() + HEALTHY_TIMEOUT;
-        loop {
-            let text = self.ask("status").await;
-            let status = parse_status(&text);
-            let problem = match status {
-                Some(status) if status.recovered && healthy(&status) == nodes => return Ok(status),
-                _ if !self.is_running() => "has ended".to_owned(),
-                _ if Instant::now() >= deadline => {
-                    format!(
-                        "does not see the nodes {nodes:?} recovered and healthy after {HEALTHY_TIMEOUT:?}"
-                    )
-                }
-                _ => {
-                    time::sleep(POLL_INTERVAL).await;
-                    continue;
-                }
-            };
-            let log = last_lines(&[&self.log_file()]);
-            return Err(CtdbError::NotHealthy { pnn: self.pnn, problem, status: text, log });
-        }
+        let mut text;
+        let is_healthy = |status: &CtdbStatus| status.recovered && healthy(status) == nodes;
+        let waited = wait::try_until!(
+            {
+                text = self.ask("status").await;
+                let status = parse_status(&text).filter(is_healthy);
+                (status.is_some() || !self.is_running()).then_some(status)
+            },
+            "the nodes {nodes:?} to be recovered and healthy"
+        );
+        let problem = match waited {
+            Ok(Some(status)) => return Ok(status),
+            Ok(None) => "has ended".to_owned(),
+            Err(wait) => wait.to_string(),
+        };
+        let log = last_lines(&[&self.log_file()]);
+        Err(CtdbError::NotHealthy { pnn: self.pnn, problem, status: text, log })
     }
 
     /// Its present status; `None` if it does not answer.

@@ -58,10 +58,14 @@ impl LogPipe {
         let mut fill = || while filler.write(&[b'\n'; 4096]).is_ok() {};
         if is_blocked {
             // The reader takes one more buffer out of the pipe before it stops.
-            while !self.has_stopped.load(Ordering::Relaxed) {
-                fill();
-                thread::sleep(POLL_INTERVAL);
-            }
+            wait::try_blocking_until!(
+                {
+                    fill();
+                    self.has_stopped.load(Ordering::Relaxed)
+                },
+                "the reader to stop"
+            )
+            .map_err(io::Error::other)?;
             fill();
         }
         Ok(())

@@ -11,7 +11,7 @@ use std::{
     os::unix::process::{CommandExt, ExitStatusExt},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    thread,
+    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
@@ -26,12 +26,8 @@ use nix::{
     unistd::{Pid, getpgid},
 };
 
-/// Time limit for a group to end after SIGKILL. It takes milliseconds, unless a process is stuck in the
-/// kernel, or a thousand processes end on a busy machine.
-const REAP_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// Pause between two polls of a process that should end.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Reads until the harness closes the other end of the pipe, at the latest when it ends. Then kills group
 /// `$1`.
@@ -49,7 +45,7 @@ pub enum ProcessError {
         source: io::Error,
     },
     /// The group still exists after SIGKILL.
-    #[error("process group {group} ({program}) survived SIGKILL for {REAP_TIMEOUT:?}: is one in state D?")]
+    #[error("process group {group} ({program}) survived SIGKILL: is one in state D?")]
     Unkillable {
         /// The program.
         program: String,
@@ -79,6 +75,7 @@ pub struct ProcessGroup {
     exit_status: Option<ExitStatus>,
     /// All processes were reaped, so the id may belong to another group now.
     gone: bool,
+    is_paused: AtomicBool,
 }
 
 impl ProcessGroup {
@@ -105,7 +102,7 @@ impl ProcessGroup {
                 let _ = killpg(leader, Signal::SIGKILL);
                 failed("/bin/sh")(source)
             })?;
-        Ok(Self { program, leader, guard, exit_status: None, gone: false })
+        Ok(Self { program, leader, guard, exit_status: None, gone: false, is_paused: AtomicBool::new(false) })
     }
 
     /// The id of the first process, which is also that of the group.
@@ -136,7 +133,7 @@ impl ProcessGroup {
             if Instant::now() >= deadline {
                 return None;
             }
-            tokio::time::sleep(10 * POLL_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -154,7 +151,7 @@ impl ProcessGroup {
                 let (program, group) = (self.program.clone(), self.leader.as_raw());
                 return Err(ProcessError::NotTerminated { program, group, timeout });
             }
-            tokio::time::sleep(10 * POLL_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         // Reaps the guard too.
         self.kill()
@@ -166,15 +163,11 @@ impl ProcessGroup {
         if is_there() {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
-        let deadline = Instant::now() + REAP_TIMEOUT;
-        while is_there() {
-            if Instant::now() >= deadline {
-                let (program, group) = (self.program.clone(), self.leader.as_raw());
-                return Err(ProcessError::Unkillable { program, group });
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+        wait::try_until!(!is_there(), "its end").map_err(|_| self.unkillable())
+    }
+
+    fn unkillable(&self) -> ProcessError {
+        ProcessError::Unkillable { program: self.program.clone(), group: self.pid() }
     }
 
     /// The process of this group that owns the socket with this inode.
@@ -214,27 +207,28 @@ impl ProcessGroup {
         let _ = self.guard.kill();
         let _ = self.guard.wait();
 
-        let deadline = Instant::now() + REAP_TIMEOUT;
         // The children of the first process become ours before it can be reaped, so the group has ended when
         // no child is left.
-        while self.reap(self.whole_group()) {
-            if Instant::now() >= deadline {
-                let (program, group) = (self.program.clone(), self.leader.as_raw());
-                return Err(ProcessError::Unkillable { program, group });
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
+        wait::try_blocking_until!(!self.reap(self.whole_group()), "its end")
+            .map_err(|_| self.unkillable())?;
         self.gone = true;
         Ok(())
     }
 
     /// Stops the whole group where it is (SIGSTOP).
     pub fn pause(&self) {
+        self.is_paused.store(true, Ordering::Relaxed);
         let _ = killpg(self.leader, Signal::SIGSTOP);
+    }
+
+    /// Whether it is between [`ProcessGroup::pause`] and [`ProcessGroup::resume`].
+    pub fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::Relaxed)
     }
 
     /// Continues a stopped group (SIGCONT).
     pub fn resume(&self) {
+        self.is_paused.store(false, Ordering::Relaxed);
         let _ = killpg(self.leader, Signal::SIGCONT);
     }
 
@@ -335,15 +329,11 @@ mod tests {
             pids.to_str().unwrap(),
         ]);
         let mut group = ProcessGroup::spawn(command).unwrap();
-        let deadline = Instant::now() + Duration::from_secs(10);
-        let sleepers: Vec<i32> = loop {
-            let text = std::fs::read_to_string(&pids).unwrap_or_default();
-            if text.lines().count() == 2 {
-                break text.lines().map(|pid| pid.parse().unwrap()).collect();
-            }
-            assert!(Instant::now() < deadline, "the shell has not started its children");
-            thread::sleep(POLL_INTERVAL);
-        };
+        let text = wait::blocking_until!(
+            fs::read_to_string(&pids).ok().filter(|text| text.lines().count() == 2),
+            "two children"
+        );
+        let sleepers: Vec<i32> = text.lines().map(|pid| pid.parse().unwrap()).collect();
         assert!(group.is_running() && sleepers.iter().all(|&pid| alive(pid)));
 
         group.kill().unwrap();
@@ -360,11 +350,7 @@ mod tests {
         let mut group = ProcessGroup::spawn(command).unwrap();
         // The same as the kernel does when the harness ends.
         drop(group.guard.stdin.take());
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while group.is_running() {
-            assert!(Instant::now() < deadline, "the guard did not kill it");
-            thread::sleep(POLL_INTERVAL);
-        }
+        wait::blocking_until!(!group.is_running(), "the kill by the guard");
         assert_eq!(group.try_exit_status().unwrap().signal(), Some(9));
     }
 
@@ -378,14 +364,8 @@ mod tests {
         let is_sleep = |pid: &i32| {
             fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim_end() == "sleep")
         };
-        let all = loop {
-            let all = group.members();
-            if all.iter().any(is_sleep) {
-                break all;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        };
-        group.terminate(Duration::from_secs(10)).await.unwrap();
+        let all = wait::until!(wait::is(group.members(), |all| all.iter().any(is_sleep)), "the child");
+        group.terminate(wait::LIMIT).await.unwrap();
         assert!(!all.iter().any(|&pid| alive(pid)));
         assert!(group.try_exit_status().unwrap().success());
     }
@@ -397,9 +377,7 @@ mod tests {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "trap '' TERM; echo > $0; sleep 60", ready.to_str().unwrap()]);
         let mut group = ProcessGroup::spawn(command).unwrap();
-        while !ready.exists() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        wait::until!(ready.exists(), "the trap");
         let all = group.members();
         let outcome = group.terminate(Duration::from_millis(100)).await;
         assert!(matches!(outcome, Err(ProcessError::NotTerminated { .. })), "{outcome:?}");
@@ -410,11 +388,7 @@ mod tests {
     fn a_zombie_is_told_from_the_living() {
         let mut child = Command::new("/bin/sh").args(["-c", "exit"]).spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while !is_zombie(pid) {
-            assert!(Instant::now() < deadline, "it has not ended, or was reaped");
-            thread::sleep(POLL_INTERVAL);
-        }
+        wait::blocking_until!(is_zombie(pid), "a zombie");
         child.wait().unwrap();
         assert!(!is_zombie(pid), "it was reaped");
         assert!(!is_zombie(i32::try_from(std::process::id()).unwrap()), "this process is running");
@@ -426,7 +400,7 @@ mod tests {
         command.args(["-c", "exit 3"]);
         let mut group = ProcessGroup::spawn(command).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let status = runtime.block_on(group.wait(Duration::from_secs(10))).unwrap();
+        let status = runtime.block_on(group.wait(wait::LIMIT)).unwrap();
         assert_eq!(status.code(), Some(3));
     }
 }

@@ -1,20 +1,15 @@
 //! A client closes files, and something fails before the cluster has committed that. The client does not wait
 //! for the commit, so it does not repeat its CLOSE.
 
-use std::time::Duration;
-
-use tokio::time::{sleep, timeout};
+use std::{
+    fs::{File, Permissions},
+    os::unix::fs::PermissionsExt,
+};
 
 use crate::{
     cluster::Cluster,
     smb_client::{Client, CreateRequest, LeaseState},
 };
-
-/// Time limit for a restarted sidecar to find out which opens of its `smbd` are closed.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Pause between two looks at the opens.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Closes one file before the death of the sidecar, and another one before the death of the node, and checks
 /// that neither stays open.
@@ -28,22 +23,19 @@ pub async fn check(mut cluster: Cluster) {
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let request = CreateRequest::durable_v2_with_lease;
     let [with_sidecar, with_node] = ["closed before the sidecar dies", "closed before the node dies"];
+    // smbd would report a new file a second later. Without a quorum, that report blocks the CLOSE.
+    for path in [with_sidecar, with_node].map(|name| cluster.site().share_dir().join(name)) {
+        File::create(path).unwrap().set_permissions(Permissions::from_mode(0o666)).unwrap();
+    }
     let first = share.create(request(with_sidecar)).await.unwrap();
     let second = share.create(request(with_node)).await.unwrap();
-    // smbd reports a new file when it has been idle for a second. Without a quorum, that blocks the CLOSE.
-    sleep(Duration::from_secs(2)).await;
 
     end_others(&mut cluster).await;
     first.close().await.unwrap();
     cluster.kill_sidecar(0).unwrap();
     cluster.start_sidecar(0).unwrap();
     restart_others(&mut cluster).await;
-    let is_closed = async {
-        while opens_of(&cluster, with_sidecar).await > 0 {
-            sleep(LOOK_INTERVAL).await;
-        }
-    };
-    timeout(PROPAGATION_TIMEOUT, is_closed).await.expect("the next sidecar closes the open");
+    wait::until!(opens_of(&cluster, with_sidecar).await == 0, "the next sidecar to close the open");
     // The sidecar serves `smbd` again.
     share.create(request(with_sidecar)).await.unwrap().close().await.unwrap();
 

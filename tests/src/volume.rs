@@ -14,8 +14,7 @@ use std::{
         unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
     },
     path::{Path, PathBuf},
-    process, thread,
-    time::{Duration, Instant},
+    process,
 };
 
 use nix::errno::Errno;
@@ -24,9 +23,6 @@ use crate::storage::{Mounted, run};
 
 /// The size of the sparse image in bytes. XFS needs 300 MiB.
 const LEN: u64 = 1 << 30;
-
-/// Time limit for all processes to stop using a file system.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A type of file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,14 +186,8 @@ impl Volume {
         fs::remove_dir(at)?;
         fs::create_dir(at)?;
         // While the old file system exists, it has the device for itself, and a mount would return it again.
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
-        while let Err(error) = File::options().read(true).custom_flags(libc::O_EXCL).open(&self.device) {
-            if Instant::now() >= deadline {
-                return Err(io::Error::other(format!("{} is still in use: {error}", at.display())));
-            }
-            thread::sleep(Duration::from_millis(1));
-        }
-        Ok(())
+        let open = || File::options().read(true).custom_flags(libc::O_EXCL).open(&self.device).map(drop);
+        wait::try_blocking_until!(open(), "the release of {}", at.display()).map_err(io::Error::other)
     }
 }
 

@@ -8,11 +8,10 @@ use std::{
     future::ready,
     net::SocketAddr,
     sync::atomic::{AtomicUsize, Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
-use tokio::time::sleep;
 
 use crate::smb_client::{
     Client, CreateRequest, Lease, LeaseState, LockElement, NtStatus, Opened, OplockLevel, Session, SmbError,
@@ -25,13 +24,6 @@ const PIPELINED: usize = 4;
 /// The range that clients lock.
 const LOCK: LockElement = LockElement::exclusive(10, 5);
 const UNLOCK: LockElement = LockElement::unlock(10, 5);
-
-/// Time limit for [`until_durable`]: how long the traces of a dead process may prevent a durable open. Under
-/// CTDB, most of it is the recovery.
-const DURABLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Pause between two attempts.
-const DURABLE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How many seconds clients are idle in the tests that need that.
 const IDLE: &str = "HOLDFAST_CLIENT_IDLE";
@@ -150,22 +142,18 @@ pub async fn reclaim(share: &Tree, open: &Opened) -> Result<Opened, ReclaimError
 /// Opens a file repeatedly until the open is durable with a batch oplock. The traces of a dead process may
 /// prevent that for a while. The error is the last obstacle.
 pub async fn until_durable(share: &Tree, path: &str) -> Result<Opened, String> {
-    let deadline = Instant::now() + DURABLE_TIMEOUT;
-    loop {
-        let has_contradicting_open = match share.create(CreateRequest::durable_v2_with_batch(path)).await {
-            Ok(open) if open.is_durable() => return Ok(open),
+    wait::try_until!(
+        match share.create(CreateRequest::durable_v2_with_batch(path)).await {
+            Ok(open) if open.is_durable() => Ok(open),
             Ok(open) => {
-                let granted = format!("{:?}", open.response());
                 open.close().await.map_err(|err| err.to_string())?;
-                granted
+                Err(format!("{:?}", open.response()))
             }
-            Err(err) => err.to_string(),
-        };
-        if Instant::now() >= deadline {
-            return Err(has_contradicting_open);
-        }
-        sleep(DURABLE_INTERVAL).await;
-    }
+            Err(err) => Err(err.to_string()),
+        },
+        "a durable open of {path}"
+    )
+    .map_err(|wait| wait.to_string())
 }
 
 /// The error of a refused operation.

@@ -5,8 +5,6 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    thread,
-    time::{Duration, Instant},
 };
 
 use harness::{
@@ -26,9 +24,6 @@ pub(crate) const SHARE: &str = "projects";
 
 /// The files to which the guides add sections.
 const CONFIGURATIONS: [&str; 2] = ["/etc/samba/smb.conf", "/etc/holdfast/holdfast.toml"];
-
-/// Means "it hangs".
-const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A copy of this machine. It ends with this value.
 pub(crate) struct Machine {
@@ -71,15 +66,17 @@ impl Machine {
         boot.args(namespaces).arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("machine/boot"));
         boot.arg(name).arg(shared).stdout(log.try_clone().unwrap()).stderr(log);
         let copy = ProcessGroup::spawn(boot).unwrap();
-        let pid = until(&format!("{name} is there"), || {
-            fs::read_to_string(&pid_file).ok().map(|pid| pid.trim().to_owned()).filter(|pid| !pid.is_empty())
-        });
+        let pid = wait::blocking_until!(
+            fs::read_to_string(&pid_file).ok().map(|pid| pid.trim().to_owned()).filter(|pid| !pid.is_empty()),
+            "{name} is there"
+        );
         let machine = Self { name, address, pid, shared: shared.to_owned(), copy };
         let names = MACHINES.map(|(name, address)| format!("{address} {name}\n")).concat();
         fs::write(machine.path("/etc/hosts"), format!("127.0.0.1 localhost\n{names}")).unwrap();
-        until(&format!("{name} has booted"), || {
-            machine.output("systemctl is-system-running").status.success().then_some(())
-        });
+        wait::blocking_until!(
+            machine.output("systemctl is-system-running").status.success(),
+            "{name} has booted"
+        );
         machine
     }
 
@@ -122,16 +119,17 @@ impl Machine {
 
     #[track_caller]
     fn until_status_is(&self, code: i32, texts: &[&str]) -> String {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let ended = self.output("holdfast status 2>&1");
-            let printed = String::from_utf8_lossy(&ended.stdout).into_owned();
-            if ended.status.code() == Some(code) && texts.iter().all(|text| printed.contains(text)) {
-                return printed;
-            }
-            assert!(Instant::now() < deadline, "{}: expected {code} and {texts:?}:\n{printed}", self.name);
-            thread::sleep(Duration::from_millis(500));
-        }
+        wait::blocking_until!(
+            {
+                let ended = self.output("holdfast status 2>&1");
+                let printed = String::from_utf8_lossy(&ended.stdout).into_owned();
+                let is_so =
+                    ended.status.code() == Some(code) && texts.iter().all(|text| printed.contains(text));
+                if is_so { Ok(printed) } else { Err(printed) }
+            },
+            "the status {code} with {texts:?} on {}",
+            self.name
+        )
     }
 
     /// The main process of a service: 0 if it does not run.
@@ -165,19 +163,6 @@ impl Machine {
         self.configure_samba(site, options);
         self.run(&format!("cp {}/users/private/*.tdb /var/lib/samba/private/", site.dir().display()));
         self.run("systemctl restart smbd");
-    }
-}
-
-/// Waits for a value.
-#[track_caller]
-pub(crate) fn until<T>(what: &str, mut value: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(value) = value() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "after {TIMEOUT:?} it is still not so that {what}");
-        thread::sleep(Duration::from_millis(50));
     }
 }
 
@@ -252,16 +237,20 @@ pub(crate) fn follow_on(machine: &Machine, step: &Step, machines: &[Machine]) {
                 assert!(Command::new("cp").arg("-r").args(paths).status().unwrap().success(), "{command}");
             }
             ["holdfast", "status"] if step.text.contains("only observes") => {
-                until("it observes", || {
-                    let printed = String::from_utf8_lossy(&machine.output(command).stdout).into_owned();
-                    (printed.matches("would have fenced").count() >= 2).then_some(())
-                });
+                wait::blocking_until!(
+                    {
+                        let printed = String::from_utf8_lossy(&machine.output(command).stdout).into_owned();
+                        printed.matches("would have fenced").count() >= 2
+                    },
+                    "it observes"
+                );
             }
             // The cluster needs a moment to form, and a sidecar to write the links.
             ["holdfast", "status"] | ["holdfast", "dfs", "show"] => {
-                until(&format!("`{command}` reports no problem"), || {
-                    machine.output(command).status.success().then_some(())
-                });
+                wait::blocking_until!(
+                    machine.output(command).status.success(),
+                    "`{command}` reports no problem"
+                );
             }
             // There is nobody to answer questions, and no network for recommended packages.
             ["apt", "install", ..] => drop(machine.run(&format!("{command} --yes --no-install-recommends"))),
@@ -304,19 +293,12 @@ pub(crate) fn package(dir: &Path) {
 
 /// Connects to the share of the guides, as soon as that is possible.
 pub(crate) async fn connect(client: &Client, address: &str) -> (Session, Tree) {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let connected = async {
-            let session = client.connect(format!("{address}:445").parse().unwrap()).await?;
-            let share = session.tree_connect(&format!(r"\\{address}\{SHARE}")).await?;
-            Ok::<_, harness::smb_client::SmbError>((session, share))
-        };
-        match connected.await {
-            Ok(connected) => return connected,
-            Err(error) => assert!(Instant::now() < deadline, "{address}: {error}"),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let connect = async || {
+        let session = client.connect(format!("{address}:445").parse().unwrap()).await?;
+        let share = session.tree_connect(&format!(r"\\{address}\{SHARE}")).await?;
+        Ok::<_, harness::smb_client::SmbError>((session, share))
+    };
+    wait::until!(connect().await, "the share at {address}")
 }
 
 /// Runs a test in a network of its own, to which [`Machine::boot_connected`] adds machines. The test and its

@@ -38,12 +38,9 @@ use tokio_rustls::{
 };
 use tonic::{Code, Status, transport::Channel};
 
-use crate::{PROGRAM, data_safety::scene::eventually};
+use crate::PROGRAM;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// Means "it hangs".
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a node logs when it uses changed certificates.
 const READ_AGAIN: &str = "the certificates were read again";
@@ -77,9 +74,9 @@ async fn http2_allows_a_viewer_few_streams_and_an_smb_server_many() {
 
         // The first frame of a server is SETTINGS.
         let mut header = [0; 9];
-        time::timeout(TIMEOUT, stream.read_exact(&mut header)).await.unwrap().unwrap();
+        time::timeout(wait::LIMIT, stream.read_exact(&mut header)).await.unwrap().unwrap();
         let mut settings = vec![0; u16::from_be_bytes([header[1], header[2]]).into()];
-        time::timeout(TIMEOUT, stream.read_exact(&mut settings)).await.unwrap().unwrap();
+        time::timeout(wait::LIMIT, stream.read_exact(&mut settings)).await.unwrap().unwrap();
 
         let limit = settings.chunks(6).find_map(|it| it.strip_prefix(&SETTINGS_MAX_CONCURRENT_STREAMS));
         assert_eq!(limit, Some(&streams.to_be_bytes()[..]), "{name}");
@@ -159,7 +156,7 @@ async fn each_role_has_its_rights(cluster: &Cluster) {
     change(connect(cluster, &operator).await).await.unwrap();
     let expected = "audit: changing call who=operator-x from 127.0.0.1 \
                     what=\"/holdfast.ops.v1.Ops/ChangeSettings\" result=\"break_timeout_ms=30000\"";
-    eventually(expected, async || cluster.sidecar_log(0).contains(expected)).await;
+    wait::until!(cluster.sidecar_log(0).contains(expected), "{expected}");
 
     let viewer_channel = connect(cluster, &viewer).await;
     OpsClient::new(viewer_channel.clone()).status(StatusRequest::default()).await.unwrap();
@@ -243,12 +240,10 @@ async fn revoke(cluster: &mut Cluster, nodes: &[usize]) {
         let seen = cluster.sidecar_log(*node).matches(READ_AGAIN).count();
         fs::copy(pki.join(REVOKED_FILE), pki.join(format!("node-{}", node_id(*node))).join(REVOKED_FILE))
             .unwrap();
-        let read_again = async {
-            while cluster.sidecar_log(*node).matches(READ_AGAIN).count() == seen {
-                time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        time::timeout(TIMEOUT, read_again).await.expect("the node reads the list");
+        wait::until!(
+            cluster.sidecar_log(*node).matches(READ_AGAIN).count() > seen,
+            "node {node} to read the list"
+        );
     }
 }
 

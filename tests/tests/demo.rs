@@ -5,7 +5,6 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::Path,
     process::Command,
-    time::{Duration, Instant},
 };
 
 use harness::{net, process::ProcessGroup};
@@ -13,9 +12,6 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-
-/// Time limit for each expected output of a running program.
-const OUTPUT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the demo with these arguments. Returns its output and its JSON document, and checks that its
 /// recording has each printed line.
@@ -64,15 +60,11 @@ fn spawn(mut command: Command, output: &Path) -> ProcessGroup {
 
 /// Waits until a program has printed `text` this many times. Returns all its output.
 async fn wait_for(program: &mut ProcessGroup, output: &Path, text: &str, times: usize) -> String {
-    let deadline = Instant::now() + OUTPUT_TIMEOUT;
-    loop {
-        let printed = fs::read_to_string(output).unwrap();
-        if printed.matches(text).count() >= times {
-            return printed;
-        }
-        assert!(program.is_running() && Instant::now() < deadline, "no {text:?} in:\n{printed}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let printed = || fs::read_to_string(output).unwrap();
+    let is_there = || printed().matches(text).count() >= times;
+    wait::until!(is_there() || !program.is_running(), "{text:?} in:\n{}", printed());
+    assert!(is_there(), "no {text:?} in:\n{}", printed());
+    printed()
 }
 
 /// Runs each command that `demo --keep` prints in a shell, as printed, and then presses Ctrl-C. Returns the
@@ -118,7 +110,7 @@ async fn try_the_printed_commands(arguments: &[&str]) -> Vec<String> {
     wait_for(&mut demo, &output, "3 of 3 handles survived", 2).await;
 
     kill(Pid::from_raw(demo.pid()), Signal::SIGINT).unwrap();
-    assert!(demo.wait(OUTPUT_TIMEOUT).await.is_some(), "Ctrl-C does not end the demo");
+    assert!(demo.wait(wait::LIMIT).await.is_some(), "Ctrl-C does not end the demo");
     assert_eq!(fs::read_dir(&temporary).unwrap().count(), 0, "the demo has left files behind");
     names
 }

@@ -18,18 +18,12 @@ use tokio::time;
 
 use crate::PROGRAM;
 
-/// Time limit for every wait: far longer than anything here takes on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// The size of each disk, in MiB. The files of a new node and the entries of these tests need less.
 const DISK_MEBIBYTES: u32 = 128;
 
 /// How long clients open files before the disks are full. After two seconds with all nodes, entries are
 /// acknowledged before they are on disk if the nodes have a `memory_dir`.
 const OPEN_FOR: Duration = Duration::from_secs(4);
-
-/// The pause between two attempts.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many reclaims are in progress at the same time.
 const AT_ONCE: usize = 64;
@@ -40,7 +34,7 @@ async fn open_until_refused(server: &SmbServer, node: usize) -> Result<Vec<OpenD
     let mut granted = vec![client.open(server, "first").await?];
     loop {
         let open = client.description(&format!("file {}", granted.len()));
-        match time::timeout(TIMEOUT, server.grant(&open)).await.expect("a CREATE is answered") {
+        match time::timeout(wait::LIMIT, server.grant(&open)).await.expect("a CREATE is answered") {
             Ok(()) => granted.push(open),
             Err(SmbServerError::Rejected(Rejection::DiskFull)) => return Ok(granted),
             Err(other) => return Err(other),
@@ -67,11 +61,11 @@ async fn fill_all_disks(options: ClusterOptions) {
         disks.push(disk);
     }
     cluster.start_all().await.unwrap();
-    let servers = time::timeout(TIMEOUT, cluster.attach_servers()).await.expect("in time").unwrap();
+    let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await.expect("in time").unwrap();
 
     let opening = servers.iter().enumerate().map(|(node, server)| open_until_refused(server, node));
     let filling = async {
-        time::sleep(OPEN_FOR).await;
+        wait::let_pass("the time until entries are acknowledged early", OPEN_FOR).await;
         disks.iter().for_each(|disk| disk.fill().unwrap());
     };
     let (granted, ()) = tokio::join!(join_all(opening), filling);
@@ -83,21 +77,16 @@ async fn fill_all_disks(options: ClusterOptions) {
     cluster.kill_all().unwrap();
     drop(servers);
     cluster.start_all().await.unwrap();
-    let servers = time::timeout(TIMEOUT, cluster.attach_servers()).await.expect("in time").unwrap();
+    let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await.expect("in time").unwrap();
     let reclaims = granted.into_iter().enumerate().map(|(node, granted)| {
         // At another node than before.
         reclaim(&servers[(node + 1) % servers.len()], granted)
     });
-    time::timeout(TIMEOUT, join_all(reclaims)).await.expect("in time");
+    time::timeout(wait::LIMIT, join_all(reclaims)).await.expect("in time");
 
     disks.iter().for_each(|disk| disk.make_space().unwrap());
     let client = SimulatedClient::new("new");
-    let granted = async {
-        while client.open(&servers[0], "file").await.is_err() {
-            time::sleep(RETRY_INTERVAL).await;
-        }
-    };
-    time::timeout(TIMEOUT, granted).await.expect("new opens are granted again");
+    wait::until!(client.open(&servers[0], "file").await, "a new open");
 }
 
 #[test(Mounts)]

@@ -10,12 +10,9 @@ use harness::{
     workload::reclaim,
 };
 use proto::pb::ops::v1::{StatusRequest, StatusResponse};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use crate::{PROGRAM, data_safety::scene::eventually, samba};
-
-/// Time limit for every wait: far longer than anything here takes on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(40);
+use crate::{PROGRAM, samba};
 
 /// A cluster, its leader, and its followers. The control of each test: without the fault, one more node may
 /// fail.
@@ -37,16 +34,12 @@ async fn until_status(
     node: usize,
     is: impl Fn(&StatusResponse) -> bool,
 ) -> StatusResponse {
-    let reached = async {
-        loop {
-            let request = StatusRequest { with_reports: true };
-            match cluster.operator(node).await.unwrap().status(request).await {
-                Ok(status) if is(status.get_ref()) => return status.into_inner(),
-                _ => sleep(Duration::from_millis(100)).await,
-            }
-        }
-    };
-    timeout(TIMEOUT, reached).await.expect("the status is never as expected")
+    let ask =
+        async || cluster.operator(node).await.unwrap().status(StatusRequest { with_reports: true }).await;
+    wait::until!(
+        wait::Condition::outcome(ask().await).and_then(|status| wait::is(status.into_inner(), &is)),
+        "the status of node {node}"
+    )
 }
 
 async fn is_ready(cluster: &Cluster, node: usize) -> bool {
@@ -57,7 +50,7 @@ async fn is_ready(cluster: &Cluster, node: usize) -> bool {
 /// The name makes the entry larger than a packet.
 async fn open(share: &Tree, name: &str) -> Opened {
     let create = share.create(CreateRequest::durable_v2_with_lease(format!("{name:_<250}")));
-    let open = timeout(TIMEOUT, create).await.expect("a durable CREATE hangs").unwrap();
+    let open = timeout(wait::LIMIT, create).await.expect("a durable CREATE hangs").unwrap();
     assert!(open.is_durable());
     open
 }
@@ -81,7 +74,7 @@ async fn a_leader_whose_link_drops_large_packets_is_replaced_and_the_others_keep
     open(&share, "file").await;
     until_tolerance(&cluster, serving, 0).await;
     assert_ne!(cluster.leader().await.unwrap(), leader);
-    eventually("an old leader that is not ready", async || !is_ready(&cluster, leader).await).await;
+    wait::until!(!is_ready(&cluster, leader).await, "an old leader that is not ready");
     assert_first_incarnations(&cluster, &[serving, other]).await;
 }
 
@@ -94,7 +87,7 @@ async fn the_clients_of_a_follower_whose_link_drops_large_packets_fail_over() {
 
     cluster.drop_large_packets(serving, true);
 
-    timeout(TIMEOUT, session.ended()).await.expect("the client stays with a node that cannot commit");
+    timeout(wait::LIMIT, session.ended()).await.expect("the client stays with a node that cannot commit");
     let (_session, share) = cluster.connect(&client, other).await.unwrap();
     reclaim(&share, &before).await.unwrap();
     assert_eq!(cluster.status(other).await.unwrap().leader, Some(node_id(leader)));
@@ -110,7 +103,7 @@ async fn if_all_links_drop_large_packets_the_leader_stays_and_no_node_loses_its_
     [leader, serving].into_iter().for_each(|node| cluster.drop_large_packets(node, true));
     until_tolerance(&cluster, leader, 0).await;
     // Longer than a leader or a follower would wait if the others could do better.
-    sleep(Duration::from_secs(7)).await;
+    wait::let_pass("the patience of leaders and followers", Duration::from_secs(7)).await;
     assert_eq!(cluster.status(other).await.unwrap().term, term);
     [leader, serving].into_iter().for_each(|node| cluster.drop_large_packets(node, false));
 

@@ -22,7 +22,7 @@ use harness::{
 use nix::sched::{CloneFlags, unshare};
 
 use crate::{
-    booted::{MACHINES, Machine, SHARE, Step, connect, follow, follow_on, package, steps, until},
+    booted::{MACHINES, Machine, SHARE, Step, connect, follow, follow_on, package, steps},
     samba,
 };
 
@@ -59,7 +59,7 @@ fn an_upgrade_from_an_earlier_package_loses_no_handle_of_a_busy_client() {
             tokio::spawn(keep_writing(Client::new(site.credentials()), writes.clone(), is_done.clone()));
         let until_written = || {
             let before = writes.load(Ordering::SeqCst);
-            until("the client writes", || (writes.load(Ordering::SeqCst) > before + 100).then_some(()));
+            wait::blocking_until!(writes.load(Ordering::SeqCst) > before + 100, "the client writes");
         };
         let upgrade = steps("operating.md", "Upgrade").remove(0).block.replace("holdfast status", "");
 
@@ -69,7 +69,7 @@ fn an_upgrade_from_an_earlier_package_loses_no_handle_of_a_busy_client() {
             serves.then(|| machine.run(&format!("holdfast nodes drain {id}")));
             machine.run(&upgrade);
             let undrain = || machine.output(&format!("holdfast nodes undrain {id}")).status.success();
-            until("the node is undrained", || (!serves || undrain()).then_some(()));
+            wait::blocking_until!(!serves || undrain(), "the node is undrained");
             machine.until_healthy();
             assert_ne!(machine.run("sha256sum /usr/sbin/holdfast"), before);
         }
@@ -93,7 +93,7 @@ async fn keep_writing(client: Client, writes: Arc<AtomicU64>, is_done: Arc<Atomi
         let number = writes.load(Ordering::SeqCst);
         if opens[(number % FILES) as usize].write(number / FILES * 8, &number.to_be_bytes()).await.is_ok() {
             writes.store(number + 1, Ordering::SeqCst);
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            wait::let_pass("the pace of the writes", Duration::from_millis(1)).await;
             continue;
         }
         moves += 1;
@@ -117,10 +117,13 @@ fn wait_for_link(smbclient: &Step, machines: &[Machine], site: &SambaSite, asked
     let Credentials { user, password } = site.credentials();
     let command = smbclient.block.replace("files1", asked).replace("alice", &user);
     let command = format!("PASSWD={password} {command}");
-    until(&format!("the link of {asked} leads to {expected}"), || {
-        let shown = machines[2].run(&command);
-        shown.contains(&format!("//{expected}/{SHARE}")).then_some(())
-    });
+    wait::blocking_until!(
+        {
+            let shown = machines[2].run(&command);
+            shown.contains(&format!("//{expected}/{SHARE}"))
+        },
+        "the link of {asked} leads to {expected}"
+    );
 }
 
 /// Sets up a DFS namespace, opens a file, and moves the client to the second machine by a drain of the first.
@@ -136,7 +139,7 @@ async fn open_and_drain(
     let (_session, share) = connect(client, files1.address).await;
     let open = share.create(CreateRequest::durable_v2_with_lease("report")).await.unwrap();
     assert!(open.is_durable(), "{open:?}");
-    until("files2 knows the open", || files2.run("holdfast handles").contains("/report").then_some(()));
+    wait::blocking_until!(files2.run("holdfast handles").contains("/report"), "files2 knows the open");
     wait_for_link(smbclient, machines, site, "files2", "files1");
 
     files1.run("holdfast nodes drain 1");
@@ -165,17 +168,17 @@ fn restart_and_stop(machine: &Machine) {
     machine.run(&format!("systemd-run --unit rival --uid nobody perl -MIO::Socket::INET -e '{script}'"));
     for command in ["systemctl restart holdfast", "systemctl kill --signal KILL holdfast"] {
         machine.run(command);
-        until("it protects again", || machine.output("holdfast status").status.success().then_some(()));
+        wait::blocking_until!(machine.output("holdfast status").status.success(), "it protects again");
         assert_eq!((socket(), machine.main_pid("smbd")), (before.clone(), smbd.clone()), "{command}");
     }
     machine.run("systemctl is-active rival");
     machine.run("systemctl stop holdfast");
     // The control.
-    until("the user gets a free port", || (machine.main_pid("rival") == "0\n").then_some(()));
-    until("smbd is restarted", || (![&*smbd, "0\n"].contains(&&*machine.main_pid("smbd"))).then_some(()));
+    wait::blocking_until!(machine.main_pid("rival") == "0\n", "the user gets a free port");
+    wait::blocking_until!(![&*smbd, "0\n"].contains(&&*machine.main_pid("smbd")), "smbd is restarted");
     assert_eq!(machine.main_pid("holdfast"), "0\n");
     machine.run("systemctl start holdfast");
-    until("it protects again", || machine.output("holdfast status").status.success().then_some(()));
+    wait::blocking_until!(machine.output("holdfast status").status.success(), "it protects again");
 }
 
 /// Installs the package in the directory of the site. Also returns the lines that were added to smb.conf.
@@ -217,7 +220,7 @@ async fn install_and_use(samba: SambaTools) {
     files1.run("systemctl stop holdfast");
     let (observed, share) = connect(&Client::new(site.credentials()), files1.address).await;
     files1.run("systemctl start holdfast");
-    until("it answers", || files1.output("holdfast settings show").status.success().then_some(()));
+    wait::blocking_until!(files1.output("holdfast settings show").status.success(), "it answers");
     steps("install.md", "Protect").iter().for_each(|step| follow(step, &machines));
     share.create(CreateRequest::new("observed")).await.unwrap();
     assert_eq!(files1.main_pid("smbd"), smbd, "the switch does not restart smbd");

@@ -9,7 +9,6 @@ use harness::{
     storage::{Mounted, Storage},
     workload::reclaim,
 };
-use tokio::time;
 
 use crate::{PROGRAM, samba};
 
@@ -42,7 +41,7 @@ async fn opens_survive_if_the_storage_follows_after_the_first_clients() {
         let session = client.connect(cluster.smb_address(node)).await.unwrap();
         let share = cluster.smbd(node).share_called(SHARE);
         let entering = tokio::spawn(async move { session.tree_connect(&share).await });
-        time::sleep(after).await;
+        wait::let_pass("the delay of the storage", after).await;
         mounted = Mounted::twice(&storage, &point).unwrap();
         let share = entering.await.unwrap().unwrap();
         reclaim(&share, &open).await.unwrap_or_else(|lost| panic!("mounted after {after:?}: {lost:?}"));

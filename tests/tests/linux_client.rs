@@ -82,7 +82,7 @@ async fn the_kernels_client_keeps_its_handles() {
         format!("share={SHARE} port={port} user={user} password={password} idle={}", idle.as_secs());
     let mut client = Machine::start(&machine, &arguments);
     client.says(&format!("client: wrote {IDLE_AFTER}"), TIMEOUT).await;
-    tokio::time::sleep(idle).await;
+    wait::let_pass("the idle time of the client", idle).await;
 
     // Newer versions break the handle caching of a file that is unlinked. Then its open is not kept for
     // the client, and the client opens the file again.

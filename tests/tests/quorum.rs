@@ -60,7 +60,7 @@ async fn assert_serves_nothing(cluster: &Cluster, node: usize) {
             {
                 return;
             }
-            time::sleep(Duration::from_millis(20)).await;
+            wait::let_pass("the pace of the attempts", Duration::from_millis(20)).await;
         }
     };
     assert!(time::timeout(LEASE_IS_OVER, open).await.is_err(), "node {node} has granted the open again");
@@ -82,7 +82,7 @@ async fn the_last_file_server_keeps_its_clients_when_the_others_shut_down() {
             cluster.wait_until("the loss of a node", node, is_missed).await.unwrap();
         }
         shut_down(&mut cluster, 1).await;
-        time::sleep(LEASE_IS_OVER).await;
+        wait::let_pass("more than the service lease", LEASE_IS_OVER).await;
 
         opens[0].write(0, b"still mine").await.unwrap();
         opens.push(open(&share, &format!("alone {leader}")).await);
@@ -134,7 +134,7 @@ async fn the_report_of_a_failover_includes_the_time_without_a_quorum() {
     cluster.kill(1).unwrap();
     cluster.kill(2).unwrap();
     session.ended().await;
-    time::sleep(OUTAGE).await;
+    wait::let_pass("the outage", OUTAGE).await;
     cluster.start_all().await.unwrap();
 
     let failover = cluster.wait_for_failover(0, |failover| failover.id != control.id).await.unwrap();
@@ -181,8 +181,7 @@ async fn nodes_that_return_never_serve_beside_a_forced_node() {
     cluster.kill(1).unwrap();
     cluster.kill(2).unwrap();
     cluster.rejoin(0);
-    // The wires still deliver old heartbeats.
-    time::sleep(Duration::from_secs(1)).await;
+    wait::let_pass("the delivery of old heartbeats by the wires", Duration::from_secs(1)).await;
     let is_alone = |status: &StatusResponse| status.nodes[1..].iter().all(|node| !node.is_reachable);
     cluster.wait_until("the loss of both", 0, is_alone).await.unwrap();
 

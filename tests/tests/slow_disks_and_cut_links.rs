@@ -2,7 +2,7 @@
 //!
 //! The SMB servers are attached over gRPC, and the timeout is short, so that a late renewal shows.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use harness::{
     cluster::{Cluster, ClusterOptions, Disks, node_id},
@@ -15,16 +15,13 @@ use tokio::time;
 
 use crate::PROGRAM;
 
-/// Time limit for every wait: far longer than anything here takes on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// Several service leases: a server that is still attached after that has had its lease extended.
 const SEVERAL_LEASES: Duration = Duration::from_secs(3);
 
 /// A cluster, with a server beside each sidecar.
 async fn start(options: ClusterOptions) -> (Cluster, Vec<SmbServer>) {
     let cluster = Cluster::start(options).await.unwrap();
-    let servers = time::timeout(TIMEOUT, cluster.attach_servers()).await;
+    let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await;
     (cluster, servers.expect("they are attached in time").unwrap())
 }
 
@@ -35,7 +32,7 @@ async fn assert_keeps_its_lease(server: &SmbServer, node: usize) {
 
 /// Opens a file at a server, in a new share.
 async fn assert_grants(server: &SmbServer, share: &str) {
-    let granted = time::timeout(TIMEOUT, SimulatedClient::new(share).open(server, "file")).await;
+    let granted = time::timeout(wait::LIMIT, SimulatedClient::new(share).open(server, "file")).await;
     granted.expect("a CREATE is answered in time").unwrap();
 }
 
@@ -139,8 +136,8 @@ async fn a_node_without_a_quorum_names_the_missing_nodes_and_waits_quietly() {
 /// Processor time that a node's sidecar uses in this time.
 async fn work(cluster: &Cluster, node: usize, watched: Duration) -> Duration {
     let sidecar = cluster.sidecar_processes(node)[0];
-    let (before, until) = (processor_time(sidecar), Instant::now() + watched);
-    time::sleep_until(until.into()).await;
+    let before = processor_time(sidecar);
+    wait::let_pass("the time of the measurement", watched).await;
     // The time of threads that have ended is not included.
     processor_time(sidecar).saturating_sub(before)
 }

@@ -418,9 +418,7 @@ mod tests {
         assert!(failure.contains("not ended"), "{failure}");
         let started = fs::read_to_string(path.with_file_name("50-test.pid")).unwrap();
         let started: u32 = started.trim().parse().unwrap();
-        while !crate::smbd::processes::is_ending(started) {
-            sleep(Duration::from_millis(5)).await;
-        }
+        wait::until!(crate::smbd::processes::is_ending(started), "the end of its child");
     }
 
     /// As `ctdb disable` does if another node dies meanwhile.

@@ -284,7 +284,6 @@ fn has_kill_pending(pid: u32) -> bool {
 mod tests {
     use std::io::BufRead;
     use std::process::Command;
-    use std::time::Instant;
 
     use super::*;
 
@@ -358,10 +357,10 @@ mod tests {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         assert!(!is_ending(child.id()));
         child.kill().unwrap();
-        let killed_at = Instant::now();
-        while !is_ending(child.id()) && !has_kill_pending(child.id()) {
-            assert!(killed_at.elapsed() < Duration::from_secs(10), "a killed process counts as alive");
-        }
+        wait::blocking_until!(
+            is_ending(child.id()) || has_kill_pending(child.id()),
+            "the effect of the kill"
+        );
         child.wait().unwrap();
         assert!(is_ending(child.id()));
     }

@@ -39,7 +39,7 @@ use proto::WireError;
 use proto::pb::raft::v1::ConnectedClients;
 use statedb::NodeId;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info};
+use tracing::{debug, info, trace};
 
 use self::arrivals::Arrivals;
 use self::channels::{Channel, OwnChannels};
@@ -94,6 +94,7 @@ impl IdleClients {
     pub fn remember(&self, of: NodeId, clients: &[ConnectedClients]) -> Result<(), WireError> {
         let connections = connection::decode(clients)?;
         debug!(node_id = %of, clients = connections.len(), "received client list from peer");
+        trace!(node_id = %of, ?connections, "the clients of a peer");
         let channels = clients.iter().filter_map(Channel::decode).collect();
         self.lists().insert(of, List { arrived_at: Instant::now(), connections, channels });
         Ok(())

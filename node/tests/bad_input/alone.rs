@@ -59,7 +59,7 @@ fn a_port_that_the_service_manager_holds_is_used() {
         let command = site.run_after("exec 3<&2 2>&1; export LISTEN_FDS=1 LISTEN_PID=$$");
         let socket = std::os::fd::OwnedFd::from(held.try_clone().expect("a descriptor"));
         let sidecar = Sidecar::spawn_logging_to(command, Some(socket.into()));
-        crate::sidecar::wait_until(|| site.try_status().is_ok(), || sidecar.output());
+        wait::blocking_until!(site.try_status().is_ok(), "{}", sidecar.output());
         sidecar.stop();
     }
 }

@@ -8,7 +8,7 @@ use proto::pb::handles::v1::handle_request::Request;
 use proto::pb::handles::v1::handle_service_client::HandleServiceClient;
 use proto::pb::smb::v1 as smb;
 
-use crate::sidecar::{Sidecar, Site, assert_says, end, free_endpoint, holdfast, refused, wait_until};
+use crate::sidecar::{Sidecar, Site, assert_says, end, free_endpoint, holdfast, refused};
 use crate::smb_server::{ask, attach, attached};
 
 const VERBS: [&str; 3] = ["status", "handles", "events"];
@@ -72,7 +72,7 @@ fn a_node_is_found_by_its_configuration() {
         by_config.arg(site.config());
         end(by_config)
     };
-    wait_until(|| status().stdout.contains("leader node 1"), || sidecar.log());
+    wait::blocking_until!(status().stdout.contains("leader node 1"), "{}", sidecar.log());
     let status = status();
     assert_eq!(status.exit_code, Some(3), "one node protects nothing: {}{}", status.stdout, status.stderr);
     assert_says(&status.stdout, &["no more node may fail", "only votes", &site.address().to_string()]);
@@ -117,9 +117,10 @@ async fn events_can_be_followed_and_continued() {
     let mut client = HandleServiceClient::new(site.connect().await);
     for start in 1..=2 {
         drop(attached(&mut client, attach(start)).await);
-        wait_until(
-            || sidecar.log().matches("SMB server detached").count() == usize::from(start),
-            || sidecar.log(),
+        wait::blocking_until!(
+            sidecar.log().matches("SMB server detached").count() == usize::from(start),
+            "{}",
+            sidecar.log()
         );
     }
     // Events 1 to 4: up, down, up, down.
@@ -135,7 +136,7 @@ async fn events_can_be_followed_and_continued() {
     assert_eq!((&events[0]["sequence"], &events[0]["kind"]), (&3.into(), &"node-up".into()));
     assert_eq!(events[1]["what"]["owner"], serde_json::json!({ "node_id": 1, "incarnation": 2 }));
     // The follower may have started after the first event, so only the last one is certain.
-    wait_until(|| follower.output().contains("\"sequence\":4"), || follower.output());
+    wait::blocking_until!(follower.output().contains("\"sequence\":4"), "{}", follower.output());
     let none = end(holdfast(["events", "--after", "4", "--address", &address]));
     assert!(none.success && none.stdout.is_empty(), "{} {}", none.stdout, none.stderr);
 }

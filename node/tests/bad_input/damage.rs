@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::sidecar::{Sidecar, Site, assert_says, files_under, wait_until};
+use crate::sidecar::{Sidecar, Site, assert_says, files_under};
 use crate::smbd::Smbd;
 
 /// About how many bytes of each file are changed, one at a time.
@@ -45,13 +45,14 @@ impl Stopped {
         site.members.clone_from(&self.site.members);
         site.data_dir.clone_from(&self.site.data_dir);
         let mut sidecar = Sidecar::spawn(site.run());
-        let mut status = None;
-        wait_until(
-            || {
+        let mut status;
+        wait::blocking_until!(
+            {
                 status = site.try_status().ok().filter(|status| status["role"] == "leader");
                 status.is_some() || sidecar.has_ended()
             },
-            || format!("{damage} of {}: the node neither runs nor ends", file.display()),
+            "{damage} of {}: a node that runs or ends",
+            file.display()
         );
         if let Some(status) = status {
             assert_eq!(

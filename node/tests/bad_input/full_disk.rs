@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use frame::Reply;
 
-use crate::sidecar::{Ended, Sidecar, Site, assert_says, wait_until};
+use crate::sidecar::{Ended, Sidecar, Site, assert_says};
 use crate::smbd::Smbd;
 
 /// More entries than fit on the small disks of these tests.
@@ -72,7 +72,7 @@ fn a_full_disk_ends_the_node_and_loses_no_acknowledged_entry() {
 
     // The disk is still full, so the node reports it at the start.
     let sidecar = run();
-    wait_until(|| sidecar.log().contains("No space left on device"), || sidecar.log());
+    wait::blocking_until!(sidecar.log().contains("No space left on device"), "{}", sidecar.log());
     let ended = sidecar.wait_for_end();
     assert!(!ended.success);
     ended.assert_no_panic();
@@ -121,7 +121,7 @@ impl Disk {
         command.arg(size).arg(path);
         let mut keeper = Sidecar::spawn(command);
         let is_mounted = |keeper: &Sidecar| keeper.log().lines().any(|line| line == "mounted");
-        wait_until(|| is_mounted(&keeper) || keeper.has_ended(), || "neither mounted nor refused".to_owned());
+        wait::blocking_until!(is_mounted(&keeper) || keeper.has_ended(), "the mount");
         assert!(is_mounted(&keeper), "{}", keeper.log());
         Self { keeper, path: path.to_owned() }
     }

@@ -14,7 +14,7 @@ use proto::pb::storage::v1 as storage;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::sidecar::{Sidecar, Site, TIMEOUT, assert_says, wait_until};
+use crate::sidecar::{Sidecar, Site, assert_says};
 
 /// The first bytes of a peer stream. Repeated here, so that a change of the protocol is noticed.
 const PREFACE: &[u8; 8] = b"HOLDFAST";
@@ -51,7 +51,7 @@ impl Lonely {
 
     fn connect(&self) -> TcpStream {
         let stream = TcpStream::connect(self.site.address()).expect("it listens");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
+        stream.set_read_timeout(Some(wait::LIMIT)).expect("a socket");
         stream
     }
 
@@ -236,7 +236,7 @@ async fn a_term_that_no_cluster_can_have_reached_is_refused() {
     let sound = pb::Vote { term: 1_000_000, voted_for: 2, committed: true };
     let mut peer_stream = node.peer_stream(pb::PeerStream::Entries);
     peer_stream.say(&pb::AppendRequest { vote: Some(sound), ..pb::AppendRequest::default() });
-    wait_until(|| term() == 1_000_000, || format!("it has come to term {}", term()));
+    wait::blocking_until!(term() == 1_000_000, "the term, which is {}", term());
     node.assert_well();
 }
 
@@ -464,13 +464,13 @@ fn a_node_survives_and_reports_a_lack_of_file_descriptors() {
     sidecar.wait_for_log("a new cluster is formed");
     let mut silent = Vec::new();
     let exhausted = "cannot accept a connection from a peer or an operator error=Too many open files";
-    wait_until(
-        || {
+    wait::blocking_until!(
+        {
             // This may fail if the backlog is full.
             silent.extend(TcpStream::connect_timeout(&site.address(), Duration::from_millis(100)));
             sidecar.log().contains(exhausted)
         },
-        || "the descriptors are not used up".to_owned(),
+        "the end of its descriptors"
     );
     sidecar.assert_lives();
     drop(silent);

@@ -6,7 +6,7 @@ use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter, Write};
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::{Signal, kill};
 
-use crate::sidecar::{Sidecar, Site, wait_until};
+use crate::sidecar::{Sidecar, Site};
 
 /// A pipe to which nothing more can be written.
 fn full_pipe() -> (PipeReader, PipeWriter) {
@@ -18,7 +18,7 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
 
 fn wait_for_leader(site: &Site) {
     let has_leader = || site.try_status().is_ok_and(|status| status["leader"] == 1);
-    wait_until(has_leader, || format!("{:?}", site.try_status()));
+    wait::blocking_until!(has_leader(), "{:?}", site.try_status());
 }
 
 #[test]

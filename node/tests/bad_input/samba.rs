@@ -7,7 +7,7 @@ use frame::Database;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 
-use crate::sidecar::{Samba, Sidecar, Site, assert_says, holdfast, installed_smbd, wait_until};
+use crate::sidecar::{Samba, Sidecar, Site, assert_says, holdfast, installed_smbd};
 use crate::smbd::Smbd;
 
 /// Starts a sidecar, and waits until its status has a warning with these texts. The sidecar has to keep
@@ -15,10 +15,7 @@ use crate::smbd::Smbd;
 fn assert_warns(site: &Site, command: Command, texts: &[&str]) -> Sidecar {
     let mut sidecar = Sidecar::spawn(command);
     let shown = || site.try_status().map_or_else(|error| error, |status| status["warnings"].to_string());
-    wait_until(
-        || texts.iter().all(|text| shown().contains(text)),
-        || format!("{texts:?} not in {}", shown()),
-    );
+    wait::blocking_until!(texts.iter().all(|text| shown().contains(text)), "{texts:?} in {}", shown());
     assert!(!sidecar.has_ended(), "{}", sidecar.log());
     sidecar
 }
@@ -37,7 +34,7 @@ fn an_unknown_version_is_reported_until_a_known_one_is_installed() {
     let (site, _sidecar) = assert_warns_of_smbd("echo Version 4.99.0", &texts);
     site.script("smbd", "echo Version 4.22.1");
     let shown = || site.status()["warnings"].to_string();
-    wait_until(|| !shown().contains("4.99"), shown);
+    wait::blocking_until!(!shown().contains("4.99"), "{}", shown());
 }
 
 #[test(Libtdb)]
@@ -100,7 +97,7 @@ fn a_sidecar_waits_for_an_smb_conf_that_is_missing_or_unreadable() {
     let (smb_conf, sidecar) = (site.path("smb.conf"), Sidecar::spawn(site.run()));
     let is_shown = |list: &str, text: &str| {
         let shown = || site.try_status().map_or_else(|error| error, |status| status[list].to_string());
-        wait_until(|| shown().contains(text), || format!("{text:?} is not in {}", shown()));
+        wait::blocking_until!(shown().contains(text), "{text:?} in {}", shown());
     };
     is_shown("notes", &format!("{} does not exist now", smb_conf.display()));
     fs::write(&smb_conf, "[global]\noplocks = perhaps\n").expect("a file");

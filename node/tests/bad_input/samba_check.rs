@@ -1,14 +1,14 @@
 //! `holdfast samba check`: its findings for a correct Samba and for a wrong one.
 
+use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
-use std::{fs, thread};
 
 use serde_json::Value;
 
-use crate::sidecar::{Ended, Samba, Site, assert_says, end, holdfast, installed_smbd, wait_until};
+use crate::sidecar::{Ended, Samba, Site, assert_says, end, holdfast, installed_smbd};
 use crate::smbd::Smbd;
 
 /// A node beside the real Samba of this machine. `shares` is the part of `smb.conf` with the shares.
@@ -146,7 +146,7 @@ fn an_unprotected_smbd_is_reported() {
         let _running = Sleeping::start(&site, environment);
         // The loader may still be working.
         let is_found = || expected.iter().all(|expected| found().contains(expected));
-        wait_until(is_found, || format!("{}, not {expected:?}", found()));
+        wait::blocking_until!(is_found(), "{expected:?} in {}", found());
     };
     // Any library with the name of the shim will do.
     let shim = site.path("libholdfast_tdb.so");
@@ -170,14 +170,13 @@ fn an_unprotected_smbd_is_ended_only_if_the_node_was_protected_before() {
     fs::write(&smb_conf, text).expect("a configuration");
     let warnings = |site: &Site| site.status()["warnings"].to_string();
     let is_reported = |site: &Site, text: &str| {
-        wait_until(|| warnings(site).contains(text), || format!("{text:?} is not in {}", warnings(site)));
+        wait::blocking_until!(warnings(site).contains(text), "{text:?} in {}", warnings(site));
     };
 
     let mut sidecar = site.start();
     let mut smbd = Sleeping::start(&site, &[]);
     is_reported(&site, "its clients are not protected until it is restarted");
-    // Long enough for several checks.
-    thread::sleep(Duration::from_secs(4));
+    wait::blocking_let_pass("several checks, one a second", Duration::from_secs(3));
     assert_eq!(smbd.ended_by(), None);
     assert_eq!(sidecar.log().matches("runs without libholdfast_tdb.so").count(), 1, "{}", sidecar.log());
     drop(smbd);
@@ -185,7 +184,7 @@ fn an_unprotected_smbd_is_ended_only_if_the_node_was_protected_before() {
     Smbd::welcome(&site.run_dir);
     assert!(!warnings(&site).contains("smbd"), "a protected smbd: {}", warnings(&site));
     let mut smbd = Sleeping::start(&site, &[]);
-    wait_until(|| smbd.ended_by().is_some(), || "it lives on".to_owned());
+    wait::blocking_until!(smbd.ended_by().is_some(), "its end");
     is_reported(&site, "it is ended");
     sidecar.assert_lives();
     sidecar.stop();
@@ -194,6 +193,6 @@ fn an_unprotected_smbd_is_ended_only_if_the_node_was_protected_before() {
     let _sidecar = site.start();
     let mut smbd = Sleeping::start(&site, &[]);
     is_reported(&site, "another node may serve the same files at the same time");
-    thread::sleep(Duration::from_secs(4));
+    wait::blocking_let_pass("several checks, one a second", Duration::from_secs(3));
     assert_eq!(smbd.ended_by(), None);
 }

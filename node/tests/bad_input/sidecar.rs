@@ -7,19 +7,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{self, Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::thread;
-use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
-
-/// After this time a test hangs. Longer than any step takes on a busy machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The pause between two checks of a condition.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The name of the cluster in every test.
 const CLUSTER: &str = "bad-input";
@@ -178,7 +170,7 @@ impl Site {
     /// A gRPC connection to this node.
     pub(crate) async fn connect(&self) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address())).expect("an address");
-        endpoint.timeout(TIMEOUT).connect().await.expect("it listens")
+        endpoint.timeout(wait::LIMIT).connect().await.expect("it listens")
     }
 
     /// The output of `holdfast status` for this node.
@@ -288,20 +280,14 @@ impl Sidecar {
 
     #[track_caller]
     pub(crate) fn wait_for_log(&self, text: &str) {
-        wait_until(|| self.log().contains(text), || format!("{text:?} is not in {}", self.log()));
+        wait::blocking_until!(self.log().contains(text), "{text:?} in {}", self.log());
     }
 
     /// Waits until it ends by itself.
     #[track_caller]
     pub(crate) fn wait_for_end(mut self) -> Ended {
-        let deadline = Instant::now() + TIMEOUT;
-        let status = loop {
-            match self.child.try_wait().expect("it is our child") {
-                Some(status) => break status,
-                None if Instant::now() >= deadline => panic!("it does not end: {}", self.log()),
-                None => thread::sleep(POLL_INTERVAL),
-            }
-        };
+        let status =
+            wait::blocking_until!(self.child.try_wait().expect("it is our child"), "its end: {}", self.log());
         Ended {
             success: status.success(),
             exit_code: status.code(),
@@ -343,16 +329,6 @@ impl Drop for Sidecar {
         // Fails if it has already ended.
         let _ = self.child.kill();
         let _ = self.child.wait();
-    }
-}
-
-/// Waits until a condition is true.
-#[track_caller]
-pub(crate) fn wait_until(mut is_true: impl FnMut() -> bool, otherwise: impl FnOnce() -> String) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !is_true() {
-        assert!(Instant::now() < deadline, "after {TIMEOUT:?}: {}", otherwise());
-        thread::sleep(POLL_INTERVAL);
     }
 }
 

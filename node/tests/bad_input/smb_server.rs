@@ -3,7 +3,6 @@
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
-use std::time::{Duration, Instant};
 
 use proto::pb::handles::v1 as pb;
 use proto::pb::handles::v1::handle_request::Request;
@@ -13,7 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 
 use crate::hostile_peers::{Lonely, assert_refused};
-use crate::sidecar::{Sidecar, Site, TIMEOUT, assert_says, refused};
+use crate::sidecar::{Sidecar, Site, assert_says, refused};
 
 pub(crate) fn attach(start: u8) -> pb::AttachRequest {
     pb::AttachRequest { instance: vec![start; 16] }
@@ -166,12 +165,7 @@ async fn only_one_smb_server_can_wait_for_a_quorum() {
     let waiting = client.attach(attach(1)).await.expect("a stream");
     assert_refused(client.attach(attach(2)).await, Code::FailedPrecondition, &["is being registered"]);
     drop(waiting);
-    // There is no event when the first server's place is free, so this polls.
-    let deadline = Instant::now() + TIMEOUT;
-    while client.attach(attach(2)).await.is_err() {
-        assert!(Instant::now() < deadline, "the place is not given up");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait::until!(client.attach(attach(2)).await, "the place of the first server");
     node.assert_well();
 }
 
@@ -200,7 +194,7 @@ async fn the_unix_socket_only_serves_smb_servers_and_survives_garbage() {
 
     for bytes in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), vec![0xff; 64 * 1024]] {
         let mut stream = UnixStream::connect(&path).expect("it listens");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
+        stream.set_read_timeout(Some(wait::LIMIT)).expect("a socket");
         // The sidecar may close the connection before everything is sent.
         let _ = stream.write_all(&bytes);
         let _ = stream.shutdown(std::net::Shutdown::Write);

@@ -6,8 +6,6 @@ use std::path::Path;
 
 use frame::{Database, FrameBuffer, Record, Reply, Request};
 
-use crate::sidecar::TIMEOUT;
-
 /// The instance of `smbd` to which all processes in these tests belong.
 pub(crate) const INSTANCE: [u8; 16] = *b"one smbd, tested";
 
@@ -37,8 +35,8 @@ impl Smbd {
     /// Connects, and sends nothing.
     pub(crate) fn connect(run_dir: &Path) -> io::Result<Self> {
         let stream = UnixStream::connect(run_dir.join(frame::SOCKET_FILE))?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.set_write_timeout(Some(TIMEOUT))?;
+        stream.set_read_timeout(Some(wait::LIMIT))?;
+        stream.set_write_timeout(Some(wait::LIMIT))?;
         Ok(Self { stream, received: FrameBuffer::new(), request_id: 0 })
     }
 

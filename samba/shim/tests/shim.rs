@@ -411,7 +411,7 @@ fn a_process_whose_lease_is_extended_continues() {
     let began = Instant::now();
     while began.elapsed() < 4 * SHORT {
         rig.sidecar.extend_lease(SHORT);
-        std::thread::sleep(SHORT / 10);
+        wait::blocking_let_pass("the interval of the renewals", SHORT / 10);
         assert_eq!(program.call("pid"), program.pid().to_string());
     }
     assert_eq!(program.ended_by(), Some(SIGKILL));
@@ -511,7 +511,7 @@ fn a_process_that_is_not_bound_is_not_fenced() {
     let mut program = rig.program();
     rig.sidecar.welcome();
     rig.sidecar.page.lease().bind(&service([0xEE; 16]), 1);
-    std::thread::sleep(5 * FENCE_TICK);
+    wait::blocking_let_pass("several ticks of the fence", 5 * FENCE_TICK);
     assert_eq!(program.call("pid"), program.pid().to_string());
 }
 
@@ -808,9 +808,5 @@ fn store_durable_open(key: &str) -> String {
 fn wait_until_ended(pid: &str) {
     let is_running =
         || std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
-    let deadline = Instant::now() + LONG;
-    while is_running() {
-        assert!(Instant::now() < deadline, "process {pid} is still running");
-        std::thread::sleep(FENCE_TICK);
-    }
+    wait::blocking_until!(!is_running(), "the end of process {pid}");
 }

@@ -16,7 +16,6 @@ use futures::future::try_join_all;
 use hdrhistogram::Histogram;
 use node::cluster::config::Profile;
 use tempfile::TempDir;
-use tokio::time;
 use tonic::{
     Request,
     client::Grpc,
@@ -41,9 +40,6 @@ const NODES: usize = 3;
 
 /// The length of a value for etcd: about as long as what Holdfast stores of an open.
 const VALUE_LEN: usize = 300;
-
-/// How long etcd may take until it has a leader.
-const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long clients work before their requests count: Holdfast waits for the disks until all nodes have taken
 /// part for two seconds.
@@ -154,13 +150,8 @@ impl Peers {
         for [_, clients] in &addresses {
             channels.push(Endpoint::from_shared(format!("http://{clients}"))?.connect_lazy());
         }
-        let answers = async {
-            while put(channels[0].clone(), b"first".to_vec()).await.is_err() {
-                time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        let silent = |_| tonic::Status::deadline_exceeded("it has no leader");
-        time::timeout(READY_TIMEOUT, answers).await.map_err(silent)?;
+        wait::try_until!(put(channels[0].clone(), b"first".to_vec()).await, "a leader of etcd")
+            .map_err(|wait| tonic::Status::deadline_exceeded(wait.to_string()))?;
         let holdfast = Cluster::start(ClusterOptions {
             disks,
             ..ClusterOptions::without_samba(program).with_profile(profile)

@@ -4,12 +4,13 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use proto::pb::ops::v1::StatusResponse;
 use samba::ctdb::Connection;
 
-use super::{Cluster, ClusterError, Node, READY_TIMEOUT, RUN_AS, node_id, prepare};
+use super::{Cluster, ClusterError, Node, RUN_AS, node_id, prepare};
 use crate::{machines::Machine, process::ProcessGroup};
 
 /// A `clusterd` that has not joined does not answer.
@@ -99,16 +100,17 @@ impl Cluster {
     /// Starts a node's `clusterd`, if it has one, and waits until it serves.
     pub async fn join_databases(&mut self, node: usize) -> Result<(), ClusterError> {
         self.start_clusterd(node)?;
-        let deadline = Instant::now() + READY_TIMEOUT;
-        while let Some(clusterd) = &self.nodes[node].clusterd {
-            let nodes = self.status(node).await.map(|status| status.nodes).unwrap_or_default();
-            if nodes.iter().any(|it| it.node_id == node_id(node) && it.shares_databases) && clusterd.serves()
-            {
-                break;
-            }
-            self.look_again(deadline, &format!("the clusterd of node {node}")).await?;
+        if self.nodes[node].clusterd.is_none() {
+            return Ok(());
         }
-        Ok(())
+        let has_joined = |status: StatusResponse| {
+            status.nodes.iter().any(|it| it.node_id == node_id(node) && it.shares_databases)
+        };
+        until!(
+            self,
+            self.status(node).await.is_ok_and(has_joined) && self.clusterd(node).serves(),
+            "the clusterd of node {node}"
+        )
     }
 
     /// Imports the users of the site, as an administrator does those of an existing server.

@@ -587,12 +587,7 @@ mod tests {
     }
 
     async fn assert_dead(node: SocketAddr) {
-        let refused = async {
-            while TcpStream::connect(node).await.is_ok() {
-                time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        time::timeout(CONNECT_TIMEOUT, refused).await.expect("the node still accepts connections");
+        wait::until!(TcpStream::connect(node).await.is_err(), "a refused connection");
     }
 
     /// Closes with unread data in flight, then connects. A slow proxy would handle these in the wrong order.
@@ -744,7 +739,7 @@ mod tests {
         let inject_fault: InjectFault = Box::new(move |_, _| {
             let dies = Arc::clone(&dies);
             Box::pin(async move {
-                time::sleep(Duration::from_millis(50)).await;
+                wait::let_pass("a slow kill", Duration::from_millis(50)).await;
                 dies.store(true, Ordering::Relaxed);
                 Ok(())
             })

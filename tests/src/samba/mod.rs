@@ -17,7 +17,6 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::Arc,
-    time::{Duration, Instant},
 };
 
 pub use databases::images_of_opens;
@@ -28,7 +27,7 @@ use nix::{
     unistd::{Pid, Uid, User},
 };
 use tempfile::TempDir;
-use tokio::{net::TcpStream, time};
+use tokio::net::TcpStream;
 
 use crate::{
     machines::Machine,
@@ -52,12 +51,6 @@ const NETBIOS_NAME: &str = "HOLDFAST";
 const ACCOUNTS_FOR_ROOT: [&str; 3] = ["daemon", "bin", "mail"];
 
 const PASSWORD: &str = "holdfast-secret";
-
-/// Time limit for `smbd` to accept connections.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Time limit for `smbd` to end after SIGTERM.
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why Samba is missing or does not run.
 #[derive(Debug, thiserror::Error)]
@@ -468,16 +461,14 @@ impl Smbd {
         }
         self.process = Some(ProcessGroup::spawn(command)?);
 
-        let deadline = Instant::now() + START_TIMEOUT;
-        while TcpStream::connect(self.address).await.is_err() {
-            if !self.is_running() {
-                return Err(self.not_serving("ended while it was starting"));
-            }
-            if Instant::now() >= deadline {
-                return Err(self.not_serving(&format!("accepts no connection after {START_TIMEOUT:?}")));
-            }
-            time::sleep(Duration::from_millis(5)).await;
-        }
+        wait::try_until!(
+            match TcpStream::connect(self.address).await {
+                Err(_) if !self.is_running() => return Err(self.not_serving("ended while it was starting")),
+                connected => connected.map(drop),
+            },
+            "its first connection"
+        )
+        .map_err(|wait| self.not_serving(&format!("does not listen: {wait}")))?;
         Ok(())
     }
 
@@ -508,7 +499,7 @@ impl Smbd {
     /// ended. If they do not end in time, they are killed, and the result is an error.
     pub async fn stop(&mut self) -> Result<(), ProcessError> {
         match self.process.take() {
-            Some(mut process) => process.terminate(STOP_TIMEOUT).await,
+            Some(mut process) => process.terminate(wait::LIMIT).await,
             None => Ok(()),
         }
     }
@@ -543,14 +534,8 @@ impl Smbd {
     pub async fn lose_client(&self, session: &Session) -> Result<(), SambaError> {
         let process = self.child_of(session.client_address())?;
         session.drop_connection().await;
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        while kill(Pid::from_raw(process), None).is_ok() {
-            if Instant::now() >= deadline {
-                return Err(self.not_serving("does not end the process of a client that is gone"));
-            }
-            time::sleep(Duration::from_millis(5)).await;
-        }
-        Ok(())
+        wait::try_until!(kill(Pid::from_raw(process), None).is_err(), "its end")
+            .map_err(|_| self.not_serving("does not end the process of a client that is gone"))
     }
 
     /// Stops the parent and all children (SIGSTOP).

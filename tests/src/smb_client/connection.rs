@@ -304,10 +304,10 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             stream.readable().await.unwrap();
             stream.write_all(answer).await.unwrap();
-            // Until the client closes the connection.
-            while stream.try_read(&mut [0; 1024]).map_or(true, |len| len > 0) {
-                time::sleep(Duration::from_millis(1)).await;
-            }
+            wait::until!(
+                stream.try_read(&mut [0; 1024]).is_ok_and(|len| len == 0),
+                "the close by the client"
+            );
         });
         Connection::open(server, TIMEOUT).await.unwrap()
     }

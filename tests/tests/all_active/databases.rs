@@ -21,7 +21,7 @@ use samba::{
 };
 use tokio::time::timeout;
 
-use super::{TIMEOUT, assert_refused, options, tool};
+use super::{assert_refused, options, tool};
 use crate::ctdb::failover::ConnectedClient;
 
 async fn change_password(cluster: &Cluster, node: usize) {
@@ -60,7 +60,7 @@ async fn a_change_counts_on_all_nodes_when_its_command_returns() {
     assert!(!contains("data", "confidential"));
 
     // Samba would take an error for another writer's success. This transaction has no sequence number.
-    let mut stale = Connection::open(&cluster.clusterd(0).socket, TIMEOUT).unwrap();
+    let mut stale = Connection::open(&cluster.clusterd(0).socket, wait::LIMIT).unwrap();
     let passdb = stale.attach_persistent("passdb.tdb").unwrap();
     let refused = stale.commit(&[passdb.0, 0].map(u32::to_ne_bytes).concat());
     assert!(matches!(refused, Err(CtdbError::Closed { .. })), "{refused:?}");

@@ -10,11 +10,8 @@ use proto::pb::ops::v1::StatusResponse;
 use samba::{CtdbError, ctdb::Connection, records::ServerId};
 use tokio::time::timeout;
 
-use super::{TIMEOUT, assert_refused, options};
-use crate::{
-    ctdb::failover::{ConnectedClient, alone},
-    data_safety::scene::eventually,
-};
+use super::{assert_refused, options};
+use crate::ctdb::failover::{ConnectedClient, alone};
 
 async fn until_warning(cluster: &mut Cluster, text: &str) {
     let has_it = |status: &StatusResponse| status.warnings.concat().contains(text);
@@ -52,7 +49,7 @@ async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
         open.write(node as u64, b"x").await.unwrap();
         cluster.wait_for_protection(node).await.unwrap();
         cluster.drain(node).await.unwrap();
-        timeout(TIMEOUT, owner.session.ended()).await.unwrap();
+        timeout(wait::LIMIT, owner.session.ended()).await.unwrap();
         owner.reconnect(&cluster, (node + 1) % 3).await;
         open = owner.reclaim(&open).await;
         cluster.kill_smbd(node).unwrap();
@@ -76,7 +73,7 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     let smbd = ServerId { pid, task_id: 0, vnn: node_id(2) as u32, unique_id: u64::MAX };
     let socket = cluster.clusterd(0).socket.clone();
     let exists = |timeout| Connection::open(&socket, timeout)?.process_exists(smbd);
-    assert!(exists(TIMEOUT).unwrap());
+    assert!(exists(wait::LIMIT).unwrap());
 
     cluster.clusterd(2).process.as_ref().unwrap().pause();
 
@@ -84,14 +81,14 @@ async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     // Its smbd needs no clusterd for this file, so it must be fenced before another client gets the file.
     other.share.create(alone("plain")).await.unwrap();
     plain.write(0, b"late").await.unwrap_err();
-    assert!(!exists(TIMEOUT).unwrap());
+    assert!(!exists(wait::LIMIT).unwrap());
     owner.reconnect(&cluster, 1).await;
     let open = owner.reclaim(&open).await;
 
     let replacement = cluster.clusterd(1).socket.with_extension("new");
     fs::write(&replacement, "").unwrap();
     fs::rename(replacement, &cluster.clusterd(1).socket).unwrap();
-    timeout(TIMEOUT, owner.session.ended()).await.unwrap();
+    timeout(wait::LIMIT, owner.session.ended()).await.unwrap();
     cluster.kill_clusterd(1);
 
     owner.reconnect(&cluster, 0).await;
@@ -114,7 +111,7 @@ async fn one_of_two_nodes_that_cannot_reach_each_other_leaves_until_they_can() {
     cluster.cut_link(1, 2);
 
     let ended = futures::future::select_all(clients.iter().map(|client| Box::pin(client.session.ended())));
-    let evicted = timeout(TIMEOUT, ended).await.unwrap().1;
+    let evicted = timeout(wait::LIMIT, ended).await.unwrap().1;
     clients[evicted].reconnect(&cluster, 0).await;
     clients[evicted].reclaim(&opens[evicted]).await;
     until_warning(&mut cluster, "its clusterd waits for that of node").await;
@@ -143,7 +140,7 @@ async fn a_change_of_the_clustering_in_smb_conf_is_reported_and_its_smbd_is_neve
     fs::write(&smb_conf, correct).unwrap();
     let is_reloaded = |it: &StatusResponse| !it.warnings.concat().contains("its smb.conf has changed");
     cluster.wait_until("a reload of smb.conf", 0, is_reloaded).await.unwrap();
-    eventually("the exit of the refused smbd", async || cluster.smbd_mut(1).has_ended()).await;
+    wait::until!(cluster.smbd_mut(1).has_ended(), "the exit of the refused smbd");
 }
 
 #[test(Samba, Long)]
@@ -157,7 +154,7 @@ async fn a_sidecar_that_restarts_with_other_clustering_ends_its_smbd() {
     cluster.start_sidecar(1).unwrap();
 
     until_warning(&mut cluster, "started with other clustering options").await;
-    eventually("the exit of smbd", async || cluster.smbd_mut(1).has_ended()).await;
+    wait::until!(cluster.smbd_mut(1).has_ended(), "the exit of smbd");
 }
 
 #[test(Samba, Long)]
@@ -214,7 +211,7 @@ async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_
         .unwrap();
     cluster.start_sidecar(1).unwrap();
     cluster.wait_for_log(1, "started with other clustering options").await.unwrap();
-    eventually("the exit of the refused smbd", async || cluster.smbd_mut(1).has_ended()).await;
+    wait::until!(cluster.smbd_mut(1).has_ended(), "the exit of the refused smbd");
     cluster.start_node(1).await.unwrap();
     ConnectedClient::connect(&cluster, 1).await;
 }

@@ -17,10 +17,9 @@ use harness::{
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
-    time::sleep,
 };
 
-use super::{TIMEOUT, options, until_vacuumed};
+use super::{options, until_vacuumed};
 use crate::ctdb::failover::{ConnectedClient, alone};
 
 fn rounds(default: usize) -> usize {
@@ -49,7 +48,7 @@ async fn compete(
             // A response of a node that has died since may be read late. An echo shows that this one is not.
             share.session().echo().await?;
             let own = grants.replace(grants.get() + 1) + 1;
-            sleep(Duration::from_millis(5)).await;
+            wait::let_pass("the time for a rival to get in", Duration::from_millis(5)).await;
             let has_rival = grants.get() != own;
             share.session().echo().await?;
             assert!(!has_rival, "two holders");
@@ -58,7 +57,7 @@ async fn compete(
                 None => bytes.lock(&[LockElement::unlock(0, 1)]).await?,
             }
         }
-        sleep(Duration::from_millis(5)).await;
+        wait::let_pass("the pace of a competitor", Duration::from_millis(5)).await;
     }
 }
 
@@ -74,13 +73,13 @@ async fn a_file_and_a_byte_never_have_two_holders_while_nodes_die() {
                 .await
                 .unwrap_err();
             assert!(error.status().is_none(), "{error}");
-            sleep(Duration::from_millis(50)).await;
+            wait::let_pass("the pause before a reconnect", Duration::from_millis(50)).await;
         }
     };
     let deaths = async {
         for round in 0..rounds(1000) {
             let victim = rand::random_range(0..3);
-            sleep(Duration::from_millis(rand::random_range(100..300))).await;
+            wait::let_pass("a random time", Duration::from_millis(rand::random_range(100..300))).await;
             match round % 4 {
                 0 => cluster.pause(victim),
                 1 => cluster.cut_off(victim),
@@ -93,14 +92,16 @@ async fn a_file_and_a_byte_never_have_two_holders_while_nodes_die() {
                 .unwrap();
             cluster.resume(victim);
             cluster.rejoin(victim);
-            let (before, started) = (grants.clone(), Instant::now());
+            let before = grants.clone();
             cluster.kill_smbd(victim).unwrap();
             cluster.start_all().await.unwrap();
-            while grants.iter().zip(&before).any(|(now, before)| now == before) {
-                assert!(started.elapsed() < TIMEOUT, "no progress in round {round}");
-                cluster.restart_fenced().await;
-                sleep(Duration::from_millis(10)).await;
-            }
+            wait::until!(
+                {
+                    cluster.restart_fenced().await;
+                    grants.iter().zip(&before).all(|(now, before)| now != before)
+                },
+                "progress in round {round}"
+            );
         }
     };
     tokio::select! {
@@ -177,7 +178,7 @@ async fn torture(options: ClusterOptions, tests: &[String]) -> Vec<(Option<Verdi
     });
     let mut results = Vec::new();
     for test in tests {
-        let report = smbtorture::run(&cluster.site(), address, test, 3 * TIMEOUT).await.ok();
+        let report = smbtorture::run(&cluster.site(), address, test, 2 * wait::LIMIT).await.ok();
         results
             .push(report.map_or((None, None), |it| (Some(it.verdict), smbtorture::explanation(&it.output))));
     }

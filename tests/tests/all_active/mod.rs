@@ -6,7 +6,7 @@ mod load;
 mod persistent_handles;
 mod records;
 
-use std::{process::Stdio, time::Duration};
+use std::process::Stdio;
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
@@ -15,9 +15,6 @@ use harness::{
 use tokio::{io::AsyncWriteExt, process::Command, time};
 
 use crate::{PROGRAM, samba};
-
-/// Means "it hangs".
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn options() -> ClusterOptions {
     ClusterOptions::all_active(PROGRAM, samba())
@@ -35,7 +32,7 @@ async fn tool(
     command.arg("--configfile").arg(cluster.smbd(node).config_file()).args(arguments).kill_on_drop(true);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(input.as_bytes()).await.unwrap();
-    let output = time::timeout(TIMEOUT, child.wait_with_output()).await.unwrap().unwrap();
+    let output = time::timeout(wait::LIMIT, child.wait_with_output()).await.unwrap().unwrap();
     assert!(output.status.success(), "{program} {arguments:?}: {output:?}\n{}", cluster.sidecar_log(node));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
@@ -54,10 +51,5 @@ async fn records(cluster: &Cluster) -> f64 {
 /// Waits until only the records of idle `smbd`s and a few sessions are left.
 async fn until_vacuumed(cluster: &Cluster) {
     const AT_REST_MAX: f64 = 40.0;
-    let vacuumed = async {
-        while records(cluster).await > AT_REST_MAX {
-            time::sleep(Duration::from_millis(500)).await;
-        }
-    };
-    assert!(time::timeout(TIMEOUT, vacuumed).await.is_ok(), "{} records", records(cluster).await);
+    wait::until!(wait::is(records(cluster).await, |records| *records <= AT_REST_MAX), "the vacuum");
 }

@@ -5,7 +5,7 @@ use harness::{
     smb_client::{Break, CreateRequest, Lease, LeaseState, LockElement, NtStatus},
 };
 
-use super::{TIMEOUT, assert_refused, options, records, tool, until_vacuumed};
+use super::{assert_refused, options, records, tool, until_vacuumed};
 use crate::ctdb::failover::{self, ConnectedClient, alone};
 
 #[test(EverySamba, Long)]
@@ -24,7 +24,7 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
 
     let (mut breaks, first) = (one.session.breaks(), one.open("leased").await);
     let acknowledge = async {
-        let Some(Break::Lease { key, new, .. }) = breaks.next(TIMEOUT).await else { panic!("no break") };
+        let Some(Break::Lease { key, new, .. }) = breaks.next(wait::LIMIT).await else { panic!("no break") };
         one.share.acknowledge_lease_break(key, new).await.unwrap();
     };
     let (second, ()) = tokio::join!(other.open("leased"), acknowledge);

@@ -1,12 +1,6 @@
 //! `ctdbd`s without a sidecar, and clients of them.
 
-use std::{
-    fs,
-    io::Write,
-    path::PathBuf,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{fs, io::Write, path::PathBuf, time::Duration};
 
 use harness::{
     ctdb::{CtdbAddresses, Ctdbd},
@@ -21,9 +15,6 @@ use tempfile::TempDir;
 
 /// The limit for a cluster to start or to recover, which takes a few seconds on an idle machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
-
-/// Pause between two polls.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tunables that shorten recoveries. These tests concern the records, and not the time that CTDB takes.
 const TUNABLES: [(&str, u32); 4] =
@@ -56,12 +47,15 @@ impl Ctdbds {
         for node in 0..nodes {
             ctdbds.attach(node, "started.tdb");
         }
-        ctdbds.wait_until("all nodes are connected", |ctdbds| {
-            (0..nodes).all(|node| {
-                let map = ctdbds.connect(node).node_map();
-                map.is_ok_and(|map| map.len() == nodes && map.iter().all(|node| node.is_active()))
-            })
-        });
+        wait::blocking_until!(
+            {
+                (0..nodes).all(|node| {
+                    let map = ctdbds.connect(node).node_map();
+                    map.is_ok_and(|map| map.len() == nodes && map.iter().all(|node| node.is_active()))
+                })
+            },
+            "all nodes are connected"
+        );
         ctdbds
     }
 
@@ -80,14 +74,11 @@ impl Ctdbds {
 
     /// A connection to a node's `ctdbd`.
     pub(crate) fn connect(&self, node: usize) -> Connection {
-        let started = Instant::now();
-        loop {
-            match Connection::open(&self.socket(node), TIMEOUT) {
-                Ok(connection) => return connection,
-                Err(error) => assert!(started.elapsed() < TIMEOUT, "{error:?}\n{}", self.nodes[node].log()),
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
+        wait::blocking_until!(
+            Connection::open(&self.socket(node), TIMEOUT),
+            "ctdbd:\n{}",
+            self.nodes[node].log()
+        )
     }
 
     /// A node's copy of a database, which is created if necessary, and a connection for it.
@@ -102,15 +93,6 @@ impl Ctdbds {
     /// Kills a node: its `ctdbd` with all its children.
     pub(crate) fn kill(&mut self, node: usize) {
         self.nodes[node].kill().unwrap();
-    }
-
-    /// Waits until `is_so` returns true.
-    pub(crate) fn wait_until(&self, what: &str, is_so: impl Fn(&Self) -> bool) {
-        let started = Instant::now();
-        while !is_so(self) {
-            assert!(started.elapsed() < TIMEOUT, "not in time: {what}\n{}", self.nodes[0].log());
-            thread::sleep(POLL_INTERVAL);
-        }
     }
 }
 

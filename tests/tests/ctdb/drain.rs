@@ -1,18 +1,12 @@
 //! An operator moves the clients away from a living node of a CTDB cluster.
 
-use std::time::Duration;
-
 use harness::{
     cluster::{Cluster, ClusterOptions},
     smb_client::{Client, CreateRequest},
     workload::reclaim,
 };
-use tokio::time;
 
 use crate::{PROGRAM, samba};
-
-/// Time limit for `ctdb enable`, which is repeated after 10 s.
-const ENABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// CTDB moves the addresses away from the drained node, and takes it into account again afterwards. The
 /// client reclaims its opens at another node, and at the first one when that is drained. `ctdb enable` is
@@ -45,11 +39,9 @@ async fn a_client_has_its_opens_back_when_its_node_is_drained() {
         }
         cluster.undrain(from).await.unwrap();
         cluster.ctdb_recovered().await.unwrap();
-        let is_enabled = async {
-            while cluster.ctdbd(from).unwrap().status().await.is_none_or(|status| status.disabled[from]) {
-                time::sleep(Duration::from_millis(100)).await;
-            }
-        };
-        time::timeout(ENABLE_TIMEOUT, is_enabled).await.expect("CTDB gives the node no addresses again");
+        wait::until!(
+            cluster.ctdbd(from).unwrap().status().await.is_some_and(|status| !status.disabled[from]),
+            "CTDB to enable the node"
+        );
     }
 }

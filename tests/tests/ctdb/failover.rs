@@ -1,9 +1,6 @@
 //! A CTDB cluster with Holdfast: which opens survive a failure, and who can open the file meanwhile.
 
-use std::{
-    os::unix::fs::MetadataExt,
-    time::{Duration, Instant},
-};
+use std::os::unix::fs::MetadataExt;
 
 use harness::{
     cluster::{Cluster, ClusterOptions},
@@ -44,22 +41,16 @@ impl ConnectedClient {
     /// Connects again, with a session that replaces the old one. Repeats that if the connection breaks, which
     /// may happen while CTDB recovers.
     pub(crate) async fn reconnect(&mut self, cluster: &Cluster, node: usize) {
-        let deadline = Instant::now() + Duration::from_secs(30);
-        loop {
-            let connected = async {
-                let session = self.client.reconnect(cluster.smb_address(node), self.session.id()).await?;
-                let share = session.tree_connect(&cluster.share(node)).await?;
-                Ok::<_, SmbError>((session, share))
-            };
-            match connected.await {
-                Ok(connected) => {
-                    (self.session, self.share) = connected;
-                    return;
-                }
-                Err(err) => assert!(err.status().is_none() && Instant::now() < deadline, "{err}"),
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let connect = async || {
+            let session = self.client.reconnect(cluster.smb_address(node), self.session.id()).await?;
+            let share = session.tree_connect(&cluster.share(node)).await?;
+            Ok::<_, SmbError>((session, share))
+        };
+        // A refusal fails the test.
+        let is_answer =
+            |answer: &Result<_, SmbError>| answer.as_ref().err().is_none_or(|err| err.status().is_some());
+        (self.session, self.share) =
+            wait::until!(wait::is(connect().await, is_answer), "node {node}").unwrap();
     }
 
     /// Opens a file with a lease.
@@ -170,16 +161,8 @@ async fn opens_whose_client_was_lost_before_are_reclaimed_too(
     let mut owner = ConnectedClient::connect(cluster, 0).await;
     let opens = owner.open_all_kinds("lost before").await;
     owner.session.drop_connection().await;
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        let known = cluster.opens(1).await.unwrap();
-        let is_own = |id| opens.iter().any(|granted| granted.open.file_id().persistent == id);
-        let own = known.iter().filter(|open| is_own(open.description.durable_file_id.0));
-        if own.filter(|open| open.deadline().is_some()).count() == opens.len() {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{known:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    for granted in &opens {
+        crate::failover::orphans::disconnected(cluster, 1, &granted.open).await;
     }
     async move |cluster: &Cluster| {
         owner.reconnect(cluster, 2).await;
@@ -368,11 +351,7 @@ async fn files_that_the_node_should_have_deleted_are_gone_when_a_client_comes(
         }
         assert!(directory.join("in use").exists());
         in_use.close().await.unwrap();
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while directory.join("in use").exists() {
-            assert!(Instant::now() < deadline, "it is still there after the last close");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        wait::until!(!directory.join("in use").exists(), "the deletion after the last close");
         drop(owner);
     }
 }
@@ -479,8 +458,7 @@ async fn a_node_that_has_hung_brings_no_record_back() {
     }
 
     cluster.pause(hung);
-    let given_up = cluster.ctdb_recovered_without(hung);
-    tokio::time::timeout(Duration::from_secs(60), given_up).await.unwrap().unwrap();
+    cluster.ctdb_recovered_without(hung).await.unwrap();
     closed.close().await.unwrap();
     unlocked.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
     cluster.resume(hung);
@@ -526,7 +504,7 @@ async fn a_ctdbd_that_hangs_alone_takes_its_smbd_along() {
     let open = owner.share.create(CreateRequest::new("in use")).await.unwrap();
 
     cluster.ctdbd(hung).unwrap().pause();
-    tokio::time::timeout(Duration::from_secs(60), owner.session.ended()).await.unwrap();
+    tokio::time::timeout(wait::LIMIT, owner.session.ended()).await.unwrap();
     assert!(open.write(0, b"late").await.is_err());
 
     owner.reconnect(&cluster, living).await;
@@ -569,9 +547,7 @@ async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client
     open.rename("file", false).await.unwrap();
     open.close().await.unwrap();
     // A CLOSE does not wait for its commit. An orphan would replace the older copy.
-    while !cluster.opens(1).await.unwrap().is_empty() {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait::until!(cluster.opens(1).await.unwrap().is_empty(), "the commit of the CLOSE");
     cluster.kill(0).unwrap();
     cluster.ctdb_recovered_without(0).await.unwrap();
     cluster.start_node(0).await.unwrap();

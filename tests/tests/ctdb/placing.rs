@@ -193,9 +193,10 @@ fn a_contradicted_orphan_is_not_placed_and_leaves_no_trace(
     assert_eq!(cluster.shared_records(1, image), BTreeMap::from([(Database::Locking, locking)]));
     // When the other process has ended, nothing contradicts the orphan.
     drop(process);
-    cluster.ctdbds.wait_until("ctdbd has seen the process go", |ctdbds| {
-        ctdbds.connect(0).process_exists(this_process(1)).is_ok_and(|exists| !exists)
-    });
+    wait::blocking_until!(
+        cluster.ctdbds.connect(0).process_exists(this_process(1)).is_ok_and(|exists| !exists),
+        "ctdbd has seen the process go"
+    );
     cluster.place(0, image).unwrap();
 }
 
@@ -241,7 +242,7 @@ async fn smbd_of_another_node_finds_the_orphan(cluster: &Cluster, image: &OpenIm
     assert!(exists(&cluster.ctdbds));
     open.close().await.unwrap();
     share.session().drop_connection().await;
-    cluster.ctdbds.wait_until("its process has ended", |ctdbds| !exists(ctdbds));
+    wait::blocking_until!(!exists(&cluster.ctdbds), "its process has ended");
 
     cluster.place(0, image).unwrap();
     let share = cluster.connect(&cluster.smbd).await;

@@ -105,10 +105,13 @@ fn records_move_between_nodes_and_outlive_them() {
     ctdbds.kill(1);
     store_after_the_death_of(1, &keys, &mut nodes[2]);
     drop(there);
-    ctdbds.wait_until("the node is disconnected", |ctdbds| {
-        let map = ctdbds.connect(0).node_map().unwrap();
-        !map[1].is_connected() && map[2].is_connected()
-    });
+    wait::blocking_until!(
+        {
+            let map = ctdbds.connect(0).node_map().unwrap();
+            !map[1].is_connected() && map[2].is_connected()
+        },
+        "the node is disconnected"
+    );
     assert!(!here.process_exists(this_process(1)).unwrap());
     ctdbds.kill(0);
     store_after_the_death_of(0, &keys, &mut nodes[2]);
@@ -193,9 +196,10 @@ fn node_that_was_banned_forgets_its_records() {
 
     assert_eq!(node.0.membership().unwrap(), Membership::Outside);
     assert_eq!(other.0.membership().unwrap(), Membership::Alone);
-    ctdbds.wait_until("both are in the cluster", |ctdbds| {
-        (0..2).all(|node| matches!(ctdbds.connect(node).membership(), Ok(Membership::Member)))
-    });
+    wait::blocking_until!(
+        (0..2).all(|node| matches!(ctdbds.connect(node).membership(), Ok(Membership::Member))),
+        "both are in the cluster"
+    );
     assert_eq!(fetch(&mut other, b"key"), None);
     assert_eq!(fetch(&mut node, b"key"), None);
 }

@@ -1,8 +1,6 @@
 //! CTDB clusters without Holdfast: the behaviour of Samba alone, and a check of the faults that the harness
 //! injects.
 
-use std::time::{Duration, Instant};
-
 use harness::{
     cluster::{Cluster, ClusterOptions},
     samba::SambaTools,
@@ -10,9 +8,6 @@ use harness::{
 };
 
 use crate::{PROGRAM, samba};
-
-/// Time limit for CTDB's recovery on a busy machine, if the peers notice the loss of the node at once.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn options(tools: SambaTools) -> ClusterOptions {
     ClusterOptions::with_ctdb(PROGRAM, tools).unprotected()
@@ -25,15 +20,9 @@ fn alone(path: &str) -> CreateRequest {
 
 /// Repeats a refused CREATE until CTDB has recovered. Each attempt may have to wait for the recovery.
 async fn create_after_recovery(share: &Tree, request: CreateRequest) -> Result<Opened, SmbError> {
-    let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    loop {
-        match share.create(request.clone()).await {
-            Err(err) if err.status().is_some() && Instant::now() < deadline => {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-            outcome => return outcome,
-        }
-    }
+    let is_no_refusal =
+        |answer: &Result<_, SmbError>| answer.as_ref().err().is_none_or(|err| err.status().is_none());
+    wait::until!(wait::is(share.create(request.clone()).await, is_no_refusal), "the end of the recovery")
 }
 
 #[test(EverySamba, Ctdb, Long)]
@@ -84,13 +73,7 @@ async fn a_persistent_handle_of_samba_itself_survives_its_node() {
     assert!(open.response().durable_v2.is_some_and(|durable| durable.persistent), "{:?}", open.response());
 
     cluster.kill(0).unwrap();
-    let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    let back = loop {
-        match client.reconnect(cluster.smb_address(1), session.id()).await {
-            Ok(back) => break back,
-            Err(err) => assert!(Instant::now() < deadline, "{err}"),
-        }
-    };
+    let back = wait::until!(client.reconnect(cluster.smb_address(1), session.id()).await, "a session");
     let share = back.tree_connect(&cluster.share(1)).await.unwrap();
     let reclaimed = create_after_recovery(&share, open.reconnect_request()).await.unwrap();
     assert_eq!(reclaimed.file_id().persistent, open.file_id().persistent);
@@ -108,8 +91,7 @@ async fn a_ctdbd_that_is_cut_off_is_given_up_by_the_others_and_taken_back() {
     let witness = (victim + 1) % cluster.len();
 
     cluster.cut_off(victim);
-    let given_up = cluster.ctdb_recovered_without(victim);
-    tokio::time::timeout(RECOVERY_TIMEOUT, given_up).await.unwrap().unwrap();
+    cluster.ctdb_recovered_without(victim).await.unwrap();
     let client = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&client, witness).await.unwrap();
     create_after_recovery(&share, alone("file")).await.unwrap();

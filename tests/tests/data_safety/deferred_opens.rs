@@ -7,10 +7,10 @@ use std::{
 
 use harness::smb_client::{AccessMask, CreateRequest, FileAttributes, LockElement, NtStatus};
 use proto::pb::ops::v1::StatusResponse;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::{
-    data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, close_reason, eventually, set_mode, sharing},
+    data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, close_reason, set_mode, sharing},
     samba,
 };
 
@@ -47,7 +47,7 @@ async fn a_short_open_costs_no_request_in_a_relaxed_share_only() {
         // On a busy machine, some opens last longer than the delay.
         let asked = asked().await - before;
         assert_eq!(asked < f64::from(FILES), mode == Mode::Relaxed, "{mode:?}: {asked} requests");
-        eventually("no opens", async || scene.handles().is_empty()).await;
+        wait::until!(scene.handles().is_empty(), "no opens");
     }
 }
 
@@ -60,7 +60,7 @@ async fn an_idle_a_locked_and_a_disconnected_open_survive() {
         let (leaving, locking) = (client_with(&scene, "left").await, client_with(&scene, "locked").await);
         let (unused, left) = (idle.open("idle").await, leaving.open("left").await);
         leaving.tree.session().drop_connection().await;
-        eventually("two opens", async || mode == Mode::Plain || scene.handles() == ["idle", "left"]).await;
+        wait::until!(mode == Mode::Plain || scene.handles() == ["idle", "left"], "two opens");
         let locked = locking.open("locked").await;
         locked.lock(&[LockElement::exclusive(0, 1)]).await.unwrap();
 
@@ -95,13 +95,11 @@ async fn nothing_but_an_exclusive_open_of_an_existing_file_is_answered_before_it
             }
         };
         scene.cluster.pause_sidecar(0);
-        assert_eq!(
-            timeout(BLOCKED_AFTER, take_step).await.map(Result::unwrap).is_ok(),
-            step == "open",
-            "{step}"
-        );
+        // An answer that must come gets most of the service lease.
+        let limit = if step == "open" { 4 * BLOCKED_AFTER } else { BLOCKED_AFTER };
+        assert_eq!(timeout(limit, take_step).await.map(Result::unwrap).is_ok(), step == "open", "{step}");
         scene.cluster.resume_sidecar(0);
-        sleep(BLOCKED_AFTER).await;
+        wait::let_pass("a renewal of the service lease", BLOCKED_AFTER).await;
     }
 }
 
@@ -112,7 +110,7 @@ async fn a_death_before_the_commit_or_after_an_early_write_loses_the_handle_with
     let written = writer.open("written").await;
     written.write(0, NEW).await.unwrap();
     // Longer than the delay, and shorter than the time until the background sync.
-    sleep(Duration::from_millis(50)).await;
+    wait::let_pass("the delay of the commit", Duration::from_millis(50)).await;
     scene.cluster.pause_sidecar(0);
     let read = reader.open("read").await;
 
@@ -154,7 +152,7 @@ async fn a_deferred_open_beyond_the_budget_is_reported_and_the_next_one_is_not_d
 async fn another_client_may_set_attributes_before_the_commit() {
     let mut scene = Scene::start(Mode::Relaxed, &samba()).await;
     let (client, other) = (client_with(&scene, "file").await, client_with(&scene, "other").await);
-    sleep(BLOCKED_AFTER).await;
+    wait::until!(scene.handles().is_empty(), "the commits of the earlier CLOSEs");
     scene.cluster.pause_sidecar(0);
     let open = client.open("file").await;
     let request =
@@ -163,8 +161,8 @@ async fn another_client_may_set_attributes_before_the_commit() {
     theirs.set_attributes(FileAttributes::HIDDEN).await.unwrap();
     theirs.close().await.unwrap();
     scene.cluster.resume_sidecar(0);
-    eventually("the commit", async || scene.handles() == ["file"]).await;
-    sleep(BLOCKED_AFTER).await;
+    wait::until!(scene.handles() == ["file"], "the commit");
+    wait::let_pass("the time for a wrong refusal to arrive", BLOCKED_AFTER).await;
     open.flush().await.unwrap();
 
     scene.fail([]).await;
@@ -181,7 +179,7 @@ async fn a_death_at_a_random_moment_loses_only_opens_within_their_delay() {
     let (client, mut opens) = (scene.client().await, Vec::new());
     for path in (0..rand::random_range(50..100)).map(|number| number.to_string()) {
         make(&scene, &path);
-        sleep(Duration::from_millis(rand::random_range(0..8))).await;
+        wait::let_pass("the pace of the opens", Duration::from_millis(rand::random_range(0..8))).await;
         opens.push((Instant::now(), client.open(&path).await, Instant::now()));
     }
 

@@ -9,12 +9,10 @@ use harness::{
     smb_client::{CreateDisposition, CreateOptions, CreateRequest, NtStatus, SmbError},
     storage::{HangingFile, private_mounts},
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::{
-    data_safety::scene::{
-        Mode, NEW, OLD, Scene, TIMEOUT, Visitor, assert_none, eventually, reading, set_mode, sharing,
-    },
+    data_safety::scene::{Mode, NEW, OLD, Scene, TIMEOUT, Visitor, assert_none, reading, set_mode, sharing},
     samba,
 };
 
@@ -70,9 +68,9 @@ async fn a_pending_deletion_never_hits_a_file_that_was_saved_afterwards() {
             open.close().await.unwrap();
         }
         for path in postponed {
-            eventually("the end of the deletion", async || save(&carol, path).await.is_ok()).await;
+            wait::until!(save(&carol, path).await.is_ok(), "the end of the deletion");
         }
-        sleep(BOBS_TIMEOUT + NO_DELETION_WITHIN).await;
+        wait::let_pass("the timeout of Bob's handle", BOBS_TIMEOUT + NO_DELETION_WITHIN).await;
 
         for path in FILES {
             let found = fs::read(scene.path(path)).ok();
@@ -93,12 +91,12 @@ async fn a_pending_deletion_never_hits_what_a_program_on_the_server_has_saved() 
 
         scene.fail([&client]).await;
         // Before the node is declared down, and clearly after its death.
-        sleep(Duration::from_secs(2)).await;
+        wait::let_pass("a part of the timeout of the node", Duration::from_secs(2)).await;
         fs::write(scene.path("saved"), NEW).unwrap();
 
         let _client = scene.again(&client).await;
-        eventually("the other deletion", async || !scene.path("untouched").exists()).await;
-        sleep(NO_DELETION_WITHIN).await;
+        wait::until!(!scene.path("untouched").exists(), "the other deletion");
+        wait::let_pass("the time for a wrong deletion", NO_DELETION_WITHIN).await;
         assert_eq!(fs::read(scene.path("saved")).ok().as_deref(), Some(NEW), "{mode:?}");
     }
 }
@@ -127,12 +125,12 @@ async fn a_pending_deletion_goes_through_the_recycle_bin_and_the_audit_log() {
             }
 
             let _client = scene.again(&client).await;
-            eventually("the deletion", async || !scene.path(victim).exists()).await;
+            wait::until!(!scene.path(victim).exists(), "the deletion");
             let recycled = fs::read(scene.path("bin").join(victim)).ok();
             assert_eq!(recycled.as_deref(), Some(OLD), "{mode:?}, {victim}: not in the bin");
             let log = scene.cluster.smbd(scene.node).config_file().with_file_name("log");
             let is_audit = |line: &str| line.contains("|unlinkat|ok|") && line.ends_with(victim);
-            eventually("the audit", async || fs::read_to_string(&log).unwrap().lines().any(is_audit)).await;
+            wait::until!(fs::read_to_string(&log).unwrap().lines().any(is_audit), "the audit");
         }
     }
 }
@@ -156,7 +154,7 @@ async fn a_pending_deletion_takes_the_streams_of_the_file_with_it() {
         scene.fail([&client]).await;
 
         let _client = scene.again(&client).await;
-        eventually(&format!("{mode:?}: an empty share"), async || count_files(&scene.path("")) == 0).await;
+        wait::until!(count_files(&scene.path("")) == 0, "{mode:?}: an empty share");
     }
 }
 
@@ -175,8 +173,8 @@ async fn a_pending_deletion_has_only_the_rights_of_its_user() {
         scene.fail([&client]).await;
 
         let _client = scene.again(&client).await;
-        eventually("the other deletion", async || !scene.path("allowed").exists()).await;
-        sleep(NO_DELETION_WITHIN).await;
+        wait::until!(!scene.path("allowed").exists(), "the other deletion");
+        wait::let_pass("the time for a wrong deletion", NO_DELETION_WITHIN).await;
         set_mode(&scene.path("archive"), 0o777);
         assert!(scene.path("archive/file").exists(), "{mode:?}");
     }
@@ -200,7 +198,7 @@ async fn a_pending_deletion_has_the_rights_of_the_forced_user() {
         scene.fail([&client]).await;
 
         let _client = scene.again(&client).await;
-        eventually(&format!("{mode:?}: the deletion"), async || !scene.path("own/file").exists()).await;
+        wait::until!(!scene.path("own/file").exists(), "{mode:?}: the deletion");
     }
 }
 
@@ -220,7 +218,7 @@ async fn a_refused_open_does_not_cancel_a_pending_deletion() {
     let exclusive = CreateRequest { disposition: CreateDisposition::Create, ..CreateRequest::new("file") };
     scene.client().await.tree.create(exclusive).await.unwrap_err();
     scene.again(&bob).await.reclaim(&of_bob).await.unwrap().close().await.unwrap();
-    eventually("the deletion", async || !scene.path("file").exists()).await;
+    wait::until!(!scene.path("file").exists(), "the deletion");
 }
 
 #[test(Samba, Mounts, Fuse)]
@@ -245,7 +243,7 @@ async fn a_deletion_that_hangs_delays_no_other_handle() {
         // The second client comes when the deletion hangs already.
         let delays = [Duration::ZERO, Duration::from_secs(if mode == Mode::Plain { 0 } else { 4 })];
         let reclaims = clients.iter().zip(&opens).zip(delays).map(async |((client, open), delay)| {
-            sleep(delay).await;
+            wait::let_pass("the time until the deletion begins", delay).await;
             let reclaimed = timeout(TIMEOUT, async { scene.again(client).await.reclaim(open).await }).await;
             (!matches!(reclaimed, Ok(Ok(_)))).then(|| format!("{}: {reclaimed:?}", open.path()))
         });

@@ -6,7 +6,7 @@ use std::fs;
 use harness::smb_client::{CreateRequest, LeaseState, NtStatus, Opened};
 
 use crate::{
-    data_safety::scene::{Mode, OLD, Scene, Visitor, close_reason, eventually, id_of, reading, set_mode},
+    data_safety::scene::{Mode, OLD, Scene, Visitor, close_reason, id_of, reading, set_mode},
     samba,
 };
 
@@ -96,14 +96,16 @@ async fn assert_reported(scene: &mut Scene, granted: &[&str], refused: &[&Opened
     let reclaims = scene.cluster.metric(scene.node, r#"holdfast_reclaims_total{result="reclaimed"}"#).await;
     assert_eq!(reclaims, granted.len() as f64);
     assert_eq!(scene.handles(), granted);
-    let log = scene.cluster.sidecar_log(scene.node);
     for open in refused {
         let (id, reason) = (id_of(open), reason(open.path()));
         assert_eq!(close_reason(&failover, open), reason, "{failover:#}");
         let explained = scene.ask(&["handles", "explain", &id]).remove(0);
         assert!(explained["exists"] == false && explained["close_reason"] == reason, "{explained:#}");
-        let lines = log.lines().filter(|line| line.contains("reclaim refused") && line.contains(&id));
-        assert_eq!(lines.count(), 1, "{id} in:\n{log}");
+        let log = || scene.cluster.sidecar_log(scene.node);
+        let lines =
+            || log().lines().filter(|line| line.contains("reclaim refused") && line.contains(&id)).count();
+        wait::until!(lines() > 0, "{id} in:\n{}", log());
+        assert_eq!(lines(), 1, "{id} in:\n{}", log());
     }
 }
 
@@ -158,7 +160,7 @@ async fn a_client_with_two_opens_of_a_file_causes_no_contradiction_by_a_lost_con
         assert_eq!(anew.lease_state(), LeaseState::READ_WRITE_HANDLE, "{mode:?}");
         if mode != Mode::Plain {
             assert_no_contradiction(&scene).await;
-            eventually("one open", async || scene.handles() == ["file"]).await;
+            wait::until!(scene.handles() == ["file"], "one open");
         }
     }
 }

@@ -8,10 +8,9 @@ use harness::{
     volume::FileSystem,
 };
 use proto::pb::ops::v1::StatusResponse;
-use tokio::time::sleep;
 
 use crate::{
-    data_safety::scene::{Mode, NEW, OLD, Scene, close_reason, eventually, id_of},
+    data_safety::scene::{Mode, NEW, OLD, Scene, close_reason, id_of},
     samba,
 };
 
@@ -29,7 +28,7 @@ fn is_dirty(scene: &Scene, open: &Opened) -> bool {
 /// Writes until the open is seen as dirty. On a busy machine the background sync may be faster than the
 /// question.
 async fn make_dirty(scene: &Scene, open: &Opened) {
-    eventually("a dirty open", async || open.write(0, OLD).await.is_ok() && is_dirty(scene, open)).await;
+    wait::until!(open.write(0, OLD).await.is_ok() && is_dirty(scene, open), "a dirty open");
 }
 
 /// The page cache survives here, so nothing about the file can be the reason for the refusal.
@@ -39,7 +38,7 @@ async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
     let client = scene.client().await;
     client.write("clean", OLD).await;
     let (clean, dirty) = (client.open("clean").await, client.open("dirty").await);
-    eventually("a clean open", async || !is_dirty(&scene, &clean)).await;
+    wait::until!(!is_dirty(&scene, &clean), "a clean open");
     make_dirty(&scene, &dirty).await;
     assert!(!is_dirty(&scene, &clean));
     // The first change after a sync makes the open dirty again.
@@ -53,6 +52,7 @@ async fn a_dirty_open_is_shown_as_such_and_refused_after_a_death() {
     client.reclaim(&clean).await.unwrap();
     let failover = scene.finished_failover().await;
     assert_eq!(close_reason(&failover, &dirty), "dirty", "{failover:#}");
+    scene.cluster.wait_for_log(scene.node, "path=dirty reason=dirty").await.unwrap();
     let log = scene.cluster.sidecar_log(scene.node);
     assert_eq!(log.matches("path=dirty reason=dirty").count(), 1, "{log}");
 }
@@ -98,7 +98,7 @@ async fn a_tree_connect_is_strict_if_the_sidecar_cannot_record_it_as_relaxed() {
     let open = client.open("file").await;
     open.write(0, NEW).await.unwrap();
     assert!(!is_dirty(&scene, &open));
-    assert!(scene.cluster.sidecar_log(scene.node).contains("strict instead of relaxed"));
+    scene.cluster.wait_for_log(scene.node, "strict instead of relaxed").await.unwrap();
 
     // An unreadable journal costs no client its connection.
     scene.cluster.kill_sidecar(scene.node).unwrap();
@@ -106,8 +106,7 @@ async fn a_tree_connect_is_strict_if_the_sidecar_cannot_record_it_as_relaxed() {
     fs::create_dir_all(journal.join("1.1")).unwrap();
     scene.cluster.start_sidecar(scene.node).unwrap();
     client.open("after").await;
-    let is_logged = async || scene.cluster.sidecar_log(scene.node).contains("all count as relaxed");
-    eventually("a warning", is_logged).await;
+    scene.cluster.wait_for_log(scene.node, "all count as relaxed").await.unwrap();
 }
 
 #[test(Samba, Long)]
@@ -122,7 +121,7 @@ async fn status_and_samba_check_name_a_share_without_write_through() {
                 _ => "Every durable handle is protected",
             })
         };
-        eventually("the headline", is_shown).await;
+        wait::until!(is_shown().await, "the headline");
         let checked = scene.cluster.samba_check(0).unwrap().to_string();
         assert_eq!(checked.contains("holdfast:durability = relaxed"), mode == Mode::Relaxed, "{checked}");
     }
@@ -139,7 +138,7 @@ async fn an_open_is_clean_after_a_flush_after_the_background_sync_and_after_a_di
         open.write(0, NEW).await.unwrap();
     }
     leaving.tree.session().drop_connection().await;
-    eventually("clean opens", async || !is_dirty(&scene, &idle) && !is_dirty(&scene, &disconnected)).await;
+    wait::until!(!is_dirty(&scene, &idle) && !is_dirty(&scene, &disconnected), "clean opens");
     let flushed = client.open("flushed").await;
     flushed.write(0, NEW).await.unwrap();
     flushed.flush().await.unwrap();
@@ -164,7 +163,7 @@ async fn an_open_whose_file_cannot_be_synced_is_lost_with_its_connection() {
     scene.cluster.volume(SHARE).fail_device().unwrap();
     open.write(0, NEW).await.unwrap();
     scene.cluster.smbd(0).lose_client(client.tree.session()).await.unwrap();
-    eventually("the end of the open", async || scene.handles().is_empty()).await;
+    wait::until!(scene.handles().is_empty(), "the end of the open");
 
     scene.fail([&client]).await;
 
@@ -180,7 +179,7 @@ async fn a_later_open_of_a_file_does_not_hide_that_an_earlier_one_is_dirty() {
     let first = client.durable(request).await;
     first.write(0, OLD).await.unwrap();
     // Samba has set the write time by then, which is not synced.
-    sleep(Duration::from_millis(2300)).await;
+    wait::let_pass("Samba's delay of the write time", Duration::from_millis(2300)).await;
     let _second = client.durable(again).await;
 
     make_dirty(&scene, &first).await;
@@ -197,7 +196,7 @@ async fn a_drain_loses_no_handle_and_no_change_in_either_mode() {
         scene.cluster.drain(0).await.unwrap();
         client.tree.session().ended().await;
         let is_disconnected = async || scene.ask(&["handles"])[0]["state"] == "disconnected";
-        eventually("a disconnected open", is_disconnected).await;
+        wait::until!(is_disconnected().await, "a disconnected open");
 
         scene.cut_power([&client]).await;
 

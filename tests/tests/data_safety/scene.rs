@@ -4,7 +4,7 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use harness::{
@@ -14,7 +14,6 @@ use harness::{
 };
 use serde_json::Value;
 use statedb::{ClusterVersion, DurableFileId};
-use tokio::time::sleep;
 
 use crate::PROGRAM;
 
@@ -213,15 +212,6 @@ pub(crate) fn close_reason(failover: &Value, open: &Opened) -> Value {
 
 pub(crate) fn set_mode(path: &Path, mode: u32) {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
-}
-
-/// Waits until a condition holds.
-pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds().await {
-        assert!(Instant::now() < deadline, "not within {TIMEOUT:?}: {what}");
-        sleep(Duration::from_millis(50)).await;
-    }
 }
 
 /// Fails with all wrong cases of a table at once.

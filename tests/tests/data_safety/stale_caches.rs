@@ -14,7 +14,6 @@ use harness::{
     volume::FileSystem,
 };
 use proto::pb::ops::v1::StatusResponse;
-use tokio::time::sleep;
 
 use crate::{
     data_safety::scene::{Mode, NEW, OLD, Scene, Visitor, assert_none, close_reason, sharing},
@@ -275,7 +274,7 @@ async fn access_times_block_counts_and_the_clients_own_writes_cost_no_handle() {
         beside.write(0, NEW).await.unwrap();
         beside.flush().await.unwrap();
         beside.close().await.unwrap();
-        sleep(pause).await;
+        wait::let_pass("Samba's delay of the write time", pause).await;
 
         scene.cut_power([&client]).await;
 

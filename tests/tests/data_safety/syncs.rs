@@ -11,7 +11,7 @@ use harness::{
 };
 
 use crate::{
-    data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, eventually, reading, set_mode},
+    data_safety::scene::{LONG_AGO, Mode, NEW, OLD, Scene, Visitor, reading, set_mode},
     samba,
 };
 
@@ -146,7 +146,7 @@ async fn a_client_can_leave_its_share_during_a_sync_in_the_background() {
     .await;
     let client = scene.client().await;
     client.open("file").await.write(0, NEW).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    wait::let_pass("the idle time before a background sync", Duration::from_secs(2)).await;
 
     client.tree.disconnect().await.unwrap();
 
@@ -227,7 +227,7 @@ async fn begin_write(scene: &Scene, open: &Opened) {
     let is_written = async || fs::read(scene.path(open.path())).unwrap() == NEW;
     tokio::select! {
         answer = open.write(0, NEW) => panic!("the write has ended: {answer:?}"),
-        () = eventually("the write", is_written) => {}
+        () = async { wait::until!(is_written().await, "the write") } => {}
     }
 }
 
@@ -309,7 +309,7 @@ async fn a_cancelled_write_is_synced_and_costs_no_handle() {
     let client = scene.client().await;
     let open = open_with_write_in_flight(&scene, &client).await;
     client.tree.session().drop_connection().await;
-    eventually("a disconnected open", async || scene.ask(&["handles"])[0]["state"] != "connected").await;
+    wait::until!(scene.ask(&["handles"])[0]["state"] != "connected", "a disconnected open");
 
     scene.cut_power([&client]).await;
 
@@ -334,7 +334,7 @@ async fn a_clean_open_with_a_sticky_write_time_stays_clean_while_it_is_disconnec
     open.flush().await.unwrap();
     client.tree.session().drop_connection().await;
     let has_sticky_time = async || scene.path("file").metadata().unwrap().mtime() == i64::from(LONG_AGO);
-    eventually("the sticky write time", has_sticky_time).await;
+    wait::until!(has_sticky_time().await, "the sticky write time");
 
     scene.fail([&client]).await;
 
@@ -356,7 +356,7 @@ async fn a_drain_waits_for_the_slow_sync_of_a_dirty_open() {
 
     scene.cluster.drain(0).await.unwrap();
 
-    eventually("a disconnected open", async || scene.ask(&["handles"])[0]["state"] != "connected").await;
+    wait::until!(scene.ask(&["handles"])[0]["state"] != "connected", "a disconnected open");
     scene.node = 1;
     scene.again(&client).await.reclaim(&open).await.unwrap();
 }

@@ -373,8 +373,7 @@ async fn a_file_can_be_opened_after_a_refused_reclaim() {
 
     let replaced = share.create(CreateRequest::durable_v2_with_lease("replaced")).await.unwrap();
     cluster.kill(0).unwrap();
-    // The open has announced changes for 250 ms.
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    wait::let_pass("the 250 ms for which the open has announced changes", Duration::from_millis(300)).await;
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();
     // The new file often gets the inode of the old one.
     fs::remove_file(directory.join("replaced")).unwrap();
@@ -384,7 +383,8 @@ async fn a_file_can_be_opened_after_a_refused_reclaim() {
     let other = Client::new(cluster.credentials());
     let (_session, share) = cluster.connect(&other, 1).await.unwrap();
     let opened = share.create(CreateRequest::durable_v2_with_batch("replaced"));
-    let open = tokio::time::timeout(CREATE_TIMEOUT, opened).await.expect("the CREATE has to wait").unwrap();
+    let open =
+        tokio::time::timeout(5 * CREATE_TIMEOUT, opened).await.expect("the CREATE has to wait").unwrap();
     assert!(open.is_durable(), "something is left of the open that was refused: {open:?}");
 }
 

@@ -7,7 +7,6 @@ use harness::{
     smb_client::{Client, CreateRequest, Lease, LeaseState, LockElement},
     uncommitted_closes,
 };
-use tokio::time::sleep;
 
 use crate::{PROGRAM, samba};
 
@@ -68,16 +67,19 @@ async fn the_leadership_follows_the_load_and_no_request_fails() {
         clients.push(cluster.connect(&Client::new(cluster.credentials()), follower).await.unwrap().1);
     }
     let (started, mut opens) = (std::time::Instant::now(), 0);
-    while cluster.leader().await.unwrap() != follower {
-        assert!(started.elapsed() < Duration::from_secs(120), "the leadership stays after {opens} opens");
-        let work = clients.iter().enumerate().map(async |(number, share)| {
-            for _ in 0..10 {
-                let request = CreateRequest::durable_v2_with_lease(number.to_string());
-                share.create(request).await.unwrap().close().await.unwrap();
-            }
-        });
-        opens += 10 * futures::future::join_all(work).await.len();
-    }
+    wait::until!(
+        {
+            let work = clients.iter().enumerate().map(async |(number, share)| {
+                for _ in 0..10 {
+                    let request = CreateRequest::durable_v2_with_lease(number.to_string());
+                    share.create(request).await.unwrap().close().await.unwrap();
+                }
+            });
+            opens += 10 * futures::future::join_all(work).await.len();
+            cluster.leader().await.unwrap() == follower
+        },
+        "a transfer, after {opens} opens"
+    );
     eprintln!("{opens} opens in {:?}", started.elapsed());
 }
 
@@ -104,7 +106,6 @@ async fn a_client_can_open_a_file_again_before_its_close_is_committed() {
         let request = CreateRequest::new("file").with_lease(Lease { state, ..lease }).durable_v2();
         let open = share.create(request).await.unwrap();
         open.close().await.unwrap();
-        // Until the commit is in progress.
-        sleep(Duration::from_millis(10)).await;
+        wait::let_pass("a part of the slow commit", Duration::from_millis(10)).await;
     }
 }

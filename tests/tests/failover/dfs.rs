@@ -1,12 +1,6 @@
 //! The links of a DFS namespace lead clients to the node that serves their share.
 
-use std::{
-    fs,
-    net::IpAddr,
-    path::PathBuf,
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::{fs, net::IpAddr, path::PathBuf, process::Command};
 
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
@@ -20,9 +14,6 @@ use crate::{PROGRAM, samba};
 
 /// Clients follow a referral to this port only.
 const SMB_PORT: u16 = 445;
-
-/// Means "it hangs".
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Three nodes that serve a namespace, each with links of its own.
 struct Site {
@@ -68,15 +59,11 @@ impl Site {
     fn wait_for_link(&self, of: usize, to: usize) {
         let link = self.cluster.smbd(of).config_file().with_file_name("dfs").join(SHARE);
         let expected = format!(r"msdfs:{}\{SHARE},", self.host(to));
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let text = fs::read_link(&link).map(|text| text.display().to_string()).unwrap_or_default();
-            if text.starts_with(&expected) {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{} is {text:?}, not {expected:?}", link.display());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let text = || fs::read_link(&link).map(|text| text.display().to_string()).unwrap_or_default();
+        wait::blocking_until!(
+            wait::is(text(), |text| text.starts_with(&expected)),
+            "{expected:?} in {link:?}"
+        );
     }
 
     /// The node to which Samba's own client gets when it opens the link on a node.

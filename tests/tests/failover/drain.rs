@@ -6,7 +6,7 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::PathBuf,
     process::{Command, Output, Stdio},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use futures::future::join_all;
@@ -20,12 +20,8 @@ use node::smbd::HELD_MAX;
 use proto::pb::ops::v1::DrainNodeRequest;
 use serde_json::Value;
 use statedb::ClusterVersion;
-use tokio::time;
 
 use crate::failover::reclaim::fill_and_lose;
-
-/// Time limit for hooks, which are repeated after 10 s if they fail.
-const HOOKS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `holdfast nodes VERB NODE` on another node, and returns its output.
 fn nodes(cluster: &Cluster, on: usize, verb: &str, node: usize) -> Command {
@@ -108,13 +104,7 @@ fn hooks_of(cluster: &Cluster, node: usize) -> Vec<String> {
 
 /// Waits until the hook of a node has run for exactly these events.
 async fn hooks_have_run(cluster: &Cluster, node: usize, events: &[&str]) {
-    let have_run = async {
-        while hooks_of(cluster, node) != events {
-            time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let ran = time::timeout(HOOKS_TIMEOUT, have_run).await;
-    assert!(ran.is_ok(), "not {events:?}, but {:?}", hooks_of(cluster, node));
+    wait::until!(wait::is(hooks_of(cluster, node), |hooks| hooks == events), "the hooks {events:?}");
 }
 
 /// The control is in [`crate::failover::reclaim`]: without Holdfast, another node knows none of these opens.

@@ -16,9 +16,6 @@ use tokio::time;
 
 use crate::{PROGRAM, samba};
 
-/// Time limit for every wait: far longer than anything here takes on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
-
 /// The share whose storage hangs.
 const SHARE_THAT_HANGS: &str = "hanging";
 
@@ -29,6 +26,10 @@ async fn cluster(tools: SambaTools) -> Cluster {
     let mut options = ClusterOptions::with_samba(PROGRAM, tools);
     options.smbd.shares_apart.push(SHARE_THAT_HANGS.to_owned());
     Cluster::start(options).await.unwrap()
+}
+
+fn is_in_uninterruptible_sleep(pid: i32) -> bool {
+    std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap().contains(") D ")
 }
 
 fn storage(cluster: &Cluster) -> Storage {
@@ -51,11 +52,11 @@ async fn a_client_whose_storage_hangs_for_longer_than_the_lease_is_served_when_i
         let open = share.create(CreateRequest::durable_v2_with_lease("file")).await?;
         open.write(0, b"written").await
     });
-    time::sleep(HANGS_FOR).await;
+    wait::let_pass("more than the service lease", HANGS_FOR).await;
     assert!(!creating.is_finished(), "the storage does not hang");
     storage.thaw().unwrap();
 
-    time::timeout(TIMEOUT, creating).await.expect("the client is answered").unwrap().unwrap();
+    time::timeout(wait::LIMIT, creating).await.expect("the client is answered").unwrap().unwrap();
     session.echo().await.unwrap();
 }
 
@@ -69,13 +70,13 @@ async fn a_main_process_that_pauses_for_longer_than_the_lease_costs_no_connectio
     let main = Pid::from_raw(cluster.smbd(0).pid().unwrap());
 
     kill(main, Signal::SIGSTOP).unwrap();
-    time::sleep(Duration::from_secs(3)).await;
+    wait::let_pass("more than the service lease", Duration::from_secs(3)).await;
     kill(main, Signal::SIGCONT).unwrap();
     cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     open.write(0, b"written").await.unwrap();
 
     kill(main, Signal::SIGSTOP).unwrap();
-    time::timeout(TIMEOUT, session.ended()).await.expect("the timer ends a main process that hangs");
+    time::timeout(wait::LIMIT, session.ended()).await.expect("the timer ends a main process that hangs");
 }
 
 /// A process that hangs in the kernel does not end, not even by SIGKILL. The service is declared down when
@@ -92,26 +93,19 @@ async fn a_dead_service_with_a_process_that_hangs_is_declared_down() {
     let stuck = cluster.smbd(0).child_of(session.client_address()).unwrap();
     storage.freeze().unwrap();
     let creating = tokio::spawn(async move { hanging.create(CreateRequest::new("never")).await.map(drop) });
-    time::sleep(Duration::from_millis(200)).await;
+    wait::until!(is_in_uninterruptible_sleep(stuck), "smbd to hang in the storage");
 
     kill(Pid::from_raw(cluster.smbd(0).pid().unwrap()), Signal::SIGKILL).unwrap();
 
-    // Refused until the service is declared down.
-    let reclaim = async {
-        loop {
-            if let Ok((_session, share)) = cluster.connect(&client, 1).await {
-                return share.create(open.reconnect_request()).await;
-            }
-        }
-    };
-    let reclaimed = time::timeout(TIMEOUT, reclaim).await.expect("the service counts as up").unwrap();
+    let (_session, share) = wait::until!(cluster.connect(&client, 1).await, "the verdict on the service");
+    let reclaimed = share.create(open.reconnect_request()).await.unwrap();
     assert_eq!(reclaimed.file_id().persistent, open.file_id().persistent);
     assert!(!creating.is_finished() && kill(Pid::from_raw(stuck), None).is_ok(), "nothing hangs");
     // Another node may declare the service down first.
     cluster.wait_for_log(0, &format!("stuck=[{stuck}]")).await.unwrap();
 
     storage.thaw().unwrap();
-    time::timeout(TIMEOUT, creating).await.expect("the process has ended").unwrap().unwrap_err();
+    time::timeout(wait::LIMIT, creating).await.expect("the process has ended").unwrap().unwrap_err();
 }
 
 /// If anything is missing, no client is served without protection. The shim prevents it if it can, otherwise
@@ -145,12 +139,7 @@ async fn an_smbd_that_cannot_be_protected_serves_no_client() {
         let smbd = cluster.smbd_mut(0);
         smbd.replace_env(env);
         smbd.start().await.unwrap();
-        let ended = async {
-            while !smbd.has_ended() {
-                time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        time::timeout(TIMEOUT, ended).await.unwrap_or_else(|_| panic!("it serves {reported:?}"));
+        wait::until!(smbd.has_ended(), "the end of an smbd that {reported}");
         let told = warnings(&cluster).await;
         assert!(told.contains(reported), "{reported:?} is not in {told}");
     }

@@ -4,7 +4,6 @@
 use std::{
     fs,
     os::unix::fs::{PermissionsExt, symlink},
-    time::{Duration, Instant},
 };
 
 use futures::future::join_all;
@@ -16,9 +15,6 @@ use harness::{
 };
 
 use crate::{PROGRAM, samba};
-
-/// Much longer than any step takes on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Shares that contain `files/x/data`, and the path from their root to its files.
 const WAYS: [(&str, &str); 5] =
@@ -59,17 +55,11 @@ async fn cluster() -> Cluster {
 
 /// Connects to a share, as soon as `smbd` knows it.
 async fn enter(cluster: &Cluster, session: &Session, node: usize, share: &str) -> Result<Tree, SmbError> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match session.tree_connect(&cluster.smbd(node).share_called(share)).await {
-            Err(refusal)
-                if refusal.status() == Some(NtStatus::BAD_NETWORK_NAME) && Instant::now() < deadline =>
-            {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            entered => return entered,
-        }
-    }
+    let is_known = |answer: &Result<_, SmbError>| {
+        answer.as_ref().err().is_none_or(|err| err.status() != Some(NtStatus::BAD_NETWORK_NAME))
+    };
+    let path = cluster.smbd(node).share_called(share);
+    wait::until!(wait::is(session.tree_connect(&path).await, is_known), "smbd to know {share}")
 }
 
 /// Immediately after the death, other clients change the files through other shares and disconnect. The first

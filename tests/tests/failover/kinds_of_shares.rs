@@ -6,7 +6,6 @@ use std::{
     os::unix::{fs::PermissionsExt, fs::symlink},
     path::{Path, PathBuf},
     process::Command,
-    time::{Duration, Instant},
 };
 
 use harness::{
@@ -19,9 +18,6 @@ use harness::{
 use nix::unistd::User;
 
 use crate::{PROGRAM, samba};
-
-/// Much longer than any step takes on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client connects to all of them on one connection.
 const SHARES: [&str; 8] = ["homes", "user", "machine", "linked", "direct", "included", "personal", "data"];
@@ -99,17 +95,11 @@ fn shares() -> Vec<&'static str> {
 
 /// Connects to a share, as soon as `smbd` knows it.
 async fn enter(session: &Session, smbd: &Smbd, share: &str) -> Tree {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match session.tree_connect(&smbd.share_called(share)).await {
-            Ok(tree) => return tree,
-            Err(refusal) if refusal.status() == Some(NtStatus::BAD_NETWORK_NAME) => {
-                assert!(Instant::now() < deadline, "{share}: {refusal}");
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            Err(refusal) => panic!("{share}: {refusal}"),
-        }
-    }
+    let is_known = |answer: &Result<_, harness::smb_client::SmbError>| {
+        answer.as_ref().err().is_none_or(|err| err.status() != Some(NtStatus::BAD_NETWORK_NAME))
+    };
+    let path = smbd.share_called(share);
+    wait::until!(wait::is(session.tree_connect(&path).await, is_known), "smbd to know {share}").expect(share)
 }
 
 /// Opens a file in each share, all on one connection.
@@ -262,11 +252,7 @@ async fn a_share_without_durable_handles_is_served_and_reported() {
         cluster.smbd(node).configure("[wrong]\ndurable handles = yes\n").unwrap();
         reload(&tools, cluster.smbd(node));
     }
-    let deadline = Instant::now() + TIMEOUT;
-    while !cluster.status(0).await.unwrap().warnings.is_empty() {
-        assert!(Instant::now() < deadline, "it is still reported");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    cluster.wait_until("no warning", 0, |status| status.warnings.is_empty()).await.unwrap();
     // Through the earlier tree connect.
     let mended = wrong.create(CreateRequest::durable_v2_with_lease("mended")).await.unwrap();
     opens.push(("wrong", mended));

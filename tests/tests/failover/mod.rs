@@ -9,7 +9,7 @@ mod fence;
 mod files_in_several_shares;
 mod kinds_of_shares;
 mod node_failures;
-mod orphans;
+pub(crate) mod orphans;
 mod placing;
 mod reclaim;
 mod samba_updates;

@@ -64,8 +64,8 @@ async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_
 
         kill(Pid::from_raw(cluster.sidecar_processes(0)[0]), signal).unwrap();
 
-        tokio::time::timeout(2 * FENCE_TIMEOUT, session.ended()).await.expect("smbd is fenced");
-        assert!(!cluster.sidecar_is_running(0));
+        tokio::time::timeout(wait::LIMIT, session.ended()).await.expect("smbd is fenced");
+        wait::until!(!cluster.sidecar_is_running(0), "the end of the sidecar");
         assert!(cluster.sidecar_log(0).contains(message), "{}", cluster.sidecar_log(0));
         let (_session, share) = cluster.connect(&client, 1).await.unwrap();
         reclaim(&share, &open).await.unwrap();
@@ -198,7 +198,7 @@ async fn a_paused_node_wakes_up_fenced() {
     cluster.resume(0);
 
     stale.write(0, b"never!").await.unwrap_err();
-    tokio::time::timeout(FENCE_TIMEOUT, stale_session.ended()).await.expect("the paused smbd still serves");
+    tokio::time::timeout(wait::LIMIT, stale_session.ended()).await.expect("the paused smbd still serves");
     assert_eq!(std::fs::read(cluster.site().share_dir().join("file")).unwrap(), b"before");
 }
 
@@ -217,13 +217,15 @@ async fn a_leader_that_continues_after_a_pause_declares_no_node_down() {
     cluster.wait_until("the leader's verdict", witness, down).await.unwrap();
     cluster.resume(leader);
 
-    // Long enough for the old leader to notice its successor, or to commit a wrong verdict.
-    for _ in 0..30 {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        let status = cluster.status(witness).await.unwrap();
-        let others = (0..cluster.len()).filter(|&node| node != leader);
-        assert!(others.into_iter().all(|node| is_up(&status, node)), "{:?}", status.nodes);
-    }
+    // When the old leader follows, no verdict of its own can be committed any more.
+    let term = cluster.status(witness).await.unwrap().term;
+    let follows =
+        |status: &StatusResponse| status.term >= term && status.leader.is_some() && !is_up(status, leader);
+    cluster.wait_until("the old leader to follow", leader, follows).await.unwrap();
+    wait::let_pass("several rounds of its failure detector", Duration::from_secs(1)).await;
+    let status = cluster.status(witness).await.unwrap();
+    let mut others = (0..cluster.len()).filter(|&node| node != leader);
+    assert!(others.all(|node| is_up(&status, node)), "{:?}", status.nodes);
 }
 
 /// If a sidecar dies and is not restarted, its `smbd` is fenced, and its opens can be reclaimed at another

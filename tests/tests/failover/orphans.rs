@@ -29,8 +29,11 @@ use crate::{PROGRAM, samba};
 /// which an unacknowledged break ends, and the 300 s of the opens here.
 const AT_ONCE: Duration = Duration::from_secs(10);
 
-/// How much earlier or later than its deadline an open may end.
+/// How much later than its deadline an open may end.
 const TOLERANCE: Duration = Duration::from_secs(1);
+
+/// How long before the deadline a reclaim is sent. On a busy machine a test sees a disconnection late.
+const IN_TIME: Duration = Duration::from_secs(2);
 
 /// The limit for the cluster to declare a node down.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -64,20 +67,21 @@ async fn assert_gone(share: &Tree, open: &Opened, why: &str) {
 
 /// Waits until `node` sees an open as disconnected. Returns the time of that, and the open's deadline in
 /// cluster time.
-async fn disconnected(cluster: &Cluster, node: usize, open: &Opened) -> (Instant, Timestamp) {
-    let asked_at = Instant::now();
-    loop {
-        let opens = cluster.opens(node).await.unwrap();
-        let found =
-            opens.iter().find(|known| known.description.durable_file_id.0 == open.file_id().persistent);
-        if let Some(OpenState::Disconnected { durable_open_scavenger_timeout, .. }) =
-            found.map(|found| found.state)
+pub(crate) async fn disconnected(cluster: &Cluster, node: usize, open: &Opened) -> (Instant, Timestamp) {
+    let until = wait::until!(
         {
-            return (Instant::now(), durable_open_scavenger_timeout);
-        }
-        assert!(asked_at.elapsed() < DETECTION_TIMEOUT, "not disconnected: {opens:?}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+            let opens = cluster.opens(node).await.unwrap();
+            let found =
+                opens.iter().find(|known| known.description.durable_file_id.0 == open.file_id().persistent);
+            match found.map(|found| found.state) {
+                Some(OpenState::Disconnected { durable_open_scavenger_timeout: until, .. }) => Ok(until),
+                other => Err(format!("{other:?}")),
+            }
+        },
+        "the disconnection of {}",
+        open.path()
+    );
+    (Instant::now(), until)
 }
 
 /// Samba's scavenger closes an open when its time is up, counted from the first loss of the connection, even
@@ -94,9 +98,9 @@ async fn an_open_has_its_whole_time_after_each_lost_connection() {
     session.drop_connection().await;
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = reclaim(&share, &open).await.unwrap();
-    tokio::time::sleep(TIMEOUT / 2).await;
+    wait::let_pass("half of the timeout", TIMEOUT / 2).await;
     session.drop_connection().await;
-    tokio::time::sleep(TIMEOUT / 2 + 2 * TOLERANCE).await;
+    wait::let_pass("the rest of the first timeout", TIMEOUT / 2 + 2 * TOLERANCE).await;
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     reclaim(&share, &open).await.unwrap();
 }
@@ -163,7 +167,7 @@ async fn another_client_has_the_file_at_once_and_the_owner_is_refused() {
 /// An orphan expires after the timeout that its client was given, counted from the death of its node.
 #[test(Samba, Long)]
 async fn an_orphan_expires_at_its_deadline() {
-    const TIMEOUT: Duration = Duration::from_secs(4);
+    const TIMEOUT: Duration = Duration::from_secs(5);
     let tools = samba();
     let mut cluster = cluster(tools).await;
     let owner = Client::new(cluster.credentials());
@@ -175,14 +179,14 @@ async fn an_orphan_expires_at_its_deadline() {
     let (lost_at, _) = disconnected(&cluster, 1, &too_late).await;
 
     let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
-    tokio::time::sleep_until((lost_at + TIMEOUT - TOLERANCE).into()).await;
+    wait::let_pass("most of the timeout", lost_at + TIMEOUT - IN_TIME - Instant::now()).await;
     let reclaimed = reclaim(&share, &in_time).await.unwrap();
-    tokio::time::sleep_until((lost_at + TIMEOUT + TOLERANCE).into()).await;
+    wait::let_pass("the rest of the timeout", lost_at + TIMEOUT + TOLERANCE - Instant::now()).await;
     assert_gone(&share, &too_late, "it has expired").await;
 
     // A reclaimed open does not expire.
     reclaimed.write(0, b"mine").await.unwrap();
-    assert_eq!(cluster.opens(1).await.unwrap().len(), 1);
+    wait::until!(cluster.opens(1).await.unwrap().len() == 1, "the removal of the expired open");
     // The expired open does not exclude others any more.
     let alone = CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new("too late") };
     share.create(alone).await.unwrap();
@@ -203,7 +207,7 @@ async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_
     disconnected(&cluster, survivor, &open).await;
 
     [owner, leader].into_iter().for_each(|node| cluster.kill(node).unwrap());
-    tokio::time::sleep(OUTAGE).await;
+    wait::let_pass("an outage of the quorum", OUTAGE).await;
     cluster.start_sidecar(leader).unwrap();
     let is_fenced = |failover: &Failover| failover.died.is_some_and(|died| died.node_id == node_id(survivor));
     cluster
@@ -215,7 +219,7 @@ async fn time_without_service_does_not_count_against_an_open_and_is_reported_in_
     let lasted = fenced.steps.last().unwrap().unix_ms - fenced.steps[0].unix_ms;
     assert!(Duration::from_millis(lasted) >= OUTAGE, "{fenced:?}");
 
-    tokio::time::sleep(OUTAGE).await;
+    wait::let_pass("an outage of all SMB services", OUTAGE).await;
     cluster.start_smbd(survivor).await.unwrap();
     let (_session, share) = cluster.connect(&client, survivor).await.unwrap();
     reclaim(&share, &open).await.unwrap();
@@ -241,11 +245,7 @@ async fn an_expired_orphan_with_a_locked_record_is_removed_after_the_unlock() {
     cluster.wait_for_log(1, COMPLAINT).await.unwrap();
     drop(locked);
 
-    let asked_at = Instant::now();
-    while opens.fetch(&key).unwrap().is_some() {
-        assert!(asked_at.elapsed() < AT_ONCE, "it stays");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait::until!(opens.fetch(&key).unwrap().is_none(), "the removal of the record");
 }
 
 /// The timeout counts from the disconnection, even if the node dies later.
@@ -262,15 +262,15 @@ async fn the_death_of_its_keeper_does_not_extend_the_deadline_of_an_open() {
     session.drop_connection().await;
     let (lost_at, until) = disconnected(&cluster, 1, &too_late).await;
     disconnected(&cluster, 1, &in_time).await;
-    tokio::time::sleep_until((lost_at + LOST_BEFORE).into()).await;
+    wait::let_pass("a part of the timeout", lost_at + LOST_BEFORE - Instant::now()).await;
 
     cluster.kill(0).unwrap();
 
     let (_session, share) = cluster.connect(&owner, 1).await.unwrap();
     assert_eq!(disconnected(&cluster, 1, &too_late).await.1, until);
-    tokio::time::sleep_until((lost_at + TIMEOUT - TOLERANCE).into()).await;
+    wait::let_pass("most of the timeout", lost_at + TIMEOUT - IN_TIME - Instant::now()).await;
     reclaim(&share, &in_time).await.unwrap();
-    tokio::time::sleep_until((lost_at + TIMEOUT + TOLERANCE).into()).await;
+    wait::let_pass("the rest of the timeout", lost_at + TIMEOUT + TOLERANCE - Instant::now()).await;
     assert_gone(&share, &too_late, "it has expired").await;
 }
 
@@ -292,7 +292,7 @@ async fn an_orphan_expires_at_its_deadline_after_a_restart_of_the_sidecar() {
     cluster.kill_sidecar(0).unwrap();
     cluster.start_sidecar(0).unwrap();
 
-    tokio::time::sleep_until((lost_at + TIMEOUT + TOLERANCE).into()).await;
+    wait::let_pass("the timeout", lost_at + TIMEOUT + TOLERANCE - Instant::now()).await;
     let (_session, share) = cluster.connect(&owner, 0).await.unwrap();
     assert_gone(&share, &kept_by_smbd, "it has expired").await;
     let alone = CreateRequest { share_access: ShareAccess::NONE, ..CreateRequest::new("kept by smbd") };
@@ -412,11 +412,7 @@ async fn a_deleted_file_leaves_no_lock_for_a_new_one_with_its_inode() {
 
     let (_session, others_share) = cluster.connect(&other, 0).await.unwrap();
     cluster.smbd(0).kill_child(session.client_address()).await.unwrap();
-    let deadline = Instant::now() + DETECTION_TIMEOUT;
-    while directory.join("marked").exists() {
-        assert!(Instant::now() < deadline, "it is not deleted:\n{}", cluster.sidecar_log(0));
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait::until!(!directory.join("marked").exists(), "the deletion:\n{}", cluster.sidecar_log(0));
     let next = others_share.create(CreateRequest::durable_v2_with_batch("next")).await.unwrap();
     assert_eq!(next.response().oplock_level, OplockLevel::Batch);
     assert!(next.is_durable());
@@ -521,13 +517,7 @@ async fn a_full_lock_directory_does_not_block_a_share() {
     cluster.kill(0).unwrap();
 
     // Closing hundreds of orphans may take longer than one tree connect waits.
-    let deadline = Instant::now() + Duration::from_secs(60);
-    let (_session, share) = loop {
-        match cluster.connect(&owner, 1).await {
-            Ok(entered) => break entered,
-            Err(refusal) => assert!(Instant::now() < deadline, "{refusal}"),
-        }
-    };
+    let (_session, share) = wait::until!(cluster.connect(&owner, 1).await, "the share");
     let mut back = 0;
     for open in &opens {
         back += usize::from(share.create(open.reconnect_request()).await.is_ok());

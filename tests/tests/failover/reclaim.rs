@@ -43,9 +43,6 @@ const SHARING_TESTS: [&str; 12] = [
 /// Longer than the slowest of these tests takes on a busy machine.
 const SMBTORTURE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Much longer than it takes to open the files.
-const FILL_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// For how long a process is stopped, so that it does not notice the loss of its client. Much shorter than
 /// its service lease.
 const STOPPED_FOR: Duration = Duration::from_millis(500);
@@ -86,12 +83,7 @@ pub(crate) async fn fill_and_lose(
         })
         .collect();
     let enough = rand::random_range(OPENS_MIN..OPENS_MIN * 3 / 2);
-    let filled = async {
-        while granted.load(Ordering::Relaxed) < enough {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(FILL_TIMEOUT, filled).await.expect("opens are granted too slowly");
+    wait::until!(granted.load(Ordering::Relaxed) >= enough, "{enough} opens");
     lose().await;
     let mut clients = Vec::new();
     for filler in fillers {
@@ -172,7 +164,7 @@ async fn a_client_that_reconnects_before_its_old_process_ends_reclaims_its_opens
         (leased, share.create(batch.reconnect_request()).await.unwrap())
     };
     let go_on = async {
-        tokio::time::sleep(STOPPED_FOR).await;
+        wait::let_pass("the stop of the old process", STOPPED_FOR).await;
         // On a busy machine, the process may have been fenced by now. Then its opens can be reclaimed, too.
         let _ = kill(old_process, Signal::SIGCONT);
     };

@@ -18,7 +18,7 @@ use harness::{
     workload::reclaim,
 };
 use proto::pb::ops::v1::StatusResponse;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::{PROGRAM, samba};
 
@@ -66,12 +66,7 @@ async fn enters(cluster: &Cluster, node: usize) -> bool {
 }
 
 async fn until_enters(cluster: &Cluster, node: usize) {
-    let retry = async {
-        while !enters(cluster, node).await {
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
-    timeout(HUNG_AFTER, retry).await.unwrap();
+    wait::until!(enters(cluster, node).await, "the share at node {node}");
 }
 
 #[test(Samba, Long)]
@@ -214,7 +209,7 @@ impl Load {
                 && open.write(0, &(writes.load(SeqCst) + 1).to_le_bytes()).await.is_ok()
             {
                 writes.fetch_add(1, SeqCst);
-                sleep(Duration::from_millis(10)).await;
+                wait::let_pass("the pace of the writes", Duration::from_millis(10)).await;
             }
             before = Some(open);
         }
@@ -225,9 +220,7 @@ impl Load {
     async fn progress(&self) {
         for writes in &self.writes {
             let wanted = writes.load(SeqCst) + 5;
-            while writes.load(SeqCst) < wanted {
-                sleep(Duration::from_millis(20)).await;
-            }
+            wait::until!(writes.load(SeqCst) >= wanted, "more writes");
         }
     }
 

@@ -12,12 +12,6 @@ use proto::pb::ops::v1::{ChangeSettingsRequest, Setting, SettingsRequest, Settin
 
 use crate::{PROGRAM, samba};
 
-/// Time limit for operations that take seconds.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Pause between two polls, and between two writes.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
 /// The default timeout, and a longer one.
 const SHORT: [(&str, u64); 1] = [("node_down_after_ms", 3_000)];
 const LONG: [(&str, u64); 1] = [("node_down_after_ms", 9_000)];
@@ -48,17 +42,16 @@ async fn change(cluster: &Cluster, at: usize, values: &[(&str, u64)]) {
     let mut operator = cluster.operator(at).await.unwrap();
     let setting = |&(name, value): &(&str, u64)| Setting { name: name.to_owned(), value };
     let request = ChangeSettingsRequest { settings: values.iter().map(setting).collect() };
-    let mut response = operator.change_settings(request).await.unwrap().into_inner();
+    let response = operator.change_settings(request).await.unwrap().into_inner();
     assert!(
         response.earlier_times_apply,
         "the earlier times have to count until all promises made with them have expired"
     );
-    let deadline = Instant::now() + TIMEOUT;
-    while response.earlier_times_apply {
-        assert!(Instant::now() < deadline, "the change is not settled: {response:?}");
-        tokio::time::sleep(POLL_INTERVAL).await;
-        response = operator.settings(SettingsRequest {}).await.unwrap().into_inner();
-    }
+    let response = wait::until!(
+        wait::is(operator.settings(SettingsRequest {}).await.unwrap().into_inner(), |it| !it
+            .earlier_times_apply),
+        "the end of the earlier times"
+    );
     values.iter().for_each(|(name, value)| assert_eq!(value_of(&response, name), *value, "{name}"));
 }
 
@@ -139,7 +132,7 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
         let mut written_at = Instant::now();
         while held.write(0, b"mine").await.is_ok() {
             written_at = Instant::now();
-            tokio::time::sleep(POLL_INTERVAL).await;
+            wait::let_pass("the pace of the writes", Duration::from_millis(20)).await;
         }
         written_at
     });
@@ -147,10 +140,9 @@ async fn nodes_with_different_files_give_no_open_two_owners() {
     share.create(reconnect).await.unwrap();
     let reclaimed_at = Instant::now();
     let written_at =
-        tokio::time::timeout(TIMEOUT, writing).await.expect("the old owner still writes").unwrap();
+        tokio::time::timeout(wait::LIMIT, writing).await.expect("the old owner still writes").unwrap();
     assert!(written_at < reclaimed_at, "the old owner wrote {:?} later", written_at - reclaimed_at);
-    let log = cluster.sidecar_log(2);
-    assert!(log.contains("smbd was ended by its fence: no quorum for"), "{log}");
+    cluster.wait_for_log(2, "smbd was ended by its fence: no quorum for").await.unwrap();
 }
 
 /// The cluster stores heartbeats that are too slow for openraft's own. The files say nothing about the

@@ -1,10 +1,7 @@
 //! A client reaches the files of a share only through a node that has placed the share's orphans, and never
 //! through two nodes at once.
 
-use std::{
-    os::unix::fs::PermissionsExt,
-    time::{Duration, Instant},
-};
+use std::os::unix::fs::PermissionsExt;
 
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
@@ -17,13 +14,10 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{PROGRAM, data_safety::scene::eventually, failover::cluster, samba};
+use crate::{PROGRAM, failover::cluster, samba};
 
 /// Another share.
 const SECOND_SHARE: &str = "second";
-
-/// The limit for a share to move from a node on which no client uses it any more.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A cluster whose node 0 is killed while a client holds a durable open of `file` there. Returns the client
 /// and the request that reclaims the open, immediately after the kill and before the cluster notices it.
@@ -170,11 +164,10 @@ async fn an_open_whose_break_was_lost_with_the_node_cannot_be_reclaimed() {
 async fn an_open_whose_cache_became_stale_while_disconnected_cannot_be_reclaimed_after_a_crash() {
     let mut cached = Cached::start().await;
     cached.session.drop_connection().await;
-    let deadline = Instant::now() + MOVE_TIMEOUT;
-    while cached.cluster.opens(1).await.unwrap().iter().any(|open| open.deadline().is_none()) {
-        assert!(Instant::now() < deadline, "the client does not count as disconnected");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait::until!(
+        cached.cluster.opens(1).await.unwrap().iter().all(|open| open.deadline().is_some()),
+        "disconnected opens"
+    );
     cached.change().await;
     cached.cluster.kill(0).unwrap();
     cached.assert_only_unchanged_is_reclaimed(1).await;
@@ -182,13 +175,7 @@ async fn an_open_whose_cache_became_stale_while_disconnected_cannot_be_reclaimed
 
 /// Connects to a share, as soon as no other node serves it.
 async fn enter_when_free(session: &Session, share: &str) -> Tree {
-    let deadline = Instant::now() + MOVE_TIMEOUT;
-    loop {
-        match session.tree_connect(share).await {
-            Ok(tree) => return tree,
-            Err(refusal) => assert!(Instant::now() < deadline, "{refusal}"),
-        }
-    }
+    wait::until!(session.tree_connect(share).await, "the move of {share}")
 }
 
 /// One node at a time serves a share. A second node refuses it while the first is in use. When no client uses
@@ -246,10 +233,10 @@ async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
     // Without a conflict, both nodes grant opens.
     second.create(CreateRequest::durable_v2_with_lease("another file")).await.unwrap();
     held.close().await.unwrap();
-    eventually("the commit of the CLOSE", async || {
-        cluster.opens(1).await.unwrap().iter().all(|open| *open.description.path != *"file")
-    })
-    .await;
+    wait::until!(
+        cluster.opens(1).await.unwrap().iter().all(|open| *open.description.path != *"file"),
+        "the commit of the CLOSE"
+    );
     assert!(second.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap().is_durable());
     assert_eq!(cluster.status(1).await.unwrap().conflicts_refused, 8);
 }

@@ -12,9 +12,6 @@ use crate::{PROGRAM, samba};
 /// How long each sync takes at least. So no request that waits for one is faster.
 const SYNC: Duration = Duration::from_millis(200);
 
-/// Far longer than it takes on a busy machine until entries are acknowledged before they are synced.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// If a power failure could undo the break, the reader would reclaim a stale cache.
 #[test(Samba, Long)]
 async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close_does_not() {
@@ -34,15 +31,14 @@ async fn a_write_that_breaks_a_lease_waits_for_the_disks_and_a_create_or_a_close
     };
 
     // The file has another open, so the CLOSE begins with a change that smbd has to report.
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let began = Instant::now();
-        cache().await.close().await.unwrap();
-        if began.elapsed() < SYNC {
-            break;
-        }
-        assert!(Instant::now() < deadline, "each CREATE or CLOSE waits for the disks");
-    }
+    wait::until!(
+        {
+            let began = Instant::now();
+            cache().await.close().await.unwrap();
+            began.elapsed() < SYNC
+        },
+        "a CREATE and a CLOSE that do not wait for the disks"
+    );
 
     let _cached = cache().await;
     let began = Instant::now();

@@ -22,9 +22,6 @@ use statedb::Open;
 
 use crate::{PROGRAM, failover::cluster, samba};
 
-/// Time limit for every wait: far longer than anything here takes on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
-
 /// The `smbd` process that serves a session.
 fn process_of(smbd: &Smbd, session: &Session) -> Pid {
     Pid::from_raw(smbd.child_of(session.client_address()).unwrap())
@@ -91,7 +88,7 @@ async fn a_process_that_dies_while_it_disconnects_opens_loses_none() {
     for after_ms in (100..500).step_by(50) {
         let process = process_of(cluster.smbd(0), &session);
         session.drop_connection().await;
-        tokio::time::sleep(Duration::from_millis(after_ms)).await;
+        wait::let_pass("a part of the slow disconnection", Duration::from_millis(after_ms)).await;
         // It may have ended by itself.
         let _ = kill(process, Signal::SIGKILL);
         let share;
@@ -190,11 +187,7 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
     std::fs::write(script.path(), "sleep 300").unwrap();
     let share_0 = cluster.share(0);
     let entering = tokio::spawn(async move { stuck.tree_connect(&share_0).await.map(drop) });
-    let deadline = Instant::now() + TIMEOUT;
-    while !cluster.smbd(0).processes().iter().any(|&process| runs(process, "sleep")) {
-        assert!(Instant::now() < deadline, "the script does not run");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait::until!(cluster.smbd(0).processes().iter().any(|&process| runs(process, "sleep")), "the script");
 
     kill(Pid::from_raw(cluster.smbd(0).pid().unwrap()), Signal::SIGKILL).unwrap();
     session.ended().await;
@@ -203,12 +196,7 @@ async fn a_child_that_hangs_does_not_keep_up_a_service_whose_main_process_has_di
     assert!(!entering.is_finished());
     std::fs::write(script.path(), "").unwrap();
 
-    let (_session, share) = loop {
-        match cluster.connect(&client, 1).await {
-            Ok(entered) => break entered,
-            Err(refusal) => assert!(Instant::now() < deadline + TIMEOUT, "no tree connect: {refusal}"),
-        }
-    };
+    let (_session, share) = wait::until!(cluster.connect(&client, 1).await, "the share");
     reclaim(&share, &open).await.unwrap();
     assert!(entering.await.unwrap().is_err());
     cluster.start_smbd(0).await.unwrap();
@@ -236,7 +224,7 @@ async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() 
         }
     });
     // The control: with its sidecar, it is served for longer than that.
-    tokio::time::sleep(self_fence_after + Duration::from_secs(1)).await;
+    wait::let_pass("more than the service lease", self_fence_after + Duration::from_secs(1)).await;
     assert!(!writer.is_finished(), "not served for {:?}", begun.elapsed());
 
     let killed_at = Instant::now();
@@ -265,11 +253,7 @@ async fn the_logs_of_smbd_may_be_rotated_and_its_configuration_be_read_again() {
     for process in [Pid::from_raw(cluster.smbd(0).pid().unwrap()), process_of(cluster.smbd(0), &session)] {
         std::fs::rename(&log, log.with_extension("old")).unwrap();
         kill(process, Signal::SIGHUP).unwrap();
-        let deadline = Instant::now() + TIMEOUT;
-        while !log.exists() {
-            assert!(Instant::now() < deadline, "process {process} has not begun a new log");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        wait::until!(log.exists(), "a new log of process {process}");
     }
 
     before.write(0, b"still mine").await.unwrap();
@@ -394,19 +378,13 @@ impl Footprint {
     /// gets new files, and `smbd` starts helpers when it first needs them.
     async fn until_as_before(self, cluster: &Cluster, node: usize) {
         const MORE: usize = 10;
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let now = Self::of(cluster, node);
-            if now.zombies == 0
+        let is_as_before = |now: &Self| {
+            now.zombies == 0
                 && now.processes <= self.processes + MORE
                 && now.sidecar_files <= self.sidecar_files + MORE
                 && now.smbd_files <= self.smbd_files + MORE
-            {
-                return;
-            }
-            assert!(Instant::now() < deadline, "before {self:?}, now {now:?}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        };
+        wait::until!(wait::is(Self::of(cluster, node), is_as_before), "about {self:?}");
     }
 }
 
@@ -444,17 +422,9 @@ async fn hundreds_of_processes_of_several_users_leave_nothing_behind_but_their_o
     stream::iter(away).for_each_concurrent(AT_A_TIME, |client| client.session.drop_connection()).await;
     alone.until_as_before(&cluster, 0).await;
     let left: BTreeSet<(u64, bool)> = away.iter().map(|client| (client.id(), true)).collect();
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let opens = cluster.opens(0).await.unwrap();
-        let of = |open: &Open| (open.description.durable_file_id.0, open.deadline().is_some());
-        let known: BTreeSet<(u64, bool)> = opens.iter().map(of).collect();
-        if known == left {
-            break;
-        }
-        assert!(Instant::now() < deadline, "not the disconnected opens: {known:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let of = |open: &Open| (open.description.durable_file_id.0, open.deadline().is_some());
+    let known = async || cluster.opens(0).await.unwrap().iter().map(of).collect::<BTreeSet<_>>();
+    wait::until!(wait::is(known().await, |known| *known == left), "only the disconnected opens");
 
     cluster.kill(0).unwrap();
     let alone = Footprint::of(&cluster, 1);

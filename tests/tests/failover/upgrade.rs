@@ -16,9 +16,6 @@ use proto::pb::ops::v1::StatusResponse;
 
 use crate::{PROGRAM, samba};
 
-/// How long a sidecar may take until it refuses to run.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// After this time without a majority, a client that always works has a request that waits.
 const REQUEST_WAITS_AFTER: Duration = Duration::from_millis(100);
 
@@ -61,7 +58,7 @@ async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
             for other in [1, 2] {
                 cluster.pause_sidecar(other);
             }
-            tokio::time::sleep(REQUEST_WAITS_AFTER).await;
+            wait::let_pass("the time without a majority", REQUEST_WAITS_AFTER).await;
         }
         cluster.install(node, Release::Next).await.unwrap();
         for other in [1, 2] {
@@ -77,12 +74,7 @@ async fn clients_notice_nothing_while_the_nodes_are_upgraded() {
     assert!(status.nodes.iter().all(|node| node.incarnation == 1), "an smbd has ended: {:?}", status.nodes);
 
     cluster.install(2, Release::Current).await.unwrap();
-    let refused = async {
-        while cluster.sidecar_is_running(2) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(REFUSAL_TIMEOUT, refused).await.expect("it must not take part");
+    wait::until!(!cluster.sidecar_is_running(2), "the end of the old release");
     let log = cluster.sidecar_log(2);
     let reason = format!("the release of Holdfast on node {} is too old", node_id(2));
     assert!(log.contains(&reason), "{log}");

@@ -9,10 +9,10 @@ use harness::{
 };
 
 use super::{options, until_green};
-use crate::{PROGRAM, data_safety::scene::eventually};
+use crate::PROGRAM;
 
 async fn until_fenced(cluster: &mut Cluster) {
-    eventually("the end of smbd", async || cluster.smbd_mut(0).has_ended()).await;
+    wait::until!(cluster.smbd_mut(0).has_ended(), "the end of smbd");
 }
 
 /// In the control, the clocks are the same.

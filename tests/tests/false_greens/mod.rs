@@ -20,22 +20,13 @@ fn options() -> ClusterOptions {
 
 /// Waits until a node says that one more node may fail.
 async fn until_green(cluster: &mut Cluster, node: usize) -> StatusResponse {
-    let green = cluster.wait_until("every handle protected", node, |status| status.is_protected).await;
-    match green {
-        Ok(status) => status,
-        Err(error) => panic!("{error}\n{:#?}", cluster.status(node).await.map(|status| status.warnings)),
-    }
+    cluster.wait_for_protection(node).await.unwrap()
 }
 
 /// Waits until a node's warnings contain all these texts, and checks that nothing else it shows is green.
 async fn until_red(cluster: &mut Cluster, node: usize, texts: &[&str]) {
     let has_all = |status: &StatusResponse| texts.iter().all(|text| status.warnings.concat().contains(text));
-    if cluster.wait_until("the warnings", node, has_all).await.is_err() {
-        panic!(
-            "not all of {texts:#?} are in {:#?}",
-            cluster.status(node).await.map(|status| status.warnings)
-        );
-    }
+    cluster.wait_until(&format!("the warnings {texts:#?}"), node, has_all).await.unwrap();
     const RED: &str = "NOT EVERY DURABLE HANDLE IS PROTECTED: no more node may fail.";
     let status = cluster.holdfast(node, &["status", "--output", "json"]).output().unwrap();
     let json: Value = serde_json::from_slice(&status.stdout).unwrap();

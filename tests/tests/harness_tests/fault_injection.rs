@@ -1,7 +1,5 @@
 //! The faults that the harness injects do what they should, and nothing else.
 
-use std::time::Duration;
-
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
     samba::{SambaError, SambaSite, SmbdOptions},
@@ -11,9 +9,6 @@ use nix::{sys::signal::kill, unistd::Pid};
 use proto::pb::ops::v1::StatusResponse;
 
 use crate::{PROGRAM, samba};
-
-/// How long a client's connection may last after its node was fenced or its `smbd` ended.
-const END_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn is_there(pid: i32) -> bool {
     kill(Pid::from_raw(pid), None).is_ok()
@@ -33,7 +28,7 @@ async fn kill_child_ends_one_clients_process_and_no_other() {
 
     assert!(!is_there(child), "the child is alive or a zombie");
     assert_ne!(Some(child), smbd.pid());
-    tokio::time::timeout(END_TIMEOUT, victim.ended()).await.expect("the client is still served");
+    tokio::time::timeout(wait::LIMIT, victim.ended()).await.expect("the client is still served");
     bystander.echo().await.unwrap();
     client.connect(smbd.address()).await.unwrap().echo().await.unwrap();
     let again = smbd.kill_child(victim.client_address()).await.unwrap_err();
@@ -50,7 +45,7 @@ async fn restart_smbd_ends_all_of_it_and_starts_another_incarnation() {
     cluster.restart_smbd(0).await.unwrap();
 
     assert!(!is_there(before));
-    tokio::time::timeout(END_TIMEOUT, session.ended()).await.expect("a child of the old smbd still serves");
+    tokio::time::timeout(wait::LIMIT, session.ended()).await.expect("a child of the old smbd still serves");
     let status = cluster.status(0).await.unwrap();
     let node = status.nodes.iter().find(|node| node.node_id == node_id(0)).unwrap();
     assert!(node.up && node.incarnation == 2, "{node:?}");
@@ -68,7 +63,7 @@ async fn a_node_that_is_cut_off_lives_is_declared_down_and_fenced_and_may_come_b
     cluster.cut_off(0);
     session.echo().await.expect("a client reaches a node that is cut off");
     cluster.wait_until("node 0 down", 1, |status| !says_node_0_is_up(status)).await.unwrap();
-    tokio::time::timeout(END_TIMEOUT, session.ended())
+    tokio::time::timeout(wait::LIMIT, session.ended())
         .await
         .expect("the node still serves without contact to the others");
     assert!(cluster.sidecar_is_running(0));

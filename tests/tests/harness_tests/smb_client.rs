@@ -14,9 +14,6 @@ use harness::{
 
 use crate::samba;
 
-/// Time limit for an expected break notification.
-const BREAK_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// One running node; `None` without Samba.
 async fn one_node() -> (SambaSite, Smbd) {
     let site = SambaSite::new(samba()).unwrap();
@@ -135,7 +132,7 @@ async fn a_waiting_lock_is_granted_when_the_other_one_goes() {
     let wanted = [LockElement::exclusive(0, 1).waiting()];
     let waiting = waiter.lock(&wanted);
     let unlock = async {
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        wait::let_pass("the time after which smbd says STATUS_PENDING", Duration::from_millis(300)).await;
         holder.lock(&[LockElement::unlock(0, 1)]).await.unwrap();
     };
     let (waited, ()) = tokio::join!(waiting, unlock);
@@ -153,7 +150,7 @@ async fn lease_and_oplock_breaks_arrive_and_can_be_acknowledged() {
     let key = leased.response().lease.unwrap().key;
     let intruder = other_share.create(CreateRequest::new("leased"));
     let holder = async {
-        let notification = breaks.next(BREAK_TIMEOUT).await.unwrap();
+        let notification = breaks.next(wait::LIMIT).await.unwrap();
         let Break::Lease { key: broken, current, new, ack_required: true, .. } = notification else {
             panic!("{notification:?}")
         };
@@ -166,7 +163,7 @@ async fn lease_and_oplock_breaks_arrive_and_can_be_acknowledged() {
     let batch = share.create(CreateRequest::durable_v2_with_batch("batch")).await.unwrap();
     let intruder = other_share.create(CreateRequest::new("batch"));
     let holder = async {
-        let notification = breaks.next(BREAK_TIMEOUT).await.unwrap();
+        let notification = breaks.next(wait::LIMIT).await.unwrap();
         let expected = Break::Oplock { file_id: batch.file_id(), level: OplockLevel::LevelII };
         assert_eq!(notification, expected);
         batch.acknowledge_oplock_break(OplockLevel::LevelII).await.unwrap();

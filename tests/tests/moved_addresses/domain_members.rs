@@ -9,7 +9,6 @@ use harness::{
     samba::SambaTools,
 };
 use proto::pb::ops::v1::StatusResponse;
-use tokio::time::sleep;
 
 use super::{at_all_addresses, on_machines, public_addresses::node_with_address, write_program};
 use crate::{PROGRAM, samba};
@@ -68,8 +67,7 @@ async fn lose_winbindd(samba: SambaTools, machines: &[Arc<Machine>]) {
 
     cluster.kill_smbd(serving).unwrap();
     cluster.wait_until("the service down", others[0], |status| !status.nodes[serving].up).await.unwrap();
-    // Longer than the last node in the ranking waits.
-    sleep(Duration::from_millis(1500)).await;
+    wait::let_pass("the turn of the last node in the ranking", Duration::from_millis(1500)).await;
     assert!(others.iter().all(|node| !machines[*node].has_address(address)));
     fs::remove_file(&is_down[others[1]]).unwrap();
     assert_eq!(node_with_address(&mut cluster, others[0], address, |node| node != serving).await, others[1]);

@@ -20,16 +20,13 @@ use harness::{
     workload::{ClientWithOpens, idle_time, reclaim},
 };
 use statedb::{ClusterVersion, Open};
-use tokio::{
-    join,
-    time::{sleep, timeout},
-};
+use tokio::{join, time::timeout};
 
 use crate::{
     PROGRAM,
     moved_addresses::{
-        FaithfulClient, TIMEOUT, at_all_addresses, connect, on_machines, public_addresses::node_with_address,
-        share_at, started_by, until,
+        FaithfulClient, at_all_addresses, connect, on_machines, public_addresses::node_with_address,
+        share_at, started_by,
     },
     samba,
 };
@@ -137,7 +134,7 @@ impl Site {
             let request = CreateRequest { durability, ..request };
             clients.push(FaithfulClient::new(self.client(), self.address, SHARE, request).await);
         }
-        sleep(self.idle_for).await;
+        wait::let_pass("the idle time", self.idle_for).await;
         clients
     }
 
@@ -152,7 +149,7 @@ impl Site {
         let working =
             ClientWithOpens::open_until_disconnected(self.client(), server, &share, &name, &granted);
         let losing = async {
-            until("files are open", || granted.load(Ordering::Relaxed) >= OPENS_MIN).await;
+            wait::until!(granted.load(Ordering::Relaxed) >= OPENS_MIN, "files are open");
             lose(&mut self.cluster, node).await;
         };
         let (worker, interrupted, ()) = join!(working, write_until_disconnected(&writer.open), losing);
@@ -172,13 +169,12 @@ impl Site {
 
     /// Waits until the cluster has no handles of the idle clients any more.
     async fn until_expired(&self) {
-        let expired = timeout(TIMEOUT, async {
-            let is_idle = |open: &Open| open.description.path.to_string().contains("document");
-            while self.cluster.opens(self.cluster.len() - 1).await.unwrap().iter().any(is_idle) {
-                sleep(Duration::from_millis(100)).await;
-            }
-        });
-        expired.await.expect("the handles of clients that do not come back expire");
+        let is_idle = |open: &Open| open.description.path.to_string().contains("document");
+        let last = self.cluster.len() - 1;
+        wait::until!(
+            !self.cluster.opens(last).await.unwrap().iter().any(is_idle),
+            "the expiry of the handles"
+        );
     }
 }
 
@@ -210,7 +206,7 @@ async fn write_until_disconnected(open: &Opened) -> u64 {
 /// retransmits nothing while it waits, so it notices a death no sooner than an idle client.
 fn kill(machines: &[Arc<Machine>], cluster: &mut Cluster, node: usize) {
     // The clients run on this thread, so they send no further request meanwhile.
-    std::thread::sleep(Duration::from_secs(2));
+    wait::blocking_let_pass("the idle time after which smbd reports its files", Duration::from_secs(2));
     machines[node].unplug();
     cluster.kill(node).unwrap();
 }
@@ -225,7 +221,7 @@ fn idle_and_busy_clients_keep_their_handles_when_their_node_is_drained_and_when_
         for client in &mut clients {
             client.follow(&site.cluster).await;
         }
-        sleep(site.idle_for).await;
+        wait::let_pass("the idle time", site.idle_for).await;
         site.lose_server(async |cluster, node| kill(machines, cluster, node)).await;
         for client in &mut clients {
             client.follow(&site.cluster).await;
@@ -249,7 +245,7 @@ fn idle_clients_lose_their_handles_if_they_are_not_told_to_reconnect() {
             Machine::look_anew_for(address);
         })
         .await;
-        sleep(site.idle_for).await;
+        wait::let_pass("the timeout of the handles", site.idle_for).await;
         site.until_expired().await;
 
         for FaithfulClient { client, open, .. } in clients {

@@ -11,7 +11,6 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::Path,
     sync::Arc,
-    time::Duration,
 };
 
 use harness::{
@@ -21,18 +20,19 @@ use harness::{
     smb_client::{Client, CreateRequest, Opened, Session, SmbError, Tree},
     workload::reclaim,
 };
-use tokio::{
-    runtime,
-    time::{sleep, timeout},
-};
+use tokio::{runtime, time::timeout};
 
 use crate::PROGRAM;
 
-/// Longer than a sidecar takes to tell the others of a new client.
-const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The filter of the sidecars' logs that [`until_known`] needs.
+const LOG_CLIENTS: &str = "info,node::steering::idle_clients=trace";
 
-/// Means "it hangs".
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// Waits until the node of a client has told all others of its connection.
+async fn until_known(cluster: &Cluster, session: &Session) {
+    let client = format!("client: {} ", session.client_address());
+    let knowing = || (0..cluster.len()).filter(|node| cluster.sidecar_log(*node).contains(&client)).count();
+    wait::until!(knowing() >= cluster.len() - 1, "{client}in the logs");
+}
 
 /// Runs a test on so many machines.
 pub(crate) fn on_machines(count: u8, test: impl AsyncFnOnce(&[Arc<Machine>])) {
@@ -72,7 +72,7 @@ impl FaithfulClient {
     /// Waits until the client, which sends nothing, notices that its server is gone. Then it reclaims its
     /// handle.
     async fn follow(&mut self, cluster: &Cluster) {
-        let noticed = timeout(TIMEOUT, self.session.ended()).await;
+        let noticed = timeout(wait::LIMIT, self.session.ended()).await;
         assert!(noticed.is_ok(), "the client has noticed nothing:\n{}", cluster.sidecar_log(1));
         let session =
             self.client.reconnect(SocketAddr::new(self.address, SMB_PORT), self.session.id()).await.unwrap();
@@ -80,15 +80,6 @@ impl FaithfulClient {
         self.open = reclaim(&tree, &self.open).await.unwrap();
         self.session = session;
     }
-}
-
-async fn until(what: &str, mut is_true: impl FnMut() -> bool) {
-    let waited = timeout(TIMEOUT, async {
-        while !is_true() {
-            sleep(Duration::from_millis(50)).await;
-        }
-    });
-    waited.await.unwrap_or_else(|_| panic!("after {TIMEOUT:?} it is still not so that {what}"));
 }
 
 /// A `holdfast` that is started by this command.

@@ -17,12 +17,11 @@ use harness::{
 };
 use proto::pb::ops::v1::StatusResponse;
 use statedb::ClusterVersion;
-use tokio::time::{sleep, timeout};
 
 use crate::{
     PROGRAM,
     moved_addresses::{
-        FaithfulClient, LIST_TIMEOUT, TIMEOUT, at_all_addresses, connect, on_machines, started_by, until,
+        FaithfulClient, LOG_CLIENTS, at_all_addresses, connect, on_machines, started_by, until_known,
         write_program,
     },
     no_harm::budgets::{CONNECTED_OPENS, wait_for_metric},
@@ -55,16 +54,16 @@ async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
     let (preferred, second) = (0, 1);
     let options = ClusterOptions::with_samba(PROGRAM, samba).on(machines);
     let public_addresses = format!("{{ address = \"{address}\", preferred_node = {} }}", node_id(preferred));
-    let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
+    let options =
+        ClusterOptions { smbd: at_all_addresses(), public_addresses, log: LOG_CLIENTS.to_owned(), ..options };
     let mut cluster = Cluster::start(options).await.unwrap();
     cluster.wait_for_version(ClusterVersion::NEWEST).await.unwrap();
     node_with_address(&mut cluster, second, address, |node| node == preferred).await;
-    until("the preferred node has the address", || machines[preferred].has_address(address)).await;
+    wait::until!(machines[preferred].has_address(address), "the preferred node has the address");
     let client = Client::new(cluster.credentials());
     let mut client =
         FaithfulClient::new(client, address, SHARE, CreateRequest::durable_v2_with_lease("document")).await;
-    // Until the other nodes know this client.
-    sleep(LIST_TIMEOUT).await;
+    until_known(&cluster, &client.session).await;
 
     // Before maintenance.
     cluster.drain(preferred).await.unwrap();
@@ -73,7 +72,7 @@ async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
     assert!(machines[other].has_address(address) && !machines[preferred].has_address(address));
 
     // After it.
-    sleep(LIST_TIMEOUT).await;
+    until_known(&cluster, &client.session).await;
     cluster.undrain(preferred).await.unwrap();
     cluster.drain(other).await.unwrap();
     client.follow(&cluster).await;
@@ -81,12 +80,12 @@ async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
     assert!(machines[preferred].has_address(address) && !machines[other].has_address(address));
 
     // Its sidecar and its smbd still run, and have to end their service themselves.
-    sleep(LIST_TIMEOUT).await;
+    until_known(&cluster, &client.session).await;
     cluster.undrain(other).await.unwrap();
     machines[preferred].unplug();
     client.follow(&cluster).await;
-    until("the smbd that was cut off has ended", || cluster.smbd_mut(preferred).has_ended()).await;
-    until("its machine has no address", || !machines[preferred].has_address(address)).await;
+    wait::until!(cluster.smbd_mut(preferred).has_ended(), "the smbd that was cut off has ended");
+    wait::until!(!machines[preferred].has_address(address), "its machine has no address");
 
     // An address stays where it is when its preferred node is back.
     machines[preferred].plug_in();
@@ -99,11 +98,11 @@ async fn move_a_public_address(samba: SambaTools, machines: &[Arc<Machine>]) {
     assert!(last != preferred && machines[last].has_address(address));
 
     // When the processes of a node are killed, only its kernel can remove the address.
-    sleep(LIST_TIMEOUT).await;
+    until_known(&cluster, &client.session).await;
     machines[last].unplug();
     cluster.kill(last).unwrap();
     client.follow(&cluster).await;
-    until("the kernel has removed the address", || !machines[last].has_address(address)).await;
+    wait::until!(!machines[last].has_address(address), "the kernel has removed the address");
 }
 
 #[test(Samba, Networks)]
@@ -122,7 +121,7 @@ async fn observe_with_a_public_address(samba: SambaTools, machines: &[Arc<Machin
     let options = ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options };
     let mut cluster = Cluster::start(options).await.unwrap();
     let holder = node_with_address(&mut cluster, 0, address, |_| true).await;
-    until("the machine has the address", || machines[holder].has_address(address)).await;
+    wait::until!(machines[holder].has_address(address), "the machine has the address");
     let has_stayed = || (0..3).all(|node| machines[node].has_address(address) == (node == holder));
     let set = |cluster: &Cluster, setting| {
         assert!(cluster.holdfast(0, &["settings", "set", setting]).output().unwrap().status.success());
@@ -130,9 +129,9 @@ async fn observe_with_a_public_address(samba: SambaTools, machines: &[Arc<Machin
 
     set(&cluster, "observe=true");
     cluster.wait_for_log(holder, "observing: no handle").await.unwrap();
-    sleep(RESTART_TIMEOUT).await;
+    wait::let_pass("the renewal of the address without a lifetime", RESTART_TIMEOUT).await;
     cluster.kill_sidecar(holder).unwrap();
-    sleep(DEAD_FOR).await;
+    wait::let_pass("the verdict and the lifetime of the address", DEAD_FOR).await;
     assert!(has_stayed());
 
     cluster.start_sidecar(holder).unwrap();
@@ -140,12 +139,12 @@ async fn observe_with_a_public_address(samba: SambaTools, machines: &[Arc<Machin
     set(&cluster, "observe=false");
     let next = node_with_address(&mut cluster, 0, address, |_| true).await;
     assert_eq!(next, holder, "{}\n{}", cluster.sidecar_log(holder), cluster.sidecar_log(next));
-    sleep(RESTART_TIMEOUT).await;
+    wait::let_pass("the time for a wrong move", RESTART_TIMEOUT).await;
     assert!(has_stayed());
 
     // It has a lifetime again.
     cluster.kill(holder).unwrap();
-    until("the kernel has removed the address", || !machines[holder].has_address(address)).await;
+    wait::until!(!machines[holder].has_address(address), "the kernel has removed the address");
 }
 
 /// The second share, and its directory.
@@ -176,7 +175,7 @@ async fn use_two_file_servers(samba: SambaTools, machines: &[Arc<Machine>]) {
     let mut cluster = Cluster::start(options).await.unwrap();
     for (node, address) in [(one, ipv4), (other, ipv6)] {
         node_with_address(&mut cluster, third, address, |has_it| has_it == node).await;
-        until("the machine has the address", || machines[node].has_address(address)).await;
+        wait::until!(machines[node].has_address(address), "the machine has the address");
     }
     let client = || Client::new(cluster.credentials());
     let request = || CreateRequest::durable_v2_with_lease("document");
@@ -188,7 +187,7 @@ async fn use_two_file_servers(samba: SambaTools, machines: &[Arc<Machine>]) {
     let restarted = Instant::now();
     while restarted.elapsed() < RESTART_TIMEOUT {
         assert!(machines[one].has_address(ipv4), "it was away after {:?}", restarted.elapsed());
-        sleep(Duration::from_millis(100)).await;
+        wait::let_pass("the interval of the looks", Duration::from_millis(100)).await;
     }
     at_one.session.echo().await.unwrap();
 
@@ -196,19 +195,11 @@ async fn use_two_file_servers(samba: SambaTools, machines: &[Arc<Machine>]) {
     cluster.kill(other).unwrap();
     machines[other].keep_address(ipv6);
     let next = node_with_address(&mut cluster, third, ipv6, |has_it| has_it != other).await;
-    until("the next machine has the address", || machines[next].has_address(ipv6)).await;
+    wait::until!(machines[next].has_address(ipv6), "the next machine has the address");
     assert!(machines[other].has_address(ipv6), "only one machine answers");
     let FaithfulClient { client, open, .. } = at_other;
-    let connected = timeout(TIMEOUT, async {
-        loop {
-            // The other machine refuses the connection.
-            match connect(&client, ipv6, PLANS).await {
-                Ok(connected) => break connected,
-                Err(_) => sleep(Duration::from_millis(100)).await,
-            }
-        }
-    });
-    let (_session, share) = connected.await.expect("the client finds the machine that serves it");
+    // The other machine refuses the connection.
+    let (_session, share) = wait::until!(connect(&client, ipv6, PLANS).await, "the machine that serves");
     reclaim(&share, &open).await.unwrap();
     at_one.session.echo().await.unwrap();
 }
@@ -246,15 +237,15 @@ fn an_address_that_a_machine_cannot_add_goes_to_another_one_and_one_that_was_use
         let _servers = cluster.attach_servers().await.unwrap();
         cluster.wait_until("a warning", preferred, |status| warns(status, preferred)).await.unwrap();
         let next = node_with_address(&mut cluster, third, address, |node| node != preferred).await;
-        until("another machine has the address", || machines[next].has_address(address)).await;
+        wait::until!(machines[next].has_address(address), "another machine has the address");
         fs::remove_file(broken).unwrap();
 
         let broken = break_ip(&cluster, next);
         cluster.wait_until("a warning", next, |status| warns(status, next)).await.unwrap();
-        until("the kernel has removed the address", || !machines[next].has_address(address)).await;
+        wait::until!(!machines[next].has_address(address), "the kernel has removed the address");
         node_with_address(&mut cluster, third, address, |node| node == next).await;
         fs::remove_file(broken).unwrap();
-        until("the machine has the address again", || machines[next].has_address(address)).await;
+        wait::until!(machines[next].has_address(address), "the machine has the address again");
         cluster.wait_until("no warning", next, |status| !warns(status, next)).await.unwrap();
     });
 }
@@ -265,10 +256,14 @@ fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
         let addresses = ["192.0.2.101", "192.0.2.102", "192.0.2.103"];
         let public_addresses = addresses.map(|address| format!("{{ address = \"{address}\" }}")).join(", ");
         let options = ClusterOptions::all_active(PROGRAM, samba()).on(machines);
-        let mut cluster =
-            Cluster::start(ClusterOptions { smbd: at_all_addresses(), public_addresses, ..options })
-                .await
-                .unwrap();
+        let mut cluster = Cluster::start(ClusterOptions {
+            smbd: at_all_addresses(),
+            public_addresses,
+            log: LOG_CLIENTS.to_owned(),
+            ..options
+        })
+        .await
+        .unwrap();
         let is_spread =
             |status: &StatusResponse| status.nodes.iter().all(|it| it.public_addresses.len() == 1);
         let mut clients = Vec::new();
@@ -281,21 +276,23 @@ fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
             .zip(machines)
         {
             let address = node.public_addresses[0].parse().unwrap();
-            until("only its machine has it", || {
-                machines.iter().all(|it| it.has_address(address) == Arc::ptr_eq(it, machine))
-            })
-            .await;
+            wait::until!(
+                machines.iter().all(|it| it.has_address(address) == Arc::ptr_eq(it, machine)),
+                "only its machine has it"
+            );
             let request = CreateRequest::durable_v2_with_lease(address.to_string());
             clients
                 .push(FaithfulClient::new(Client::new(cluster.credentials()), address, SHARE, request).await);
         }
-        sleep(LIST_TIMEOUT).await;
+        until_known(&cluster, &clients[2].session).await;
 
         cluster.drain(2).await.unwrap();
 
         clients[2].follow(&cluster).await;
         cluster.undrain(2).await.unwrap();
-        sleep(LIST_TIMEOUT).await;
+        for client in &clients {
+            until_known(&cluster, &client.session).await;
+        }
         cluster.wait_until("the node back", 0, |status| status.nodes[2].can_take_over).await.unwrap();
         let moved = cluster.run(0, &["addresses", "rebalance"]).await.unwrap();
         assert_eq!(moved.lines().count(), 1, "{moved}");
@@ -304,11 +301,11 @@ fn addresses_spread_over_active_nodes_leave_in_a_drain_and_are_moved_back() {
         assert!(is_spread(&cluster.status(0).await.unwrap()) && machines[2].has_address(client.address));
 
         // The old node ends the process of a client that does not follow its address.
-        sleep(LIST_TIMEOUT).await;
+        until_known(&cluster, &client.session).await;
         cluster.drain(2).await.unwrap();
         client.follow(&cluster).await;
         cluster.undrain(2).await.unwrap();
-        sleep(LIST_TIMEOUT).await;
+        until_known(&cluster, &client.session).await;
         cluster.wait_until("the node back", 0, |status| status.nodes[2].can_take_over).await.unwrap();
         wait_for_metric(&cluster, 0, CONNECTED_OPENS, 3.0).await;
         cluster.run(0, &["addresses", "rebalance"]).await.unwrap();

@@ -13,11 +13,13 @@ use harness::{
     smb_client::{Client, CreateRequest, Opened, Session, SmbError},
     workload::reclaim,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::{
     PROGRAM,
-    moved_addresses::{LIST_TIMEOUT, TIMEOUT, at_all_addresses, connect, on_machines, share_at, started_by},
+    moved_addresses::{
+        LOG_CLIENTS, at_all_addresses, connect, on_machines, share_at, started_by, until_known,
+    },
     samba,
 };
 
@@ -26,7 +28,7 @@ const NOTICE_TIMEOUT: Duration = Duration::from_secs(12);
 
 fn options(machines: &[Arc<Machine>]) -> ClusterOptions {
     let options = ClusterOptions::with_samba(PROGRAM, samba()).on(machines);
-    ClusterOptions { smbd: at_all_addresses(), ..options }
+    ClusterOptions { smbd: at_all_addresses(), log: LOG_CLIENTS.to_owned(), ..options }
 }
 
 /// A client with a handle at a floating address of node 0, and a second channel to the node's fixed address.
@@ -66,7 +68,7 @@ async fn move_away_from_an_idle_client(cluster: &Cluster, machines: &[Arc<Machin
     // Only while no client of another node has asked for a share.
     if address.is_ipv4() {
         machines[0].remove_address(address);
-        sleep(Duration::from_millis(1200)).await;
+        wait::let_pass("one poll of the addresses", Duration::from_millis(1200)).await;
         machines[0].add_address(address);
     }
     open.write(0, b"still connected").await.unwrap();
@@ -98,7 +100,7 @@ fn a_client_ends_with_its_last_address_or_when_its_share_is_wanted() {
         let (single, _) = connect(&Client::new(cluster.credentials()), address, SHARE).await.unwrap();
         let (client, channels, open) = with_two_channels(&cluster, address).await;
         // The sidecar polls the addresses, and has to see this one.
-        sleep(LIST_TIMEOUT).await;
+        until_known(&cluster, &channels[0]).await;
         machines[0].remove_address(address);
         assert_ended(&[single], &cluster).await;
         channels[1].echo().await.unwrap();
@@ -118,7 +120,12 @@ fn all_channels_of_an_idle_client_are_reset_after_the_death_of_its_machine() {
         [address, staying].into_iter().for_each(|address| machines[0].add_address(address));
         let (client, channels, open) = with_two_channels(&cluster, address).await;
         let (_, [_, control], _) = with_two_channels(&cluster, staying).await;
-        sleep(LIST_TIMEOUT).await;
+        until_known(&cluster, &control).await;
+        wait::let_pass(
+            "the next poll, which finds the channels of these connections",
+            Duration::from_millis(1500),
+        )
+        .await;
         machines[0].unplug();
         cluster.kill(0).unwrap();
         machines[1].add_address(address);
@@ -139,12 +146,12 @@ fn a_held_tree_connect_ends_although_its_address_has_left() {
         let cluster = Cluster::start(ClusterOptions { release, ..options(machines) }).await.unwrap();
         let address = Machine::free_address();
         machines[0].add_address(address);
-        let client = Client { request_timeout: TIMEOUT, ..Client::new(cluster.credentials()) };
+        let client = Client { request_timeout: wait::LIMIT, ..Client::new(cluster.credentials()) };
         let session = client.connect(SocketAddr::new(address, SMB_PORT)).await.unwrap();
         cluster.pause_sidecar(0);
         let share = share_at(address, SHARE);
         let held = tokio::spawn(async move { session.tree_connect(&share).await });
-        sleep(Duration::from_millis(200)).await;
+        wait::let_pass("the way of the request to smbd", Duration::from_millis(200)).await;
         // These calls block, so the time limit begins after them.
         machines[0].remove_address(address);
         machines[1].add_address(address);

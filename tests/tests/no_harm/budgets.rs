@@ -10,14 +10,11 @@ use harness::{
     storage::Storage,
     workload::{reclaim, until_durable},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::{PROGRAM, samba};
 
 const MIB: u64 = 1024 * 1024;
-
-/// Far longer than anything here takes on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The metric that counts connected opens of the usual kind.
 pub(crate) const CONNECTED_OPENS: &str = "holdfast_opens{durability=\"durable-v2\",state=\"connected\"}";
@@ -50,11 +47,10 @@ fn printed(cluster: &Cluster, verb: &[&str]) -> String {
 }
 
 pub(crate) async fn wait_for_metric(cluster: &Cluster, node: usize, series: &str, value: f64) {
-    let deadline = Instant::now() + TIMEOUT;
-    while cluster.metric(node, series).await != value {
-        assert!(Instant::now() < deadline, "{series} of node {node} does not become {value}");
-        sleep(Duration::from_millis(100)).await;
-    }
+    wait::until!(
+        wait::is(cluster.metric(node, series).await, |it| *it == value),
+        "{series} {value} at node {node}"
+    );
 }
 
 fn data_dir(cluster: &Cluster, node: usize) -> std::path::PathBuf {
@@ -186,8 +182,7 @@ async fn fail_over_within_the_guide(cluster: &mut Cluster, client: &Client, kept
     cluster.kill(0).unwrap();
     let (_session, share) = cluster.connect(client, 1).await.unwrap();
     reclaim(&share, kept).await.unwrap();
-    // Until the stored state has the orphans.
-    sleep(Duration::from_secs(2)).await;
+    wait::let_pass("the interval in which the applied state is stored", Duration::from_secs(2)).await;
     let memory = on_serving_node.max(peak_memory(cluster, 1));
     let stored = bytes_on_disk(&data_dir(cluster, 1).join("applied"));
     eprintln!("{} MiB held, {} MiB of memory, {} MiB stored", held / MIB, memory / MIB, stored / MIB);
@@ -305,7 +300,7 @@ async fn a_cluster_with_full_disks_serves_and_fails_over() {
     // Each change logs 250 KB. Together they are more than the first file of the log and the reserve hold.
     for second in 0..400 {
         opens[0].set_last_write_time(1_000_000_000 + second).await.unwrap();
-        sleep(Duration::from_millis(20)).await;
+        wait::let_pass("the pace of the changes", Duration::from_millis(20)).await;
     }
     for node in 0..cluster.len() {
         assert!(cluster.sidecar_is_running(node), "a sidecar has ended: {}", cluster.sidecar_log(node));

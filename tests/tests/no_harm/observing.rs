@@ -8,7 +8,6 @@ use harness::{
     workload::reclaim,
 };
 use proto::pb::ops::v1::StatusResponse;
-use tokio::time::sleep;
 
 use super::budgets::wait_for_metric;
 use crate::{PROGRAM, samba};
@@ -48,7 +47,7 @@ async fn an_observed_smbd_serves_whatever_happens_to_the_sidecars_and_the_fences
 
     cluster.pause_sidecar(0);
     open(&share, "while it hangs").await;
-    sleep(LONGER_THAN_A_LEASE).await;
+    wait::let_pass("more than the service lease", LONGER_THAN_A_LEASE).await;
     first.write(0, b"more").await.unwrap();
     wait_for_metric(&cluster, 1, "holdfast_observed_kept_handles_total", 1.0).await;
     cluster.resume_sidecar(0);
@@ -98,7 +97,7 @@ async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens()
     cluster.wait_for_log(0, "observing: no handle").await.unwrap();
     let observed = open(&share, "observed").await;
     cluster.pause_sidecar(0);
-    sleep(LONGER_THAN_A_LEASE).await;
+    wait::let_pass("more than the service lease", LONGER_THAN_A_LEASE).await;
     before.write(0, b"more").await.unwrap();
 
     // The paused node may serve without a lease, so nothing is taken over from it.
@@ -117,7 +116,7 @@ async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens()
     for open in [&before, &observed] {
         open.write(0, b"last").await.unwrap();
     }
-    assert_eq!(cluster.opens(0).await.unwrap().len(), 1);
+    wait::until!(cluster.opens(0).await.unwrap().len() == 1, "only the protected open");
     let is_honest =
         |status: &StatusResponse| !status.is_protected && says(status, "2 of its durable handles");
     cluster.wait_until("a warning about the older opens", 1, is_honest).await.unwrap();

@@ -16,7 +16,7 @@ use harness::{
 };
 use node::cli::connect::Target;
 use proto::pb::ops::v1::{StatusRequest, StatusResponse};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::{PROGRAM, samba};
 
@@ -111,7 +111,7 @@ async fn another_smbd_of_a_protected_share_is_found_and_ends_nothing() {
     let (from, to) = (site.share_dir().display().to_string(), elsewhere.path().display().to_string());
     fs::write(&conf, fs::read_to_string(&conf).unwrap().replace(&from, &to)).unwrap();
     harmless.start().await.unwrap();
-    sleep(Duration::from_millis(2500)).await;
+    wait::let_pass("two searches for other smbds", Duration::from_millis(2500)).await;
     assert!(!names_it(&cluster.status(0).await.unwrap()), "it has other files");
     fs::write(&conf, fs::read_to_string(&conf).unwrap().replace(&to, &from)).unwrap();
     cluster.wait_until("a report after the edit of its smb.conf", 0, names_it).await.unwrap();

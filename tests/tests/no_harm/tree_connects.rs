@@ -17,10 +17,10 @@ use harness::{
     storage::{Storage, private_mounts},
     workload::reclaim,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::budgets::{bytes_on_disk, two_users};
-use crate::{PROGRAM, data_safety::scene::eventually, samba};
+use crate::{PROGRAM, samba};
 
 /// Shorter than the 15 s for which a tree connect is held at most.
 const AT_ONCE: Duration = Duration::from_secs(10);
@@ -96,7 +96,7 @@ async fn a_failing_hook_runs_seldom_and_keeps_no_other_node_from_the_share() {
     let connect = async |node| cluster.connect(&Client::new(cluster.credentials()), node).await;
     let at_broken_node = futures::future::join_all((0..CLIENTS).map(|_| connect(1)));
     let (refused, served) = tokio::join!(at_broken_node, async {
-        eventually("a third run of the hook", async || takeovers() >= 3).await;
+        wait::until!(takeovers() >= 3, "a third run of the hook");
         assert!(began.elapsed() >= Duration::from_secs(4), "the hook is retried without a pause");
         connect(0).await
     });
@@ -178,9 +178,7 @@ async fn an_smbd_that_is_being_registered_holds_its_clients() {
     let mut cluster = Cluster::start(options).await.unwrap();
     cluster.kill(0).unwrap();
     cluster.start_sidecar(0).unwrap();
-    while cluster.sidecar_log(0).matches("waiting for smbd").count() < 2 {
-        sleep(Duration::from_millis(20)).await;
-    }
+    wait::until!(cluster.sidecar_log(0).matches("waiting for smbd").count() >= 2, "the second sidecar");
     cluster.smbd_mut(0).start().await.unwrap();
     cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
 }
@@ -293,11 +291,13 @@ async fn a_new_share_is_protected_at_once_however_long_testparm_takes() {
     let sections: String = names.iter().map(String::as_str).chain(["last"]).map(section).collect();
     cluster.smbd(0).configure(&sections).unwrap();
     session.drop_connection().await;
-    eventually("smbd knows the shares", async || {
-        let session = client.connect(cluster.smb_address(0)).await.unwrap();
-        session.tree_connect(&cluster.smbd(0).share_called("last")).await.is_ok()
-    })
-    .await;
+    wait::until!(
+        {
+            let session = client.connect(cluster.smb_address(0)).await.unwrap();
+            session.tree_connect(&cluster.smbd(0).share_called("last")).await.is_ok()
+        },
+        "smbd knows the shares"
+    );
     let session = Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.unwrap();
     let mut fastest = Duration::MAX;
     for name in &names {

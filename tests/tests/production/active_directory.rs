@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, thread};
 
-use crate::booted::{MACHINES, Machine, follow, in_own_network, package, steps, until};
+use crate::booted::{MACHINES, Machine, follow, in_own_network, package, steps};
 
 /// The password of all users, as Samba's programs take it.
 const PASSWORD: &str = "PASSWD=Test-1234";
@@ -59,7 +59,7 @@ fn with_clusterd_a_changed_machine_password_survives_a_power_cut() {
         let pids = "systemctl show --property MainPID holdfast-clusterd smbd winbind";
         assert_eq!(files2.run(pids), files2.run(&format!("systemctl restart holdfast; sleep 3; {pids}")));
         files2.run("systemctl restart holdfast-clusterd");
-        until("Samba is back", || domain.standby_accepts_a_ticket().then_some(()));
+        wait::blocking_until!(domain.standby_accepts_a_ticket(), "Samba is back");
         files1.until_healthy();
         domain.handles_survive_a_power_cut();
     });
@@ -98,7 +98,7 @@ impl Domain {
         );
         machines.iter().for_each(|machine| fs::write(machine.path("/etc/samba/smb.conf"), &conf).unwrap());
         let ask = format!("{PASSWORD} samba-tool user list --URL ldap://dc.example.test --username alice");
-        until("the domain works", || dc.output(&ask).status.success().then_some(()));
+        wait::blocking_until!(dc.output(&ask).status.success(), "the domain works");
         Self { dc, machines }
     }
 
@@ -124,7 +124,7 @@ impl Domain {
         let printed = thread::scope(|scope| {
             let clients = scope.spawn(|| self.dc.run(&run));
             let are_ready = || self.dc.output(&format!("test -e {expected}.ready")).status.success();
-            until("the clients write", || (are_ready() || clients.is_finished()).then_some(()));
+            wait::blocking_until!(are_ready() || clients.is_finished(), "the clients write");
             assert!(!clients.is_finished(), "{}", clients.join().unwrap());
             fault(&mut self.machines);
             clients.join().unwrap()
@@ -174,7 +174,7 @@ impl Domain {
     fn repair(&self) {
         self.follow("Copy the machine password");
         self.machines[0].until_healthy();
-        until("the standby accepts a ticket", || self.standby_accepts_a_ticket().then_some(()));
+        wait::blocking_until!(self.standby_accepts_a_ticket(), "the standby accepts a ticket");
     }
 
     #[track_caller]

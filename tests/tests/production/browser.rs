@@ -3,7 +3,6 @@
 use std::{
     os::{fd::OwnedFd, unix::net},
     process::{Command, Stdio},
-    time::{Duration, Instant},
 };
 
 use harness::process::ProcessGroup;
@@ -12,11 +11,8 @@ use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     net::UnixStream,
-    time::{sleep, timeout},
+    time::timeout,
 };
-
-/// Means "it hangs".
-const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Chromium reads from descriptor 3 and writes to 4. Its sandbox does not work for root.
 const START: &str = r#"exec chromium --headless --no-sandbox --disable-gpu --disable-background-networking \
@@ -53,18 +49,16 @@ impl Browser {
 
     /// Waits until the visible text of an element has all these parts. Returns the text.
     pub(super) async fn shows(&mut self, selector: &str, parts: &[&str]) -> String {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let text = self.with(selector, "it?.checkVisibility() ? it.innerText : ''").await;
-            let text = text.as_str().unwrap();
-            if parts.iter().all(|part| text.contains(part)) {
-                return text.to_owned();
-            }
-            if Instant::now() > deadline {
-                panic!("{selector} lacks {parts:?}: {}", self.with("body", "it.innerText").await);
-            }
-            sleep(Duration::from_millis(200)).await;
-        }
+        wait::until!(
+            {
+                let text = self.with(selector, "it?.checkVisibility() ? it.innerText : ''").await;
+                wait::is(text.as_str().unwrap().to_owned(), |text| {
+                    parts.iter().all(|part| text.contains(part))
+                })
+            },
+            "{parts:?} in {selector} of {}",
+            self.with("body", "it.innerText").await
+        )
     }
 
     /// Replaces the text of an input field.
@@ -90,7 +84,7 @@ impl Browser {
         self.socket.write_all(format!("{request}\0").as_bytes()).await.unwrap();
         loop {
             let mut bytes = Vec::new();
-            timeout(TIMEOUT, self.socket.read_until(0, &mut bytes)).await.expect(method).unwrap();
+            timeout(wait::LIMIT, self.socket.read_until(0, &mut bytes)).await.expect(method).unwrap();
             assert_eq!(bytes.pop(), Some(0), "Chromium has ended");
             let mut message: Value = serde_json::from_slice(&bytes).unwrap();
             assert!(

@@ -6,8 +6,6 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::booted::until;
-
 #[test(Manual, Packages(&["perl"]))]
 fn the_check_script_finds_a_lost_write() {
     for (is_lost, expected) in [(false, "result: no error"), (true, "the file differs")] {
@@ -15,9 +13,10 @@ fn the_check_script_finds_a_lost_write() {
         let mut script =
             Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/clients/check-failover.sh"));
         let script = script.arg(dir.path()).arg("5").stdout(Stdio::piped()).spawn().unwrap();
-        let file = until("it writes", || {
-            fs::read_dir(&dir).unwrap().flatten().find(|file| file.metadata().unwrap().len() > 0)
-        });
+        let file = wait::blocking_until!(
+            fs::read_dir(&dir).unwrap().flatten().find(|file| file.metadata().unwrap().len() > 0),
+            "it writes"
+        );
         if is_lost {
             fs::File::options().write(true).open(file.path()).unwrap().write_all_at(&[0], 0).unwrap();
         }

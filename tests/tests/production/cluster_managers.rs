@@ -14,7 +14,7 @@ use harness::{
 use tokio::time::timeout;
 
 use crate::{
-    booted::{MACHINES, Machine, Step, connect, follow, in_own_network, package, steps, until},
+    booted::{MACHINES, Machine, Step, connect, follow, in_own_network, package, steps},
     samba,
 };
 
@@ -23,9 +23,6 @@ const ADDRESS: &str = "192.0.2.10";
 
 /// Longer than a cluster manager takes to move the service away from a node that is not ready.
 const REACTION_TIME: Duration = Duration::from_secs(30);
-
-/// Means "it hangs".
-const TIMEOUT: Duration = Duration::from_secs(180);
 
 const TYPO: &str = "echo 'tpyo = 1' >>/etc/holdfast/holdfast.toml";
 const CORRECTION: &str = "sed -i /tpyo/d /etc/holdfast/holdfast.toml";
@@ -73,11 +70,14 @@ impl Pair {
 
     /// The file server that has the address.
     fn active(&self) -> usize {
-        until("one server has the address", || match [0, 1].map(|server| self.has_address(server)) {
-            [true, false] => Some(0),
-            [false, true] => Some(1),
-            _ => None,
-        })
+        wait::blocking_until!(
+            match [0, 1].map(|server| self.has_address(server)) {
+                [true, false] => Some(0),
+                [false, true] => Some(1),
+                _ => None,
+            },
+            "one server has the address"
+        )
     }
 
     /// Follows steps of a guide, and answers their questions for passwords.
@@ -98,10 +98,13 @@ impl Pair {
 
     fn wait_for_protection(&self) {
         for server in self.servers() {
-            until("a failover would work", || {
-                let status = server.output(&format!("{} >&2 && holdfast status", self.is_eligible));
-                status.stdout.starts_with(b"Every durable handle is protected").then_some(())
-            });
+            wait::blocking_until!(
+                {
+                    let status = server.output(&format!("{} >&2 && holdfast status", self.is_eligible));
+                    status.stdout.starts_with(b"Every durable handle is protected")
+                },
+                "a failover would work"
+            );
         }
     }
 
@@ -109,7 +112,7 @@ impl Pair {
     async fn fail_over(&mut self, file: &File, fault: impl FnOnce(&mut Machine)) -> (usize, Tree) {
         let from = self.active();
         fault(&mut self.machines[from]);
-        timeout(TIMEOUT, file.session.ended()).await.expect("the idle client is told to reconnect");
+        timeout(wait::LIMIT, file.session.ended()).await.expect("the idle client is told to reconnect");
         let (_, share) = connect(&self.client, ADDRESS).await;
         assert!(self.has_address(1 - from), "the client is not at the other node");
         (from, share)
@@ -131,7 +134,7 @@ impl Pair {
     async fn plain_samba_loses_the_handle(&mut self, leave: &str, come_back: &str) {
         let (file, from) = (self.open("plain").await, self.active());
         self.machines[from].run(leave);
-        until("the address has moved", || self.has_address(1 - from).then_some(()));
+        wait::blocking_until!(self.has_address(1 - from), "the address has moved");
         let (_session, share) = connect(&self.client, ADDRESS).await;
         reclaim(&share, &file.open).await.unwrap_err();
         self.machines[from].run(come_back);
@@ -152,16 +155,16 @@ impl Pair {
         self.follow(rest_of_guide);
         let active = &self.machines[self.active()];
         active.run("systemctl stop holdfast");
-        thread::sleep(REACTION_TIME);
+        wait::blocking_let_pass("the reaction time of the cluster manager", REACTION_TIME);
         file.open.close().await.expect("in observe mode, smbd needs no sidecar");
         active.run("systemctl start holdfast");
-        until("it answers", || active.output("holdfast settings show").status.success().then_some(()));
+        wait::blocking_until!(active.output("holdfast settings show").status.success(), "it answers");
         self.follow(&steps("install.md", "Protect"));
 
         active.run(RESTART);
         self.wait_for_protection();
         active.run(TYPO);
-        thread::sleep(REACTION_TIME);
+        wait::blocking_let_pass("the reaction time of the cluster manager", REACTION_TIME);
         active.run(CORRECTION);
         file.session.echo().await.expect("neither a restart nor a typo that is not loaded moves the service");
     }
@@ -183,14 +186,14 @@ impl Pair {
         file.open.close().await.expect("the removal of the check disturbs nobody");
 
         self.machines[active].run(&format!("{TYPO} && {RESTART}"));
-        thread::sleep(REACTION_TIME);
+        wait::blocking_let_pass("the reaction time of the cluster manager", REACTION_TIME);
         assert_eq!(self.active(), active);
         assert!(self.client.connect(format!("{ADDRESS}:445").parse().unwrap()).await.is_err());
         self.machines[active].run(CORRECTION);
         self.machines[active].run("holdfast ready --wait 120");
         *file = self.open("after the control").await;
         self.follow(check);
-        thread::sleep(REACTION_TIME);
+        wait::blocking_let_pass("the reaction time of the cluster manager", REACTION_TIME);
         file.session.echo().await.expect("adding the check disturbs nobody");
     }
 }

@@ -6,7 +6,7 @@ use harness::{
     cluster::{Cluster, ClusterOptions},
     process::ProcessGroup,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::{PROGRAM, samba};
 
@@ -35,14 +35,12 @@ async fn a_thousand_uids_are_all_different_while_nodes_die() {
             uids.borrow_mut().extend(
                 printed.lines().filter_map(|it| Some((node, it.strip_prefix("New uid: ")?.to_owned()))),
             );
-            sleep(Duration::from_millis(20)).await;
+            wait::let_pass("the pace of the allocations", Duration::from_millis(20)).await;
         }
     };
     let deaths = async {
         for death in 1..=6 {
-            while uids.borrow().len() < 140 * death {
-                sleep(Duration::from_millis(10)).await;
-            }
+            wait::until!(uids.borrow().len() >= 140 * death, "more uids");
             let node = death % 3;
             winbindds[node].kill().unwrap();
             cluster.kill(node).unwrap();

@@ -9,7 +9,7 @@ use harness::{
 };
 use serde_json::{Value, json};
 
-use crate::{PROGRAM, booted::until, samba};
+use crate::{PROGRAM, samba};
 
 const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring/prometheus-alerts.yml");
 const DASHBOARD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring/grafana-dashboard.json");
@@ -114,9 +114,10 @@ async fn prometheus_is_silent_about_a_standby_and_reports_an_outage_and_its_fenc
     prometheus.arg(format!("--web.listen-address={address}")).current_dir(&dir);
     let _prometheus = ProcessGroup::spawn(prometheus).unwrap();
     let wait_for = |expression: &str, series: usize| {
-        until(&format!("{expression} has {series} series"), || {
-            query(address, expression).filter(|it| *it == series)
-        });
+        wait::blocking_until!(
+            query(address, expression).filter(|it| *it == series),
+            "{expression} has {series} series"
+        );
     };
 
     wait_for(r#"count_over_time(process_resident_memory_bytes{cluster!=""}[1m]) > 5"#, 3);

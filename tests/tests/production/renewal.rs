@@ -2,13 +2,12 @@
 
 use std::{
     path::Path,
-    thread,
     time::{Duration, SystemTime},
 };
 
 use node::cluster::net::{pki::Authority, tls::Tls};
 
-use crate::booted::{MACHINES, Machine, follow, in_own_network, package, steps, until};
+use crate::booted::{MACHINES, Machine, follow, in_own_network, package, steps};
 
 const LIFETIME: Duration = Duration::from_secs(45);
 
@@ -35,7 +34,7 @@ fn outlive_the_certificates() {
         files1.run(&format!("mv /etc/holdfast/pki/node-{id} ."));
         machine.run(&format!("mv node-{id}/* /etc/holdfast/tls && systemctl restart holdfast"));
     }
-    thread::sleep(LIFETIME);
+    wait::blocking_let_pass("the lifetime of the certificates", LIFETIME);
     // A sidecar does not start with an expired certificate.
     for machine in &machines {
         machine.run("systemctl restart holdfast");
@@ -48,12 +47,12 @@ fn outlive_the_certificates() {
         || machines.each_ref().map(|it| Tls::load(Path::new(&it.path("/etc/holdfast/tls"))).is_ok());
     files1.run("mv /etc/holdfast/pki/ca.key .");
     files1.until_status_warns(&["no reachable node has the key of the certificate authority"]);
-    until("all have expired", || (are_valid() == [false; 3]).then_some(()));
+    wait::blocking_until!(are_valid() == [false; 3], "all have expired");
     files1.until_status_warns(&["NOT EVERY DURABLE HANDLE IS PROTECTED", "has expired"]);
 
     // The connections have outlived the certificates. The CA refuses one that it has revoked.
     files1.run("mv /etc/holdfast/pki . && mv ca.key pki && holdfast pki revoke --dir pki node-3");
     machines[1].run("mv pki /etc/holdfast");
     files1.until_status_warns(&["node 2 (files2) does not sign: this certificate of node-3 is revoked"]);
-    until("the others are renewed", || (are_valid() == [true, true, false]).then_some(()));
+    wait::blocking_until!(are_valid() == [true, true, false], "the others are renewed");
 }

@@ -138,7 +138,7 @@ pub struct TimedOut {
 
 impl Display for TimedOut {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "waited {LIMIT:?} for {}", self.what)?;
+        write!(f, "still waiting after {LIMIT:?}: {}", self.what)?;
         if self.seen.is_empty() { Ok(()) } else { write!(f, "; last seen: {}", self.seen) }
     }
 }
@@ -181,6 +181,6 @@ mod tests {
         assert!(next_pause(Instant::now()).is_some());
         assert_eq!(next_pause(Instant::now() - LIMIT), None);
         let timed_out = TimedOut { what: "two".to_owned(), seen: is(1, |it| *it == 2).unwrap_err() };
-        assert_eq!(timed_out.to_string(), "waited 120s for two; last seen: 1");
+        assert_eq!(timed_out.to_string(), "still waiting after 120s: two; last seen: 1");
     }
 }

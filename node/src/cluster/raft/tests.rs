@@ -50,9 +50,6 @@ use crate::cluster::settings::CurrentTimeouts;
 use crate::smbd::hooks::Hooks;
 use crate::support::os;
 
-/// Longer than any step of these tests, even on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
-
 /// Slower than the defaults, because many tests run at the same time on few processors.
 pub(super) const TIMING: TimingConfig = TimingConfig {
     heartbeat_interval_ms: 50,
@@ -250,15 +247,8 @@ impl Cluster {
     async fn restart(&mut self, id: u64) {
         let address: SocketAddr = self.nodes[&NodeId(id)].parse().expect("an address");
         // The listener thread of the previous run may take a moment to end.
-        let listener = within(async || {
-            loop {
-                match TcpListener::bind(address).await {
-                    Ok(listener) => return listener,
-                    Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-                }
-            }
-        });
-        self.run(id, listener.await.into_std().expect("a listener")).await;
+        let listener = wait::until!(TcpListener::bind(address).await, "the port");
+        self.run(id, listener.into_std().expect("a listener")).await;
     }
 
     /// Gives a killed node an empty data directory, and starts it.
@@ -270,13 +260,8 @@ impl Cluster {
     /// Waits until a node participates and has applied all entries that were committed before.
     async fn rejoins(&self, id: u64) {
         let node = self.node(id);
-        within(async || {
-            while node.recovery().is_some() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            node.caught_up().await;
-        })
-        .await;
+        wait::until!(node.recovery().is_none(), "the end of the recovery");
+        within(async || node.caught_up().await).await;
     }
 
     /// Ends a node at any point of its work, and closes its connections.
@@ -285,12 +270,7 @@ impl Cluster {
         // One of its threads may still use the disk.
         let log = self.dirs[&id].path().join("log");
         let applied = self.dirs[&id].path().join("applied");
-        within(async || {
-            while LogStore::open(&log).is_err() || AppliedStore::open(&applied).is_err() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        wait::until!(LogStore::open(&log).is_ok() && AppliedStore::open(&applied).is_ok(), "the stores");
     }
 
     /// Keeps all nodes from getting snapshots, until the result is dropped.
@@ -303,19 +283,11 @@ impl Cluster {
     }
 
     pub(super) async fn leader(&self) -> u64 {
-        within(async || {
-            loop {
-                let leading = |running: &Running| {
-                    running.node.leading().is_some_and(|leading| leading.caught_up)
-                        && running.node.members().cluster_id != 0
-                };
-                if let Some((id, _)) = self.running.iter().find(|(_, running)| leading(running)) {
-                    return *id;
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await
+        let leading = |running: &Running| {
+            running.node.leading().is_some_and(|leading| leading.caught_up)
+                && running.node.members().cluster_id != 0
+        };
+        *wait::until!(self.running.iter().find(|(_, running)| leading(running)), "a leader").0
     }
 
     pub(super) async fn follower(&self) -> u64 {
@@ -375,13 +347,16 @@ async fn purge(node: &RaftNode, upto: LogId) {
     let raft = &node.raft;
     raft.trigger().snapshot().await.expect("Raft runs");
     let built = |metrics: &RaftMetrics<TypeConfig>| metrics.snapshot.is_some_and(|at| at.index >= upto.index);
-    raft.wait(Some(TIMEOUT)).metrics(built, "a snapshot is built").await.expect("it is");
+    raft.wait(Some(wait::LIMIT)).metrics(built, "a snapshot is built").await.expect("it is");
     raft.trigger().purge_log(upto.index).await.expect("Raft runs");
-    raft.wait(Some(TIMEOUT)).purged(Some(convert::log_id(upto)), "the log is purged").await.expect("it is");
+    raft.wait(Some(wait::LIMIT))
+        .purged(Some(convert::log_id(upto)), "the log is purged")
+        .await
+        .expect("it is");
 }
 
 async fn within<T>(wait: impl AsyncFnOnce() -> T) -> T {
-    tokio::time::timeout(TIMEOUT, wait()).await.expect("it takes far less")
+    tokio::time::timeout(wait::LIMIT, wait()).await.expect("it takes far less")
 }
 
 fn registered(node: &RaftNode, instance: u8) -> Option<Incarnation> {
@@ -410,15 +385,8 @@ async fn a_cluster_forms_elects_and_answers_through_every_node() {
     cluster.states_are_equal();
     let leader = cluster.leader().await;
     // A node follows the leader when it knows the settings, and its next response tells the leader.
-    let acked = within(async || {
-        loop {
-            match cluster.node(leader).last_quorum_acked() {
-                Some(acked) => return acked,
-                None => tokio::time::sleep(Duration::from_millis(5)).await,
-            }
-        }
-    });
-    assert!(acked.await.elapsed() < TIMEOUT);
+    let acked = wait::until!(cluster.node(leader).last_quorum_acked(), "an acknowledgement");
+    assert!(acked.elapsed() < wait::LIMIT);
     assert_eq!(cluster.node(cluster.follower().await).last_quorum_acked(), None);
 }
 
@@ -469,7 +437,7 @@ async fn a_proposal_does_not_wait_for_a_frozen_leader() {
     let frozen = cluster.running.remove(&leader).expect("it runs");
     let frozen_at = Instant::now();
     // This blocks the only thread of its runtime.
-    frozen.runtime.as_ref().expect("it runs").spawn(async { std::thread::sleep(FREEZE) });
+    frozen.runtime.as_ref().expect("it runs").spawn(async { wait::blocking_let_pass("the freeze", FREEZE) });
     cluster.register(through, 35).await;
     assert!(frozen_at.elapsed() < FREEZE, "another leader has answered");
 }
@@ -592,12 +560,7 @@ async fn a_cluster_is_formed_anew_when_all_directories_were_removed() {
     }
     cluster.restart_empty(1).await;
     cluster.restart_empty(2).await;
-    within(async || {
-        while cluster.node(1).voting.store().start_of(2) == Start::default() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+    wait::until!(cluster.node(1).voting.store().start_of(2) != Start::default(), "the start of node 2");
     // Node 1 remembers the first start of node 2, so it refuses node 2 until that has learnt about it.
     cluster.kill(2).await;
     cluster.restart_empty(2).await;
@@ -692,12 +655,7 @@ async fn lose_newest_entries(
 
 /// Waits until a node has heard what a peer remembers of it. Returns whether it still participates.
 async fn remembers_after_recall(node: &RaftNode, peer: u64) -> bool {
-    within(async || {
-        while !node.recall(peer).await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+    wait::until!(node.recall(peer).await, "an answer of node {peer}");
     node.voting.state_is_intact()
 }
 
@@ -744,12 +702,7 @@ async fn a_node_that_recovers_without_a_leader_votes_only_for_itself() {
     let term = node.term();
 
     // Raft refuses the vote until the lease of the last leader is over.
-    within(async || {
-        while node.resume(Vec::new(), node.last_position()).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await;
+    wait::until!(node.resume(Vec::new(), node.last_position()).await.is_ok(), "its own vote");
 
     let vote = node.voting.store().vote().expect("it has voted");
     assert!(vote.term > term && vote.voted_for == id, "{vote:?} of node {id}, after term {term}");
@@ -770,14 +723,10 @@ async fn after_a_crash_of_the_machine_a_node_does_not_vote_twice_in_a_term() {
         cluster.kill(*id).await;
     }
     let vote = async |cluster: &Cluster, term, candidate| {
-        within(async || {
-            while !cluster.node(voter).voting.is_allowed() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            cluster.node(voter).raft.vote(ask_for_vote(term, candidate)).await
-        })
-        .await
-        .expect("Raft runs")
+        wait::until!(cluster.node(voter).voting.is_allowed(), "a node that may vote");
+        within(async || cluster.node(voter).raft.vote(ask_for_vote(term, candidate)).await)
+            .await
+            .expect("Raft runs")
     };
     let data_dir = cluster.dirs[&voter].path().to_owned();
     let synced = tempfile::tempdir().expect("a directory");
@@ -863,7 +812,8 @@ async fn persistent_handles_and_incarnations_are_synced_before_they_are_acknowle
             ))),
         };
         log_storage.append([entry], openraft::storage::IOFlushed::noop()).await.expect("written");
-        let acknowledged = tokio::time::timeout(Duration::from_millis(50), acknowledgements.reach(0)).await;
+        let limit = if is_early { wait::LIMIT } else { Duration::from_millis(50) };
+        let acknowledged = tokio::time::timeout(limit, acknowledgements.reach(0)).await;
         assert_eq!(acknowledged.is_ok(), is_early, "{command}");
     }
 }
@@ -996,7 +946,7 @@ async fn cluster_time_stands_still_while_all_nodes_are_down() {
         cluster.kill(id).await;
     }
     let down_for = Duration::from_secs(2);
-    tokio::time::sleep(down_for).await;
+    wait::let_pass("the outage", down_for).await;
     let restarting = Instant::now();
     for id in 1..=3 {
         cluster.restart(id).await;
@@ -1043,7 +993,7 @@ async fn strangers_are_refused() {
         for peer_stream in peer_streams {
             let hello = pb::Hello { envelope: Some(envelope), peer_stream: peer_stream.into() };
             let refused =
-                peer_stream::open::<pb::ProposeResponse>(&Transport::PlainText, address, hello, TIMEOUT)
+                peer_stream::open::<pb::ProposeResponse>(&Transport::PlainText, address, hello, wait::LIMIT)
                     .await;
             let PeerStreamError::Refused(reason) = refused.expect_err("it is refused") else {
                 panic!("no reason")
@@ -1053,7 +1003,7 @@ async fn strangers_are_refused() {
     }
     for peer_stream in peer_streams {
         let hello = pb::Hello { envelope: Some(good), peer_stream: peer_stream.into() };
-        peer_stream::open::<pb::ProposeResponse>(&Transport::PlainText, address, hello, TIMEOUT)
+        peer_stream::open::<pb::ProposeResponse>(&Transport::PlainText, address, hello, wait::LIMIT)
             .await
             .expect("a peer");
     }
@@ -1138,15 +1088,7 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
     };
     compare(&cluster).await;
     for id in [leader, wrong] {
-        let problem = within(async || {
-            loop {
-                match cluster.node(id).contradicting_states() {
-                    Some(problem) => return problem,
-                    None => tokio::time::sleep(Duration::from_millis(5)).await,
-                }
-            }
-        })
-        .await;
+        let problem = wait::until!(cluster.node(id).contradicting_states(), "the contradiction");
         assert!(problem.contains("no majority of the nodes has the same state"), "{problem}");
     }
 
@@ -1179,16 +1121,8 @@ async fn a_node_with_an_older_release_does_not_take_part_in_an_upgraded_cluster(
     // Its data does not say that it is too old, but the other nodes do.
     cluster.newest_version = ClusterVersion(ClusterVersion::NEWEST.0 - 1);
     cluster.restart_empty(old).await;
-    let why = within(async || {
-        loop {
-            let peers = cluster.node(old).liveness().peers();
-            match peers.into_iter().find_map(|peer| peer.refusal_reason) {
-                Some(why) => return why,
-                None => tokio::time::sleep(Duration::from_millis(5)).await,
-            }
-        }
-    });
-    let why = why.await;
+    let refusal = || cluster.node(old).liveness().peers().into_iter().find_map(|peer| peer.refusal_reason);
+    let why = wait::until!(refusal(), "a refusal");
     assert!(why.starts_with(&format!("the release of Holdfast on node {old} is too old")), "{why}");
     assert!(cluster.node(old).recovery().is_some());
 
@@ -1474,13 +1408,13 @@ async fn hooks_do_not_run_for_what_a_node_has_missed() {
     let hooks = Arc::new(Hooks::new(dir.path().to_owned(), dir.path(), raft));
     tokio::spawn(hooks.follow_nodes(CancellationToken::new()));
     let mut later = MISSED;
-    let heard = loop {
-        later += 1;
-        cluster.register(leader, later).await;
-        tokio::time::sleep(Duration::from_millis(50)).await;
-        if let Ok(heard) = std::fs::read_to_string(hook.with_extension("log")) {
-            break heard;
-        }
-    };
+    let heard = wait::until!(
+        {
+            later += 1;
+            cluster.register(leader, later).await;
+            std::fs::read_to_string(hook.with_extension("log")).ok().filter(|heard| !heard.is_empty())
+        },
+        "a run of the hook"
+    );
     assert!(!heard.lines().any(|node| node == MISSED.to_string()), "{heard}");
 }

@@ -78,8 +78,7 @@ fn packet(address: IpAddr, own: HardwareAddress) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use std::process::Command;
-    use std::thread::{sleep, spawn};
-    use std::time::{Duration, Instant};
+    use std::thread::spawn;
 
     use nix::sched::{CloneFlags, unshare};
 
@@ -93,9 +92,6 @@ mod tests {
         for address in 192.0.2.10 2001:db8::10; do
             ip neighbour add $address lladdr 02:00:00:00:00:01 dev there nud stale
         done";
-
-    /// Means "nothing has arrived".
-    const TIMEOUT: Duration = Duration::from_secs(30);
 
     fn output(program: &str, arguments: &[&str]) -> String {
         let output = Command::new(program).args(arguments).output().expect("it is installed");
@@ -114,11 +110,7 @@ mod tests {
             let known = || output("ip", &["neighbour", "show", "to", address, "dev", "there"]);
             assert!(!known().contains(&own), "{}", known());
             announce(ip, &interface).expect("root may send it");
-            let deadline = Instant::now() + TIMEOUT;
-            while !known().contains(&own) {
-                assert!(Instant::now() < deadline, "{own} has {address}, and not {}", known());
-                sleep(Duration::from_millis(10));
-            }
+            wait::blocking_until!(known().contains(&own), "{own} in {}", known());
         }
     }
 

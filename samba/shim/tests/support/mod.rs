@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use frame::{BoundService, Database, FrameBuffer, Limits, PageWriter, Reply, Request};
 
@@ -76,15 +76,13 @@ impl Rig {
 
     /// Waits for the result of a call, and extends the lease meanwhile.
     pub(crate) fn answer_while_leased(&mut self, program: &mut Program, lease: Duration) -> String {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            self.sidecar.extend_lease(lease);
-            if let Some(answer) = program.answer_so_far() {
-                return answer;
-            }
-            assert!(Instant::now() < deadline, "the program does not answer");
-            std::thread::sleep(lease / 10);
-        }
+        wait::blocking_until!(
+            {
+                self.sidecar.extend_lease(lease);
+                program.answer_so_far()
+            },
+            "an answer"
+        )
     }
 
     /// The directory of the databases.
@@ -352,14 +350,7 @@ impl Program {
 
     /// Waits until it has ended, and returns the signal.
     pub(crate) fn ended_by(&mut self) -> Option<i32> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            if let Some(status) = self.child.try_wait().expect("our child") {
-                return status.signal();
-            }
-            assert!(Instant::now() < deadline, "the program is still running");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait::blocking_until!(self.child.try_wait().expect("our child"), "the end of the program").signal()
     }
 }
 
