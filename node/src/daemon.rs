@@ -144,9 +144,8 @@ enum Ended {
 /// node, a thousand `smbd` processes may start at once. Without the required privilege, the priority stays
 /// normal.
 fn raise_priority() {
-    /// At -20, the highest priority, a thread gets as much CPU time as 87 normal threads. Debug builds use
-    /// -10, because they would otherwise starve the tests that run beside them.
-    const NICENESS: i32 = if cfg!(debug_assertions) { -10 } else { -20 };
+    /// At -20, the highest priority, a thread gets as much CPU time as 87 normal threads.
+    const NICENESS: i32 = -20;
 
     // Threads that are started later inherit the niceness.
     if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
