@@ -228,8 +228,9 @@ async fn every_command_answers_its_question() {
     assert_says(&text(&missing.stderr), &["has no [samba.dfs]"]);
 
     let leader = node_id(cluster.leader().await.unwrap());
-    let next = if leader == 3 { "2" } else { "3" };
-    let asked = usize::from(leader == 1);
+    // Not to node 3, whose drain would begin another election.
+    let next = if leader == 2 { "1" } else { "2" };
+    let asked = if leader == 3 { 0 } else { 2 };
     let moved = operator.ask(&cluster, asked, "leader transfer", &[&[next], &json[..]].concat());
     let moved = &documents(&fields, "leader transfer", &moved)[0];
     assert_eq!((moved["before"].as_u64(), moved["leader"].to_string()), (Some(leader), next.to_owned()));
@@ -286,18 +287,12 @@ async fn every_command_answers_its_question() {
     // Without a Samba there is nothing to check.
     let unchecked = operator.run("samba check", &["--config", &config]);
     assert_says(&text(&unchecked.stderr), &["has no [samba]"]);
-    // The drained node may have led, and an election can begin even after a green status. On a busy machine,
-    // the disk may also be slow enough for a warning.
+    cluster.wait_for_protection(0).await.unwrap();
+    let doctor = operator.run("doctor", &[&["--config", &config], &json[..]].concat());
+    let doctor = &documents(&fields, "doctor", &doctor)[0];
+    // On a busy machine, the disk may be slow enough for a warning.
     let is_unexpected = |finding: &Value| finding["verdict"] != "ok" && finding["what"] != "cluster";
-    for attempt in 1.. {
-        cluster.wait_until("every handle protected", 0, |status| status.is_protected).await.unwrap();
-        let doctor = operator.run("doctor", &[&["--config", &config], &json[..]].concat());
-        let doctor = &documents(&fields, "doctor", &doctor)[0];
-        if !doctor["findings"].as_array().expect("a list").iter().any(is_unexpected) {
-            break;
-        }
-        assert!(attempt < 5, "{doctor:#}");
-    }
+    assert!(!doctor["findings"].as_array().expect("a list").iter().any(is_unexpected), "{doctor:#}");
 
     // A dead node, whose client turns to another one.
     let open = client.open(&servers[2], "plans/budget.ods").await.unwrap();

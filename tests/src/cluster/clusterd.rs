@@ -10,7 +10,7 @@ use std::{
 use proto::pb::ops::v1::StatusResponse;
 use samba::ctdb::Connection;
 
-use super::{Cluster, ClusterError, Node, RUN_AS, node_id, prepare};
+use super::{Cluster, ClusterError, Node, RUN_AS, Release, node_id, prepare};
 use crate::{machines::Machine, process::ProcessGroup};
 
 /// A `clusterd` that has not joined does not answer.
@@ -25,6 +25,8 @@ pub struct Clusterd {
     pub key: PathBuf,
     /// `None` before its first start, and after it was killed.
     pub process: Option<ProcessGroup>,
+    /// The release of its newest process.
+    pub release: Option<Release>,
 }
 
 impl Clusterd {
@@ -33,7 +35,7 @@ impl Clusterd {
         let written = fs::write(&key, [7; 32])
             .and_then(|()| fs::set_permissions(&key, fs::Permissions::from_mode(0o600)));
         written.map_err(prepare(&key))?;
-        Ok(Self { socket: run_dir.join("ctdbd.socket"), key, process: None })
+        Ok(Self { socket: run_dir.join("ctdbd.socket"), key, process: None, release: None })
     }
 
     /// Its section of the configuration.
@@ -83,6 +85,7 @@ impl Cluster {
         let mut command = Machine::command(machine.as_ref(), program);
         command.env(RUN_AS, run_as).args(["clusterd", "--config"]).arg(config);
         command.stderr(fs::File::options().create(true).append(true).open(&*log).map_err(prepare(log))?);
+        clusterd.release = Some(release.clone());
         let process = clusterd.process.insert(ProcessGroup::spawn(command)?);
         self.wires.iter().for_each(|wires| wires.note_process(node, process.pid()));
         Ok(())

@@ -52,9 +52,11 @@ async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
         timeout(wait::LIMIT, owner.session.ended()).await.unwrap();
         owner.reconnect(&cluster, (node + 1) % 3).await;
         open = owner.reclaim(&open).await;
+        assert_eq!(cluster.clusterd(node).release, Some(Release::Current), "it has served the new sidecar");
         cluster.kill_smbd(node).unwrap();
         cluster.kill_clusterd(node);
         cluster.start_node(node).await.unwrap();
+        assert_eq!(cluster.clusterd(node).release, Some(Release::Next));
         cluster.undrain(node).await.unwrap();
     }
 

@@ -77,7 +77,7 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     let mut cluster = Cluster::start(options(&[("user_bytes_max", 12_000)])).await.unwrap();
     let [greedy, other] = two_users(&cluster);
     let (_session, share) = cluster.connect(&greedy, 0).await.unwrap();
-    let mut opens = Vec::new();
+    let (mut opens, began) = (Vec::new(), Instant::now());
     for number in 0..12 {
         let path = number.to_string();
         let v1 = CreateRequest::durable_v2_with_batch(&path).durable_v1();
@@ -95,7 +95,8 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     assert_eq!(counted, others.len() as f64);
     cluster.wait_for_log(0, "granting an open without durability").await.unwrap();
     let logged = cluster.sidecar_log(0).matches("granting an open without durability").count();
-    assert!((1..others.len()).contains(&logged), "{logged} lines, although the log has a rate limit");
+    // One line in 10 s.
+    assert!(logged as u64 <= 1 + began.elapsed().as_secs() / 10, "{logged} lines in {:?}", began.elapsed());
     let status = printed(&cluster, &["status"]);
     assert!(status.contains("user-budget"), "{status}");
     let id = format!("{:x}", others[0].file_id().persistent);
@@ -274,8 +275,7 @@ async fn an_open_that_outgrows_the_budget_goes_on_and_is_never_reclaimed() {
 
 #[test(Samba, Mounts, Long)]
 async fn a_cluster_with_full_disks_serves_and_fails_over() {
-    // The smallest disk that has the whole reserve.
-    let (mut cluster, disks) = start_on_small_disks(options(&[]), 256).await;
+    let (mut cluster, disks) = start_on_small_disks(options(&[]), 192).await;
     let ([client, _], deep) = (two_users(&cluster), deep_directory(&cluster.site()));
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();
     let kept = share.create(CreateRequest::durable_v2_with_lease("kept")).await.unwrap();

@@ -22,8 +22,8 @@ use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use super::budgets::{CONNECTED_OPENS, deep_directory, wait_for_metric};
 use crate::{PROGRAM, samba};
 
-const SEEDS: Range<u64> = 0..2;
-const STEPS: usize = 150;
+const SEEDS: Range<u64> = 0..4;
+const STEPS: usize = 250;
 
 /// Two clients for each of two users. A third user only keeps a handle.
 const CLIENTS: usize = 4;

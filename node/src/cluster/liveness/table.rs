@@ -678,6 +678,8 @@ mod tests {
             let candidates: BTreeSet<_> = undisturbed.iter().map(|(_, id, _)| *id).collect();
             assert_eq!(candidates, [1, 2].into(), "{what}: {campaigns:?}");
             assert!(undisturbed[0].0 < 10_000, "{what}: {campaigns:?}");
+            let elections = campaigns.iter().filter(|(at, ..)| *at < 10_000).count();
+            assert!((5..=15).contains(&elections), "{what}: {elections} elections in 10 s");
         }
     }
 
