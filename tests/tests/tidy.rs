@@ -73,7 +73,10 @@ struct Forbidden {
     words: &'static [&'static str],
 }
 
-const FORBIDDEN: [Forbidden; 9] = [
+/// The paths and imports of `sleep` and `sleep_until`.
+const SLEEPS: &[&str] = &["::sleep", "{sleep", ", sleep,", ", sleep}", ", sleep_until"];
+
+const FORBIDDEN: [Forbidden; 14] = [
     // The replicated state is pure. These could give another result on another replica or at another time, or
     // are formats at rest.
     Forbidden {
@@ -110,6 +113,12 @@ const FORBIDDEN: [Forbidden; 9] = [
     Forbidden { below: "node/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
     Forbidden { below: "samba/shim/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
     Forbidden { below: "tests/src/bin", except: "nothing", words: &["#[test]", "tokio::test"] },
+    // A test waits with `wait::until!`, or names its time with `wait::let_pass`.
+    Forbidden { below: "tests/tests", except: "tests/tests/grpc", words: SLEEPS },
+    Forbidden { below: "node/tests", except: "nothing", words: SLEEPS },
+    Forbidden { below: "node/src/cluster/raft/tests", except: "nothing", words: SLEEPS },
+    Forbidden { below: "samba/tests", except: "nothing", words: SLEEPS },
+    Forbidden { below: "samba/shim/tests", except: "nothing", words: SLEEPS },
     // Nothing is left to be done later.
     Forbidden { below: "", except: "nothing", words: &["todo!(", "unimplemented!(", "dbg!("] },
 ];

@@ -12,9 +12,6 @@ use std::time::Duration;
 
 use frame::{BoundService, Database, FrameBuffer, Limits, PageWriter, Reply, Request};
 
-/// Time limit for every wait: longer than anything here takes on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(20);
-
 /// How often the programs check the fence.
 pub(crate) const FENCE_TICK: Duration = Duration::from_millis(20);
 
@@ -203,7 +200,7 @@ impl FakeSidecar {
 
     /// The next request of any process.
     pub(crate) fn next(&self) -> Asked {
-        self.asked.recv_timeout(TIMEOUT).expect("a request arrives")
+        self.asked.recv_timeout(wait::LIMIT).expect("a request arrives")
     }
 
     /// The next hello and its connection, without an answer.
@@ -334,7 +331,7 @@ impl Program {
 
     /// Waits for the result of a call.
     pub(crate) fn answer(&mut self) -> String {
-        self.output.recv_timeout(TIMEOUT).expect("the program answers")
+        self.output.recv_timeout(wait::LIMIT).expect("the program answers")
     }
 
     /// The result of a call, if it has arrived.
