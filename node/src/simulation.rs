@@ -52,7 +52,8 @@
 //! - Failed writes of the votes and of the stored state. The data directories are real files, and only the
 //!   log notices a full or failing disk.
 //! - A log file that has lost synced entries at its end. If the leader is lost too, nobody can notice that
-//!   (`docs/operating/limits.md`).
+//!   (`docs/operating/limits.md`), and random faults can take the leader at any time. A node that has lost
+//!   entries beside a living leader is tested in `cluster/raft/tests.rs`.
 //! - Samba, its shim and TLS. The chaos tests (`tests/src/chaos`) have them, without a seed that reproduces a
 //!   run.
 

@@ -76,7 +76,7 @@ struct Forbidden {
 /// The paths and imports of `sleep` and `sleep_until`.
 const SLEEPS: &[&str] = &["::sleep", "{sleep", ", sleep,", ", sleep}", ", sleep_until"];
 
-const FORBIDDEN: [Forbidden; 14] = [
+const FORBIDDEN: [Forbidden; 15] = [
     // The replicated state is pure. These could give another result on another replica or at another time, or
     // are formats at rest.
     Forbidden {
@@ -114,9 +114,10 @@ const FORBIDDEN: [Forbidden; 14] = [
     Forbidden { below: "samba/shim/tests", except: "nothing", words: &["tokio::test", "#[ignore"] },
     Forbidden { below: "tests/src/bin", except: "nothing", words: &["#[test]", "tokio::test"] },
     // A test waits with `wait::until!`, or names its time with `wait::let_pass`.
-    Forbidden { below: "tests/tests", except: "tests/tests/grpc", words: SLEEPS },
+    Forbidden { below: "tests/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "node/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "node/src/cluster/raft/tests", except: "nothing", words: SLEEPS },
+    Forbidden { below: "node/src/api/rpc/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "samba/tests", except: "nothing", words: SLEEPS },
     Forbidden { below: "samba/shim/tests", except: "nothing", words: SLEEPS },
     // Nothing is left to be done later.

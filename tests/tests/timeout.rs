@@ -8,7 +8,7 @@ use harness::{
     smb_client::{Client, CreateRequest, Opened, Session, Tree},
 };
 use node::cluster::config::TimingConfig;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::{PROGRAM, moved_addresses::on_machines, samba};
 
@@ -35,7 +35,11 @@ impl Holder {
     /// Waits until the leases from before a pause have ended. Whether the client still has its process, which
     /// grants durable opens, and no node was ever declared down.
     async fn is_undisturbed(&self, cluster: &mut Cluster) -> bool {
-        sleep(Duration::from_millis(TimingConfig::default().node_down_after_ms).saturating_sub(PAUSE)).await;
+        wait::let_pass(
+            "the rest of the timeout",
+            Duration::from_millis(TimingConfig::default().node_down_after_ms).saturating_sub(PAUSE),
+        )
+        .await;
         let Ok(other) = self.share.create(CreateRequest::durable_v2_with_lease("other")).await else {
             return false;
         };
@@ -69,7 +73,7 @@ async fn survives(options: ClusterOptions, pauses: &[(Paused, bool)]) -> bool {
             Paused::Node => cluster.pause(0),
             Paused::AllLinks => (0..cluster.len()).for_each(|node| cluster.cut_off(node)),
         }
-        sleep(PAUSE).await;
+        wait::let_pass("the pause", PAUSE).await;
         cluster.resume(0);
         (0..cluster.len()).for_each(|node| cluster.rejoin(node));
         if !holder.is_undisturbed(&mut cluster).await {
@@ -103,7 +107,7 @@ fn a_network_that_fails_for_two_seconds_fences_no_node() {
         for (leader, unplugged) in [(0, &machines[..1]), (1, &machines[..1]), (1, machines)] {
             cluster.lead(leader).await.unwrap();
             unplugged.iter().for_each(|machine| machine.unplug());
-            sleep(PAUSE).await;
+            wait::let_pass("the failure of the network", PAUSE).await;
             unplugged.iter().for_each(|machine| machine.plug_in());
             assert!(
                 holder.is_undisturbed(&mut cluster).await,

@@ -557,7 +557,7 @@ fn a_child_has_nothing_until_its_first_step_and_takes_none_after_the_lease() {
         rig.sidecar.stop();
         rig.sidecar.extend_lease(SHORT);
         program.signal(SIGKILL);
-        std::thread::sleep(SHORT);
+        wait::blocking_let_pass("the service lease", SHORT);
         assert_eq!(program.call("pid"), child, "it has no timer");
         program.begin(&step);
         wait_until_ended(&child);

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use harness::{cluster::Cluster, simulated_client::SimulatedClient, smb_server::SmbServer};
 use statedb::{Durability, Millis, OpenDescription};
-use tokio::time;
 
 use super::{KINDS, open_files, options, reclaim_all, start};
 
@@ -12,7 +11,7 @@ use super::{KINDS, open_files, options, reclaim_all, start};
 async fn lose_all_nodes(cluster: &mut Cluster, servers: &mut Vec<SmbServer>, outage: Duration) {
     cluster.kill_all().unwrap();
     servers.clear();
-    time::sleep(outage).await;
+    wait::let_pass("the outage", outage).await;
     cluster.start_all().await.unwrap();
     *servers = cluster.attach_servers().await.unwrap();
 }

@@ -1,7 +1,5 @@
 //! What monitoring sees of a cluster while one of its nodes dies, and then another one.
 
-use std::time::Duration;
-
 use harness::{
     cluster::{Cluster, ClusterOptions, node_id},
     net,
@@ -15,24 +13,12 @@ use tonic_health::pb::{
 };
 
 use crate::PROGRAM;
-
-/// Time limit for every wait: far longer than anything here takes on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::no_harm::budgets::wait_for_metric;
 
 /// Sends a GET to a node, as a program on the same machine does.
 async fn get(cluster: &Cluster, node: usize, path: &str) -> (u16, String) {
     let address = cluster.http_address(node);
     net::http(address, "GET", path, &address.to_string()).await.unwrap()
-}
-
-/// Waits until a node has ended and the cluster knows it.
-async fn until_metric(cluster: &Cluster, node: usize, series: &str, expected: f64) {
-    let reached = async {
-        while cluster.metric(node, series).await != expected {
-            time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    time::timeout(TIMEOUT, reached).await.unwrap_or_else(|_| panic!("{series} is never {expected}"));
 }
 
 async fn grpc_health(cluster: &Cluster, node: usize) -> ServingStatus {
@@ -44,7 +30,7 @@ async fn grpc_health(cluster: &Cluster, node: usize) -> ServingStatus {
 #[test]
 async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM)).await.unwrap();
-    let servers = time::timeout(TIMEOUT, cluster.attach_servers()).await.unwrap().unwrap();
+    let servers = time::timeout(wait::LIMIT, cluster.attach_servers()).await.unwrap().unwrap();
     let leader = cluster.leader().await.unwrap();
     // The leader survives at first, so that its metrics cover the whole test.
     let (dead, survivor) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -54,19 +40,15 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
         opens.push(client.open(&servers[dead], name).await.unwrap());
     }
 
-    until_metric(&cluster, leader, "holdfast_protected", 1.0).await;
+    wait_for_metric(&cluster, leader, "holdfast_protected", 1.0).await;
     assert_eq!(get(&cluster, leader, "/livez").await, (200, "ok\n".to_owned()));
     let ready = |verdict: &str| (200, format!("ok\n{verdict}\n"));
     let protected = ready("Every durable handle is protected: one more node may fail.");
     assert_eq!(get(&cluster, leader, "/readyz").await, protected);
     // This answer is not asked for but updated, twice in a second.
-    let is_serving = async {
-        while grpc_health(&cluster, leader).await != ServingStatus::Serving {
-            time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    time::timeout(TIMEOUT, is_serving).await.unwrap();
-    until_metric(&cluster, leader, r#"holdfast_opens{durability="durable-v2",state="connected"}"#, 3.0).await;
+    wait::until!(grpc_health(&cluster, leader).await == ServingStatus::Serving, "gRPC health");
+    wait_for_metric(&cluster, leader, r#"holdfast_opens{durability="durable-v2",state="connected"}"#, 3.0)
+        .await;
     for (method, host, refusal) in [("POST", "localhost", 405), ("GET", "holdfast.example", 421)] {
         let answer = net::http(cluster.http_address(leader), method, "/metrics", host).await.unwrap();
         assert_eq!(answer.0, refusal, "{method} {host}: {}", answer.1);
@@ -74,7 +56,7 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
 
     cluster.kill(dead).unwrap();
     let of_dead = format!(r#"holdfast_smb_service_up{{node="{}"}}"#, node_id(dead));
-    until_metric(&cluster, leader, &of_dead, 0.0).await;
+    wait_for_metric(&cluster, leader, &of_dead, 0.0).await;
     let without_spare = ready("NOT EVERY DURABLE HANDLE IS PROTECTED: no more node may fail.");
     assert_eq!(get(&cluster, leader, "/readyz").await, without_spare);
     for open in &opens[..2] {
@@ -121,15 +103,10 @@ async fn monitoring_shows_a_failover_and_the_loss_of_the_majority() {
     }
 
     cluster.kill(survivor).unwrap();
-    until_metric(&cluster, leader, "holdfast_has_quorum", 0.0).await;
+    wait_for_metric(&cluster, leader, "holdfast_has_quorum", 0.0).await;
     let unready =
         "no leader with a quorum is reachable\nNO DURABLE HANDLE IS PROTECTED: the cluster has no quorum.\n";
     assert_eq!(get(&cluster, leader, "/readyz").await, (503, unready.to_owned()));
     assert_eq!(get(&cluster, leader, "/livez").await.0, 200);
-    let not_serving = async {
-        while grpc_health(&cluster, leader).await == ServingStatus::Serving {
-            time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    time::timeout(TIMEOUT, not_serving).await.expect("gRPC clients learn of it");
+    wait::until!(grpc_health(&cluster, leader).await != ServingStatus::Serving, "the end of gRPC health");
 }

@@ -6,10 +6,9 @@ use harness::{
     preload::Preload,
     smb_client::{CreateDisposition, CreateOptions, CreateRequest, NtStatus},
 };
-use tokio::time::sleep;
 
 use crate::{
-    data_safety::scene::{Mode, NEW, OLD, Scene, eventually, reading, set_mode, sharing},
+    data_safety::scene::{Mode, NEW, OLD, Scene, reading, set_mode, sharing},
     samba,
 };
 
@@ -66,9 +65,9 @@ async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
                 assert!(scene.handles().contains(&path.to_owned()), "Bob's open of {path} is closed");
             }
             in_use.close().await.unwrap();
-            eventually("the deletion", async || !scene.path("in use").exists()).await;
+            wait::until!(!scene.path("in use").exists(), "the deletion");
         }
-        sleep(NO_DELETION_WITHIN).await;
+        wait::let_pass("the time for a wrong deletion", NO_DELETION_WITHIN).await;
         for path in paths {
             assert_eq!(fs::read(scene.path(&path)).ok().as_deref(), Some(NEW), "{mode:?}, {path}");
         }
@@ -89,16 +88,16 @@ async fn a_deletion_that_becomes_due_spares_a_writer_that_is_admitted_already() 
         }
 
         scene.cluster.smbd(0).kill_child(alice.tree.session().client_address()).await.unwrap();
-        sleep(NO_DELETION_WITHIN).await;
+        wait::let_pass("the time for a wrong deletion", NO_DELETION_WITHIN).await;
         opens[0].write(0, NEW).await.unwrap();
         for open in opens {
             open.close().await.unwrap();
         }
 
         if mode == Mode::Strict {
-            eventually("the deletion", async || !scene.path("unchanged").exists()).await;
+            wait::until!(!scene.path("unchanged").exists(), "the deletion");
         }
-        sleep(NO_DELETION_WITHIN).await;
+        wait::let_pass("the time for a wrong deletion", NO_DELETION_WITHIN).await;
         assert_eq!(fs::read(scene.path("saved")).ok().as_deref(), Some(NEW), "{mode:?}");
     }
 }

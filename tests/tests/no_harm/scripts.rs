@@ -15,7 +15,7 @@ use nix::{
 
 use crate::{
     PROGRAM,
-    data_safety::scene::{NEW, eventually, set_mode},
+    data_safety::scene::{NEW, set_mode},
     samba,
 };
 
@@ -153,6 +153,6 @@ async fn a_child_that_writes_for_its_parent_ends_with_the_lease() {
     cluster.pause_sidecar(0);
 
     let has_ended = async || stat_of(writer).is_empty() || stat_of(writer).contains(") Z ");
-    eventually("the end of the child", has_ended).await;
+    wait::until!(has_ended().await, "the end of the child");
     cluster.kill(0).unwrap();
 }

@@ -39,9 +39,6 @@ use crate::cluster::net::transport::Transport;
 use crate::cluster::raft::{LogLimits, RaftNode, RaftNodeConfig};
 use crate::cluster::service_lease::ServiceLease;
 
-/// Timeout for each step. Long enough for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// The node is elected at once, and is never declared down on a busy machine.
 const TIMING: TimingConfig = TimingConfig {
     heartbeat_interval_ms: 20,
@@ -114,12 +111,7 @@ impl Sidecar {
         let (raft, stop) = (Arc::clone(&self.raft), self.point.stop().clone());
         let restarted = AttachPoint::new(raft, Arc::new(ServiceLease::new()), NODE, true, stop);
         let stream = restarted.attach(Instance([1; 16]), None).expect("the place is free");
-        within(async {
-            while restarted.attached(incarnation).is_err() {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        })
-        .await;
+        wait::until!(restarted.attached(incarnation).is_ok(), "the attach");
         (restarted, stream)
     }
 
@@ -246,7 +238,7 @@ impl Watch {
 }
 
 async fn within<T>(wait: impl Future<Output = T>) -> T {
-    timeout(TIMEOUT, wait).await.expect("it takes far less")
+    timeout(wait::LIMIT, wait).await.expect("it takes far less")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -388,7 +380,7 @@ async fn a_server_that_is_lost_right_after_a_restart_is_not_declared_down_at_onc
     let (_restarted, stream) = sidecar.attach_again(server.incarnation).await;
     drop(stream);
     // Far longer than a verdict takes, and far shorter than a lease.
-    tokio::time::sleep(Duration::from_millis(20 * TIMING.heartbeat_interval_ms)).await;
+    wait::let_pass("the time of a verdict", Duration::from_millis(20 * TIMING.heartbeat_interval_ms)).await;
     assert!(sidecar.raft.read(|state| state.is_up(owner)));
 }
 
@@ -443,7 +435,7 @@ async fn a_listing_reads_opens_when_the_caller_needs_them() {
         server.grant(*id).await;
     }
 
-    let listings = Listings::new(Arc::clone(&sidecar.raft), TIMEOUT);
+    let listings = Listings::new(Arc::clone(&sidecar.raft), wait::LIMIT);
     let all = proto::pb::ops::v1::HandlesRequest::default;
     let mut messages = listings.begin(false, all()).expect("it is the only one");
     let mut listed = Vec::new();
@@ -475,7 +467,7 @@ async fn a_listing_reads_opens_when_the_caller_needs_them() {
     let read_within = Duration::from_millis(50);
     let listings = Listings::new(Arc::clone(&sidecar.raft), read_within);
     let mut messages = listings.begin(false, all()).expect("it is the only one");
-    tokio::time::sleep(10 * read_within).await;
+    wait::let_pass("the time limit of a reader", 10 * read_within).await;
     let mut last = None;
     while let Some(message) = within(messages.recv()).await {
         last = Some(message);
@@ -504,7 +496,7 @@ async fn opens_with_many_locks_are_listed_in_messages_that_clients_accept() {
     }
     sidecar.until(|state| state.opens_len() as u64 == OPENS).await;
 
-    let listings = Listings::new(Arc::clone(&sidecar.raft), TIMEOUT);
+    let listings = Listings::new(Arc::clone(&sidecar.raft), wait::LIMIT);
     let mut messages = listings.begin(false, Default::default()).expect("it is the only one");
     let mut listed = 0;
     while let Some(message) = within(messages.recv()).await {
