@@ -303,7 +303,7 @@ fn a_reply_cut_short_or_damaged_is_a_lost_connection() {
 fn a_reply_to_another_request_is_ignored() {
     let mut rig = Rig::start();
     let (mut program, _connection) = rig.bound_program(LONG);
-    program.begin(&store(TRACKED, "00000004", "aa"));
+    program.begin(&store_durable_open("00000004"));
     let asked = rig.sidecar.next();
     asked.connection.reply(asked.request_id - 1, Reply::Proceed);
     asked.connection.reply(asked.request_id + 1, Reply::Proceed);
@@ -742,6 +742,7 @@ fn a_process_asks_before_it_locks_the_record_of_an_open_that_another_one_has_mad
 
     // The opens of its parent are not its own.
     program.call("fork");
+    assert_eq!(program.call("reopen"), "ok");
     let child = rig.sidecar.welcome().connection;
     program.begin(&format!("lock {OPEN} 00000008"));
     let asked = rig.sidecar.next();

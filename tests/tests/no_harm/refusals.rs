@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use harness::{
     preload::Preload,
-    smb_client::{CreateDisposition, CreateOptions, CreateRequest, NtStatus},
+    smb_client::{CreateDisposition, CreateOptions, CreateRequest, Lease, LeaseState, NtStatus},
 };
 
 use crate::{
@@ -43,6 +43,11 @@ async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
 
         let carol = scene.client().await;
         for (path, disposition) in paths.iter().zip(OVERWRITING) {
+            if (mode, disposition) == (Mode::Plain, CreateDisposition::Overwrite) {
+                // Plain Samba does not wait for Bob, and this disposition needs a file.
+                assert!(!scene.path(path).exists());
+                carol.write(path, OLD).await;
+            }
             let saving = carol.tree.create(CreateRequest { disposition, ..CreateRequest::new(path) }).await;
             let open = saving.unwrap_or_else(|error| panic!("{mode:?}, {path}: {error}"));
             open.write(0, NEW).await.unwrap();
@@ -83,7 +88,8 @@ async fn a_deletion_that_becomes_due_spares_a_writer_that_is_admitted_already() 
         let mut opens = Vec::new();
         for path in ["saved", "unchanged"] {
             alice.write(path, OLD).await;
-            opens.push(carol.tree.create(CreateRequest::new(path)).await.unwrap());
+            let leased = CreateRequest::new(path).with_lease(Lease::request(LeaseState::READ_HANDLE));
+            opens.push(carol.tree.create(leased).await.unwrap());
             alice.durable(deleting(path)).await;
         }
 

@@ -64,14 +64,15 @@ int execl(const char *path, const char *first, ...) {
 "#;
 
 /// Appends one line about its own process to a file. Of its descriptors it counts those of event loops,
-/// because the shim has a loop of its own.
+/// because the shim has a loop of its own. The script for the many logons starts no further programs.
 const SCRIPT: &str = r#"#!/bin/sh
+name=${0##*/}
+if test $name = map; then echo "map $BEFORE_EXEC" >>${0%/*}/seen; exit; fi
 signals=$(grep SigBlk /proc/self/status)
 scheduling=$(cut -d' ' -f19,40,41 /proc/self/stat)
 events=events:$(ls -l /proc/self/fd | grep -c 'anon_inode:')
 environment=$(env | grep -e ^HOLDFAST_.*_DIR -e ^LD_PRELOAD | sort | tr '\n' ' ')
 library=library:$(grep -c libholdfast /proc/self/maps)
-name=${0##*/}
 echo "$name $BEFORE_EXEC $signals $scheduling $events $library $environment" >>${0%/*}/seen
 test $name != dfree || echo 1000 500
 "#;

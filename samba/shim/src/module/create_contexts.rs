@@ -71,7 +71,7 @@ unsafe extern "C" fn smb2_create_blob_parse(
             if !has_module && !fence::is_passive() {
                 DURABLE_REQUESTS.into_iter().for_each(|tag| remove(&mut *blobs, tag));
             }
-            super::create_file::begin_create(smbd::Conn::of_request().filter(|_| has_module));
+            super::create_file::begin_create(smbd::Conn::of_request().filter(|_| has_module), is_reclaim());
         }
     }
     status
