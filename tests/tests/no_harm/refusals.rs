@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use harness::{
     preload::Preload,
-    smb_client::{CreateDisposition, CreateOptions, CreateRequest, Lease, LeaseState, NtStatus},
+    smb_client::{AccessMask, CreateDisposition, CreateOptions, CreateRequest, Lease, LeaseState, NtStatus},
 };
 
 use crate::{
@@ -20,7 +20,7 @@ const NO_DELETION_WITHIN: Duration = Duration::from_millis(1500);
 
 fn deleting(path: &str) -> CreateRequest {
     let options = CreateOptions::NON_DIRECTORY_FILE | CreateOptions::DELETE_ON_CLOSE;
-    CreateRequest { options, ..sharing(path) }
+    CreateRequest { options, desired_access: AccessMask::READ_DATA | AccessMask::DELETE, ..sharing(path) }
 }
 
 /// Alice's node has died with her delete-on-close. Carol's save purges Bob's orphan, the last open.
@@ -33,6 +33,7 @@ async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
         for path in paths.iter().map(String::as_str).chain(["in use", "read-only"]) {
             alice.write(path, OLD).await;
         }
+        set_mode(&scene.path("read-only"), 0o444);
         let mut of_bob = Vec::new();
         for path in paths.iter().map(String::as_str).chain(["read-only", "in use"]) {
             of_bob.push(bob.durable(reading(path)).await);
@@ -55,7 +56,6 @@ async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
         }
         if mode == Mode::Strict {
             // A refusal leaves everything as it was, also the deletion.
-            set_mode(&scene.path("read-only"), 0o444);
             let bob = scene.again(&bob).await;
             let in_use = bob.reclaim(of_bob.last().unwrap()).await.unwrap();
             for (path, status) in
@@ -70,7 +70,10 @@ async fn an_overwrite_of_a_file_whose_deletion_waits_for_an_orphan_succeeds() {
                 assert!(scene.handles().contains(&path.to_owned()), "Bob's open of {path} is closed");
             }
             in_use.close().await.unwrap();
-            wait::until!(!scene.path("in use").exists(), "the deletion");
+            bob.reclaim(&of_bob[paths.len()]).await.unwrap().close().await.unwrap();
+            for path in ["in use", "read-only"] {
+                wait::until!(!scene.path(path).exists(), "the deletion");
+            }
         }
         wait::let_pass("the time for a wrong deletion", NO_DELETION_WITHIN).await;
         for path in paths {

@@ -2,15 +2,16 @@
 //!
 //! Samba also forks to run programs, such as a `username map script`. Such a child rearranges its descriptors
 //! and relies on having one thread. The fork does not tell what a child is for. So a child gets nothing until
-//! it takes the first step towards a user's file:
+//! it takes the first step towards serving or changing a user's file:
 //!
 //! | step | who takes it |
 //! |---|---|
-//! | it reopens the databases, which it needs to open any file | a client's process, helpers, a deleter |
+//! | it reopens the databases, which it needs for any CREATE | a client's process, helpers, a deleter |
 //! | it prepares to receive a descriptor | a child of `vfs_aio_fork`, which writes for its parent |
 //! | it changes a watched record, or asks the sidecar | a child whose earlier steps have bypassed the shim |
 //!
 //! The step returns only if the child has a service lease or needs none, however long ago it was forked.
+//! The helpers of `vfs_preopen` take no step. They only fill the page cache, and exit with their parent.
 
 use std::ffi::c_int;
 use std::sync::OnceLock;

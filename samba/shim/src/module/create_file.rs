@@ -1,8 +1,8 @@
 //! Follows an open from its CREATE to its close, and protects the open when it becomes durable.
 //!
 //! ```text
-//!   create_file       the gate, and pending deletions; Samba checks the user's access
-//!     openat          the last moment for a refusal; then Samba breaks leases, purges orphans and truncates
+//!   create_file       the last moment for a refusal: the gate, and pending deletions
+//!     openat          Samba has checked the access; next it breaks leases, purges orphans and truncates
 //!   durable_cookie    the open becomes durable: its file is synced, or the open is dirty
 //!   tdb_store         Samba stores the open as durable, and the cluster commits it with [`NewOpen`]
 //! ```
@@ -53,8 +53,8 @@ thread_local! {
     static DURABLE: Cell<Option<(u32, DurableFlag)>> = const { Cell::new(None) };
     /// Whether the current CREATE is a reclaim for which Samba has not touched the file yet.
     static IS_CLAIMING: Cell<bool> = const { Cell::new(false) };
-    /// While Samba opens a file for a client: whether [`openat`] has refused that.
-    static ADMISSION: Cell<Option<Result<(), Status>>> = const { Cell::new(None) };
+    /// Whether Samba is opening a file for a client, other than in a reclaim.
+    static IS_OPENING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Notes the id of the open that is about to be stored. The VFS module has no other source for the id.
@@ -149,7 +149,7 @@ pub(super) unsafe extern "C" fn create_file(
         return status;
     }
     // Samba calls this function again for the streams of a file.
-    let outer = ADMISSION.replace(of_client.map(|_| Ok(())));
+    let outer = IS_OPENING.replace(of_client.is_some());
     // SAFETY: passed through.
     let status = unsafe {
         vfs::smb_vfs_call_create_file(
@@ -174,9 +174,7 @@ pub(super) unsafe extern "C" fn create_file(
             contexts_out,
         )
     };
-    if let Some(Err(refusal)) = ADMISSION.replace(outer).filter(|_| status != SUCCESS) {
-        return refusal;
-    }
+    IS_OPENING.set(outer);
     // SAFETY: Samba sets `result` if the call succeeds.
     let opened = (status == SUCCESS && of_client.is_some()).then(|| unsafe { result.read() }).flatten();
     // SAFETY: Samba sets `action` if the call succeeds, unless the pointer is null.
@@ -188,9 +186,8 @@ pub(super) unsafe extern "C" fn create_file(
     status
 }
 
-/// Cancels the pending deletion of a file that a client opens for writing, or refuses the open. Samba has
-/// checked the user's access by now, and has changed nothing yet. It also opens a file for writing if it will
-/// only truncate the file.
+/// Cancels the pending deletion of a file that a client has opened for writing, or for truncation. That has
+/// to happen before Samba purges the file's orphans, which would make the deletion due.
 pub(super) unsafe extern "C" fn openat(
     handle: Handle,
     directory: Fsp,
@@ -198,16 +195,13 @@ pub(super) unsafe extern "C" fn openat(
     fsp: Fsp,
     how: &OpenHow,
 ) -> c_int {
-    if how.flags & libc::O_ACCMODE != libc::O_RDONLY
-        && ADMISSION.get().is_some()
-        && let Err(refusal) = deletion::check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true)
-    {
-        ADMISSION.set(Some(Err(refusal)));
-        set_errno(libc::EPERM);
-        return -1;
-    }
     // SAFETY: passed through.
-    unsafe { vfs::smb_vfs_call_openat(handle.next(), directory, name, fsp, how) }
+    let fd = unsafe { vfs::smb_vfs_call_openat(handle.next(), directory, name, fsp, how) };
+    if fd != -1 && how.flags & libc::O_ACCMODE != libc::O_RDONLY && IS_OPENING.get() {
+        // If the deletion has just become due, its deleter waits for this open.
+        let _ = deletion::check_open(fsp.conn(), fsp.base().unwrap_or(fsp).name(), true);
+    }
+    fd
 }
 
 /// Protects an open that becomes durable. If this call fails, Samba grants the open without durability.
@@ -228,7 +222,8 @@ pub(super) unsafe extern "C" fn durable_cookie(
         Ok(Some(mut share)) => {
             // Samba gives a persistent handle back even if it was dirty.
             // SAFETY: the open is being made.
-            share.is_relaxed &= !unsafe { DurableFlag::before(cookie as _).is_persistent() };
+            share.is_persistent = unsafe { DurableFlag::before(cookie as _).is_persistent() };
+            share.is_relaxed &= !share.is_persistent;
             let only_opens = ACTION.get() == Some((fsp, OPENED)) && !deletes_file;
             if share.is_relaxed && only_opens && fsp.has_write_caching() {
                 DEFERRABLE.set(Some(fsp.file_id()));

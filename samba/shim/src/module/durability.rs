@@ -147,6 +147,7 @@ fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
         let known = files.entry(file).or_default();
         known.opens.push(open);
         known.is_strict |= !share.is_relaxed;
+        known.is_persistent |= share.is_persistent;
         known.note_clock(stamp);
         if is_unsynced {
             known.note_change(Change::Data);
@@ -380,7 +381,9 @@ fn for_client(file: FileId, synced: Synced) -> Synced {
 
 /// Ends the process unless a change that is not synced may be acknowledged.
 fn end_unless_dirty(file: FileId) {
-    let counts_as_clean = files::with(file, |known| !known.announced.is_dirty && !known.opens.is_empty());
+    let counts_as_clean = files::with(file, |known| {
+        (known.is_persistent || !known.announced.is_dirty) && !known.opens.is_empty()
+    });
     if counts_as_clean == Some(true) && !files::closes_only_open(&file.key()) {
         fence::end_process();
     }

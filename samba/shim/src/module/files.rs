@@ -42,6 +42,8 @@ pub(super) struct File {
     pub(super) opens: Vec<Open>,
     /// Whether changes are synced before they are acknowledged.
     pub(super) is_strict: bool,
+    /// Whether it has had a persistent handle, which a dirty mark does not keep from being reclaimed.
+    pub(super) is_persistent: bool,
     pub(super) announced: Announced,
     /// Whether other processes may have changed the file while its open was deferred.
     pub(super) was_untracked: bool,

@@ -97,7 +97,7 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     if status == SUCCESS {
         let Some((mut share, fsp)) = share.zip(ended.fsp) else { fence::end_process() };
         let Some(known) = known else {
-            share.is_relaxed = false;
+            (share.is_relaxed, share.is_persistent) = (false, true);
             return durability::protect(fsp, id, share, false)
                 .map_or_else(|_| fence::end_process(), |_| status);
         };

@@ -21,8 +21,8 @@ use crate::abi::{Opaque, errno};
 pub(super) type Synced = Result<(), c_int>;
 
 /// The error of a sync that this module could not start in full, for example for lack of descriptors. The
-/// storage has reported no error, so the client gets none.
-pub(super) const NOT_STARTED: c_int = libc::ECANCELED;
+/// storage has reported no error, so the client gets none. No `errno` has this value.
+pub(super) const NOT_STARTED: c_int = -1;
 
 /// The state of an asynchronous operation of this module.
 #[derive(Clone, Copy, Default)]
@@ -134,7 +134,10 @@ impl Plan {
         match open(conn, directory, name) {
             Ok(fsp) => self.opened.push(fsp),
             Err(libc::ENOENT) => {}
-            Err(_) => self.error = Some(NOT_STARTED),
+            Err(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EACCES) => {
+                self.error.get_or_insert(NOT_STARTED);
+            }
+            Err(error) => self.error = Some(error),
         }
     }
 
@@ -326,6 +329,7 @@ fn open_as_user(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int>
     let errno_of = |status: Status| match status {
         status::OBJECT_NAME_NOT_FOUND | status::OBJECT_PATH_NOT_FOUND => libc::ENOENT,
         status::ACCESS_DENIED => libc::EACCES,
+        status::TOO_MANY_OPENED_FILES => libc::EMFILE,
         _ => libc::EIO,
     };
     let frame = Frame::new();

@@ -40,6 +40,8 @@ pub(super) const MODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Protected {
     /// Whether changes are acknowledged before they are synced (`holdfast:durability = relaxed`).
     pub(super) is_relaxed: bool,
+    /// Whether the open at hand is a persistent handle, which comes back even if it was dirty.
+    pub(super) is_persistent: bool,
     /// The device of its root, as in Samba's file ids. 0 if it is unknown.
     pub(super) root_device: u64,
     /// Whether the sidecar knows that this share grants durable handles. A share without durable handles
@@ -295,7 +297,7 @@ fn enter(conn: Conn, gate: &Cell<Gate>, directory: &CStr) -> Result<Protected, U
     // An unknown value counts as `strict`, which is safe. `holdfast status` reports such a value.
     let is_relaxed = conn.option(c"durability").to_bytes().eq_ignore_ascii_case(b"relaxed")
         && connection::ask(&Request::Relaxed { tree_id: conn.tree_id() }, Vec::new()) == Some(Reply::Proceed);
-    let share = Protected { is_relaxed, root_device, grants_durable_handles };
+    let share = Protected { is_relaxed, is_persistent: false, root_device, grants_durable_handles };
     gate.set(Gate::Entered(share));
     Ok(share)
 }
