@@ -147,6 +147,17 @@ impl Machine {
         self.set_port("up");
     }
 
+    /// Lets the switch drop its packets, or forward them again. Its link stays up, as when a switch
+    /// reconverges.
+    ///
+    /// # Panics
+    /// If it fails.
+    pub fn drop_packets(&self, drops: bool) {
+        // The states "disabled" and "forwarding" of a bridge's port.
+        let (port, state) = (format!("port{}", self.number), if drops { "0" } else { "3" });
+        run(Command::new("ip").args(["link", "set", &port, "type", "bridge_slave", "state", state]));
+    }
+
     fn set_port(&self, state: &str) {
         run(Command::new("ip").args(["link", "set", &format!("port{}", self.number), state]));
     }

@@ -104,7 +104,7 @@ async fn a_node_without_a_quorum_names_the_missing_nodes_and_waits_quietly() {
     const WATCHED: Duration = Duration::from_secs(5);
     /// Allowed elections in that time: a few, until the node has noticed that it is alone.
     const ELECTIONS_MAX: u64 = 5;
-    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM)).await.unwrap();
+    let mut cluster = Cluster::start(ClusterOptions::without_samba(PROGRAM).fast()).await.unwrap();
     let alone = cluster.leader().await.unwrap();
     let [first, second] = [1, 2].map(|next| (alone + next) % cluster.len());
     let names = |node: usize| format!("node {}", node_id(node));

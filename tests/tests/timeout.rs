@@ -104,16 +104,12 @@ fn a_network_that_fails_for_two_seconds_fences_no_node() {
     on_machines(3, async |machines: &[Arc<Machine>]| {
         let mut cluster = Cluster::start(options.on(machines)).await.unwrap();
         let holder = Holder::at(&cluster, 0).await;
-        for (leader, unplugged) in [(0, &machines[..1]), (1, &machines[..1]), (1, machines)] {
+        for (leader, cut_off) in [(0, &machines[..1]), (1, &machines[..1]), (1, machines)] {
             cluster.lead(leader).await.unwrap();
-            unplugged.iter().for_each(|machine| machine.unplug());
+            cut_off.iter().for_each(|machine| machine.drop_packets(true));
             wait::let_pass("the failure of the network", PAUSE).await;
-            unplugged.iter().for_each(|machine| machine.plug_in());
-            assert!(
-                holder.is_undisturbed(&mut cluster).await,
-                "{} unplugged, {leader} leads",
-                unplugged.len()
-            );
+            cut_off.iter().for_each(|machine| machine.drop_packets(false));
+            assert!(holder.is_undisturbed(&mut cluster).await, "{} cut off, {leader} leads", cut_off.len());
         }
     });
 }

@@ -207,25 +207,29 @@ impl WrittenTiming {
         }
     }
 
+    /// The written values, and for the rest those that follow from the timeout. The result may be invalid.
+    fn completed(self) -> TimingConfig {
+        let mut following = TimingConfig::following(self.or(TimingConfig::default()).node_down_after_ms);
+        // The service lease gets what the skew leaves, also if the skew is overridden.
+        following.self_fence_after_ms = (following.self_fence_after_ms + following.clock_skew_max_ms)
+            .saturating_sub(self.or(following).clock_skew_max_ms);
+        self.or(following)
+    }
+
     /// The values of a cluster that has `before` and gets this change. With the timeout, the values that are
     /// not written follow from it. Without it, they stay. The result may be invalid.
     pub(crate) fn change(self, before: TimingConfig) -> TimingConfig {
-        self.node_down_after_ms.map_or_else(|| self.or(before), |_| self.into())
+        self.node_down_after_ms.map_or_else(|| self.or(before), |_| self.completed())
     }
 }
 
-/// The values that are not written follow from the timeout. If they do not fit the overrides, they are those
-/// of [`Profile::Fast`] with the longest service lease that is safe. Release 0.1.0 had the values of that
-/// profile as its defaults, so each of its files stays valid. The result may be invalid.
+/// The values of a file: those that are not written follow from the timeout. The defaults of release 0.1.0
+/// were those of [`Profile::Fast`]. A file that is valid only with these keeps them. The result may be
+/// invalid.
 impl From<WrittenTiming> for TimingConfig {
     fn from(written: WrittenTiming) -> Self {
-        let timeout = written.or(Self::default()).node_down_after_ms;
-        let fast = Profile::Fast.timing();
-        let self_fence_after_ms =
-            timeout.saturating_sub(written.or(fast).clock_skew_max_ms).saturating_sub(1);
-        let following = written.or(Self::following(timeout));
-        let tight = written.or(Self { self_fence_after_ms, node_down_after_ms: timeout, ..fast });
-        [following, tight].into_iter().find(Self::is_valid).unwrap_or(following)
+        let (completed, former) = (written.completed(), written.or(Profile::Fast.timing()));
+        if !completed.is_valid() && former.is_valid() { former } else { completed }
     }
 }
 
@@ -271,18 +275,20 @@ impl LimitsConfig {
 }
 
 impl TimingConfig {
-    /// The values that follow from a timeout in milliseconds. They are valid for timeouts of 75 to 60,000.
+    /// The values that follow from a timeout in milliseconds. They are valid for timeouts of 600 to 60,000.
     #[must_use]
     pub fn following(timeout: u64) -> Self {
+        // Shorter values would fence healthy nodes, so a shorter timeout needs overrides.
+        let scale = timeout.max(600);
         // chrony slews a clock by up to a twelfth.
-        let clock_skew_max_ms = timeout / 12;
+        let clock_skew_max_ms = scale / 12;
         Self {
             // A longer timeout is for longer pauses. It need not delay elections or hide slow disks, so these
             // three have limits.
-            heartbeat_interval_ms: (timeout / 15).min(100),
-            leader_lease_ms: (timeout / 5).min(1000),
-            disk_sync_max_ms: (timeout / 6).min(1000),
-            self_fence_after_ms: timeout - clock_skew_max_ms - (timeout / 30).min(20),
+            heartbeat_interval_ms: (scale / 15).min(100),
+            leader_lease_ms: (scale / 5).min(1000),
+            disk_sync_max_ms: (scale / 6).min(1000),
+            self_fence_after_ms: scale - clock_skew_max_ms - 20,
             clock_skew_max_ms,
             node_down_after_ms: timeout,
         }
@@ -309,12 +315,7 @@ impl TimingConfig {
             clock_skew_max_ms: skew,
             node_down_after_ms: down,
         } = *self;
-        require(
-            heartbeat >= 5,
-            format!(
-                "heartbeat_interval_ms = {heartbeat}: must be at least 5; it follows from a node_down_after_ms of 75 or more"
-            ),
-        );
+        require(heartbeat >= 5, format!("heartbeat_interval_ms = {heartbeat}: must be at least 5"));
         require(
             heartbeat.saturating_mul(3) <= lease,
             format!(
@@ -413,8 +414,15 @@ mod tests {
             let written = WrittenTiming { node_down_after_ms: Some(timeout), ..<_>::default() };
             let timing = TimingConfig::from(written);
             assert_eq!(timing, TimingConfig::following(timeout));
-            assert_eq!(timing.is_valid(), (75..=60_000).contains(&timeout), "{timing:?}");
+            assert_eq!(timing.is_valid(), (581..=60_000).contains(&timeout), "{timing:?}");
         }
+    }
+
+    #[test]
+    fn an_override_never_shortens_the_margin_for_clocks() {
+        let of = |text: &str| TimingConfig::from(toml::from_str::<WrittenTiming>(text).unwrap());
+        assert!(!of("disk_sync_max_ms = 1000").is_valid());
+        assert_eq!(of("clock_skew_max_ms = 500").self_fence_after_ms, 2480);
     }
 
     #[test]

@@ -527,7 +527,7 @@ impl Shared {
             self.table().note_term(raft.term());
         }
         self.listen(now);
-        if self.table().return_if_needed() {
+        if self.table().return_if_needed(now) {
             self.aside_until.store(0, Ordering::Relaxed);
         }
         self.note_stalls(raft.stalls(), now);

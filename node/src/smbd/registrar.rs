@@ -553,10 +553,9 @@ impl Registrar {
             () = incarnation.ended().cancelled() => {
                 self.mark_ended(&incarnation);
                 incarnation.processes.kill_all();
-                // After an eviction, new opens on all nodes wait until this node is down.
+                // The exit of the killed processes proves their death, so the clients wait for no timeout.
                 let within = self.context.replica.timeouts().now().node_down_after();
-                if self.context.clusterd.as_ref().is_some_and(|clusterd| !clusterd.is_member())
-                    && self.context.replica.read(|state| state.is_up(owner))
+                if self.context.replica.read(|state| state.is_up(owner))
                     && *incarnation.is_known.borrow()
                     && tokio::time::timeout(within, incarnation.processes.all_ended()).await.is_ok()
                 {

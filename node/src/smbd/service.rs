@@ -41,8 +41,9 @@ use crate::support::{os, tasks};
 /// Pause after a connection could not be accepted.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Each tick wakes a real-time thread in every process of `smbd`, of which a node may have thousands.
-const FENCE_TICK_MIN: Duration = Duration::from_millis(100);
+/// How often the fence's timer follows the lease. A pause of `smbd` may be shorter by this much than the
+/// lease allows. Each tick wakes a real-time thread in every process, of which a node may have thousands.
+const FENCE_TICK_NS: u64 = 100_000_000;
 
 /// How long a shutdown waits for pending commits. Without a quorum they would never complete.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -408,13 +409,7 @@ async fn serve_requests(
 
 /// Opens the page that `smbd` shares with this sidecar, and publishes the service lease there.
 fn open_page(run_dir: &Path, context: &Context) -> Result<KeyFilter, SmbServiceError> {
-    let self_fence_after = context.replica.timeouts().now().self_fence_after();
-    let limits = frame::Limits {
-        // The fence ticks up to twenty times in each lease, so that a process survives if it is paused or its
-        // fence thread is starved for most of a lease. Near the end of a lease, the shim checks more often.
-        fence_tick_ns: u64::try_from(FENCE_TICK_MIN.max(self_fence_after / 20).as_nanos())
-            .unwrap_or(u64::MAX),
-    };
+    let limits = frame::Limits { fence_tick_ns: FENCE_TICK_NS };
     let page = PageWriter::open(&run_dir.join(frame::PAGE_FILE), limits)?;
     context.lease.show_in(page.lease());
     Ok(KeyFilter::new(page))

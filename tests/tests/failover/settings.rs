@@ -161,6 +161,7 @@ async fn restarted_sidecars_use_the_stored_timing_and_report_no_difference_from_
     write_timing(&cluster, node, "");
     cluster.stop_sidecar(node).await.unwrap();
     cluster.start_node(node).await.unwrap();
+    cluster.wait_until("a leader", node, |status| status.leader.is_some()).await.unwrap();
 
     let response = cluster.operator(node).await.unwrap().settings(SettingsRequest {}).await.unwrap();
     assert_eq!(value_of(response.get_ref(), "heartbeat_interval_ms"), 400);

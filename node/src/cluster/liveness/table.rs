@@ -155,6 +155,8 @@ pub(super) struct Table {
     left_behind_since: Option<LeaseInstant>,
     /// After this node has stepped down: until when it neither leads nor campaigns.
     aside_until: Option<LeaseInstant>,
+    /// Whether this node last stepped down on request, and not because it was unfit.
+    has_handed_over: bool,
     /// A requested transfer of the leadership: the successor, if one is named, and the time of the request.
     hands_over: Option<(Option<u64>, LeaseInstant)>,
     /// The successor that the leader of this node has named, and until when it is preferred.
@@ -184,6 +186,7 @@ impl Table {
             failed_at: None,
             left_behind_since: None,
             aside_until: None,
+            has_handed_over: false,
             hands_over: None,
             preferred: None,
         }
@@ -203,9 +206,10 @@ impl Table {
     }
 
     /// Lets this node campaign again after it has stepped down, if the voters have changed and no quorum is
-    /// possible without it. Returns true in that case.
-    pub(super) fn return_if_needed(&mut self) -> bool {
-        self.is_needed() && self.aside_until.take().is_some()
+    /// possible without it, or if its hand-over is complete. Returns true in that case.
+    pub(super) fn return_if_needed(&mut self, now: LeaseInstant) -> bool {
+        let has_successor = self.has_handed_over && self.leader(now).is_some();
+        (self.is_needed() || has_successor) && self.aside_until.take().is_some()
     }
 
     /// Whether the reachable peers are a quorum without this node.
@@ -478,6 +482,7 @@ impl Table {
             self.failed_at = Some(now);
         }
         self.hands_over = None;
+        self.has_handed_over = reason == StepAside::HandOver;
         self.unfit_since = None;
         self.aside_until = Some(now + ASIDE_FOR_LEASES * self.timeouts.leader_lease());
         Some(reason)
@@ -607,9 +612,9 @@ mod tests {
         table.hand_over(None, start);
         let now = start + HEARTBEAT;
         assert_eq!(table.should_step_aside(LONG, now), Some(StepAside::HandOver));
-        assert!(!table.return_if_needed());
+        assert!(!table.return_if_needed(now));
         table.voters = Voters::of([1]);
-        assert!(table.return_if_needed() && table.should_campaign(entry(7), now));
+        assert!(table.return_if_needed(now) && table.should_campaign(entry(7), now));
     }
 
     #[test]
@@ -693,6 +698,8 @@ mod tests {
         let aside_at = start + HEARTBEAT;
         assert_eq!(leader.should_step_aside(LONG, aside_at), Some(StepAside::HandOver));
         assert!(!leader.may_lead(5, aside_at) && leader.successor().is_none());
+        assert!(!leader.return_if_needed(aside_at), "no successor leads yet");
+        assert!(leader.follow(3, 6, aside_at) && leader.return_if_needed(aside_at));
 
         // When the leader lease is over, node 2 would usually campaign first, because it has the lower id.
         let (mut second, _) = table(2, 3);
