@@ -15,7 +15,8 @@
 //!
 //! - no open is lost that a client was told to have, nor a change of its lease or its locks. If most machines
 //!   have lost power, that holds for persistent opens, and for those that a quorum had synced;
-//! - no client reclaims a lease for what it has cached before another one has written, whatever was lost;
+//! - no client reclaims a lease for what it has cached before another one has written, nor an open with
+//!   unsynced writes, whatever was lost;
 //! - an open belongs to the SMB server that has granted it as long as the lease of that server lasts;
 //! - nodes that have applied the same entries have the same state, and its invariants hold.
 //!

@@ -1,5 +1,5 @@
-//! The leader's tasks: it declares nodes down, orphans their opens, expires opens and breaks, and requests
-//! state digests. It transfers its leadership if it is drained, or if another node has the load.
+//! The leader's tasks: it declares nodes down, orphans their opens, expires opens, and requests state
+//! digests. It transfers its leadership if it is drained, or if another node has the load.
 //!
 //! One log entry handles a bounded number of opens, because all requests wait while it is applied. Other
 //! requests are applied between these entries. If the leader dies, the next one continues: the state shows

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use statedb::{Command, LogId, Origin, Outcome, Owner, Rejection, Request, State};
+use statedb::{Command, FileChanging, LogId, Origin, Outcome, Owner, Rejection, Request, State};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
@@ -96,6 +96,14 @@ impl Proposer {
             () = self.ended.cancelled() => return Err(RequestError::Ended),
         };
         drop(outstanding);
+        // A power failure of all nodes must not undo these. It also loses the unsynced changes of a dirty
+        // open, and a file that a client has saved would be deleted.
+        if matches!(
+            request,
+            Request::FileChanging(FileChanging { is_dirty: true, .. }) | Request::KeepFile(_)
+        ) {
+            self.wait_for_disks(self.raft.synced_through(decided.0.index)).await?;
+        }
         self.wait_for_disks(self.raft.revocations_synced(decided.0, file)).await?;
         Ok(decided)
     }

@@ -41,7 +41,7 @@ pub(super) enum Opens {
     /// A file of its own, with a persistent handle.
     OwnPersistent,
     /// The common file, with a durable handle. Any write of another client may end it. So the only promise is
-    /// that a stale cache is not returned, which also holds when the cluster has lost entries.
+    /// that a stale or dirty open is not returned, even if the cluster has lost entries.
     CommonDurable,
 }
 
@@ -54,6 +54,8 @@ pub(super) struct Clients {
     next: u64,
     /// How many reclaims have succeeded.
     pub(super) reclaimed: u64,
+    /// How many caches have become stale.
+    pub(super) stale_caches: u64,
     /// Whether a write has made a cache stale in the last millisecond.
     pub(super) has_made_cache_stale: bool,
 }
@@ -93,6 +95,8 @@ struct Promised {
     granted_after: u64,
     /// Whether another client has written since then.
     is_stale: bool,
+    /// Whether it has made a write that is not synced.
+    is_dirty: bool,
 }
 
 /// A request without a response.
@@ -102,8 +106,8 @@ struct Asked {
     action: Action,
     /// What the client holds if the request succeeds.
     held: Held,
-    /// [`Promised::is_stale`] when it was made.
-    is_stale: bool,
+    /// Whether the open was stale or dirty when it was made.
+    must_be_lost: bool,
 }
 
 impl Held {
@@ -178,6 +182,7 @@ impl Client {
         match random.random_range(0..16) {
             0..3 => Action::Close,
             3..8 => Action::Disconnect,
+            8 if self.opens == Opens::CommonDurable => Action::DirtyWrite,
             _ if self.opens == Opens::CommonDurable => Action::Write,
             8..10 => Action::Write,
             // This is rare, because a break makes the following responses wait for the disks.
@@ -196,9 +201,22 @@ impl Client {
         }
     }
 
+    /// Whether this outcome may end its open.
+    fn may_end_with(&self, action: Action, outcome: &Outcome) -> bool {
+        use Rejection::{FileClosed, NotOwner, OpenConnected, OpenNotFound};
+        match (action, outcome) {
+            (Action::Close, Outcome::Closed) => true,
+            (Action::Disconnect, Outcome::Closed)
+            | (
+                Action::Reclaim | Action::Disconnect | Action::Close,
+                Outcome::Rejected(OpenNotFound(_) | OpenConnected { .. } | NotOwner { .. } | FileClosed(_)),
+            ) => self.opens == Opens::CommonDurable,
+            _ => false,
+        }
+    }
+
     /// Reads the response to its request. `next` is [`Clients::next`].
     fn answered(&mut self, asked: Asked, answer: &ClientResponse, next: u64) -> Result<(), Violation> {
-        let may_lose_open = self.opens == Opens::CommonDurable;
         let mut held = asked.held;
         match (asked.action, &answer.outcome, &answer.open) {
             // Another server has the share. It may be dead, and not declared down yet.
@@ -210,8 +228,8 @@ impl Client {
                 self.server = None;
                 return Ok(());
             }
-            (Action::Reclaim, Outcome::Updated, _) if asked.is_stale => {
-                return Err(format!("{self:?} has reclaimed a stale cache: {answer:?}"));
+            (Action::Reclaim, Outcome::Updated, _) if asked.must_be_lost => {
+                return Err(format!("{self:?} has reclaimed a stale or dirty open: {answer:?}"));
             }
             (Action::Reclaim, Outcome::Updated, Some(open))
                 if self.open.is_some_and(|promised| promised.is_kept_by(open)) =>
@@ -220,23 +238,33 @@ impl Client {
             }
             (Action::Open, Outcome::Granted, _)
             | (
-                Action::Lock(_) | Action::Unlock(_) | Action::ChangeLease | Action::Write,
+                Action::Lock(_)
+                | Action::Unlock(_)
+                | Action::ChangeLease
+                | Action::Write
+                | Action::DirtyWrite,
                 Outcome::Updated,
                 _,
             ) => {}
             (Action::Disconnect, Outcome::Disconnected { .. }, _) => self.server = None,
-            (action, outcome, _)
-                if may_lose_open || (action, outcome) == (Action::Close, &Outcome::Closed) =>
-            {
+            (action, outcome, _) if self.may_end_with(action, outcome) => {
                 (self.server, self.open) = (None, None);
                 return Ok(());
             }
             _ => return Err(format!("{self:?} has asked {asked:?}, and was answered: {answer:?}")),
         }
         let (granted_after, is_stale) = self.open.map_or((next, false), |it| (it.granted_after, it.is_stale));
-        let answered_by = answer.log_id;
-        self.open =
-            Some(Promised { held, unanswered: None, answered_by, is_synced: false, granted_after, is_stale });
+        let (answered_by, is_dirty) = (answer.log_id, asked.action == Action::DirtyWrite);
+        let is_dirty = is_dirty || self.open.is_some_and(|open| open.is_dirty);
+        self.open = Some(Promised {
+            held,
+            unanswered: None,
+            answered_by,
+            is_synced: false,
+            granted_after,
+            is_stale,
+            is_dirty,
+        });
         Ok(())
     }
 }
@@ -251,6 +279,7 @@ impl Clients {
             random: StdRng::seed_from_u64(seed),
             next: 0,
             reclaimed: 0,
+            stale_caches: 0,
             has_made_cache_stale: false,
         }
     }
@@ -279,8 +308,8 @@ impl Clients {
             let Some(asked) = client.asked.take() else { continue };
             client.answered(asked, &answer, self.next)?;
             self.reclaimed += u64::from(asked.action == Action::Reclaim && client.server.is_some());
-            if (client.opens, asked.action, &answer.outcome)
-                == (Opens::CommonDurable, Action::Write, &Outcome::Updated)
+            if client.opens == Opens::CommonDurable
+                && matches!(asked.action, Action::Write | Action::DirtyWrite)
             {
                 let by = client.number;
                 let is_other =
@@ -288,6 +317,7 @@ impl Clients {
                 let opens = self.clients.iter_mut().filter(is_other).filter_map(|other| other.open.as_mut());
                 for open in opens.filter(|open| !open.is_stale && open.granted_after < asked.number) {
                     (open.is_stale, self.has_made_cache_stale) = (true, true);
+                    self.stale_caches += 1;
                 }
             }
         }
@@ -303,6 +333,7 @@ impl Clients {
                 _ if is_over => continue,
                 (None, _) => Action::Open,
                 (Some(_), Some(_)) if !self.random.random_ratio(1, IDLE_MS) => continue,
+                (Some(open), Some(_)) if open.is_dirty => Action::Disconnect,
                 (Some(open), Some(_)) => client.choose(open.held, &mut self.random),
             };
             if client.server.is_none() && self.random.random_ratio(1, CONNECT_AGAIN_MS) {
@@ -315,8 +346,8 @@ impl Clients {
             if let Some(open) = client.open.as_mut().filter(|open| open.held != held) {
                 open.unanswered = Some(held);
             }
-            let is_stale = client.open.is_some_and(|open| open.is_stale);
-            client.asked = Some(Asked { number: self.next, action, held, is_stale });
+            let must_be_lost = client.open.is_some_and(|open| open.is_stale || open.is_dirty);
+            client.asked = Some(Asked { number: self.next, action, held, must_be_lost });
             let open = client.description(held);
             processes[&server.node.0].ask(ClientRequest { number: self.next, server, action, open });
         }

@@ -33,6 +33,8 @@ pub(super) enum Action {
     Unlock(ByteRangeLock),
     ChangeLease,
     Write,
+    /// A write that is acknowledged, and never synced.
+    DirtyWrite,
     Close,
     /// The client logs off, or its connection is lost and the server knows that.
     Disconnect,
@@ -176,7 +178,7 @@ impl Handler {
         let locks = |released, taken| Request::Update(LocksChange { open: id, released, taken }.into());
         let request = match *action {
             Action::Open | Action::Reclaim => return self.connect().await,
-            Action::Write => return self.write().await,
+            Action::Write | Action::DirtyWrite => return self.write().await,
             Action::Lock(lock) => locks(Vec::new(), vec![lock]),
             Action::Unlock(lock) => locks(vec![lock], Vec::new()),
             Action::ChangeLease => Request::Update(vec![open.clone()].into()),
@@ -221,7 +223,8 @@ impl Handler {
     async fn write(&self) -> Result<(), RequestError> {
         let OpenDescription { durable_file_id: id, file, .. } = self.request.open;
         let until_ns = LeaseInstant::now().as_ns().cast_signed();
-        let changing = FileChanging { file, opens: vec![id], until_ns, changes_data: true, is_dirty: false };
+        let is_dirty = self.request.action == Action::DirtyWrite;
+        let changing = FileChanging { file, opens: vec![id], until_ns, changes_data: true, is_dirty };
         let announced = self.propose(Request::FileChanging(changing)).await?;
         let index = announced.0.index;
         // From now on the data may be changed, so the other clients' caches count as stale.
@@ -238,6 +241,9 @@ impl Handler {
         let broken: Vec<_> = self.raft.read(|state| state.opens_of_file(file).filter_map(broken).collect());
         if !broken.is_empty() {
             self.propose(Request::Update(broken.into())).await?;
+        }
+        if is_dirty {
+            return Ok(());
         }
         let synced = FileSynced { file, opens: vec![id], until_ns, synced: FileStamp::default() };
         self.propose(Request::FileSynced(synced)).await.map(drop)

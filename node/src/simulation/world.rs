@@ -163,6 +163,8 @@ pub(super) struct Summary {
     pub(super) entries: u64,
     /// How often a client has reclaimed its open.
     pub(super) reclaimed: u64,
+    /// How many caches have become stale.
+    pub(super) stale: u64,
     /// How many faults there were.
     pub(super) faults: u64,
     /// The same for every run of a seed.
@@ -171,8 +173,9 @@ pub(super) struct Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { entries, reclaimed, faults, trace } = self;
-        write!(f, "{faults} faults, {entries} log entries, {reclaimed} reclaimed opens, trace {trace:016x}")
+        let Self { entries, reclaimed, stale, faults, trace } = self;
+        write!(f, "{faults} faults, {entries} log entries, {reclaimed} reclaimed opens, ")?;
+        write!(f, "{stale} stale caches, trace {trace:016x}")
     }
 }
 
@@ -307,7 +310,13 @@ impl World {
         self.network.repair();
         self.settle("after the last fault")?;
         let entries = self.nodes.values().filter_map(|node| node.seen).max().unwrap_or_default();
-        Ok(Summary { entries, reclaimed: self.clients.reclaimed, faults, trace: self.trace })
+        Ok(Summary {
+            entries,
+            reclaimed: self.clients.reclaimed,
+            stale: self.clients.stale_caches,
+            faults,
+            trace: self.trace,
+        })
     }
 
     /// Waits until all nodes serve with the same state, and all clients have what they want.

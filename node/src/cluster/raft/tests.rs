@@ -882,6 +882,16 @@ async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_
     let (_, outcome) = within(async || proposer.propose(write()).await).await.expect("it is answered");
     assert_eq!(outcome, Outcome::Updated);
     assert!(!has_unsynced_break());
+
+    // Two requests are always followed by a barrier, whoever makes them. The control is a clean write.
+    let dirty =
+        FileChanging { file: FILE, opens: Vec::new(), until_ns: 1, changes_data: true, is_dirty: true };
+    for (request, is_synced) in
+        [(write(), false), (Request::FileChanging(dirty), true), (Request::KeepFile(FILE), true)]
+    {
+        let (decided, _) = proposer.propose(request.clone()).await.expect("it is answered");
+        assert_eq!(*node.proposals.newest_barrier.lock().await > decided.index, is_synced, "{request}");
+    }
 }
 
 /// All records of the state except its metadata, which changes with every leader.

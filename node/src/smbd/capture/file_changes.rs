@@ -14,12 +14,7 @@ impl LocalOpens {
         if !self.key_filter.has_file(report.file) {
             return Ok(true);
         }
-        let (is_dirty, request) = (report.is_dirty, Request::FileChanging(report));
-        let (_, outcome) = match is_dirty {
-            // A power failure of all nodes loses the unsynced changes, so this entry must survive it.
-            true => self.proposer.propose_synced(request).await?,
-            false => self.proposer.propose(request).await?,
-        };
+        let (_, outcome) = self.proposer.propose(Request::FileChanging(report)).await?;
         Ok(outcome == Outcome::Updated)
     }
 

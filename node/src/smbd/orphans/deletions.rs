@@ -295,7 +295,7 @@ impl Deletions {
         match is_refused {
             None => Ok(true),
             Some(false) if may_write => {
-                let (_, outcome) = self.opens.proposer.propose_synced(Request::KeepFile(file)).await?;
+                let (_, outcome) = self.opens.proposer.propose(Request::KeepFile(file)).await?;
                 Ok(outcome == Outcome::Updated)
             }
             Some(is_refused) => Ok(!is_refused && !may_write),
