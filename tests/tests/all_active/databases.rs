@@ -35,7 +35,7 @@ async fn assert_password_is_changed(cluster: &Cluster, node: usize) {
     assert_refused(Client::new(old).connect(address).await, NtStatus::LOGON_FAILURE);
 }
 
-#[test(EverySamba, Long)]
+#[test(EverySamba, Gate)]
 async fn a_change_counts_on_all_nodes_when_its_command_returns() {
     let mut cluster = Cluster::start(options().with_time_for_sidecars()).await.unwrap();
     let lagging = (cluster.leader().await.unwrap() + 1) % 3;

@@ -38,7 +38,7 @@ async fn a_restart_of_the_sidecar_ends_no_client() {
 }
 
 /// The steps of `docs/operating/all-active.md`. The client is always at the node that is upgraded.
-#[test(Samba, Long)]
+#[test(Samba, Gate)]
 async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
     let mut cluster = Cluster::start(options().with_time_for_sidecars()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 0).await;
@@ -174,7 +174,7 @@ async fn a_missing_smb_conf_is_reported_until_it_is_back() {
     cluster.wait_for_protection(0).await.unwrap();
 }
 
-#[test(Samba, Long)]
+#[test(Samba, Gate)]
 async fn an_smbd_with_share_modes_of_its_own_is_refused_and_a_stopped_one_is_no_spare() {
     let mut cluster = Cluster::start(options()).await.unwrap();
     cluster.wait_for_protection(0).await.unwrap();

@@ -104,7 +104,7 @@ pub(crate) fn stat(path: &str) -> CreateRequest {
     CreateRequest { desired_access: AccessMask::READ_ATTRIBUTES, ..CreateRequest::new(path) }
 }
 
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Gate)]
 async fn clients_find_their_files_as_they_should_after_the_death_of_a_node() {
     let cluster = cluster().await;
     assert_ctdb_settings_are_judged(&cluster, "ok");
@@ -565,7 +565,7 @@ async fn an_older_copy_of_a_record_does_not_replace_the_write_time_that_a_client
 }
 
 /// The copy also has the entry of an open that has died with the node.
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Gate)]
 async fn an_older_copy_of_a_record_does_not_bring_back_a_cancelled_deletion() {
     let mut cluster = cluster().await;
     let mut owner = ConnectedClient::connect(&cluster, 0).await;

@@ -197,7 +197,7 @@ fn truncate(file: &Path) {
     fs::write(file, "").unwrap();
 }
 
-#[test(EverySamba, Long)]
+#[test(EverySamba, Gate)]
 async fn a_change_by_a_program_on_the_server_costs_the_handle() {
     let changes = [
         ("overwritten", overwrite as fn(&Path)),

@@ -106,7 +106,7 @@ async fn the_owner_may_die_while_it_follows() {
 
 /// While another node dies, the owner continues to grant opens, and these survive its own death. The nodes
 /// have certificates, as in production.
-#[test(Samba, Long)]
+#[test(Samba, Gate)]
 async fn the_owner_goes_on_when_the_leader_dies() {
     let samba = samba();
     let options = ClusterOptions::with_samba(PROGRAM, samba).with_tls();
@@ -130,7 +130,7 @@ async fn the_owner_goes_on_when_the_leader_dies() {
 
 /// A sidecar that is killed and restarted continues to protect its `smbd`. Clients do not notice it, and
 /// nothing is lost when the node dies later.
-#[test(Samba, Long)]
+#[test(Samba, Gate)]
 async fn a_restarted_sidecar_takes_up_its_smbd() {
     let mut cluster = cluster_whose_sidecars_may_restart().await;
     let client = Client::new(cluster.credentials());
@@ -184,7 +184,7 @@ async fn a_cache_that_has_gone_stale_while_the_sidecar_was_away_is_not_given_bac
 
 /// A node was paused so long that its opens were reclaimed elsewhere. When it continues, it must not serve
 /// its clients.
-#[test(Samba, Long)]
+#[test(Samba, Gate)]
 async fn a_paused_node_wakes_up_fenced() {
     let mut cluster = cluster().await;
     let client = Client::new(cluster.credentials());

@@ -149,7 +149,7 @@ async fn an_open_whose_break_was_lost_with_the_process_cannot_be_reclaimed() {
 }
 
 /// The same if the whole node dies.
-#[test(Samba, Long)]
+#[test(Samba, Gate)]
 async fn an_open_whose_break_was_lost_with_the_node_cannot_be_reclaimed() {
     let mut cached = Cached::start().await;
     cached.stop_process();

@@ -87,7 +87,7 @@ async fn an_observing_cluster_refuses_no_second_node_and_gives_no_handle_back() 
     reclaim(&share, &first).await.unwrap_err();
 }
 
-#[test(EverySamba, Long)]
+#[test(EverySamba, Gate)]
 async fn protection_ends_and_begins_under_a_client_and_covers_only_later_opens() {
     let (mut cluster, client) = cluster(false).await;
     let (_session, share) = cluster.connect(&client, 0).await.unwrap();

@@ -107,7 +107,7 @@ async fn run_scripts(options: ClusterOptions, dir: &Path) -> BTreeSet<String> {
     seen.lines().map(str::to_owned).collect()
 }
 
-#[test(EverySamba, Long)]
+#[test(EverySamba, Gate)]
 async fn a_script_of_smbd_has_the_same_process_as_without_holdfast() {
     let (witness, dir) = (Preload::compile(WITNESS).unwrap(), tempfile::tempdir().unwrap());
     set_mode(dir.path(), 0o755);
@@ -137,7 +137,7 @@ async fn a_script_of_smbd_has_the_same_process_as_without_holdfast() {
 }
 
 /// The child is stopped and the sidecar too, so only its own timer can end it.
-#[test(EverySamba, VfsModules, Long)]
+#[test(EverySamba, VfsModules, Gate)]
 async fn a_child_that_writes_for_its_parent_ends_with_the_lease() {
     let options = ClusterOptions::with_samba(PROGRAM, samba()).with_share_option("vfs objects", "aio_fork");
     let mut cluster = Cluster::start(options).await.unwrap();
