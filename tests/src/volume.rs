@@ -103,12 +103,14 @@ impl Volume {
         &self.mounted_at
     }
 
-    /// Puts all changes so far on stable storage.
+    /// Puts all changes so far on stable storage. The file system then syncs nothing by itself for 30 s.
     ///
     /// # Errors
     /// If the device fails.
     pub fn sync(&self) -> io::Result<()> {
-        run("sync", [OsStr::new("--file-system"), self.mounted_at.as_os_str()]).map(drop)
+        // Unlike a sync, this restarts the timer by which XFS writes its log. No mount option sets that timer.
+        let fsfreeze = |option| run("fsfreeze", [OsStr::new(option), self.mounted_at.as_os_str()]).map(drop);
+        fsfreeze("--freeze").and_then(|()| fsfreeze("--unfreeze"))
     }
 
     /// How often the device was told to flush its cache. On ext4 every sync does that, also of a clean file.

@@ -262,9 +262,9 @@ async fn wrong_outcomes(
         let client = scene.client_of(share).await;
         client.write(FILE, &vec![1; LEN]).await;
         make_directory(&client, "directory").await;
-        scene.cluster.volume(share).sync().unwrap();
         clients.push(client);
     }
+    cases.iter().for_each(|(_, _, share)| scene.cluster.volume(share).sync().unwrap());
     let changes = cases.iter().zip(&clients).map(async |((change, _, share), client)| {
         let dir = site.dir_of(share);
         (change.make(client, &dir).await, files_below(&dir))
