@@ -348,6 +348,12 @@ impl Opened {
         self.call(wire::set_allocation_size(session_id, tree_id, self.file_id(), len)).await.map(drop)
     }
 
+    /// Asks for the free space of the file's volume, and drops the result.
+    pub async fn query_free_space(&self) -> Result<(), SmbError> {
+        let (session_id, tree_id) = self.ids();
+        self.call(wire::query_free_space(session_id, tree_id, self.file_id())).await.map(drop)
+    }
+
     /// Replaces the file's attributes.
     pub async fn set_attributes(&self, attributes: FileAttributes) -> Result<(), SmbError> {
         let (session_id, tree_id) = self.ids();

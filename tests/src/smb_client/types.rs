@@ -53,6 +53,8 @@ pub enum Command {
     Ioctl = 0x000B,
     /// Check whether the server answers.
     Echo = 0x000D,
+    /// Ask for a property of an open file, or of its volume.
+    QueryInfo = 0x0010,
     /// Change a property of an open file.
     SetInfo = 0x0011,
     /// An oplock or lease break: the server's notification, or its acknowledgment.
@@ -75,6 +77,7 @@ impl fmt::Display for Command {
             Self::Lock => "LOCK",
             Self::Ioctl => "IOCTL",
             Self::Echo => "ECHO",
+            Self::QueryInfo => "QUERY_INFO",
             Self::SetInfo => "SET_INFO",
             Self::OplockBreak => "OPLOCK_BREAK",
         })

@@ -382,6 +382,13 @@ pub(super) fn flush(session_id: u64, tree_id: u32, file_id: FileId) -> Request {
     Request::new(Command::Flush, session_id, tree_id, Body::default().u16(24).u16(0).u32(0).file_id(file_id))
 }
 
+/// QUERY_INFO for FileFsSizeInformation (MS-SMB2 2.2.37; MS-FSCC 2.5.8).
+pub(super) fn query_free_space(session_id: u64, tree_id: u32, file_id: FileId) -> Request {
+    // InfoType, class and the length of the output. There is no input.
+    let body = Body::default().u16(41).u8(2).u8(3).u32(24).bytes(&[0; 16]).file_id(file_id).u8(0);
+    Request::new(Command::QueryInfo, session_id, tree_id, body)
+}
+
 /// READ (MS-SMB2 2.2.19).
 pub(super) fn read(session_id: u64, tree_id: u32, file_id: FileId, offset: u64, len: u32) -> Request {
     let body = Body::default()

@@ -19,13 +19,10 @@ use crate::{
     samba,
 };
 
-const LOGONS: usize = 300;
-
 /// Adds what a child has at its last moment as `smbd` to the environment of its program. An exec would remove
 /// the evidence: threads, timers and some descriptors.
 const WITNESS: &str = r#"
 #define _GNU_SOURCE
-#include <errno.h>
 #include <fcntl.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -44,9 +41,6 @@ static void testify(void) {
     snprintf(text, sizeof text, "threads=%d,timer=%d,high=%d", (int)tasks.st_nlink - 2, has_timer, high);
     setenv("BEFORE_EXEC", text, 1);
 }
-
-/* Makes Samba ask for the free space. */
-int fallocate64(int fd, int mode, off64_t offset, off64_t len) { errno = EOPNOTSUPP; return -1; }
 
 int execv(const char *path, char *const arguments[]) {
     testify();
@@ -78,7 +72,7 @@ test $name != dfree || echo 1000 500
 "#;
 
 /// What the scripts of one server have seen, without repetitions.
-async fn run_scripts(options: ClusterOptions, dir: &Path) -> BTreeSet<String> {
+async fn run_scripts(options: ClusterOptions, dir: &Path, logons: usize) -> BTreeSet<String> {
     let seen = dir.join("seen");
     fs::write(&seen, "").unwrap();
     set_mode(&seen, 0o666);
@@ -86,15 +80,15 @@ async fn run_scripts(options: ClusterOptions, dir: &Path) -> BTreeSet<String> {
     let log_before = cluster.sidecar_log(0).len();
 
     let log_on = async |_| Client::new(cluster.credentials()).connect(cluster.smb_address(0)).await.map(drop);
-    let logons: Vec<_> = stream::iter(0..LOGONS).map(log_on).buffer_unordered(4).collect().await;
-    let failed: Vec<_> = logons.into_iter().filter_map(Result::err).collect();
+    let results: Vec<_> = stream::iter(0..logons).map(log_on).buffer_unordered(4).collect().await;
+    let failed: Vec<_> = results.into_iter().filter_map(Result::err).collect();
     assert!(failed.is_empty(), "{failed:?}");
 
     // By now the process has a connection to the sidecar, and has synced a file.
     let (_session, share) = cluster.connect(&Client::new(cluster.credentials()), 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     open.write(0, NEW).await.unwrap();
-    open.set_allocation_size(200_000).await.unwrap();
+    open.query_free_space().await.unwrap();
     open.close().await.unwrap();
     share.disconnect().await.unwrap();
 
@@ -103,12 +97,22 @@ async fn run_scripts(options: ClusterOptions, dir: &Path) -> BTreeSet<String> {
         log.lines().filter(|line| line.contains("WARN") && line.contains("smbd")).collect();
     assert_eq!(warnings, [""; 0]);
     let seen = fs::read_to_string(seen).unwrap();
-    assert!(seen.lines().filter(|line| line.starts_with("map ")).count() >= LOGONS, "{seen}");
+    assert!(seen.lines().filter(|line| line.starts_with("map ")).count() >= logons, "{seen}");
     seen.lines().map(str::to_owned).collect()
 }
 
 #[test(EverySamba, Gate)]
 async fn a_script_of_smbd_has_the_same_process_as_without_holdfast() {
+    compare_scripts(8).await;
+}
+
+/// With a thread in each child, one logon in about forty failed.
+#[test(Samba, Long)]
+async fn hundreds_of_logons_with_a_script_succeed() {
+    compare_scripts(300).await;
+}
+
+async fn compare_scripts(logons: usize) {
     let (witness, dir) = (Preload::compile(WITNESS).unwrap(), tempfile::tempdir().unwrap());
     set_mode(dir.path(), 0o755);
     let command = |name: &str| {
@@ -121,13 +125,13 @@ async fn a_script_of_smbd_has_the_same_process_as_without_holdfast() {
         .with_share_option("root preexec", &command("root-preexec"))
         .with_share_option("preexec", &command("preexec"))
         .with_share_option("postexec", &command("postexec"))
-        .with_share_option("dfree command", &command("dfree"))
-        .with_share_option("strict allocate", "yes");
+        .with_share_option("dfree command", &command("dfree"));
     options.smbd.global_options.push(("username map script".to_owned(), command("map")));
     options.smbd.env.push(witness.variable());
 
-    let plain = run_scripts(ClusterOptions { nodes: 1, ..options.clone().unprotected() }, dir.path()).await;
-    let protected = run_scripts(options, dir.path()).await;
+    let plain =
+        run_scripts(ClusterOptions { nodes: 1, ..options.clone().unprotected() }, dir.path(), logons).await;
+    let protected = run_scripts(options, dir.path(), logons).await;
 
     let starts: Vec<_> =
         plain.iter().map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect();
