@@ -29,6 +29,7 @@ test:
 # All others.
 test-long:
 	$(NEXTEST) --profile long
+	$(NEXTEST) --profile long --ignore-default-filter --run-ignored only -E 'test(simulation::long_)'
 	@if [ "$$(id -u)" != 0 ]; then echo "Left out: the unit tests that need root, and the packages."; else \
 	$(NEXTEST) --run-ignored only -E 'test(::as_root_)' && $(MAKE) test-packages; fi
 

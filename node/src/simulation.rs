@@ -66,7 +66,6 @@ mod smb_server;
 mod world;
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 use std::{env, iter, panic, thread};
@@ -74,13 +73,11 @@ use std::{env, iter, panic, thread};
 use self::world::{GRAY_SEEDS, RESIZE_SEEDS, World};
 use crate::telemetry::{self, LogFormat};
 
-/// The seeds that `cargo test` runs. The first one runs twice, and one has faults of more than a minute.
-const SEEDS: Range<u64> = 48..51;
+/// The seeds that `cargo test` runs. An unoptimised seed takes about 15 s, so there are few.
+const SEEDS: [u64; 2] = [2, 8];
 
-/// Seeds that `cargo test` runs, too, because each of them has shown a bug. Seed 8 finds the planted bugs
-/// `entries-not-in-tail` and `purged-before-stored`. If a change of the code lets it do something else,
-/// `make planted-bugs` fails, and another one has to be found.
-const REGRESSIONS: [u64; 4] = [2, 8, 152, 2_001_839];
+/// The seeds that `make test-long` adds, besides the gray ones. One has faults of more than a minute.
+const LONG_SEEDS: [u64; 4] = [49, 50, 152, 2_001_839];
 
 /// How long a simulated cluster has faults, in seconds of its own time.
 const FAULTS_FOR_S: u64 = 10;
@@ -104,8 +101,7 @@ fn first_panic() -> Option<String> {
 /// The seeds to run.
 fn seeds() -> Vec<u64> {
     let Ok(named) = env::var(SEEDS_VARIABLE) else {
-        // The other test runs the first one.
-        return REGRESSIONS.into_iter().chain(SEEDS.skip(1)).collect();
+        return SEEDS.to_vec();
     };
     let parse = |seed: &str| -> u64 {
         seed.parse().unwrap_or_else(|_| panic!("{SEEDS_VARIABLE}: {named:?} is no seed"))
@@ -138,12 +134,19 @@ fn no_promise_is_broken_by_faults_and_every_cluster_recovers() {
 
 #[test]
 fn a_cluster_goes_on_under_a_gray_fault_and_a_node_may_fail_whenever_status_says_so() {
-    assert_all_pass(GRAY_SEEDS.collect());
+    // The control, and a leader that commits nothing.
+    assert_all_pass(GRAY_SEEDS.take(2).collect());
 }
 
 #[test]
 fn a_cluster_grows_and_shrinks_during_faults() {
     assert_all_pass(RESIZE_SEEDS.collect());
+}
+
+#[test]
+#[ignore = "long: `make test-long` runs it"]
+fn long_run_with_each_kind_of_fault() {
+    assert_all_pass(LONG_SEEDS.into_iter().chain(GRAY_SEEDS.skip(2)).collect());
 }
 
 fn assert_all_pass(seeds: Vec<u64>) {
@@ -168,7 +171,7 @@ fn assert_all_pass(seeds: Vec<u64>) {
 
 #[test]
 fn a_seed_does_the_same_in_each_run() {
-    let [first, second] = [(); 2].map(|()| run(SEEDS.start).expect("it breaks no promise"));
+    let [first, second] = [(); 2].map(|()| run(48).expect("it breaks no promise"));
     assert_eq!(first, second);
 }
 

@@ -20,11 +20,11 @@ use crate::simulation::clients::Violation;
 use crate::simulation::network::Link;
 use crate::verdict::{Evidence, Verdict};
 
-/// The seeds that `cargo test` runs: each kind of fault alone. Greater seeds have further faults, at random.
+/// The first gray seeds: each kind of fault alone. Greater seeds have further faults, at random.
 pub(in crate::simulation) const GRAY_SEEDS: Range<u64> = 1_000_000..1_000_000 + GRAY.len() as u64;
 
-/// How long `holdfast status` may be green after a gray fault: the pause between two canaries,
-/// Besides the timeout: the rest of `stalled_after`, and some time for messages and for slow clocks.
+/// How long `holdfast status` may be green after a gray fault, besides the timeout: the pause between two
+/// canaries, the rest of `stalled_after`, and some time for messages and for slow clocks.
 const NOTICED_WITHIN_MS: u64 = 2400;
 
 /// For how long the verdicts are watched, and how often.
