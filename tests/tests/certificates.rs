@@ -146,7 +146,7 @@ async fn callers_without_a_valid_certificate_are_refused(cluster: &mut Cluster) 
 }
 
 async fn change(channel: Channel) -> Result<(), Status> {
-    let settings = vec![Setting { name: "break_timeout_ms".to_owned(), value: 30_000 }];
+    let settings = vec![Setting { name: "locks_max".to_owned(), value: 3000 }];
     OpsClient::new(channel).change_settings(ChangeSettingsRequest { settings }).await.map(drop)
 }
 
@@ -155,7 +155,7 @@ async fn each_role_has_its_rights(cluster: &Cluster) {
         ["operator-x", "viewer-x", "smb-server-x"].map(|name| certificate(cluster, name));
     change(connect(cluster, &operator).await).await.unwrap();
     let expected = "audit: changing call who=operator-x from 127.0.0.1 \
-                    what=\"/holdfast.ops.v1.Ops/ChangeSettings\" result=\"break_timeout_ms=30000\"";
+                    what=\"/holdfast.ops.v1.Ops/ChangeSettings\" result=\"locks_max=3000\"";
     wait::until!(cluster.sidecar_log(0).contains(expected), "{expected}");
 
     let viewer_channel = connect(cluster, &viewer).await;

@@ -883,7 +883,7 @@ async fn after_a_break_no_request_for_its_file_is_answered_until_a_majority_has_
     assert_eq!(outcome, Outcome::Updated);
     assert!(!has_unsynced_break());
 
-    // Two requests are always followed by a barrier, whoever makes them. The control is a clean write.
+    // A barrier follows these two requests of any SMB server. The control is a clean write.
     let dirty =
         FileChanging { file: FILE, opens: Vec::new(), until_ns: 1, changes_data: true, is_dirty: true };
     for (request, is_synced) in

@@ -136,6 +136,7 @@ fn commands() -> Named<Command> {
     };
     vec![
         ("register-node", register(Arbiter::SmbServer)),
+        ("register-node-smb-cluster", register(Arbiter::SmbCluster)),
         ("node-down", node_down(None)),
         ("node-down-silent", node_down(Some(silence))),
         ("observe-placed", observe(ObservationKind::Placed { orphans: 3 })),
