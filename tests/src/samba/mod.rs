@@ -469,7 +469,12 @@ impl Smbd {
             "its first connection"
         )
         .map_err(|wait| self.not_serving(&format!("does not listen: {wait}")))?;
-        Ok(())
+
+        // Until its notifyd has registered this name, Samba refuses tree connects with NO_MEMORY.
+        let names = self.lock_dir().join("names.tdb");
+        let has_notifyd = |names: Vec<u8>| memchr::memmem::find(&names, b"notify-daemon").is_some();
+        wait::try_until!(fs::read(&names).is_ok_and(has_notifyd) || !self.is_running(), "its notifyd")
+            .map_err(|wait| self.not_serving(&wait.to_string()))
     }
 
     /// Whether the parent `smbd` is running.
