@@ -424,7 +424,8 @@ async fn a_client_has_its_opens_back_from_records_of_different_ages() {
 }
 
 /// A cluster, CTDB's leader, and another node, which may hang. A leader that hangs would keep the cluster
-/// lock, and CTDB could not recover.
+/// lock, and CTDB could not recover. With short keepalives, a busy machine makes a healthy ctdbd count as
+/// hung, so these tests run alone.
 async fn cluster_with_a_node_that_may_hang(
     tools: SambaTools,
     ctdb_tunables: Vec<(&'static str, u32)>,
@@ -438,7 +439,7 @@ async fn cluster_with_a_node_that_may_hang(
 
 /// A node hangs, and the others continue without it. Later its ctdbd continues with old records, which CTDB
 /// might take for the newest ones.
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Long, Alone)]
 async fn a_node_that_has_hung_brings_no_record_back() {
     let tools = samba();
     let tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 3)];
@@ -493,7 +494,7 @@ async fn ctdb_does_not_wait_for_a_node_that_has_died_without_a_word() {
 
 /// The other nodes recover without a ctdbd that hangs. Its `smbd` would not notice that, and would continue
 /// with old records, so it has to be fenced before.
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Long, Alone)]
 async fn a_ctdbd_that_hangs_alone_takes_its_smbd_along() {
     let tools = samba();
     let tunables = vec![("KeepaliveInterval", 1), ("KeepaliveLimit", 6)];
