@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::output::{Rows, print, printable};
 use super::query::Query;
+use crate::cluster::config::TimingConfig;
 use crate::config::Config as NodeConfig;
 use crate::support::error_chain::chain;
 
@@ -48,11 +49,12 @@ fn check(file: &Path) -> anyhow::Result<()> {
         None => "only votes, or serves an SMB server over gRPC".to_owned(),
     };
     print(&format!(
-        "{} is valid: node {} of {} in the cluster {:?}, which {role}",
+        "{} is valid: node {} of {} in the cluster {:?}, which {role}; a new cluster would have {}",
         file.display(),
         config.node.id,
         config.cluster.nodes.len(),
-        config.cluster.name
+        config.cluster.name,
+        statedb::Timing::from(TimingConfig::from(config.cluster.timing))
     ))
     .map(drop)
 }

@@ -12,8 +12,8 @@ use super::query::Query;
 pub(super) enum Settings {
     /// Shows the settings in effect. The values in the configuration files only apply to a new cluster.
     Show(Query),
-    /// Changes settings of the running cluster. Shorter timeouts take effect after a few seconds, when all
-    /// leases based on the longer ones have expired.
+    /// Changes settings of the running cluster. A shorter timeout takes effect when the longer one has
+    /// passed, and with it all leases that are based on it.
     Set(Set),
 }
 
@@ -68,7 +68,6 @@ fn print_settings(response: &SettingsResponse, query: &Query) -> anyhow::Result<
     });
     let table =
         Rows::new(["SETTING", "VALUE"], 0).page(values.map(|(name, value)| [name, value.to_string()]));
-    let settling =
-        "\nThe earlier timeouts also apply for a few seconds, until all leases based on them have expired.\n";
+    let settling = "\nThe earlier timeouts also apply until the longer node_down_after_ms has passed.\n";
     query.print([document], &format!("{table}{}", if response.earlier_times_apply { settling } else { "" }))
 }

@@ -331,7 +331,7 @@ impl TimingConfig {
         require(
             fence.saturating_add(skew) < down,
             format!(
-                "self_fence_after_ms ({fence}) + clock_skew_max_ms ({skew}) < node_down_after_ms ({down}) does not hold: a node could still serve a file after another node has taken over its opens"
+                "self_fence_after_ms ({fence}) + clock_skew_max_ms ({skew}) < node_down_after_ms ({down}) does not hold: a node could still serve a file after another node has taken over its opens; without overrides, use a node_down_after_ms of 600 or more"
             ),
         );
         require(

@@ -81,7 +81,7 @@ impl OpsService {
             )
         });
         let earlier = settings.earlier.map(|_| {
-            "the timeouts were changed: the earlier ones also apply for a few seconds, until all leases based on them have expired"
+            "the timeouts were changed: the safer of the earlier and the new ones apply until the longer node_down_after_ms has passed"
                 .to_owned()
         });
         let members = self.raft.members();
