@@ -213,27 +213,23 @@ async fn nothing_is_served_longer_after_the_end_of_the_sidecar_than_its_lease() 
     let (session, share) = cluster.connect(&client, 0).await.unwrap();
     let open = share.create(CreateRequest::durable_v2_with_lease("file")).await.unwrap();
     let (begun, writer) = (Instant::now(), open.clone());
+    let (served, last_asked_at) = tokio::sync::watch::channel(begun);
     let writer = tokio::spawn(async move {
-        let mut last_asked_at = None;
-        loop {
-            let asked_at = Instant::now();
-            if writer.write(0, b"mine").await.is_err() || writer.read(0, 4).await.is_err() {
-                return last_asked_at.expect("something was served");
-            }
-            last_asked_at = Some(asked_at);
+        let mut asked_at = Instant::now();
+        while writer.write(0, b"mine").await.is_ok() && writer.read(0, 4).await.is_ok() {
+            served.send_replace(std::mem::replace(&mut asked_at, Instant::now()));
         }
     });
     // The control: with its sidecar, it is served for longer than that.
-    wait::let_pass("more than the service lease", self_fence_after + Duration::from_secs(1)).await;
+    wait::until!(*last_asked_at.borrow() > begun + self_fence_after, "service after the first lease");
     assert!(!writer.is_finished(), "not served for {:?}", begun.elapsed());
 
-    let killed_at = Instant::now();
     cluster.kill_sidecar(0).unwrap();
     let dead_at = Instant::now();
     session.ended().await;
 
-    let last_asked_at = writer.await.unwrap();
-    assert!(last_asked_at > killed_at - Duration::from_secs(1), "it ended before");
+    writer.await.unwrap();
+    let last_asked_at = *last_asked_at.borrow();
     let outlived = last_asked_at.saturating_duration_since(dead_at);
     assert!(outlived <= self_fence_after, "served for {outlived:?} without a lease");
     let (_session, share) = cluster.connect(&client, 1).await.unwrap();

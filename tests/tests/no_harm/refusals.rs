@@ -119,7 +119,7 @@ async fn a_sync_that_cannot_be_started_costs_the_protection_and_fails_no_request
         #include <linux/fcntl.h>
         #include <sys/syscall.h>
         #include <unistd.h>
-        int openat64(int directory, const char *name, int flags, int mode) {
+        int openat(int directory, const char *name, int flags, int mode) {
             if (flags != (O_RDONLY | O_CLOEXEC | O_DIRECTORY))
                 return syscall(SYS_openat, directory, name, flags, mode);
             errno = EMFILE;
