@@ -164,7 +164,7 @@ async fn each_role_has_its_rights(cluster: &Cluster) {
     assert_eq!(refused.code(), Code::PermissionDenied);
     assert_eq!(refused.message(), "viewer-x from 127.0.0.1 may not do this: it needs the role operator");
 
-    let attach = AttachRequest { instance: vec![1; 16], ..AttachRequest::default() };
+    let attach = AttachRequest { instance: vec![1; 16] };
     let refused = HandleServiceClient::new(viewer_channel).attach(attach.clone()).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
     let mut server = HandleServiceClient::new(connect(cluster, &server).await);

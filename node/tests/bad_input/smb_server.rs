@@ -55,7 +55,7 @@ async fn an_smb_server_that_may_not_attach_or_ask_is_told_why() {
     sidecar.wait_for_log("a new cluster is formed");
     let mut client = HandleServiceClient::new(site.connect().await);
 
-    let short = pb::AttachRequest { instance: vec![1, 2, 3], ..attach(1) };
+    let short = pb::AttachRequest { instance: vec![1, 2, 3] };
     assert_refused(client.attach(short).await, Code::InvalidArgument, &["AttachRequest.instance", "3"]);
     let close = ask(&mut client, 1, Request::Close(1)).await;
     assert_refused(close, Code::FailedPrecondition, &["not attached", "stop serving"]);
