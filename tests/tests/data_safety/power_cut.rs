@@ -312,7 +312,7 @@ async fn with_relaxed_durability_no_handle_comes_back_without_its_changes() {
 }
 
 /// The control. It also shows that the power cut takes each of these changes unless it is synced.
-#[test(Samba, VfsModules, Ext4, Xfs, Gate)]
+#[test(Samba, VfsModules, Ext4, Xfs)]
 async fn without_holdfast_a_power_cut_takes_each_change_and_the_reclaim_is_refused() {
     let tools = samba();
     // Samba compares only metadata, so it can miss a loss of data alone.

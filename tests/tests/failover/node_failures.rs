@@ -34,7 +34,7 @@ fn another(cluster: &Cluster, not: &[usize]) -> usize {
     (0..cluster.len()).find(|node| !not.contains(node)).unwrap()
 }
 
-#[test(Samba)]
+#[test(Samba, Gate)]
 async fn the_owner_may_die_while_it_leads() {
     let mut cluster = cluster().await;
     let owner = cluster.leader().await.unwrap();
@@ -49,7 +49,7 @@ async fn the_owner_may_die_while_it_leads() {
 }
 
 /// Without the supervisor, the node would keep its lease and its share.
-#[test(Samba)]
+#[test(Samba, Gate)]
 async fn the_panic_or_the_end_of_a_task_ends_the_sidecar_and_another_node_takes_over() {
     for (signal, message) in [
         (Signal::SIGUSR1, "task planted panicked: a planted panic"),
