@@ -108,7 +108,7 @@ impl Volume {
     /// # Errors
     /// If the device fails.
     pub fn sync(&self) -> io::Result<()> {
-        // Unlike a sync, this restarts the timer by which XFS writes its log. No mount option sets that timer.
+        // Unlike a sync, this restarts the timer by which XFS writes its log. No mount option sets it.
         let fsfreeze = |option| run("fsfreeze", [OsStr::new(option), self.mounted_at.as_os_str()]).map(drop);
         fsfreeze("--freeze").and_then(|()| fsfreeze("--unfreeze"))
     }
