@@ -117,12 +117,9 @@ async fn a_write_through_an_unprotected_share_costs_the_handle() {
 }
 
 /// Older versions of Samba refuse a reclaim while the file has two opens.
-#[test(EverySamba, Long)]
+#[test(SambaVersion("4.22"))]
 async fn a_change_by_a_client_that_was_back_first_costs_the_other_one_its_handle() {
     let tools = samba();
-    if tools.release() <= (21, 0) {
-        runner::ignore("needs Samba newer than 4.21.0");
-    }
     for mode in [Mode::Plain, Mode::Strict] {
         let mut scene = Scene::start(mode, &tools).await;
         let (early, late) = (scene.client().await, scene.client().await);

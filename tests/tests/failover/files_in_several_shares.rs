@@ -109,6 +109,8 @@ async fn shares_with_the_same_files_have_one_serving_node() {
         Client::new(cluster.credentials()).connect(cluster.smb_address(node)).await.unwrap()
     });
     let [first, second] = <[_; 2]>::try_from(join_all(sessions).await).unwrap();
+    // Once a minute, Samba ends a connection that has no tree connect.
+    enter(&cluster, &first, 0, "IPC$").await.unwrap();
     let data = enter(&cluster, &first, 0, "data").await.unwrap();
     enter(&cluster, &second, 1, "apart").await.unwrap();
     let refused = WAYS.map(async |(share, _)| {
