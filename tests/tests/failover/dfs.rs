@@ -117,11 +117,13 @@ async fn follow_the_links(samba: SambaTools) {
 
     // When the dead node is back and serves the share again, the link leads clients there.
     site.cluster.start_node(1).await.unwrap();
+    site.wait_for_link(1, next);
     assert_eq!(site.followed(1), next);
     open.close().await.unwrap();
     share.disconnect().await.unwrap();
     drop(session);
     let (_session, _share) = site.cluster.connect(&client, 1).await.unwrap();
-    site.wait_for_link(0, 1);
-    assert_eq!(site.followed(if next == 0 { 2 } else { 0 }), 1);
+    let third = if next == 0 { 2 } else { 0 };
+    site.wait_for_link(third, 1);
+    assert_eq!(site.followed(third), 1);
 }
