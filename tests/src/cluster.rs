@@ -1188,6 +1188,16 @@ impl Cluster {
         until!(self, self.status(node).await.outcome().and_then(|status| wait::is(status, &wanted)), "{what}")
     }
 
+    /// Waits until a node has applied every request that was answered before this call. All nodes must run.
+    pub async fn catch_up(&self, node: usize) -> Result<(), ClusterError> {
+        let mut newest = None;
+        for asked in self.members() {
+            newest = self.status(asked).await?.applied_index.max(newest);
+        }
+        wait::try_until!(self.status(node).await?.applied_index >= newest, "node {node} to catch up")
+            .map_err(|wait| self.timed_out(wait))
+    }
+
     /// Waits until a node says that every durable handle is protected.
     pub async fn wait_for_protection(&mut self, node: usize) -> Result<StatusResponse, ClusterError> {
         self.wait_until("every handle protected", node, |status| status.is_protected).await

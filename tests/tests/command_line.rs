@@ -123,6 +123,7 @@ async fn every_command_answers_its_question() {
     assert_eq!(printed(&operator.ask(&cluster, 1, "shares", &[]), 0), "SHARE  SERVED BY  HANDLES\n");
     let client = SimulatedClient::new("data");
     let open = client.open(&servers[0], "plans/report.odt").await.unwrap();
+    cluster.catch_up(1).await.unwrap();
     let durable_file_id = open.durable_file_id;
     let id = durable_file_id.to_string();
     let json = ["--output", "json"];
@@ -161,6 +162,7 @@ async fn every_command_answers_its_question() {
     client.reclaim(&servers[1], &open).await.unwrap();
     let stranger = Reclaim { durable_file_id, create_guid: CreateGuid::default() };
     servers[1].request(Request::Claim(stranger)).await.unwrap_err();
+    cluster.catch_up(2).await.unwrap();
     let explained = printed(&operator.ask(&cluster, 2, "handles explain", &[&id]), 0);
     assert_says(
         &explained,
@@ -249,6 +251,7 @@ async fn every_command_answers_its_question() {
     let drained = operator.ask(&cluster, 0, "nodes drain", &drain);
     assert_eq!(documents(&fields, "nodes drain", &drained)[0]["failover"]["cause"], "drained");
     assert_says(&printed(&operator.ask(&cluster, 0, "nodes", &[]), 0), &["up, drained"]);
+    cluster.catch_up(2).await.unwrap();
     let mut ready = |node, code| {
         let socket = node::config::Config::load(cluster.config_file(node)).unwrap().node.operator_socket;
         printed(&operator.run("ready", &["--socket", socket.to_str().expect("UTF-8")]), code)

@@ -41,6 +41,7 @@ async fn a_sync_that_fails_is_an_error_for_the_client() {
             if mode == Mode::Strict {
                 let error = answer.and(open.flush().await).unwrap_err();
                 assert!(error.status().is_some(), "{request}: {error}");
+                scene.cluster.catch_up(0).await.unwrap();
                 let opens = scene.cluster.opens(0).await.unwrap();
                 let known = opens.iter().find(|it| it.description.share.as_str() == request).unwrap();
                 assert!(known.description.is_dirty(), "{request}");

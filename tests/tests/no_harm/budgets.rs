@@ -86,6 +86,7 @@ async fn an_open_beyond_the_budget_works_and_is_not_durable() {
     }
     let (durable, others): (Vec<_>, Vec<_>) = opens.into_iter().partition(Opened::is_durable);
     assert!((2..9).contains(&durable.len()), "{} opens are durable", durable.len());
+    cluster.catch_up(0).await.unwrap();
     assert_eq!(cluster.opens(0).await.unwrap().len(), durable.len());
     for open in &others {
         open.write(0, b"as in plain Samba").await.unwrap();
