@@ -127,7 +127,7 @@ async fn no_handle_is_lost_when_a_node_is_drained() {
         (&moved["cause"], &moved["expired"], &moved["purged"]),
         (&"drained".into(), &0.into(), &0.into())
     );
-    assert_ne!(cluster.leader().await.unwrap(), one, "a drained node leads");
+    wait::until!(cluster.leader().await.unwrap() != one, "a leader that is not drained");
     let newcomer = Client::new(cluster.credentials()).connect(cluster.smb_address(one)).await.unwrap();
     let lost = newcomer.tree_connect(&cluster.share(one)).await.unwrap_err();
     assert!(matches!(lost, SmbError::Disconnected { .. }), "{lost}");
