@@ -119,7 +119,7 @@ async fn a_follower_whose_disk_hangs_is_no_spare() {
 
     cluster.hang_syncs(hung, true);
 
-    let names_the_sync = |status: &StatusResponse| status.warnings.concat().contains("has not returned");
+    let names_the_sync = |status: &StatusResponse| status.warnings.concat().contains("a sync of its log has");
     let status = until_status(&cluster, leader, names_the_sync).await;
     assert!(!status.is_protected && status.failure_tolerance == 0, "{status:?}");
     assert!(!is_ready(&cluster, hung).await);
