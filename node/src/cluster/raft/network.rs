@@ -607,7 +607,7 @@ mod tests {
     use statedb::{Command, Limits, LogId, Timestamp};
 
     use super::super::RaftNode;
-    use super::super::tests::{Cluster, TIMING, identity_among};
+    use super::super::tests::{Cluster, TIMING, free_endpoint, identity_among};
     use super::super::types::StoredMembership;
     use super::*;
     use crate::cluster::service_lease::ServiceLease;
@@ -702,7 +702,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_snapshot_for_an_unreachable_peer_is_dropped_and_taken_again_later() {
-        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let address = free_endpoint();
         let (_dir, peers) = peers([(2, address.to_string())]);
         let snapshot = || SnapshotOf::<TypeConfig, _> {
             meta: openraft::SnapshotMeta { last_log_id: None, last_membership: StoredMembership::default() },

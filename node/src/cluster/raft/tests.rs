@@ -2,10 +2,10 @@
 //! loopback.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -117,6 +117,13 @@ fn the_stores_pass_the_storage_suite_of_openraft() {
     runtime.block_on(Suite::test_all(Stores)).expect("all of the suite passes");
 }
 
+/// A port that no other test takes while nothing listens there. The address contains the process id.
+pub(super) fn free_endpoint() -> SocketAddr {
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
+    let address = Ipv4Addr::from(u32::from_be_bytes([127, 128, 0, 0]) | std::process::id());
+    SocketAddr::from((address, NEXT_PORT.fetch_add(1, Ordering::Relaxed)))
+}
+
 pub(super) struct Cluster {
     /// Dropped before their directories.
     running: BTreeMap<u64, Running>,
@@ -183,7 +190,7 @@ impl Cluster {
         };
         let mut listeners = Vec::new();
         for id in 1..=nodes {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+            let listener = TcpListener::bind(free_endpoint()).await.expect("a free port");
             let address = listener.local_addr().expect("an address").to_string();
             cluster.nodes.insert(NodeId(id), address);
             cluster.dirs.insert(id, tempfile::tempdir().expect("a directory"));
