@@ -1116,7 +1116,7 @@ async fn a_replica_with_another_state_than_the_majority_stops_until_it_is_rebuil
     for part in ["the state differs from that of a majority", "move the node's data directory away"] {
         assert!(failure.contains(part), "{failure}");
     }
-    assert_eq!(cluster.node(leader).contradicting_states(), None, "the others agree");
+    wait::until!(cluster.node(leader).contradicting_states().is_none(), "the agreement of the others");
 
     cluster.kill(wrong).await;
     let refused = RaftNode::start(cluster.config(wrong, cluster.dirs[&wrong].path())).await;
