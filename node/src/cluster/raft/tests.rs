@@ -478,10 +478,12 @@ async fn a_node_without_its_disk_votes_only_after_it_is_rebuilt_by_a_snapshot() 
     let upto = cluster.register(leader, 52).await;
     purge(cluster.node(leader), upto).await;
 
+    let not_rebuilt = cluster.hold_snapshots().await;
     cluster.restart_empty(lost).await;
     let rebuilt = cluster.node(lost);
     assert!(!rebuilt.voting.is_allowed(), "it may have forgotten a promise");
     assert!(rebuilt.recovery().is_some());
+    drop(not_rebuilt);
     cluster.rejoins(lost).await;
     assert!(registered(rebuilt, 51).is_some() && registered(rebuilt, 52).is_some());
     assert!(rebuilt.voting.is_allowed());
@@ -622,8 +624,10 @@ async fn an_old_copy_of_a_data_directory_is_recognised_and_rebuilt() {
             std::fs::copy(newest, copy.path().join("election")).expect("copied");
         }
         cluster.dirs.insert(node, copy);
+        let not_rebuilt = cluster.hold_snapshots().await;
         cluster.restart(node).await;
         within(async || cluster.node(node).voting.until_state_is_intact(false).await).await;
+        drop(not_rebuilt);
         cluster.rejoins(node).await;
         assert!(registered(cluster.node(node), instance + 1).is_some());
         cluster.register(node, instance + 2).await;
