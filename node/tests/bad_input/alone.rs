@@ -113,7 +113,7 @@ fn sighup_is_ignored_with_a_log_line() {
         kill(running.pid(), Signal::SIGHUP).expect("it runs");
     }
     running.wait_for_log("ignoring SIGHUP: there are no log files to reopen");
-    assert_eq!(site.status()["role"], "leader");
+    wait::blocking_until!(site.status()["role"] == "leader", "its election");
     running.assert_lives();
     running.stop();
 }
