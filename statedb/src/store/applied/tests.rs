@@ -191,13 +191,15 @@ fn child_that_writes_until_it_cannot() {
     let (store, applied) = open(Path::new(&dir));
     let start =
         applied.map_or(0, |applied| u64::from_be_bytes(applied.meta.try_into().expect("eight bytes")) + 1);
-    eprintln!("ready");
     for n in start.. {
         let written = write(&store, n).and_then(|()| if n % 10 == 0 { store.sync() } else { Ok(()) });
         if let Err(error) = written {
             eprintln!("failed {error}");
             // sled may not be able to shut down in order, either.
             std::process::exit(0);
+        }
+        if n == start.next_multiple_of(10) {
+            eprintln!("synced");
         }
     }
 }
@@ -223,7 +225,7 @@ fn sigkill_leaves_an_earlier_state() {
     for round in 0..8 {
         let mut child = child(dir.path(), "").spawn().expect("a child");
         let mut lines = BufReader::new(child.stderr.take().expect("piped")).lines();
-        assert_eq!(lines.next().expect("it writes").expect("text"), "ready");
+        assert_eq!(lines.next().expect("it writes").expect("text"), "synced");
         std::thread::sleep(std::time::Duration::from_millis(5 + 9 * round));
         child.kill().expect("it lives");
         child.wait().expect("it ends");
