@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use samba::CtdbError;
 use samba::ctdb::{Connection, DatabaseId};
 
-/// The client's time limit for a reply.
+/// The client's time limit in the tests that let it pass.
 const TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The time after which the client must have returned, even on a busy machine.
@@ -58,7 +58,7 @@ fn first_response(bytes: Vec<u8>) -> Result<u32, CtdbError> {
         stream.write_all(&bytes).expect("the client reads");
         wait_for_the_end(&mut stream);
     };
-    ask(server, |socket| Ok(Connection::open(socket, TIMEOUT)?.pnn().0))
+    ask(server, |socket| Ok(Connection::open(socket, wait::LIMIT)?.pnn().0))
 }
 
 /// Reads until the client disconnects.
@@ -113,9 +113,9 @@ fn lists_that_end_too_early_are_errors() {
         }
     };
     for data in [words(&[]), words(&[1]), words(&[u32::MAX, 0, 0]), words(&[2, 0, 0, 0])] {
-        let nodes = ask(server(data.clone()), |socket| Connection::open(socket, TIMEOUT)?.node_map());
+        let nodes = ask(server(data.clone()), |socket| Connection::open(socket, wait::LIMIT)?.node_map());
         assert!(matches!(nodes, Err(CtdbError::Packet(_))), "{nodes:?}");
-        let find = |socket: &Path| Connection::open(socket, TIMEOUT)?.find_databases(&["locking.tdb"]);
+        let find = |socket: &Path| Connection::open(socket, wait::LIMIT)?.find_databases(&["locking.tdb"]);
         let databases = ask(server(data), find);
         assert!(matches!(databases, Err(CtdbError::Packet(_))), "{databases:?}");
     }
@@ -172,19 +172,19 @@ fn a_lost_migration_is_requested_again() {
     };
     ask(forgets_the_first, |socket| {
         let records = [(DatabaseId(1), &b"key"[..])];
-        Connection::open(socket, TIMEOUT)?.migrate(records, Instant::now() + IN_TIME)
+        Connection::open(socket, wait::LIMIT)?.migrate(records, Instant::now() + IN_TIME)
     })
     .expect("the second request succeeds");
 }
 
 #[test]
 fn end_of_ctdbd_is_an_error_now_and_later() {
-    let answer = ask(drop, |socket| Connection::open(socket, TIMEOUT).map(drop));
+    let answer = ask(drop, |socket| Connection::open(socket, wait::LIMIT).map(drop));
     assert!(matches!(answer, Err(CtdbError::Closed { .. } | CtdbError::Io { .. })), "{answer:?}");
 
     let one_answer = |mut stream: UnixStream| stream.write_all(&reply(1, 7, b"")).expect("the client reads");
     let answer = ask(one_answer, |socket| {
-        let mut connection = Connection::open(socket, TIMEOUT)?;
+        let mut connection = Connection::open(socket, wait::LIMIT)?;
         assert!(connection.node_map().is_err());
         connection.node_map()
     });
