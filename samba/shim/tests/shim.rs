@@ -387,11 +387,11 @@ fn the_sidecar_hears_of_the_end_of_a_process_before_its_client() {
 #[test(Libtdb)]
 fn a_stopped_process_ends_at_its_deadline() {
     let mut rig = Rig::start();
-    let (mut program, _connection) = rig.bound_program(SHORT);
     let began = Instant::now();
+    let (mut program, _connection) = rig.bound_program(SHORT);
     program.signal(SIGSTOP);
     assert_eq!(program.ended_by(), Some(SIGKILL));
-    assert!(began.elapsed() > SHORT / 2, "too early");
+    assert!(began.elapsed() >= SHORT, "too early");
 }
 
 #[test(Libtdb)]
