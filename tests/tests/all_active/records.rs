@@ -45,15 +45,19 @@ async fn share_modes_leases_locks_and_tools_work_across_nodes() {
 
     let (started, entries) =
         (std::time::Instant::now(), cluster.status(0).await.unwrap().applied_index.unwrap());
+    let mut opens = Vec::new();
     for number in 0..100 {
         let request = CreateRequest::new(format!("file {number}"));
-        let opens = tokio::try_join!(one.share.create(request.clone()), other.share.create(request)).unwrap();
-        tokio::try_join!(opens.0.close(), opens.1.close()).unwrap();
+        opens.push(tokio::try_join!(one.share.create(request.clone()), other.share.create(request)).unwrap());
+    }
+    // Counted while the files are open: afterwards the vacuum may be faster than this test.
+    wait::until!(records(&cluster).await > 100.0, "a record for each file");
+    for (first, second) in opens {
+        tokio::try_join!(first.close(), second.close()).unwrap();
     }
     // Each node commits a canary every second.
     let entries = cluster.status(0).await.unwrap().applied_index.unwrap() - entries;
     assert!(entries < 20 + 4 * started.elapsed().as_secs(), "ordinary opens have made {entries} log entries");
-    assert!(records(&cluster).await > 100.0);
     until_vacuumed(&cluster).await;
 }
 
