@@ -462,16 +462,12 @@ fn a_node_survives_and_reports_a_lack_of_file_descriptors() {
     let site = Site::alone();
     let mut sidecar = Sidecar::spawn(site.run_after("ulimit -n 128"));
     sidecar.wait_for_log("a new cluster is formed");
-    let mut silent = Vec::new();
-    let exhausted = "cannot accept a connection from a peer or an operator error=Too many open files";
-    wait::blocking_until!(
-        {
-            // This may fail if the backlog is full.
-            silent.extend(TcpStream::connect_timeout(&site.address(), Duration::from_millis(100)));
-            sidecar.log().contains(exhausted)
-        },
-        "the end of its descriptors"
-    );
+    // The election needs descriptors.
+    wait::blocking_until!(site.status()["role"] == "leader", "its election");
+    // Without a pause, because the node closes a silent connection after some seconds. All fit into the
+    // backlog.
+    let silent = [(); 128].map(|()| TcpStream::connect(site.address()).expect("it listens"));
+    sidecar.wait_for_log("cannot accept a connection from a peer or an operator error=Too many open files");
     sidecar.assert_lives();
     drop(silent);
     assert_eq!(site.status()["role"], "leader");
