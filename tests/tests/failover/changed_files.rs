@@ -274,6 +274,8 @@ async fn without_holdfast_such_opens_survive_the_loss_of_their_connection() {
     let mut cases = unusual_cases(&directory);
     cases.extend(usual_cases(&directory).into_iter().map(|case| Case { meanwhile: nothing, ..case }));
     let opens = open_all(&share, &cases).await;
+    // Plain Samba refuses a reclaim if the kernel's writeback has changed the number of blocks meanwhile.
+    cases.iter().for_each(|case| written_back(&case.file));
     let of_linux = open_all(&share, &linux_cases(&directory)).await;
     let deleted = open_and_delete(&share).await;
     smbd.lose_client(&session).await.unwrap();
