@@ -65,7 +65,7 @@ async fn a_rolling_upgrade_of_sidecars_and_clusterds_loses_no_handle() {
     assert_eq!(open.read(0, 9).await.unwrap(), b"xxx");
 }
 
-#[test(Samba, Long)]
+#[test(Samba, Gate)]
 async fn a_clusterd_that_hangs_dies_or_has_the_wrong_key_costs_only_its_node() {
     let mut cluster = Cluster::start(options()).await.unwrap();
     let mut owner = ConnectedClient::connect(&cluster, 2).await;

@@ -473,7 +473,7 @@ async fn a_node_that_has_hung_brings_no_record_back() {
 
 /// A node that hangs or loses power does not close its connections. CTDB alone would wait for minutes, but
 /// the cluster knows earlier that the node is down.
-#[test(Samba, Ctdb, Root)]
+#[test(Samba, Ctdb, Root, Gate)]
 async fn ctdb_does_not_wait_for_a_node_that_has_died_without_a_word() {
     let tools = samba();
     let tunables = vec![("KeepaliveInterval", 60), ("KeepaliveLimit", 5)];

@@ -203,7 +203,7 @@ async fn a_second_node_does_not_serve_a_share_until_the_first_is_unused() {
 /// A file with two names can be in two shares that have no directory in common. Two `smbd`s each grant a
 /// client a write cache. The cluster does not protect the second open, and reports it. It is too late to
 /// refuse that open: Samba has truncated the file.
-#[test(Samba, Long)]
+#[test(Samba, Gate)]
 async fn two_nodes_do_not_both_grant_a_durable_open_of_a_file_with_two_names() {
     use harness::smb_client::CreateDisposition::{Open, Overwrite, OverwriteIf, Supersede};
     let tools = samba();

@@ -45,7 +45,7 @@ async fn assert_undisturbed(cluster: &Cluster, share: &Tree) {
     }
 }
 
-#[test(EverySamba, Long)]
+#[test(EverySamba, Gate)]
 async fn other_programs_with_the_library_change_nothing() {
     for options in options().plain_and_protected() {
         run_other_programs(Cluster::start(options).await.unwrap()).await;

@@ -350,7 +350,7 @@ async fn a_tree_connect_does_not_wait_until_thousands_of_registry_shares_are_rea
 }
 
 /// The recovery has made another node the master of the tree connect's record.
-#[test(Samba, Ctdb, Long)]
+#[test(Samba, Ctdb, Gate)]
 async fn a_restarted_sidecar_knows_the_tree_connects_in_a_ctdb_cluster() {
     let options = ClusterOptions::with_ctdb(PROGRAM, samba()).with_time_for_sidecars();
     let mut cluster = Cluster::start(options).await.unwrap();
