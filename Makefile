@@ -1,25 +1,32 @@
 # What a developer runs. `make check` is the gate. It writes nothing outside target/.
 # The tests need cargo-nextest: cargo install --locked cargo-nextest
 
-.PHONY: quick check lint test test-long test-production fix fuzz planted-bugs evidence docs demo
+.PHONY: quick check lint test test-readme test-long test-production fix fuzz planted-bugs evidence docs demo
 .PHONY: deb release test-packages
 
 # Always with `--workspace`: other features would compile the dependencies again.
 NEXTEST = cargo nextest run --workspace
+# The simulator, the model checker, and the scripts and properties of the replicated state.
+COMPUTATIONS = test(/^simulation::/) | package(/-model$$/) | binary(state)
 
 # After each small change: without the simulator, the model checker and the clusters of the Raft adapter.
 quick:
-	$(NEXTEST) -E 'kind(lib) - package(/-model$$/) - test(/^simulation::|raft::tests::/)'
+	$(NEXTEST) -E 'kind(lib) - ($(COMPUTATIONS)) - test(raft::tests::)'
 
-# The first command is the README's.
+# The README's command leaves half of the processor time unused, so lint runs beside it. cargo-nextest then
+# leaves out the long computations that have just passed: they use no real clock.
 check:
-	timeout 45m cargo test --workspace
-	$(MAKE) test lint
+	cargo test --workspace --no-run
+	$(MAKE) --jobs 2 --output-sync test-readme lint
+	$(NEXTEST) -E 'not ($(COMPUTATIONS))'
+
+test-readme:
+	timeout 20m cargo test --workspace
 
 lint:
 	cargo fmt --all -- --check
-	cargo clippy --workspace --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
+	nice -n 19 cargo clippy --workspace --all-targets -- -D warnings
+	RUSTDOCFLAGS="-D warnings" nice -n 19 cargo doc --workspace --no-deps
 
 # The short tests, and those with clusters that each promise needs. As root, they mount file systems, create
 # networks and boot containers.
