@@ -18,11 +18,12 @@ use crate::running::maps_of;
 /// Samba's file server library. `smbstatus`, `net` and the RPC daemons load it, too.
 const SERVER_LIBRARY: &[u8] = b"/libsmbd-base";
 
-/// A database that only `smbd` keeps open. CTDB appends a number to its name.
-const SERVER_DATABASE: &str = "smbXsrv_client_global.tdb";
+/// Only `smbd` keeps the first database open. It opens the second one at the end of its startup: before that
+/// it serves no client, and the shim may not have started its thread. CTDB appends a number to the names.
+const SERVER_DATABASES: [&str; 2] = ["smbXsrv_client_global.tdb", "smbXsrv_open_global.tdb"];
 
-/// How many of a process's file descriptors are searched for the database. `smbd` opens the database at
-/// startup, so it is among the first.
+/// How many of a process's file descriptors are searched for the databases. `smbd` opens them at startup, so
+/// they are among the first.
 const DESCRIPTORS_MAX: usize = 256;
 
 /// Device and inode.
@@ -83,9 +84,12 @@ impl Search {
         self.programs = programs;
         let mut families = BTreeMap::<u32, Vec<u32>>::new();
         for (pid, parent) in &parents {
-            if self.obeying.contains(parent) || has_shim_thread(*pid) {
+            let has_obeying_parent = self.obeying.contains(parent);
+            // Checked before and after its threads, because it may complete its startup or exit meanwhile.
+            let serves = !has_obeying_parent && is_trusted(*pid) && has_server_databases(*pid);
+            if has_obeying_parent || has_shim_thread(*pid) {
                 self.obeying.insert(*pid);
-            } else if is_trusted(*pid) && has_server_database(*pid) {
+            } else if serves && has_server_databases(*pid) {
                 families
                     .entry(if parents.contains_key(parent) { *parent } else { *pid })
                     .or_default()
@@ -118,10 +122,11 @@ fn has_server_library(pid: u32) -> Option<bool> {
     (may_be_smbd || has(b"/libc.so") || !has(b"/ld-")).then_some(may_be_smbd)
 }
 
-fn has_server_database(pid: u32) -> bool {
+fn has_server_databases(pid: u32) -> bool {
     let descriptors = fs::read_dir(of_process(pid, "fd")).into_iter().flatten().flatten();
-    let mut files = descriptors.take(DESCRIPTORS_MAX).filter_map(|entry| fs::read_link(entry.path()).ok());
-    files.any(|file| file.to_string_lossy().contains(SERVER_DATABASE))
+    let files = descriptors.take(DESCRIPTORS_MAX).filter_map(|entry| fs::read_link(entry.path()).ok());
+    let files: Vec<_> = files.collect();
+    SERVER_DATABASES.iter().all(|name| files.iter().any(|file| file.to_string_lossy().contains(name)))
 }
 
 fn has_shim_thread(pid: u32) -> bool {
@@ -192,7 +197,26 @@ impl Lineage {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
+
+    #[test]
+    fn an_smbd_is_no_stranger_during_its_startup() {
+        let dir = tempfile::tempdir().unwrap();
+        let (smbd, open) = (dir.path().join("smbd"), |name| fs::File::create(dir.path().join(name)).unwrap());
+        // A fork of another test could keep the copy open for writing if this process made it.
+        assert!(Command::new("cp").arg("/bin/sleep").arg(&smbd).status().unwrap().success());
+        for (last, is_found) in [("smbXsrv_tcon_global.tdb", false), ("smbXsrv_open_global.tdb", true)] {
+            let first = open("smbXsrv_client_global.tdb");
+            let mut child = Command::new(&smbd).arg("600").stdin(first).stdout(open(last)).spawn().unwrap();
+            let program = of_process(child.id(), "exe");
+            wait::blocking_until!(fs::read_link(&program).unwrap().ends_with("smbd"), "its exec");
+            let found = Search::default().find();
+            child.kill().and_then(|()| child.wait()).unwrap();
+            assert_eq!(found.iter().any(|stranger| stranger.pid == child.id()), is_found, "{last}");
+        }
+    }
 
     #[test]
     fn the_configuration_is_found_in_each_form_of_the_option() {
