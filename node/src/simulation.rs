@@ -73,11 +73,12 @@ use std::{env, iter, panic, thread};
 use self::world::{GRAY_SEEDS, RESIZE_SEEDS, World};
 use crate::telemetry::{self, LogFormat};
 
-/// The seeds that `cargo test` runs. An unoptimised seed takes about 15 s, so there are few.
-const SEEDS: [u64; 2] = [2, 8];
+/// The seeds that `cargo test` runs. An unoptimised seed takes about 15 s, so there are few. Seed 12
+/// catches the planted bugs `entries-not-in-tail` and `purged-before-stored`.
+const SEEDS: [u64; 2] = [2, 12];
 
 /// The seeds that `make test-long` adds, besides the gray ones. One has faults of more than a minute.
-const LONG_SEEDS: [u64; 4] = [49, 50, 152, 2_001_839];
+const LONG_SEEDS: [u64; 5] = [8, 49, 50, 152, 2_001_839];
 
 /// How long a simulated cluster has faults, in seconds of its own time.
 const FAULTS_FOR_S: u64 = 10;
