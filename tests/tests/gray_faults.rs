@@ -138,7 +138,8 @@ async fn a_follower_whose_data_directory_is_frozen_is_no_spare() {
 
     disk.freeze().unwrap();
 
-    let names_it = |status: &StatusResponse| status.warnings.concat().contains("has not returned");
+    let is_of_frozen = |text: &String| text.starts_with("node 3") && text.contains("has not returned");
+    let names_it = |status: &StatusResponse| status.warnings.iter().any(is_of_frozen);
     let status = until_status(&cluster, 0, names_it).await;
     assert!(!status.is_protected && status.failure_tolerance == 0, "{status:?}");
     disk.thaw().unwrap();
