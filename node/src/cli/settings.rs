@@ -12,8 +12,8 @@ use super::query::Query;
 pub(super) enum Settings {
     /// Shows the settings in effect. The values in the configuration files only apply to a new cluster.
     Show(Query),
-    /// Changes settings of the running cluster. A shorter timeout takes effect when the longer one has
-    /// passed, and with it all leases that are based on it.
+    /// Changes settings of the running cluster. A new timeout, shorter or longer, takes effect when the
+    /// longer of the two has passed. Until then, a pause fences a node as with the shorter one.
     Set(Set),
 }
 
