@@ -438,6 +438,38 @@ impl Fsp {
         is_known.then_some(file)
     }
 
+    /// Makes the kernel fetch the attributes from a network or FUSE file system, whatever it has cached.
+    pub(crate) fn refresh_attributes(self) {
+        let flags = libc::AT_EMPTY_PATH | libc::AT_STATX_FORCE_SYNC;
+        // SAFETY: all-zero bytes are a valid `statx`. A wrong descriptor has no effect.
+        unsafe {
+            let mut found = std::mem::zeroed();
+            libc::statx(fsp_get_pathref_fd(self), c"".as_ptr(), flags, libc::STATX_BASIC_STATS, &mut found);
+        }
+    }
+
+    /// Whether the file is reached through FUSE, the kernel's client of CephFS, or a library.
+    pub(crate) fn is_remote(self) -> bool {
+        /// From linux/magic.h.
+        const CEPH_SUPER_MAGIC: libc::c_long = 0x00C3_6400;
+
+        // SAFETY: all-zero bytes are a valid `statfs`. The handle exists.
+        self.kernel_stat().is_none()
+            || unsafe {
+                let mut found = std::mem::zeroed();
+                libc::fstatfs(fsp_get_pathref_fd(self), &mut found) == 0
+                    && [libc::FUSE_SUPER_MAGIC, CEPH_SUPER_MAGIC].contains(&found.f_type)
+            }
+    }
+
+    /// Drops what the kernel has cached of the data of a remote file, which another node may have changed.
+    pub(crate) fn drop_cached_data(self) {
+        if self.is_remote() {
+            // SAFETY: the handle exists. A wrong descriptor only costs another file its cache.
+            unsafe { libc::posix_fadvise(fsp_get_pathref_fd(self), 0, 0, libc::POSIX_FADV_DONTNEED) };
+        }
+    }
+
     /// FilePositionInformation, in bytes.
     pub(crate) fn position(self) -> u64 {
         // SAFETY: every open file has an `fd_handle`.

@@ -184,6 +184,11 @@ real! {
     fn smb_vfs_call_connect(handle: Handle, share: Word, user: Word) -> c_int, else -1;
     fn smb_vfs_call_realpath(handle: Handle, parent: Opaque, name: Name) -> Option<Name>, else None;
     fn smb_vfs_call_stat(handle: Handle, name: Name) -> c_int, else -1;
+    fn smb_vfs_call_fdopendir(handle: Handle, fsp: Fsp, mask: Word, attributes: Word) -> Opaque,
+        else std::ptr::null_mut();
+    fn smb_vfs_call_readdir(handle: Handle, fsp: Fsp, dir: Opaque, stat: Word) -> *const libc::dirent,
+        else std::ptr::null();
+    fn smb_vfs_call_closedir(handle: Handle, dir: Opaque) -> c_int, else -1;
     fn smb_vfs_call_fstat(handle: Handle, fsp: Fsp, stat: *mut Stat) -> c_int, else -1;
     fn smb_vfs_call_fget_dos_attributes(
         handle: Handle, fsp: Fsp, attributes: *mut u32

@@ -258,7 +258,7 @@ pub(super) unsafe extern "C" fn durable_disconnect(
     set_disconnecting(true);
     let reported =
         files::with(fsp.file_id(), |known| known.write_time_ns.filter(|_| known.announced.until_ns != 0));
-    reported.flatten().into_iter().for_each(|time_ns| sticky_time::restore(fsp, time_ns));
+    reported.flatten().into_iter().for_each(|time_ns| sticky_time::restore(fsp, time_ns, false));
     // SAFETY: passed through.
     let status = unsafe {
         vfs::smb_vfs_call_durable_disconnect(handle.next(), fsp, cookie, cookie_len, parent, new_cookie)

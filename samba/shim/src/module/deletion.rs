@@ -103,7 +103,10 @@ fn run_deleter() {
     while status == status::SUCCESS
         && let Some(Reply::Delete(deletion)) = connection::ask(&Request::NextDeletion, Vec::new())
     {
-        let (result, status) = match as_user_in_share(&deletion, |conn| delete(conn, &deletion)) {
+        // Dropping this talloc frame closes the connection to the share. With libgfapi that takes seconds, so
+        // the result is reported first.
+        let frame = Frame::new();
+        let (result, status) = match as_user_in_share(&frame, &deletion, |conn| delete(conn, &deletion)) {
             Ok(result) => (result, status::SUCCESS),
             Err(status @ status::SHARING_VIOLATION) => (Deleted::InUse, status),
             Err(status) => (Deleted::Failed, status),
@@ -118,13 +121,12 @@ fn c_string(bytes: &[u8]) -> Result<CString, Status> {
 
 /// Connects to the share of a deletion, and runs `action` as the user who requested the deletion.
 fn as_user_in_share(
+    frame: &Frame,
     deletion: &Deletion,
     action: impl FnOnce(Conn) -> Result<Deleted, Status>,
 ) -> Result<Deleted, Status> {
-    // Dropping this talloc frame closes the connection to the share.
-    let frame = Frame::new();
     let (session, share, directory) =
-        (session_of(&frame, deletion)?, c_string(&deletion.share)?, c_string(&deletion.directory)?);
+        (session_of(frame, deletion)?, c_string(&deletion.share)?, c_string(&deletion.directory)?);
     // SAFETY: all strings are C strings, and there is room for each result.
     unsafe {
         let share = smbd::find_service(frame.as_parent(), share.as_ptr(), &mut ptr::null_mut());
@@ -195,7 +197,7 @@ fn delete(conn: Conn, deletion: &Deletion) -> Result<Deleted, Status> {
     let (frame, path, known) = (Frame::new(), c_string(&deletion.path)?, &deletion.state);
     // Keep the file only if it is newer than its known state. A file in an older state is still deleted.
     let is_changed = |fsp| {
-        let found = Found::of(fsp).ok_or(status::UNEXPECTED_IO_ERROR);
+        let found = Found::on_storage(fsp).ok_or(status::UNEXPECTED_IO_ERROR);
         found.map(|found| found.compare(known) == Err(Refusal::FileChanged))
     };
     let find = || match conn.find(&frame, &path) {

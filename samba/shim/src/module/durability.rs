@@ -33,10 +33,10 @@ use super::stamp::Found;
 use super::sync::{NOT_STARTED, Plan, Synced, Waiter};
 use super::tree_connect::Protected;
 use super::unsynced::{self, Part};
-use crate::abi::Opaque;
 use crate::abi::smbd::{self, FileId, Flag, Fsp};
 use crate::abi::syslog::Problem;
 use crate::abi::tevent::Events;
+use crate::abi::{Opaque, keeping_errno};
 use crate::{connection, fence};
 
 /// How long an announcement is valid. This is shorter than the timeout after which a node is declared down.
@@ -279,6 +279,14 @@ pub(super) fn directory_changes(file: FileId, directory: CString) {
 /// Notes a change, and returns whether it has to be synced before it is acknowledged.
 fn note_change(file: FileId, change: Change) -> bool {
     unsynced::note(file, Part::Inode);
+    if files::with(file, |known| known.has_read_clock) == Some(false)
+        && let Some(found) = keeping_errno(|| any_open(file).and_then(Found::of))
+    {
+        files::with(file, |known| {
+            known.note_clock(found.stamp);
+            known.has_read_clock = change == Change::Data;
+        });
+    }
     // Announce again: the change may have been slow, or a FLUSH may have made the opens clean meanwhile.
     announce(file, change, 0);
     if files::with(file, |known| known.note_change(change)).is_some() {

@@ -49,6 +49,8 @@ pub(super) struct File {
     pub(super) was_untracked: bool,
     /// The largest observed lead of the storage's clock over this machine's clock.
     pub(super) clock_ahead_ns: i64,
+    /// Whether that lead was measured after a change of the data. An older change time only bounds it.
+    pub(super) has_read_clock: bool,
     /// The write time that was last reported to the cluster.
     pub(super) write_time_ns: Option<i64>,
     /// The number of changes so far.

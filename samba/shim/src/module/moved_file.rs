@@ -3,31 +3,60 @@
 //! Samba renames a file and then stores the new name. If the node dies in between, all records contain the
 //! old name. Then a reclaim does not find the file, and this module searches for its inode: first in the
 //! folder of the old name, then in the whole share. The search runs in the process that serves the client, as
-//! the user of the client. The working directory of that process is the root of the share.
+//! the user of the client. It goes through the share's modules.
 
 use std::collections::{HashSet, VecDeque};
 use std::ffi::{CStr, CString, OsStr};
-use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
+
+use super::sync;
+use crate::abi::smbd::{self, Conn};
+use crate::abi::vfs;
 
 /// The maximum number of directory entries that one search reads. On a local disk, this keeps the client
 /// waiting for tens of milliseconds.
 const NAMES_MAX: usize = 10_000;
 
-/// Searches for the new path of this inode. `None` if the path is still `known_as`, or is not found.
-pub(super) fn new_name_of(inode: u64, known_as: &CStr) -> Option<CString> {
-    let known_as = Path::new(OsStr::from_bytes(known_as.to_bytes()));
-    if fs::metadata(known_as).is_ok_and(|found| found.ino() == inode) {
-        return None;
-    }
-    let found = find(Path::new("."), inode, known_as.parent().unwrap_or(Path::new("")))?;
+/// A name in a folder, its inode, and whether it may be a folder itself.
+type Entry = (PathBuf, u64, bool);
+
+/// Searches for the path of this inode, which was `known_as`.
+pub(super) fn new_name_of(conn: Conn, inode: u64, known_as: &CStr) -> Option<CString> {
+    let first = Path::new(OsStr::from_bytes(known_as.to_bytes())).parent().unwrap_or(Path::new(""));
+    let found = find(|folder| entries(conn, folder).unwrap_or_default(), inode, first)?;
     CString::new(found.into_os_string().into_vec()).ok()
 }
 
+/// At most [`NAMES_MAX`] entries of a folder. `None` if it cannot be read.
+fn entries(conn: Conn, folder: &Path) -> Option<Vec<Entry>> {
+    let folder = CString::new(folder.as_os_str().as_bytes()).ok()?;
+    let fsp =
+        sync::open_as_user(conn, if folder.is_empty() { sync::CURRENT } else { &folder }, sync::CURRENT)
+            .ok()?;
+    let (next, mut entries) = (conn.top().next(), Vec::new());
+    // SAFETY: Samba lists a directory with the same calls. An entry may be shorter than its type, and is
+    // valid until the next call. `closedir` closes the descriptor.
+    unsafe {
+        let dir = vfs::smb_vfs_call_fdopendir(next, fsp, 0, 0);
+        if !dir.is_null() {
+            let all = std::iter::repeat_with(|| vfs::smb_vfs_call_readdir(next, fsp, dir, 0));
+            for entry in all.take_while(|entry| !entry.is_null()).take(NAMES_MAX) {
+                let name = OsStr::from_bytes(CStr::from_ptr((&raw const (*entry).d_name).cast()).to_bytes());
+                let is_folder = [libc::DT_DIR, libc::DT_UNKNOWN].contains(&(*entry).d_type);
+                entries
+                    .extend((name != "." && name != "..").then(|| (name.into(), (*entry).d_ino, is_folder)));
+            }
+            vfs::smb_vfs_call_closedir(next, dir);
+            smbd::fsp_set_fd(fsp, -1);
+        }
+    }
+    sync::close(fsp);
+    Some(entries)
+}
+
 /// The path of an inode below a share. The search begins in the folder `first`.
-fn find(share: &Path, inode: u64, first: &Path) -> Option<PathBuf> {
+fn find(list: impl Fn(&Path) -> Vec<Entry>, inode: u64, first: &Path) -> Option<PathBuf> {
     let mut folders = VecDeque::from([first.to_owned(), PathBuf::new()]);
     let mut searched = HashSet::new();
     let mut left = NAMES_MAX;
@@ -35,14 +64,13 @@ fn find(share: &Path, inode: u64, first: &Path) -> Option<PathBuf> {
         if !searched.insert(folder.clone()) {
             continue;
         }
-        // A folder that cannot be read is skipped.
-        for entry in fs::read_dir(share.join(&folder)).into_iter().flatten().flatten() {
+        for (name, found, is_folder) in list(&folder) {
             left = left.checked_sub(1)?;
-            let path = folder.join(entry.file_name());
-            if entry.ino() == inode {
+            let path = folder.join(name);
+            if found == inode {
                 return Some(path);
             }
-            if entry.file_type().is_ok_and(|of| of.is_dir()) {
+            if is_folder {
                 folders.push_back(path);
             }
         }
@@ -56,17 +84,17 @@ mod tests {
 
     #[test]
     fn a_file_is_found_in_its_folder_and_elsewhere() {
-        let share = tempfile::tempdir().expect("a directory");
-        let inode_of = |path: &str| {
-            let path = share.path().join(path);
-            fs::create_dir_all(path.parent().expect("it is in the share")).expect("a folder");
-            fs::write(&path, "").expect("a file");
-            fs::metadata(&path).expect("it is there").ino()
+        let (near, far) = (1, 2);
+        let all = [("old", 9), ("old/near", near), ("else", 9), ("else/where", 9), ("else/where/far", far)];
+        let list = |folder: &Path| {
+            let inside = all.iter().filter(|(path, _)| Path::new(path).parent() == Some(folder));
+            inside
+                .map(|(path, inode)| (Path::new(path).file_name().unwrap().into(), *inode, *inode == 9))
+                .collect()
         };
-        let (near, far) = (inode_of("old/near"), inode_of("else/where/far"));
         for (inode, path) in [(near, Some("old/near")), (far, Some("else/where/far")), (u64::MAX, None)] {
             for first in ["old", "gone", ""] {
-                assert_eq!(find(share.path(), inode, Path::new(first)), path.map(PathBuf::from));
+                assert_eq!(find(list, inode, Path::new(first)), path.map(PathBuf::from));
             }
         }
     }

@@ -96,13 +96,15 @@ pub(super) unsafe extern "C" fn durable_reconnect(
     NEW_NAME.take();
     if status == SUCCESS {
         let Some((mut share, fsp)) = share.zip(ended.fsp) else { fence::end_process() };
+        fsp.drop_cached_data();
         let Some(known) = known else {
             (share.is_relaxed, share.is_persistent) = (false, true);
             return durability::protect(fsp, id, share, false)
                 .map_or_else(|_| fence::end_process(), |_| status);
         };
         durability::protect_reclaimed(fsp, id, share, &known);
-        sticky_time::restore(fsp, known.synced.write_time_ns);
+        let by_storage = Found::of(fsp).is_some_and(|found| found.has_lost_write_time(known.synced));
+        sticky_time::restore(fsp, known.synced.write_time_ns, by_storage);
     } else if known.is_some() {
         let now = UNIX_EPOCH_NT + time_of_day_ns().cast_unsigned() / 100;
         // SAFETY: the open has no file. Samba would make the same call when this process exits, and a second
@@ -128,7 +130,7 @@ impl Reclaim {
     /// Finds the file that a cookie names, and compares it with the known file state.
     fn accept(&self, cookie: Cookie) -> Result<(), Refusal> {
         let Some(known) = &self.known else { return Ok(()) };
-        let compare = |fsp| Found::of(fsp).ok_or(Refusal::NotOpened)?.compare(known);
+        let compare = |fsp| Found::on_storage(fsp).ok_or(Refusal::NotOpened)?.compare(known);
         if cookie.share_path() != self.conn.directory() {
             return Err(Refusal::OtherSharePath);
         }
@@ -139,7 +141,7 @@ impl Reclaim {
             _ => Err(Refusal::FileMissing),
         };
         let moved = match find(cookie.path()) {
-            Err(Refusal::FileMissing) => moved_file::new_name_of(cookie.inode(), cookie.path()),
+            Err(Refusal::FileMissing) => moved_file::new_name_of(self.conn, cookie.inode(), cookie.path()),
             found => return compare(found?),
         };
         let moved = moved.ok_or(Refusal::FileMissing)?;

@@ -120,6 +120,11 @@ fn report_handles() {
         });
         changed.collect()
     });
+    // CephFS can lose a write time that a client has set, and a reclaim restores only a reported one.
+    let is_sticky = |open: &files::Open| examined == Some(open.fsp) && open.reported.is_write_time_sticky;
+    if files::all(|files| files.values().flat_map(|file| &file.opens).any(is_sticky)) {
+        examined.filter(|fsp| fsp.is_remote()).into_iter().for_each(durability::settle_now);
+    }
     for (fsp, request) in changed {
         sticky_time::after_set_info(fsp);
         connection::ask(&request, Vec::new());

@@ -15,6 +15,9 @@ use crate::abi::vfs;
 /// one tick of the kernel's clock.
 const CLOCK_TICK_MAX_NS: u64 = 10_000_000;
 
+/// How long after its change time a write may reach the OSDs of CephFS.
+const WRITE_BACK_MAX_NS: i64 = 2_000_000_000;
+
 /// The current metadata of a file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Found {
@@ -45,6 +48,23 @@ impl Found {
         })
     }
 
+    /// Like [`Self::of`], for a file that another node may have changed.
+    pub(super) fn on_storage(fsp: Fsp) -> Option<Self> {
+        fsp.refresh_attributes();
+        Self::of(fsp)
+    }
+
+    /// Whether the storage itself has replaced the write time: after an eviction, the MDS of CephFS raises it
+    /// to that of the last write. No program can do so without setting the change time, except by a write in
+    /// the same tick of the clock, which makes both times equal.
+    pub(super) fn has_lost_write_time(&self, synced: FileStamp) -> bool {
+        let FileStamp { size, write_time_ns, change_time_ns } = self.stamp;
+        (size, change_time_ns) == (synced.size, synced.change_time_ns)
+            && write_time_ns > synced.write_time_ns
+            && write_time_ns != change_time_ns
+            && write_time_ns <= change_time_ns.saturating_add(WRITE_BACK_MAX_NS)
+    }
+
     /// Checks that the file matches the known state, or differs only by announced changes or by an access.
     pub(super) fn compare(&self, known: &FileState) -> Result<(), Refusal> {
         let (found, synced, until_ns) = (self.stamp, known.synced, known.changing_until_ns);
@@ -53,7 +73,7 @@ impl Found {
             return Err(Refusal::FileRolledBack);
         }
         let is_announced = found.change_time_ns <= until_ns;
-        let is_unchanged = has_same_data && found.change_time_ns == synced.change_time_ns;
+        let is_unchanged = found == synced || self.has_lost_write_time(synced);
         let was_only_accessed = self.access_time_ns.abs_diff(found.change_time_ns) <= CLOCK_TICK_MAX_NS
             && (has_same_data || (synced.change_time_ns..=until_ns).contains(&found.write_time_ns));
         if is_announced || is_unchanged || was_only_accessed { Ok(()) } else { Err(Refusal::FileChanged) }
@@ -93,6 +113,9 @@ mod tests {
             ("written and read", 0, (7, 40, 40), 40, changed),
             ("written, with the write time set back", 0, (7, 10, 40), 1, changed),
             ("grown within one tick of the clock", 0, (8, 10, 20), 1, changed),
+            ("written within one tick of the clock", 0, (7, 20, 20), 1, changed),
+            ("write time raised by the storage", 0, (7, 19, 20), 1, Ok(())),
+            ("raised for a later write", 0, (7, 23, 20), 1, changed),
             ("older", 0, (7, 10, 19), 1, rolled_back),
             ("own writes", 30, (9, 29, 29), 1, Ok(())),
             ("own writes, and access time set", 30, (9, 29, 40), 40, Ok(())),

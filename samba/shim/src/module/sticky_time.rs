@@ -46,9 +46,11 @@ pub(super) fn after_set_info(fsp: Fsp) {
     }
 }
 
-/// Sets the reported write time again, if a write has replaced it since.
-pub(super) fn restore(fsp: Fsp, reported_ns: i64) {
-    if !write_time(fsp).is_some_and(|(time_ns, is_of_write)| is_of_write && time_ns != reported_ns) {
+/// Sets the reported write time again, if a write or the storage has replaced it since.
+pub(super) fn restore(fsp: Fsp, reported_ns: i64, by_storage: bool) {
+    if !by_storage
+        && !write_time(fsp).is_some_and(|(time_ns, is_of_write)| is_of_write && time_ns != reported_ns)
+    {
         return;
     }
     let mtime = libc::timespec {

@@ -325,7 +325,7 @@ pub(super) fn open(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_i
     })
 }
 
-fn open_as_user(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int> {
+pub(super) fn open_as_user(conn: Conn, directory: &CStr, name: &CStr) -> Result<Fsp, c_int> {
     let errno_of = |status: Status| match status {
         status::OBJECT_NAME_NOT_FOUND | status::OBJECT_PATH_NOT_FOUND => libc::ENOENT,
         status::ACCESS_DENIED => libc::EACCES,
