@@ -2,7 +2,7 @@
 # The tests need cargo-nextest: cargo install --locked cargo-nextest
 
 .PHONY: quick check lint test test-readme test-long test-production fix fuzz planted-bugs evidence docs demo
-.PHONY: deb release test-packages
+.PHONY: test-storage deb release test-packages
 
 # Always with `--workspace`: other features would compile the dependencies again.
 NEXTEST = cargo nextest run --workspace
@@ -44,6 +44,12 @@ test-long:
 test-production:
 	tests/production/install
 	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --profile production --run-ignored all
+
+# On real CephFS, GlusterFS, DRBD and OCFS2, and with a fence agent. Installs them, and needs root.
+test-storage:
+	.ci/run install-storage
+	cargo build --release --bin holdfast
+	HOLDFAST_REQUIRE_SAMBA=1 $(NEXTEST) --profile storage --run-ignored all
 
 # How long each fuzz target runs.
 FUZZ_SECONDS ?= 60

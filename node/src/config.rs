@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::config::{LimitsConfig, Peer, TimingConfig, WrittenTiming};
 use crate::smbd::config::SambaConfig;
 use crate::steering::public_addresses::{self, PublicAddressConfig};
+use crate::storage::config::StorageConfig;
 use crate::support::config::{Problems, is_loopback, too_long_for_a_socket};
 use crate::telemetry::{self, LogFormat};
 
@@ -26,6 +27,8 @@ pub struct Config {
     pub node: NodeConfig,
     /// The local Samba. Without it, the node only votes, or serves another SMB server.
     pub samba: Option<SambaConfig>,
+    /// The storage of Samba's shares. Without it, no storage is fenced.
+    pub storage: Option<StorageConfig>,
 }
 
 /// The part of the configuration that is the same on all nodes. Peers refuse a node with another name of the
@@ -197,6 +200,14 @@ impl Config {
         if self.clusterd().is_ok() && self.node.id > clusterd::NODE_ID_MAX {
             problems
                 .push(format!("[samba.clusterd]: needs a [node] id of at most {}", clusterd::NODE_ID_MAX));
+        }
+        if let Some(storage) = &self.storage {
+            storage.problems(&mut problems);
+            let above = storage.mounts.iter().filter(|mount| self.node.data_dir.starts_with(mount));
+            problems.extend(
+                above.map(|it| format!("[storage] mounts: {it} would be unmounted with [node] data_dir")),
+            );
+            problems.extend(self.samba.is_none().then(|| "[storage]: needs [samba]; remove it".to_owned()));
         }
         if let Some(samba) = &self.samba {
             samba.problems(&mut problems);

@@ -47,6 +47,7 @@ use crate::smbd::processes::Processes;
 use crate::smbd::service::{self, SmbService};
 use crate::steering::dfs;
 use crate::steering::public_addresses::{self, OwnAddresses};
+use crate::storage::Storage;
 use crate::support::config::is_loopback;
 use crate::support::health_warning::HealthWarning;
 use crate::support::log_queue::LOG;
@@ -209,6 +210,7 @@ async fn run_until_stopped(
     // An error is not logged here, because the caller reports it.
     if let Ok(Ended::BySignal(reason)) = &ended {
         info!(reason, "shutting down");
+        parts.storage.settle().await;
         parts.raft.leave().await;
     }
     stop.cancel();
@@ -275,26 +277,38 @@ async fn start_parts(
     let (problems, waits, requests) = (Arc::default(), metrics::latencies(), Pending::default());
     let (survey, entered_devices) = Default::default();
     let degraded = Arc::new(service::Degraded::new(Arc::clone(&history)));
+    let smbd = service::Context {
+        replica,
+        lease,
+        history,
+        hooks,
+        observed,
+        problems,
+        survey,
+        entered_devices,
+        waits,
+        requests,
+        degraded,
+        clusterd,
+        fences_storage: config.storage.as_ref().is_some_and(|storage| storage.kind.needs_fence()),
+        waiting_clients: Pending::default(),
+        storage_mounts: config.storage.iter().flat_map(|storage| storage.mounts.clone()).collect(),
+        crashes: <_>::default(),
+    };
+    let smb_service = Arc::new(OnceLock::new());
     Ok(Parts {
-        smbd: service::Context {
-            replica,
-            lease,
-            history,
-            hooks,
-            observed,
-            problems,
-            survey,
-            entered_devices,
-            waits,
-            requests,
-            degraded,
-            clusterd,
-        },
+        storage: Storage::new(
+            config.storage.clone(),
+            &config.node.data_dir,
+            smbd.clone(),
+            Arc::clone(&smb_service),
+        ),
+        smbd,
         config,
         started_at: Instant::now(),
         transport,
         raft,
-        smb_service: OnceLock::new(),
+        smb_service,
         idle_clients: Arc::default(),
         own_addresses: Arc::new(own_addresses),
         dfs_warning: HealthWarning::default(),
@@ -394,6 +408,9 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
     let judge = Arc::clone(parts);
     let addresses = Arc::clone(&parts.own_addresses).run(move || judge.able_to_take_over(), stop.clone());
     spawn_lasting("public-addresses", addresses);
+    let judge = Arc::clone(parts);
+    let storage = async move { judge.storage.run(|| judge.able_to_take_over()).await };
+    spawn_lasting("storage", stop.clone().run_until_cancelled_owned(storage));
     spawn_lasting("failure-detector", leader_tasks::declare_nodes_down(raft(), stop.clone()));
     spawn_lasting("idle-clients", Arc::clone(&parts.idle_clients).run(replica.clone(), lease, stop.clone()));
     let report = async move { history.failovers.report(&replica).await };
@@ -403,7 +420,7 @@ fn start_tasks(parts: &Arc<Parts>, stop: &CancellationToken) {
 /// Starts the tasks of observe mode. A node without Samba runs them too, because the switch to protection
 /// waits for all nodes.
 fn follow_mode(parts: &Parts, stop: &CancellationToken) -> Arc<Switch> {
-    let Config { cluster, node, samba } = &*parts.config;
+    let Config { cluster, node, samba, .. } = &*parts.config;
     let files = |run_dir| ModeFiles { data_dir: node.data_dir.clone(), run_dir };
     let files = samba.as_ref().map(|samba| files(samba.run_dir.clone()));
     let switch = Arc::new(Switch::new(parts.smbd.clone(), files));

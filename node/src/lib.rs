@@ -12,6 +12,7 @@
 //! | [`api`] | gRPC and HTTP for operators, and for SMB servers without a shim |
 //! | `verdict` | whether handles are protected, and what each node can do |
 //! | [`config`] | the configuration file, assembled from the sections of the parts |
+//! | [`storage`] | the storage fence, the way back, and the checks of the storage |
 //! | [`smbd`] | the local Samba |
 //! | [`steering`] | directs clients to a serving node: public addresses, tickle ACKs, DFS |
 //! | [`history`] | the history of opens and failovers, for operators |
@@ -31,6 +32,7 @@ pub mod history;
 mod simulation;
 pub mod smbd;
 pub mod steering;
+pub mod storage;
 pub mod support;
 pub mod telemetry;
 mod verdict;

@@ -182,6 +182,14 @@ pub struct ShareSection {
     /// Whether a module of Samba generates the file ids. Then the kernel's device numbers
     /// may differ between nodes.
     pub maps_file_ids: bool,
+    /// Its `vfs objects`.
+    modules: Vec<String>,
+    /// `SERVERS:VOLUME` for the module `glusterfs`. Without servers, that asks `localhost`.
+    pub gluster_volume: String,
+    /// The Ceph user of the module `ceph` or `ceph_new`.
+    pub ceph_user: String,
+    /// Whether `ceph_new` may share a session through libcephfsd.
+    pub has_ceph_proxy: bool,
     /// The reasons why clients may lose handles on this share.
     pub problems: Vec<Problem>,
     /// The reasons why the share cannot be a DFS root whose link targets are tried in the given order.
@@ -193,6 +201,12 @@ pub struct ShareSection {
 }
 
 impl ShareSection {
+    /// Whether its `vfs objects` have this module.
+    #[must_use]
+    pub fn has_module(&self, name: &str) -> bool {
+        self.modules.iter().any(|module| module == name)
+    }
+
     /// Whether the path is the same for all clients.
     #[must_use]
     pub fn has_fixed_path(&self) -> bool {
@@ -405,11 +419,19 @@ impl TestparmOutput {
     }
 
     fn share(&self, section: &str) -> ShareSection {
-        let mut modules = self.parameter(section, "vfs objects").split_whitespace();
+        let modules =
+            Vec::from_iter(self.parameter(section, "vfs objects").split_whitespace().map(str::to_owned));
+        let volume = Some(self.parameter(section, "glusterfs:volume")).filter(|name| !name.is_empty());
+        let users = ["ceph_new:user_id", "ceph:user_id"].map(|option| self.parameter(section, option));
+        let servers = self.parameter(section, "glusterfs:volfile_server");
         ShareSection {
             name: ShareName::new(section),
             path: self.parameter(section, "path").into(),
-            maps_file_ids: modules.any(|name| FILE_ID_MODULES.contains(&name)),
+            maps_file_ids: modules.iter().any(|name| FILE_ID_MODULES.contains(&name.as_str())),
+            modules,
+            ceph_user: users.into_iter().find(|user| !user.is_empty()).unwrap_or("admin").to_owned(),
+            has_ceph_proxy: !["", "no"].contains(&&*self.parameter(section, "ceph_new:proxy").to_lowercase()),
+            gluster_volume: format!("{servers}:{}", volume.unwrap_or(section)),
             options: OF_SHARE
                 .map(|option| format!("{option} = {}\n", self.parameter(section, option)))
                 .concat(),

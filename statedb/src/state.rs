@@ -42,6 +42,8 @@ mod settings;
 mod share;
 pub mod share_mode;
 mod snapshot;
+mod storage;
+mod storage_client;
 mod time;
 mod transition;
 
@@ -79,6 +81,7 @@ pub use rejection::Rejection;
 pub use settings::{ChangeSettings, Mode, Settings, SettingsChange, Timing};
 pub use share::ServingNode;
 pub use snapshot::{Record, Snapshot, SnapshotError};
+pub use storage_client::{StorageChange, StorageClient, StorageState};
 pub use time::{Millis, Timestamp};
 pub use transition::{Loss, Transition, TransitionKind};
 
@@ -246,6 +249,8 @@ impl State {
                 Ok(outcome)
             }
             Command::ChangeDatabases(change) => Ok(self.change_databases(change)),
+            Command::ChangeStorage { node, after, change } => Ok(self.change_storage(*node, *after, change)),
+            Command::ClientsWait { owner, wait } => Ok(self.set_clients_wait(*owner, *wait)),
             Command::ExpireOpens => Ok(self.expire_opens()),
             Command::OrphanOpens { opens } => Ok(self.orphan_opens(opens)),
             Command::ChangeSettings(change) => self.change_settings(change),

@@ -34,6 +34,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use nix::sys::signal::Signal;
 use node::cluster::config::{Profile, TimingConfig};
 use node::cluster::net::access::CertificateName;
 use node::cluster::net::access::Role;
@@ -49,6 +50,7 @@ use wait::Condition;
 
 pub use self::clusterd::Clusterd;
 use crate::{
+    cluster_fs::{ClusterFs, FsOptions},
     ctdb::{CtdbAddresses, CtdbError, Ctdbd},
     log_pipe::LogPipe,
     machines::Machine,
@@ -193,6 +195,10 @@ pub struct ClusterOptions {
     pub disks: Disks,
     /// The shares that have a file system of their own, which [`Cluster::cut_power`] needs.
     pub volumes: Vec<(String, FileSystem)>,
+    /// The cluster file system of the shares. It brings the [machines](Self::machines).
+    pub fs: Option<FsOptions>,
+    /// The lines of `[storage]`, if not those for [`Self::fs`].
+    pub storage: Option<String>,
     /// Number of user accounts.
     pub users: usize,
     /// Names of further shares, each with its own directory, that Holdfast does not protect.
@@ -236,6 +242,8 @@ impl ClusterOptions {
             public_addresses: String::new(),
             disks: Disks::USUAL,
             volumes: Vec::new(),
+            fs: None,
+            storage: None,
             users: 1,
             unprotected_shares: Vec::new(),
             smbd: SmbdOptions::default(),
@@ -401,6 +409,7 @@ pub enum ClusterError {
 pub struct Cluster {
     // Dropped first, so that no process outlives its directories.
     nodes: Vec<Node>,
+    fs: Option<ClusterFs>,
     wires: Option<RelayNetwork>,
     program: PathBuf,
     protected: bool,
@@ -441,6 +450,8 @@ struct Node {
     /// All processes are stopped (SIGSTOP), and none is started.
     is_paused: bool,
     is_member: bool,
+    /// Its machine is cut off, and its client of the cluster file system is dead.
+    is_off: bool,
 }
 
 /// The addresses of a cluster's processes.
@@ -461,7 +472,10 @@ impl Addresses {
         };
         let is_clustered = options.clustering == Clustering::Ctdb && !options.clusterd;
         let Some(wires) = wires else {
-            let ctdbds = is_clustered.then(|| CtdbAddresses::direct(options.nodes));
+            let ctdbds = is_clustered.then(|| match &options.machines[..] {
+                [] => CtdbAddresses::direct(options.nodes),
+                machines => CtdbAddresses::on(machines),
+            });
             return Ok(Self { seen: own.clone(), own, ctdbds });
         };
         let seen = endpoints();
@@ -474,9 +488,17 @@ impl Addresses {
     }
 }
 
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        let Some(fs) = &self.fs else { return };
+        // An `smbd` cannot be killed while it waits for a FUSE client.
+        (0..self.len()).for_each(|node| fs.signal_client(node, Signal::SIGKILL));
+    }
+}
+
 impl Cluster {
     /// Starts all nodes. Returns when there is a leader and every node may serve.
-    pub async fn start(options: ClusterOptions) -> Result<Self, ClusterError> {
+    pub async fn start(mut options: ClusterOptions) -> Result<Self, ClusterError> {
         let dir = tempfile::Builder::new()
             .prefix("holdfast-cluster-")
             .tempdir()
@@ -487,6 +509,21 @@ impl Cluster {
         make_accessible(dir.path())?;
         let site = options.samba.clone().map(|tools| SambaSite::with_users(tools, options.users));
         let site = site.transpose()?.map(Arc::new);
+        let fs = match options.fs.zip(site.as_deref()) {
+            Some((fs, site)) => {
+                Some(ClusterFs::start(fs, site, options.nodes).await.map_err(prepare(site.dir()))?)
+            }
+            None => None,
+        };
+        if let Some(fs) = &fs {
+            options = options.on(&fs.machines);
+            options.storage = options.storage.or(fs.storage_section());
+            let SmbdOptions { more_shares, shares_apart, more_lines, .. } = &mut options.smbd;
+            let shared = iter::once(SHARE).chain(more_shares.iter().map(String::as_str));
+            more_lines.extend(shared.map(|share| fs.share_section(share, SHARE.as_ref())));
+            more_lines
+                .extend(shares_apart.iter().map(|it| fs.share_section(it, &Path::new("apart").join(it))));
+        }
         let with_volumes = site.as_deref().filter(|_| !options.volumes.is_empty());
         let above = with_volumes.map(|site| Mounted::propagating(site.dir()).map_err(prepare(site.dir())));
         let _above_volumes = above.transpose()?;
@@ -512,6 +549,7 @@ impl Cluster {
         let (_dir, _memory) = (dir, memory);
         let mut cluster = Self {
             nodes,
+            fs,
             wires,
             program,
             protected,
@@ -588,6 +626,28 @@ impl Cluster {
     pub fn volume(&self, share: &str) -> &Volume {
         let found = self.volumes.iter().find(|(name, _)| name == share);
         &found.unwrap_or_else(|| panic!("the share {share} has no volume")).1
+    }
+
+    /// The cluster file system.
+    ///
+    /// # Panics
+    /// If the cluster has [none](ClusterOptions::fs).
+    pub fn fs(&self) -> &ClusterFs {
+        self.fs.as_ref().expect("this cluster was started without a cluster file system")
+    }
+
+    fn boot(&mut self, node: usize) {
+        if std::mem::take(&mut self.nodes[node].is_off) {
+            self.fs().boot(node);
+        }
+    }
+
+    /// Cuts a node's machine off and signals its client of the cluster file system, or continues both.
+    fn signal_machine(&self, node: usize, signal: Signal) {
+        if let Some(fs) = &self.fs {
+            fs.cut_off(node, signal != Signal::SIGCONT);
+            fs.signal_client(node, signal);
+        }
     }
 
     /// A node's `smbd`.
@@ -724,6 +784,7 @@ impl Cluster {
 
     /// Starts all processes that are not running. Returns when there is a leader and every node may serve.
     pub async fn start_all(&mut self) -> Result<(), ClusterError> {
+        (0..self.len()).for_each(|node| self.boot(node));
         self.start_ctdbds().await?;
         if self.protected {
             for node in self.members() {
@@ -740,6 +801,7 @@ impl Cluster {
 
     /// Starts the processes of a node that are not running. Returns when the node is up.
     pub async fn start_node(&mut self, node: usize) -> Result<(), ClusterError> {
+        self.boot(node);
         if let Some(ctdbd) = &mut self.nodes[node].ctdbd {
             ctdbd.start()?;
         }
@@ -931,6 +993,8 @@ impl Cluster {
     }
 
     fn kill_together(&mut self, nodes: RangeInclusive<usize>) -> Result<(), ProcessError> {
+        // The storage gets no FIN or RST from a dead machine.
+        self.fs.iter().for_each(|fs| nodes.clone().for_each(|node| fs.cut_off(node, true)));
         // All signals are sent before any process is reaped. A sidecar that outlived its `smbd` could report
         // that death, and the cluster would learn of it earlier than after a power failure.
         for node @ Node { sidecar, smbd, ctdbd, .. } in &self.nodes[nodes.clone()] {
@@ -940,6 +1004,8 @@ impl Cluster {
         }
         for node in nodes {
             self.nodes[node].is_paused = false;
+            self.nodes[node].is_off = self.fs.is_some();
+            self.fs.iter().for_each(|fs| fs.signal_client(node, Signal::SIGKILL));
             self.kill_sidecar(node)?;
             self.kill_smbd(node)?;
             self.kill_ctdbd(node)?;
@@ -991,7 +1057,10 @@ impl Cluster {
     /// # Panics
     /// In a cluster without [wires](ClusterOptions::wires).
     pub fn cut_off(&self, node: usize) {
-        self.wires.as_ref().expect(WITHOUT_WIRES).cut_off(node);
+        match &self.fs {
+            Some(fs) => fs.cut_off(node, true),
+            None => self.wires.as_ref().expect(WITHOUT_WIRES).cut_off(node),
+        }
     }
 
     /// Reverts [`Cluster::cut_off`].
@@ -999,7 +1068,10 @@ impl Cluster {
     /// # Panics
     /// In a cluster without [wires](ClusterOptions::wires).
     pub fn rejoin(&self, node: usize) {
-        self.wires.as_ref().expect(WITHOUT_WIRES).rejoin(node);
+        match &self.fs {
+            Some(fs) => fs.cut_off(node, false),
+            None => self.wires.as_ref().expect(WITHOUT_WIRES).rejoin(node),
+        }
     }
 
     /// Cuts the connection between two nodes. Both still reach all other nodes.
@@ -1051,11 +1123,13 @@ impl Cluster {
         self.nodes[node].smbd.iter().for_each(Smbd::pause);
         self.nodes[node].ctdbd.iter().for_each(Ctdbd::pause);
         self.nodes[node].clusterd_process().into_iter().for_each(ProcessGroup::pause);
+        self.signal_machine(node, Signal::SIGSTOP);
     }
 
     /// Continues them (SIGCONT).
     pub fn resume(&mut self, node: usize) {
         self.nodes[node].is_paused = false;
+        self.signal_machine(node, Signal::SIGCONT);
         self.resume_sidecar(node);
         self.nodes[node].smbd.iter().for_each(Smbd::resume);
         self.nodes[node].ctdbd.iter().for_each(Ctdbd::resume);
@@ -1324,6 +1398,7 @@ impl Node {
             );
         }
         config.extend(clusterd.as_ref().map(Clusterd::section));
+        config.extend(options.storage.as_ref().map(|lines| format!("[storage]\n{lines}\n")));
         let config_file = dir.join("holdfast.toml");
         fs::write(&config_file, config).map_err(prepare(&config_file))?;
         let log = dir.join("log");
@@ -1343,6 +1418,7 @@ impl Node {
             ctdbd,
             clusterd,
             is_paused: false,
+            is_off: false,
             is_member: index < founders,
         })
     }

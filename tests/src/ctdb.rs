@@ -15,11 +15,13 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::Command,
+    sync::Arc,
 };
 
 use tokio::task;
 
 use crate::{
+    machines::Machine,
     net,
     process::{ProcessError, ProcessGroup, last_lines},
     relay::{Caller, Callers, RelayNetwork},
@@ -84,13 +86,21 @@ pub struct CtdbAddresses {
     own: Vec<Ipv4Addr>,
     /// Where the others reach it, and the source address that they see: the same, or that of a relay.
     seen: Vec<Ipv4Addr>,
+    /// Empty if all run on this machine.
+    machines: Vec<Arc<Machine>>,
 }
 
 impl CtdbAddresses {
     /// For nodes that reach each other directly.
     pub fn direct(nodes: usize) -> Self {
         let own: Vec<_> = (0..nodes).map(|_| net::free_address(PORT)).collect();
-        Self { seen: own.clone(), own }
+        Self { seen: own.clone(), own, machines: Vec::new() }
+    }
+
+    /// For nodes on machines of their own.
+    pub(crate) fn on(machines: &[Arc<Machine>]) -> Self {
+        let own: Vec<_> = machines.iter().filter_map(|it| it.address().to_string().parse().ok()).collect();
+        Self { seen: own.clone(), own, machines: machines.to_vec() }
     }
 
     /// For nodes that reach each other through relays. Call it in a Tokio runtime.
@@ -107,7 +117,7 @@ impl CtdbAddresses {
                 .lead_to(node, address, SocketAddr::from((own, PORT)), callers.clone())
                 .map_err(|source| CtdbError::Relay { address, source })?;
         }
-        Ok(Self { own, seen })
+        Ok(Self { own, seen, machines: Vec::new() })
     }
 
     /// The list of nodes for one `ctdbd`: its own address, and those at which it reaches the others.
@@ -143,6 +153,7 @@ pub struct Ctdbd {
     base: PathBuf,
     pnn: usize,
     process: Option<ProcessGroup>,
+    machine: Option<Arc<Machine>>,
 }
 
 impl Ctdbd {
@@ -190,6 +201,7 @@ impl Ctdbd {
             base: base.to_owned(),
             pnn,
             process: None,
+            machine: addresses.machines.get(pnn).cloned(),
         })
     }
 
@@ -291,7 +303,7 @@ impl Ctdbd {
     }
 
     fn command(&self, program: &Path) -> Command {
-        let mut command = Command::new(program);
+        let mut command = Machine::command(self.machine.as_ref(), program);
         command.envs(self.environment());
         command
     }
@@ -392,8 +404,11 @@ mod tests {
     #[test]
     fn a_node_behind_relays_lists_itself_where_it_listens() {
         let address = |last| Ipv4Addr::new(127, 200, 0, last);
-        let addresses =
-            CtdbAddresses { own: vec![address(1), address(2)], seen: vec![address(11), address(12)] };
+        let addresses = CtdbAddresses {
+            own: vec![address(1), address(2)],
+            seen: vec![address(11), address(12)],
+            machines: Vec::new(),
+        };
         assert_eq!(addresses.list_of(0), "127.200.0.1\n127.200.0.12\n");
         assert_eq!(addresses.list_of(1), "127.200.0.11\n127.200.0.2\n");
     }

@@ -4,6 +4,7 @@
 pub mod benchmark;
 pub mod chaos;
 pub mod cluster;
+pub mod cluster_fs;
 pub mod conformance;
 pub mod ctdb;
 pub mod failover_demo;

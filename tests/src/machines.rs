@@ -5,17 +5,27 @@
 //! them.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    os::fd::AsRawFd,
+    os::{
+        fd::AsRawFd,
+        unix::{fs::MetadataExt, process::CommandExt},
+    },
     path::Path,
-    process::{self, Command},
-    sync::Arc,
+    process::{self, Child, Command, Stdio},
+    sync::{
+        Arc,
+        atomic::{AtomicU8, Ordering},
+    },
     thread,
 };
 
-use nix::sched::{CloneFlags, unshare};
+use nix::{
+    sched::{CloneFlags, unshare},
+    sys::wait::waitpid,
+    unistd::Pid,
+};
 
 /// The first address of the network, 192.0.2.0/24, which is for examples (RFC 5737). It is that of the
 /// bridge, and so of the harness and its clients. The same numbers are used in 2001:db8::/64 (RFC 3849).
@@ -26,6 +36,40 @@ const HARNESS: u8 = 1;
 pub struct Machine {
     namespace: File,
     number: u8,
+    separate: Option<Separate>,
+}
+
+/// What a [separate](Machine::separate) machine has.
+#[derive(Debug)]
+struct Separate {
+    mounts: File,
+    host_name: File,
+    /// Kills the machine's processes when its standard input is closed, even by the death of the harness.
+    guard: Child,
+}
+
+/// The script of [`Separate::guard`]. `$0` is the inode of the network namespace.
+const GUARD: &str = r#"read -r _
+    for round in 1 2 3; do kill -9 $(find /proc/[0-9]*/ns/net -lname "net:?$0?" | cut -d/ -f3); done"#;
+
+/// Moves the calling thread into a new network and new mounts, for [separate](Machine::separate) machines.
+/// See [`Machine::connected`].
+///
+/// # Errors
+/// If this process is not root.
+pub fn enter_network() -> io::Result<()> {
+    crate::storage::private_mounts()?;
+    Machine::connected(0);
+    Ok(())
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        let Some(Separate { mut guard, .. }) = self.separate.take() else { return };
+        let processes = self.processes(|_| true);
+        let _ = guard.wait();
+        processes.into_iter().for_each(|pid| _ = waitpid(Pid::from_raw(pid), None));
+    }
 }
 
 impl Machine {
@@ -40,10 +84,65 @@ impl Machine {
         let address = Self::address_of(HARNESS);
         run(Command::new("sh").arg("-ec").arg(format!(
             "ip link set lo up; ip link add bridge type bridge; ip address add {address}/24 dev bridge
-             ip address add {}/64 dev bridge nodad; ip link set bridge up",
+             ip address add {}/64 dev bridge nodad; ip link set bridge address 02:00:00:00:00:01 up",
             Self::ipv6_address_of(HARNESS)
         )));
         (HARNESS + 1..).take(count.into()).map(|number| Arc::new(Self::connect(number))).collect()
+    }
+
+    /// A further machine in this thread's network, with its own mounts and host name. Its processes end with
+    /// it, even daemons.
+    ///
+    /// # Panics
+    /// If it cannot be connected.
+    pub fn separate() -> Self {
+        static COUNT: AtomicU8 = AtomicU8::new(0);
+        let mut machine = Self::connect(101 + COUNT.fetch_add(1, Ordering::Relaxed) % 128);
+        Self::look_anew_for(machine.address());
+        let network = machine.namespace.try_clone();
+        let made = thread::spawn(move || -> io::Result<Separate> {
+            let (network, mut guard) = (network?, Command::new("sh"));
+            guard.args(["-c", GUARD, &network.metadata()?.ino().to_string()]).process_group(0);
+            // The guard holds the namespace, so that no other one gets its inode.
+            let guard = guard.stdin(Stdio::piped()).stdout(network).stderr(Stdio::null()).spawn()?;
+            nix::sys::prctl::set_child_subreaper(true)?;
+            unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?;
+            let open = |kind| File::open(format!("/proc/thread-self/ns/{kind}"));
+            Ok(Separate { mounts: open("mnt")?, host_name: open("uts")?, guard })
+        });
+        machine.separate = Some(made.join().expect("it does not panic").expect("root makes namespaces"));
+        machine.sh(&format!("hostname machine{}", machine.number));
+        machine
+    }
+
+    /// Runs a script on this machine, and returns its output.
+    ///
+    /// # Panics
+    /// If it fails or hangs.
+    #[track_caller]
+    pub fn sh(&self, script: &str) -> String {
+        run(self.enter(Path::new("timeout")).args(["120", "sh", "-ec", script]))
+    }
+
+    /// Its processes with such a name.
+    pub fn processes(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<i32> {
+        let own = fs::read_link(self.namespace()).expect("the descriptor is open");
+        let all = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let wanted = all.filter(|process| {
+            fs::read_link(process.path().join("ns/net")).is_ok_and(|network| network == own)
+                && fs::read_to_string(process.path().join("comm")).is_ok_and(|name| is_wanted(name.trim()))
+        });
+        wanted.filter_map(|process| process.file_name().to_str()?.parse().ok()).collect()
+    }
+
+    /// Drops the packets between two machines without any error, or delivers them again.
+    pub(crate) fn cut_from(&self, other: &Self, is_cut: bool) {
+        for (from, to) in [(self, other.address()), (other, self.address())] {
+            from.ip(&match is_cut {
+                true => format!("neighbour replace {to} lladdr 02:00:00:00:00:00 dev eth0"),
+                false => format!("neighbour flush to {to} nud permanent"),
+            });
+        }
     }
 
     fn connect(number: u8) -> Self {
@@ -52,7 +151,7 @@ impl Machine {
             File::open("/proc/thread-self/ns/net")
         });
         let namespace = made.join().expect("it does not panic").expect("root makes namespaces");
-        let machine = Self { namespace, number };
+        let machine = Self { namespace, number, separate: None };
         let (namespace, address) = (machine.namespace(), machine.address());
         run(Command::new("sh").arg("-ec").arg(format!(
             "ip link add port{number} type veth peer name eth0 netns {namespace}
@@ -126,7 +225,7 @@ impl Machine {
 
     /// Whether this machine has an address, its own or a further one.
     pub fn has_address(&self, address: IpAddr) -> bool {
-        let mut list = Self::command_in(&self.namespace(), Path::new("ip"));
+        let mut list = self.enter(Path::new("ip"));
         let output = list.args(["-oneline", "address", "show"]).output().expect("iproute2 is installed");
         String::from_utf8_lossy(&output.stdout).contains(&format!(" {address}/"))
     }
@@ -153,9 +252,9 @@ impl Machine {
     /// # Panics
     /// If it fails.
     pub fn drop_packets(&self, drops: bool) {
-        // The states "disabled" and "forwarding" of a bridge's port.
-        let (port, state) = (format!("port{}", self.number), if drops { "0" } else { "3" });
-        run(Command::new("ip").args(["link", "set", &port, "type", "bridge_slave", "state", state]));
+        // The kernel would enable a disabled port again at the next event of its link.
+        let master: &[&str] = if drops { &["nomaster"] } else { &["master", "bridge"] };
+        run(Command::new("ip").args(["link", "set", &format!("port{}", self.number)]).args(master));
     }
 
     fn set_port(&self, state: &str) {
@@ -165,24 +264,28 @@ impl Machine {
     /// A command that runs a program on this machine, or in the network of the harness if there is none.
     pub(crate) fn command(machine: Option<&Arc<Self>>, program: &Path) -> Command {
         match machine {
-            Some(machine) => Self::command_in(&machine.namespace(), program),
+            Some(machine) => machine.enter(program),
             None => Command::new(program),
         }
     }
 
-    fn command_in(namespace: &str, program: &Path) -> Command {
+    fn enter(&self, program: &Path) -> Command {
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net={namespace}")).arg("--").arg(program);
+        if let Some(Separate { mounts, host_name, .. }) = &self.separate {
+            command.args([format!("--mount={}", path_of(mounts)), format!("--uts={}", path_of(host_name))]);
+            command.env_remove("NOTIFY_SOCKET");
+        }
+        command.arg(format!("--net={}", self.namespace())).arg("--").arg(program);
         command
     }
 
     fn ip(&self, arguments: &str) {
-        run(Self::command_in(&self.namespace(), Path::new("ip")).args(arguments.split(' ')));
+        run(self.enter(Path::new("ip")).args(arguments.split(' ')));
     }
 
     /// Its namespace, as all processes see it.
     fn namespace(&self) -> String {
-        format!("/proc/{}/fd/{}", process::id(), self.namespace.as_raw_fd())
+        path_of(&self.namespace)
     }
 
     fn address_of(number: u8) -> IpAddr {
@@ -194,8 +297,13 @@ impl Machine {
     }
 }
 
+fn path_of(file: &File) -> String {
+    format!("/proc/{}/fd/{}", process::id(), file.as_raw_fd())
+}
+
 #[track_caller]
-fn run(command: &mut Command) {
+fn run(command: &mut Command) -> String {
     let output = command.output().expect("iproute2 and util-linux are installed");
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }

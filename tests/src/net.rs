@@ -73,10 +73,11 @@ pub async fn http(address: SocketAddr, method: &str, path: &str, host: &str) -> 
     Ok((status.ok_or(io::ErrorKind::InvalidData)?, body.to_owned()))
 }
 
-/// The inode of the local socket whose own address is `local` and whose peer is `remote`. The process that
-/// owns it has a file descriptor that links to `socket:[INODE]`. `None` if there is no such connection.
-pub fn socket_of_connection(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u64>> {
-    let sockets = TcpTable::of(process::id())?;
+/// The inode of the socket whose own address is `local` and whose peer is `remote`, in the network of process
+/// `pid`. The process that owns the socket
+/// has a file descriptor that links to `socket:[INODE]`. `None` if there is no such connection.
+pub fn socket_of_connection(pid: u32, local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u64>> {
+    let sockets = TcpTable::of(pid)?;
     let connection = sockets.iter().find(|socket| (socket.local, socket.remote) == (local, remote));
     Ok(connection.map(|socket| socket.inode))
 }
@@ -97,11 +98,13 @@ mod tests {
             (client.as_raw_fd(), client_address, server_address),
             (server.as_raw_fd(), server_address, client_address),
         ] {
-            let inode = socket_of_connection(local, remote).unwrap().expect("the connection is there");
+            let inode = socket_of_connection(std::process::id(), local, remote)
+                .unwrap()
+                .expect("the connection is there");
             let link = fs::read_link(format!("/proc/self/fd/{socket}")).unwrap();
             assert_eq!(link.to_str().unwrap(), format!("socket:[{inode}]"));
         }
         let nobody = free_endpoint();
-        assert_eq!(socket_of_connection(nobody, server_address).unwrap(), None);
+        assert_eq!(socket_of_connection(std::process::id(), nobody, server_address).unwrap(), None);
     }
 }

@@ -21,6 +21,13 @@ where
         return code;
     }
     let arguments = A::parse();
+    // Before the runtime starts its threads.
+    if A::command().get_matches().try_contains_id("storage").is_ok_and(|is_given| is_given)
+        && let Err(error) = crate::machines::enter_network()
+    {
+        eprintln!("--storage needs root: {error}");
+        return ExitCode::FAILURE;
+    }
     let runtime = Runtime::new().expect("a process can start its threads");
     let ended = runtime.block_on(async {
         select! {

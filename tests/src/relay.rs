@@ -290,7 +290,7 @@ impl Relay {
     fn process_with_end(&self, end: SocketAddr) -> Origin {
         /// The inode of a socket that no process owns any more.
         const NO_INODE: u64 = 0;
-        let socket = net::socket_of_connection(end, self.address).ok().flatten();
+        let socket = net::socket_of_connection(std::process::id(), end, self.address).ok().flatten();
         let Some(socket) = socket.filter(|&socket| socket != NO_INODE) else { return Origin::Gone };
         let processes = self.processes.lock().expect("no thread panics while holding it").clone();
         let node = processes.into_iter().find(|&(pid, _)| process::has_socket(pid, socket));

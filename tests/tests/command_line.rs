@@ -261,6 +261,8 @@ async fn every_command_answers_its_question() {
     assert_eq!(documents(&fields, "nodes undrain", &undrained)[0]["drained"], false);
     let unknown = operator.ask(&cluster, 0, "nodes drain", &["9"]);
     assert_says(&text(&unknown.stderr), &["node 9 has never had an SMB service"]);
+    let alive = operator.ask(&cluster, 0, "nodes confirm-fence", &["1"]);
+    assert_says(&text(&alive.stderr), &["needs no storage fence"]);
 
     // A new cluster.
     let dir = tempfile::tempdir().unwrap();

@@ -22,6 +22,7 @@ async fn every_reclaim_test_of_smbtorture_passes_over_a_kill_and_fails_without_h
 
     let options = Options {
         setup: ServerOptions {
+            fs: None,
             clusterd: false,
             program: PROGRAM.into(),
             tools,

@@ -33,6 +33,7 @@ mod moved_addresses;
 mod no_harm;
 mod production;
 mod quorum;
+mod real_storage;
 mod rebuilt_node;
 mod slow_disks_and_cut_links;
 mod timeout;

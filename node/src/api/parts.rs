@@ -20,6 +20,7 @@ use crate::config::Config;
 use crate::smbd::service::{self, SmbService};
 use crate::steering::idle_clients::IdleClients;
 use crate::steering::public_addresses::OwnAddresses;
+use crate::storage::Storage;
 use crate::support::health_warning::HealthWarning;
 use crate::support::log_queue::LOG;
 use crate::support::metrics::{self, gauge, gauges};
@@ -34,7 +35,8 @@ pub(crate) struct Parts {
     pub(crate) raft: Arc<RaftNode>,
     pub(crate) smbd: service::Context,
     /// Set once the service for the local Samba has started.
-    pub(crate) smb_service: OnceLock<Arc<SmbService>>,
+    pub(crate) smb_service: Arc<OnceLock<Arc<SmbService>>>,
+    pub(crate) storage: Storage,
     pub(crate) idle_clients: Arc<IdleClients>,
     pub(crate) own_addresses: Arc<OwnAddresses>,
     pub(crate) dfs_warning: HealthWarning,

@@ -18,6 +18,7 @@ pub(super) fn close_reason(reason: events::CloseReason) -> Option<CloseReason> {
         events::CloseReason::OtherSharePath => CloseReason::OtherSharePath,
         events::CloseReason::SeveralOpens => CloseReason::SeveralOpens,
         events::CloseReason::SambaRefused => CloseReason::SambaRefused,
+        events::CloseReason::FenceFailed => CloseReason::FenceFailed,
         events::CloseReason::UserBudget => CloseReason::UserBudget,
         events::CloseReason::ClusterBudget => CloseReason::ClusterBudget,
         events::CloseReason::TooLarge => CloseReason::TooLarge,
@@ -49,6 +50,7 @@ pub(super) fn explained(reason: CloseReason) -> &'static str {
         CloseReason::SeveralOpens => {
             "its file has other opens, and Samba before 4.20.6 refuses a reclaim then"
         }
+        CloseReason::FenceFailed => "its node could not be fenced at the storage, and might still write",
         CloseReason::UserBudget => "the opens of its user had used up user_bytes_max",
         CloseReason::ClusterBudget => "the opens of the cluster had used up state_bytes_max",
         CloseReason::TooLarge => "it had more than locks_max locks, or its records were too large",

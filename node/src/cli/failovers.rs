@@ -221,6 +221,12 @@ fn sentence(failover: &Failover, step: &FailoverStep) -> String {
         FailoverStepKind::NewLeader => format!("{node} becomes the leader"),
         FailoverStepKind::DeclaredDown => format!("the SMB service of {died} is declared down"),
         FailoverStepKind::Drained => format!("{died} is drained: it gets no new clients"),
+        FailoverStepKind::StorageReleased => format!("{died} has no writes in flight, and needs no fence"),
+        FailoverStepKind::FenceBegun => format!("{node} begins its last attempt at the storage fence"),
+        FailoverStepKind::StorageFenced => format!("{died} is fenced at the storage"),
+        FailoverStepKind::FenceFailed => {
+            "the storage fence has failed; `holdfast events` says why".to_owned()
+        }
         FailoverStepKind::Orphaned => format!("{handles} can move to other nodes, or are closed"),
         FailoverStepKind::Placed => format!("{node} has placed {handles} in the databases of its smbd"),
         FailoverStepKind::Admitted => format!("{node} admits the first client"),

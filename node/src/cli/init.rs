@@ -24,8 +24,10 @@ use crate::cluster::net::pki::{Authority, PKI_DIR};
 use crate::config::Config;
 use crate::smbd::installation::SHIM;
 use crate::steering::idle_clients::own_addresses;
+use crate::storage::config::{Recognised, StorageKind, decisive, recognise, section};
 use crate::support::config::Problems;
 use crate::support::config::is_host_and_port;
+use crate::support::mounts::Mounts;
 
 /// The sample configuration.
 pub(super) const SAMPLE: &str = include_str!("../../../deploy/holdfast.toml");
@@ -62,6 +64,13 @@ pub(super) struct Init {
     /// `unchanged`.
     #[arg(long, value_enum)]
     storage: Option<Storage>,
+    /// How a dead node is kept from writing to the storage. Without this option, it is recognised from the
+    /// shares of this machine, or a terminal is asked.
+    #[arg(long, value_enum, value_name = "KIND")]
+    storage_kind: Option<StorageKind>,
+    /// The shares of this machine whose storage was recognised.
+    #[arg(skip)]
+    shares: Vec<Recognised>,
     /// How long a node may be silent before its clients fail over.
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
@@ -84,22 +93,24 @@ enum Storage {
     Unchanged,
 }
 
-impl Storage {
-    fn ask() -> anyhow::Result<Self> {
-        eprintln!("How do the file servers share their storage?\n");
-        for (number, value) in (1..).zip(Self::value_variants().iter().filter_map(Self::to_possible_value)) {
-            eprintln!(
-                "  {number}  {:<14}  {}",
-                value.get_name(),
-                value.get_help().cloned().unwrap_or_default()
-            );
-        }
-        eprint!("\nNumber: ");
-        let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
-        let chosen =
-            answer.trim().parse::<usize>().ok().and_then(|it| Self::value_variants().get(it.checked_sub(1)?));
-        chosen.copied().context("that is none of the numbers, so nothing was written")
+/// Lets the terminal choose a value.
+fn ask<T: ValueEnum>(question: &str) -> anyhow::Result<T> {
+    eprintln!("{question}\n");
+    for (number, value) in (1..).zip(T::value_variants().iter().filter_map(T::to_possible_value)) {
+        eprintln!("  {number}  {:<14}  {}", value.get_name(), value.get_help().cloned().unwrap_or_default());
     }
+    eprint!("\nNumber: ");
+    let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
+    let chosen =
+        answer.trim().parse::<usize>().ok().and_then(|it| T::value_variants().get(it.checked_sub(1)?));
+    chosen.cloned().context("that is none of the numbers, so nothing was written")
+}
+
+/// `None` if this machine has no Samba.
+fn local_shares() -> Option<Vec<Recognised>> {
+    let samba = toml::from_str::<Config>(SAMPLE).ok()?.samba?;
+    let conf = samba::config::SambaConfig::read(&samba.testparm, &samba.smb_conf).ok()?;
+    Some(recognise(&conf.shares, &Mounts::read().ok()?))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -164,6 +175,10 @@ impl Init {
         if self.has_clusterd() {
             text = text.replace("# [samba.clusterd]", "[samba.clusterd]");
         }
+        if let Some(kind) = self.storage_kind {
+            let example = "# [storage]\n# kind = \"cephfs\"\n# mounts = [\"/srv/data\"]";
+            text = text.replace(example, &section(kind, &self.shares).join("\n"));
+        }
         if self.observe {
             set(&mut text, "observe", "true");
         }
@@ -193,9 +208,15 @@ fn set(text: &mut String, name: &str, value: &str) {
 }
 
 pub(super) fn run(mut init: Init) -> anyhow::Result<()> {
-    let is_open = init.storage.is_none() && !init.observe && !init.nodes.is_empty();
-    if is_open && io::stdin().is_terminal() && io::stderr().is_terminal() {
-        init.storage = Some(Storage::ask()?);
+    init.shares = local_shares().unwrap_or_default();
+    init.storage_kind = init.storage_kind.or(decisive(&init.shares).map(|share| share.kind));
+    if !init.observe && !init.nodes.is_empty() && io::stdin().is_terminal() && io::stderr().is_terminal() {
+        if init.storage.is_none() {
+            init.storage = Some(ask("How do the file servers share their storage?")?);
+        }
+        if init.storage_kind.is_none() {
+            init.storage_kind = Some(ask("What keeps a dead file server from writing to the storage?")?);
+        }
     }
     ensure!(!(init.observe && init.has_clusterd()), "--observe needs --storage unchanged");
     let names: BTreeSet<_> = init.machines().map(|(_, machine)| &machine.name).collect();
@@ -300,6 +321,10 @@ fn next_steps(init: &Init, here: Option<u64>) -> String {
             "Install Holdfast on the other machines, and copy their files to them:\n\n{copies}       rm -r {dir}/{MACHINES_DIR}"
         ));
     }
+    steps.extend(init.storage_kind.filter(|kind| kind.needs_fence()).map(|kind| {
+        let guide = if kind == StorageKind::FenceAgent { "storage".to_owned() } else { kind.to_string() };
+        format!("The kind of storage is {kind}. Prepare its fence: /usr/share/doc/holdfast/docs/operating/{guide}.md")
+    }));
     steps.extend(init.has_clusterd().then(|| clustering_step(init)));
     steps.push(
         "Start the sidecars on all machines. The first start needs all of them:\n\n       systemctl enable --now holdfast\n       holdfast status"
@@ -371,13 +396,14 @@ mod tests {
 
     #[test]
     fn each_machine_gets_a_valid_configuration_with_the_comments_of_the_sample() {
-        let init = init(&["--cluster", "a \"b\""]);
+        let init = init(&["--cluster", "a \"b\"", "--storage-kind", "fence-agent"]);
         for id in 1..=3 {
             let config = parsed(&init, id);
             assert_eq!((config.node.id, &*config.cluster.name), (id, "a \"b\""));
             let addresses: Vec<_> = config.cluster.nodes.iter().map(|node| &*node.address).collect();
             assert_eq!(addresses, ["192.0.2.1:7400", "[2001:db8::2]:99", "[2001:db8::3]:7400"]);
             assert_eq!(config.samba.is_some(), id != 3);
+            assert_eq!(config.storage.map(|it| it.kind), (id != 3).then_some(StorageKind::FenceAgent));
             assert_eq!(TimingConfig::from(config.cluster.timing), TimingConfig::default());
         }
         assert!(init.config(3).contains("# leader_lease_ms = 600 "), "{}", init.config(3));

@@ -116,6 +116,7 @@ fn configuration(
     if http.is_some_and(|http| !http.ip().is_loopback() && !http.ip().is_unspecified()) {
         node.remove("http");
     }
+    config.retain(|section, _| has_samba || section != "storage");
     let samba = config.remove("samba").or(SAMPLE.parse::<Table>()?.remove("samba"));
     config.extend(samba.filter(|_| has_samba).map(|samba| ("samba".to_owned(), samba)));
     Ok(config)

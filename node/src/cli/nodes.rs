@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use proto::pb::ops::v1::{
-    DrainNodeRequest, DrainNodeResponse, Failover, NonDurableOpen, StatusResponse, UndrainNodeRequest,
+    ConfirmFenceRequest, DrainNodeRequest, DrainNodeResponse, Failover, NonDurableOpen, StatusResponse,
+    UndrainNodeRequest,
 };
 use serde_json::json;
 
@@ -52,7 +53,10 @@ enum Verb {
     /// stays drained across restarts, until `holdfast nodes undrain`.
     Drain(Drain),
     /// Lets a drained node accept clients again. Also aborts a drain in progress.
-    Undrain(Undrain),
+    Undrain(OneNode),
+    /// Confirms that a dead node cannot write to the storage any more, so that its clients fail over. Switch
+    /// its machine off first: otherwise its old writes can overwrite newer data.
+    ConfirmFence(OneNode),
     /// Adds a node, and writes its configuration and its certificate. It votes when it has caught up.
     Add(membership::Add),
     /// Removes a node that is drained or down, unless that would cost the quorum.
@@ -77,7 +81,7 @@ struct Drain {
 }
 
 #[derive(Debug, Args)]
-struct Undrain {
+struct OneNode {
     #[command(flatten)]
     query: Query,
     /// The name or the id of the node.
@@ -90,6 +94,7 @@ pub(super) fn run(nodes: &Nodes) -> anyhow::Result<()> {
         Some(Verb::List(query)) => status::nodes(query),
         Some(Verb::Drain(drain)) => self::drain(drain),
         Some(Verb::Undrain(undrain)) => self::undrain(undrain),
+        Some(Verb::ConfirmFence(node)) => confirm_fence(node),
         Some(Verb::Add(add)) => membership::add(add),
         Some(Verb::Remove(remove)) => membership::remove(remove),
     }
@@ -265,7 +270,7 @@ fn drain_json(id: u64, checked: &DrainNodeResponse, moved: Option<&Failover>) ->
     })
 }
 
-fn undrain(Undrain { query, node: id }: &Undrain) -> anyhow::Result<()> {
+fn undrain(OneNode { query, node: id }: &OneNode) -> anyhow::Result<()> {
     let id = query.ask(async |node| {
         let id = names::id(id)?;
         let answer = node.ops().undrain_node(UndrainNodeRequest { node_id: id }).await;
@@ -274,4 +279,13 @@ fn undrain(Undrain { query, node: id }: &Undrain) -> anyhow::Result<()> {
     let text =
         format!("{} may have clients again; those that have left it stay where they are", names::of(id));
     query.print([json!({ "node_id": id, "drained": false })], &text)
+}
+
+fn confirm_fence(OneNode { query, node: id }: &OneNode) -> anyhow::Result<()> {
+    let id = query.ask(async |node| {
+        let id = names::id(id)?;
+        let answer = node.ops().confirm_fence(ConfirmFenceRequest { node_id: id }).await;
+        answer.map_err(|status| node.refusal(&status)).map(|_| id)
+    })?;
+    query.print([json!({ "node_id": id })], &format!("{} counts as fenced at the storage", names::of(id)))
 }

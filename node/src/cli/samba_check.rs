@@ -222,7 +222,8 @@ impl Findings {
             None => self.topology(&conf),
         };
         for share in &conf.shares {
-            if share.has_fixed_path() && !share.path.is_dir() {
+            let is_mounted = !["ceph", "ceph_new", "glusterfs"].iter().any(|it| share.has_module(it));
+            if is_mounted && share.has_fixed_path() && !share.path.is_dir() {
                 self.warning(
                     "share",
                     format!("{}: the directory {} does not exist now", share.name, share.path.display()),

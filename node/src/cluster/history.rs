@@ -21,7 +21,7 @@ use proto::pb::storage::v1::history_record::Row;
 use proto::pb::storage::v1::{HistoryPosition, HistoryRecord, Period, WaitingOpens};
 use statedb::{
     Command, DurableFileId, Loss, NodeId, NodeState, Observation, ObservationKind, Owner, Silence, State,
-    Transition, TransitionKind,
+    StorageState, Transition, TransitionKind,
 };
 
 pub use self::failover::{OpenResult, opens_of};
@@ -176,6 +176,7 @@ impl ReplicatedHistory {
     pub(super) fn apply(&mut self, input: &Input<'_>, state: &State) -> Vec<FailoverProgress> {
         let mut progress = Vec::new();
         self.note_time(input.unix_ms, state.now().0);
+        self.position.clients_wait = state.clients_wait();
         if let Some(died) = input.lost_clients {
             let (cause, silence) = match input.command {
                 Command::NodeDown { silence: Some(silence), .. } => (Cause::Silent, Some(*silence)),
@@ -201,6 +202,7 @@ impl ReplicatedHistory {
         progress.extend(completed.map(|failover| FailoverProgress::Completed(Box::new(summary(failover)))));
         match input.command {
             Command::Observe(observation) => self.note_observation(observation),
+            Command::ChangeStorage { node, .. } => self.note_storage(*node, input.index, state),
             Command::RegisterNode { node, .. } => self.note_registration(*node),
             _ => {}
         }
@@ -211,7 +213,9 @@ impl ReplicatedHistory {
         let position = &mut self.position;
         let (before_ms, counted) = (position.unix_ms, now_ms.saturating_sub(position.now_ms));
         (position.unix_ms, position.now_ms) = (unix_ms, now_ms);
-        if before_ms == 0 || unix_ms.saturating_sub(before_ms).saturating_sub(counted) < STANDSTILL_MIN_MS {
+        // While clients wait, cluster time stands still although canaries are committed.
+        let shortest = if position.clients_wait { OUTAGE_MIN_MS } else { STANDSTILL_MIN_MS };
+        if before_ms == 0 || unix_ms.saturating_sub(before_ms).saturating_sub(counted) < shortest {
             return;
         }
         let is_continued = |earlier: &Period| before_ms.saturating_sub(earlier.end_ms) < OUTAGE_GAP_MAX_MS;
@@ -336,6 +340,28 @@ impl ReplicatedHistory {
             ObservationKind::Admitted => (StepKind::Admitted, 0),
         };
         note_step(failover, kind, self.position.unix_ms, Some(*node), opens);
+    }
+
+    /// Records a step of the storage fence, if the entry at `index` has taken one.
+    fn note_storage(&mut self, node: NodeId, index: u64, state: &State) {
+        use StepKind::{FenceBegun, FenceFailed, StorageFenced, StorageReleased};
+
+        let Some(client) = state.storage(node).filter(|client| client.changed_at == index) else { return };
+        let kind = match client.state {
+            StorageState::Released => StorageReleased,
+            StorageState::Fencing if client.fencer.is_some() => FenceBegun,
+            StorageState::Fenced => StorageFenced,
+            StorageState::Unfenced => FenceFailed,
+            _ => return,
+        };
+        let died = Some(Owner { node, incarnation: client.incarnation }.into());
+        let id = self.failovers.values().rev().find(|failover| failover.died == died).map(|it| it.id);
+        // The way back is no part of the failover.
+        if let Some(failover) = id.and_then(|id| self.failovers.get_mut(id))
+            && !failover.steps.iter().any(|step| matches!(step.kind(), StorageFenced | FenceFailed))
+        {
+            note_step(failover, kind, self.position.unix_ms, client.fencer, 0);
+        }
     }
 
     fn note_sample(&mut self, command: &Command, state: &State) {

@@ -163,6 +163,9 @@ impl FailoverReports {
         let steps = history.failovers().next().unwrap_or_default().steps;
         for (name, kind) in [
             ("declared-down", StepKind::DeclaredDown),
+            ("storage-released", StepKind::StorageReleased),
+            ("storage-fenced", StepKind::StorageFenced),
+            ("fence-failed", StepKind::FenceFailed),
             ("orphaned", StepKind::Orphaned),
             ("service-restored", StepKind::ServiceRestored),
             ("placed", StepKind::Placed),

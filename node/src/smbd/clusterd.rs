@@ -250,6 +250,9 @@ impl Clusterd {
                 self.orphans_first_until.fetch_max(since.0 + ORPHANS_FIRST_FOR_MS, Ordering::Relaxed);
             }
         }
+        if state.awaiting_fence().next().is_some() {
+            self.orphans_first_until.fetch_max(state.now().0 + ORPHANS_FIRST_FOR_MS, Ordering::Relaxed);
+        }
         key_filter
             .set_ask_before_share_modes(state.now().0 < self.orphans_first_until.load(Ordering::Relaxed));
     }

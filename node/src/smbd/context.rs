@@ -7,7 +7,8 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use statedb::ShareName;
+use statedb::{ClusterVersion, Command, Owner, ShareName};
+use tokio::sync::watch;
 
 use super::clusterd::Clusterd;
 use super::degraded::Degraded;
@@ -22,6 +23,9 @@ use crate::support::survey::Survey;
 
 /// A request of `smbd` counts as hung after this time. Clients are held for at most half as long.
 const REQUEST_HANGS_AFTER: Duration = Duration::from_secs(30);
+
+/// The timeouts of disconnected opens stand still when a client has waited for this long.
+const CLIENT_WAITS_AFTER: Duration = Duration::from_secs(1);
 
 /// The other parts of the sidecar. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -48,6 +52,15 @@ pub(crate) struct Context {
     pub waits: Histogram,
     /// The requests of `smbd` that have no response yet.
     pub requests: Pending,
+    /// The tree connects and reclaims that wait for the storage, for CTDB or for their orphans. A client that
+    /// has only come to the wrong node is not among them.
+    pub waiting_clients: Pending,
+    /// Whether the storage needs a fence. Then clients wait until this node has attached it.
+    pub fences_storage: bool,
+    /// `[storage] mounts`.
+    pub storage_mounts: Arc<[String]>,
+    /// The processes of `smbd` that have ended without leaving their shares.
+    pub crashes: watch::Sender<Crashes>,
     /// `None` without `[samba.clusterd]`.
     pub clusterd: Option<Arc<Clusterd>>,
 }
@@ -55,10 +68,32 @@ pub(crate) struct Context {
 impl Context {
     /// A message for the operator if a request of `smbd` hangs.
     pub(crate) fn hanging_request(&self) -> Option<String> {
-        let age = Some(self.requests.age()).filter(|age| *age >= REQUEST_HANGS_AFTER)?.as_secs();
+        let age = Some(self.requests.age().max(self.waiting_clients.age()))
+            .filter(|age| *age >= REQUEST_HANGS_AFTER)?
+            .as_secs();
         Some(format!(
-            "a client has waited for this sidecar for {age} s: see its log, and drain the node if that lasts"
+            "a client has waited for this sidecar or for the storage for {age} s: see its log, and drain the node if that lasts"
         ))
+    }
+
+    /// Tells the cluster whether clients wait here. Never returns.
+    pub(super) async fn report_waiting_clients(self) {
+        let node = self.replica.id();
+        loop {
+            tokio::time::sleep(CLIENT_WAITS_AFTER / 4).await;
+            let command = self.replica.read(|state| {
+                let wait = state.disconnected_len() > 0 && self.waiting_clients.age() >= CLIENT_WAITS_AFTER;
+                let known =
+                    state.node(node).filter(|it| it.clients_wait != wait && state.is_service_up(node))?;
+                Some(Command::ClientsWait { owner: Owner { node, incarnation: known.incarnation }, wait })
+            });
+            if let Some(command) =
+                command.filter(|_| self.replica.timeouts().version() >= ClusterVersion::STORAGE_FENCE)
+            {
+                // After an error, the next round finds the same difference.
+                let _ = self.replica.propose(command).await;
+            }
+        }
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
@@ -70,6 +105,14 @@ impl Context {
         let help = "The age of the oldest request of smbd that this sidecar has not answered";
         registry.register("smbd_pending_seconds", help, ConstGauge::new(self.requests.age().as_secs_f64()));
     }
+}
+
+/// Counts crashed processes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Crashes {
+    pub reported: u64,
+    /// Those that have nothing in flight at the storage any more.
+    pub released: u64,
 }
 
 /// The device of each share's root, as reported at tree connects. The storage probe consumes the entries.

@@ -89,7 +89,7 @@ impl Ctdb {
     ) {
         let Some(Member { socket, open_lookup, .. }) = &self.0 else { return };
         let Context { replica, lease, .. } = context.clone();
-        spawn_lasting("ctdb-open-lookup", Arc::clone(open_lookup).run(stop.clone()));
+        spawn_lasting("ctdb-open-lookup", Arc::clone(open_lookup).run(self.has_ctdbd(), stop.clone()));
         if !self.has_ctdbd() {
             return;
         }

@@ -5,22 +5,24 @@
 //! The arguments are the event and its subject. The first failure ends the run. Steps that depend on an event
 //! wait for its hooks. The results of the hooks are published as cluster events.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{Output, Stdio};
+use std::process::Output;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use rustix::process::geteuid;
 use statedb::{Command, EventKind, HookReport, Incarnation, NodeId, ShareName};
 use tokio::process;
-use tokio::sync::{Mutex, Notify};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::cluster::replica::Replica;
+use crate::support::program::{self, end_of};
 
 /// The timeout for all hooks of one event together, while no disconnected client waits for them.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,8 +38,8 @@ pub(super) const HOOK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// How often an idempotent command is tried. `ctdb disable` hangs if another node dies meanwhile.
 const ATTEMPTS: u32 = 3;
 
-/// How many bytes of the output are reported.
-const OUTPUT_MAX: usize = 1000;
+/// For how long a failed hook is a warning, unless the hooks of its event succeed meanwhile.
+const WARNS_FOR: Duration = Duration::from_secs(600);
 
 /// Events are read at most this often, so that a busy node reads them in batches.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
@@ -101,6 +103,8 @@ pub(crate) struct Hooks {
     has_storage: PathBuf,
     /// This file names the drain from [`HookEvent::Draining`] until [`HookEvent::Undrained`].
     drained: PathBuf,
+    /// The last failure of each kind of event.
+    failures: watch::Sender<BTreeMap<String, (Instant, String)>>,
 }
 
 impl Hooks {
@@ -116,7 +120,14 @@ impl Hooks {
             taken_over: Notify::new(),
             has_storage,
             drained: data_dir.join("drained"),
+            failures: watch::Sender::default(),
         }
+    }
+
+    /// A sentence for each hook that has failed lately.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let failures = self.failures.borrow();
+        failures.values().filter(|(at, _)| at.elapsed() < WARNS_FOR).map(|(_, text)| text.clone()).collect()
     }
 
     /// Whether any hook is installed.
@@ -211,6 +222,14 @@ impl Hooks {
             }
         }
         let have_succeeded = results.iter().all(|(_, result)| result.is_ok());
+        self.failures.send_modify(|failures| match results.last() {
+            Some((program, Err((why, _)))) => {
+                let call = format!("{} {}", program.display(), arguments.join(" "));
+                let text = format!("the hook `{call}` has failed ({why}): `holdfast events` has its output");
+                failures.insert(arguments[0].clone(), (Instant::now(), text));
+            }
+            _ => drop(failures.remove(&arguments[0])),
+        });
         // Reports need a quorum, but a partitioned node must still release its storage. After the timeout,
         // the results are only in this node's log.
         let reports = async {
@@ -336,32 +355,12 @@ async fn run(
     deadline: Instant,
     node: NodeId,
 ) -> Result<String, (String, String)> {
-    let failed = |why: String| (why, String::new());
-    let child = process::Command::new(program)
-        .args(arguments)
-        .env("HOLDFAST_NODE", node.to_string())
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .process_group(0)
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(|error| failed(error.to_string()))?;
-    let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-    match timeout_at(deadline, child.wait_with_output()).await {
-        Ok(Ok(Output { status, stdout, stderr })) => {
-            let output = end_of(&[stdout, stderr].concat());
-            if status.success() { Ok(output) } else { Err((status.to_string(), output)) }
-        }
-        Ok(Err(error)) => Err(failed(error.to_string())),
-        Err(_) => {
-            // Kills the hook's children, too: they must not run on while another node takes over.
-            if let Some(group) = group {
-                let _ = kill_process_group(group, Signal::KILL);
-            }
-            Err(failed("it has not ended in time, and was killed".to_owned()))
-        }
-    }
+    let mut command = process::Command::new(program);
+    command.args(arguments).env("HOLDFAST_NODE", node.to_string());
+    let ended = program::run(&mut command, "", deadline.duration_since(Instant::now())).await;
+    let Output { status, stdout, stderr } = ended.map_err(|why| (why, String::new()))?;
+    let output = end_of(&[stdout, stderr].concat());
+    if status.success() { Ok(output) } else { Err((status.to_string(), output)) }
 }
 
 /// Like [`run`], with up to [`ATTEMPTS`] attempts. The timeout applies to each.
@@ -379,15 +378,10 @@ async fn run_with_retries(
     run(program, arguments, Instant::now() + timeout, node).await
 }
 
-/// The last [`OUTPUT_MAX`] bytes of a program's output, as text.
-fn end_of(output: &[u8]) -> String {
-    let end = &output[output.len().saturating_sub(OUTPUT_MAX)..];
-    String::from_utf8_lossy(end).trim().to_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::support::program::OUTPUT_MAX;
 
     /// A directory with a hook.
     fn hook(script: &str, mode: u32) -> (tempfile::TempDir, PathBuf) {

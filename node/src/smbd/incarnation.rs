@@ -15,7 +15,7 @@ use tracing::{debug, error};
 use super::CLIENT_POLL_INTERVAL;
 use super::capture::Capture;
 use super::connection::{ConnectionError, Decision, ShimRequest, SmbdConnection};
-use super::context::EnteredDevices;
+use super::context::{Crashes, EnteredDevices};
 use super::ctdb::Ctdb;
 use super::local_opens::LocalOpens;
 use super::orphans::deletions::Deletions;
@@ -45,6 +45,8 @@ pub(super) struct Incarnation {
     pub(super) ctdb: Ctdb,
     pub(super) history: Arc<History>,
     pub(super) entered_devices: Arc<EnteredDevices>,
+    /// `None` if the storage needs no fence.
+    pub(super) crashes: Option<watch::Sender<Crashes>>,
     /// Whether the process of every open is known. After a restart of this sidecar, the processes must first
     /// be read from Samba's records.
     pub(super) is_known: watch::Sender<bool>,
@@ -174,6 +176,12 @@ impl Incarnation {
         }
         if self.ended().is_cancelled() || is_ending(self.processes.main_process) {
             return;
+        }
+        // Its opens and shares must not move while its last write may still arrive.
+        if let Some(crashes) = self.crashes.as_ref().filter(|_| !self.gate.entered(pid).is_empty()) {
+            crashes.send_modify(|crashes| crashes.reported += 1);
+            let number = crashes.borrow().reported;
+            let _ = crashes.subscribe().wait_for(|crashes| crashes.released >= number).await;
         }
         let left = async {
             self.capture.process_ended(pid).await?;

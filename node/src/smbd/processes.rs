@@ -178,6 +178,19 @@ pub(crate) fn signal(pid: u32, started_at: u64, signal: Signal) -> io::Result<()
     Ok(pidfd_send_signal(&pidfd, signal)?)
 }
 
+/// The processes with such a name that have a thread in this network namespace. So those of containers are
+/// left out, and zombies whose threads have all exited. Blocks.
+pub(crate) fn named(is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = u32> {
+    let (own, entries) = (fs::read_link("/proc/self/ns/net").ok(), |dir: &str| {
+        fs::read_dir(dir).into_iter().flatten().flatten()
+    });
+    entries("/proc").filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(move |pid| {
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| is_wanted(name.trim_end()))
+            && entries(&format!("/proc/{pid}/task"))
+                .any(|it| fs::read_link(it.path().join("ns/net")).ok() == own)
+    })
+}
+
 /// Whether a process is exiting or has exited. The kernel sets this state before it closes the descriptors of
 /// the process. So if a connection has closed because its process is dying, this is already true.
 pub(crate) fn is_ending(pid: u32) -> bool {

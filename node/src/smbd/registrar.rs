@@ -33,7 +33,6 @@ use super::orphans::progress::Reconciled;
 use super::orphans::reconciler::{FoundOpens, Reconciler};
 use super::processes::{Processes, is_ending};
 use super::tree_connects::gate::Gate;
-use super::tree_connects::mounts::MountTable;
 use super::tree_connects::{Journal, TreeConnects};
 use super::unconnected_processes::UnconnectedProcesses;
 use crate::cluster::proposer::Proposer;
@@ -41,6 +40,7 @@ use crate::cluster::registration::Registered;
 use crate::cluster::service_lease::LeaseInstant;
 use crate::support::error_chain::chain;
 use crate::support::health_warning::finding;
+use crate::support::mounts::MountTable;
 use crate::support::{os, tasks};
 
 /// How many ended instances are remembered, one for each restart of `smbd`. A process that outlives its
@@ -493,6 +493,7 @@ impl Registrar {
             ctdb: self.ctdb.clone(),
             history: Arc::clone(&self.context.history),
             entered_devices: Arc::clone(&self.context.entered_devices),
+            crashes: self.context.fences_storage.then(|| self.context.crashes.clone()),
             is_known: watch::Sender::new(false),
         }
     }

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use super::config::SambaConfig;
-use super::connection::{ConnectionError, Hello, SmbdConnection};
+use super::connection::{ConnectionError, Decision, Hello, ShimRequest, SmbdConnection};
 pub(crate) use super::context::Context;
 pub(crate) use super::degraded::Degraded;
 use super::drain::Drainer;
@@ -31,11 +31,11 @@ use super::orphans::databases::with_databases;
 use super::processes::is_ending;
 use super::registrar::Registrar;
 use super::tree_connects::Journal;
-use super::tree_connects::mounts::MountTable;
 use super::{admission, departed_addresses, probes, startup, storage, strangers, unprotected};
 use crate::steering::public_addresses::OwnAddresses;
 use crate::support::error_chain::chain;
 use crate::support::health_warning::HealthWarning;
+use crate::support::mounts::MountTable;
 use crate::support::{os, tasks};
 
 /// Pause after a connection could not be accepted.
@@ -184,6 +184,8 @@ impl SmbService {
         tasks::spawn_lasting("departed-addresses", departed_addresses::run(registrar(), stop.clone()));
         tasks::spawn_lasting("watch-smb-conf", Arc::clone(&smbd.shares).watch(stop.clone()));
         tasks::spawn_lasting("watch-mounts", Arc::clone(&self.registrar.mounts).follow(stop.clone()));
+        let waiting = context.clone().report_waiting_clients();
+        tasks::spawn_lasting("waiting-clients", stop.clone().run_until_cancelled_owned(waiting));
         let ending = registrar();
         ctdb.start(context, crashed_processes, move |owner| ending.end_incarnation(owner), stop);
         let search =
@@ -286,7 +288,18 @@ impl SmbService {
     /// Ends an incarnation that the cluster has declared down.
     pub(crate) fn fence(&self, owner: Owner) {
         error!(incarnation = %owner.incarnation, "this node was declared down; ending its smbd processes");
+        self.end(owner);
+    }
+
+    /// Kills the processes of an incarnation, which is then declared down.
+    pub(crate) fn end(&self, owner: Owner) {
         self.registrar.end_incarnation(owner);
+    }
+
+    /// The sections of the protected shares.
+    pub(crate) fn protected_shares(&self) -> Vec<samba::config::ShareSection> {
+        let shares = &self.registrar.smbd.shares;
+        shares.config().shares.iter().filter(|it| !shares.is_named_unprotected(&it.name)).cloned().collect()
     }
 
     /// The reply to an `smbd` that is not this node's own, or `None` for this node's. A foreign `smbd` must
@@ -398,9 +411,19 @@ async fn serve_requests(
     connection: &mut SmbdConnection,
     context: &Context,
 ) -> Result<(), ConnectionError> {
+    let mut waiting = None;
     while let Some(request) = connection.next_request().await? {
         let (started_at, _pending) = (Instant::now(), context.requests.begin());
+        let mut set_waiting = |waits: bool| waiting = waits.then(|| context.waiting_clients.begin());
+        set_waiting(matches!(request, ShimRequest::BeforeOpenLookup(_)));
+        let is_tree_connect = matches!(request, ShimRequest::TreeConnect(_));
         let decision = incarnation.decide(request, connection).await?;
+        // After these replies, `smbd` goes to the storage, and asks again before its client gets a response.
+        set_waiting(match decision {
+            Decision::Reply(Reply::Proceed) => is_tree_connect,
+            Decision::Reply(Reply::Compare { .. }) => true,
+            _ => false,
+        });
         context.waits.observe(started_at.elapsed().as_secs_f64());
         connection.respond(decision).await?;
     }

@@ -6,7 +6,6 @@
 //! [`gate`] decides when a client may enter a share.
 
 pub(crate) mod gate;
-pub(crate) mod mounts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use samba::config::SambaConfig;
-use statedb::{NodeId, NodeState, ShareName, State};
+use statedb::{NodeId, ShareName, State};
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
@@ -143,8 +143,7 @@ impl Services {
         let is_up = |node: &u64| {
             let node = state.node(NodeId(*node));
             // In observe mode, all nodes count as up, so that no verdict changes the order.
-            !state.protects()
-                || node.is_some_and(|node| node.state == NodeState::Up && node.drained_at.is_none())
+            !state.protects() || node.is_some_and(|node| node.can_serve() && node.drained_at.is_none())
         };
         let serving = |link: &DfsLink| {
             let share = ShareName::new(link.share());

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prometheus_client::registry::Registry;
-use statedb::{Arbiter, Command, Mode, NodeId, NodeState, Owner, ShareName, State};
+use statedb::{Arbiter, Command, Mode, NodeId, Owner, ShareName, State};
 use tokio::select;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
@@ -590,9 +590,9 @@ fn takers(state: &State, group: &AddressGroup) -> Vec<Owner> {
 
 /// The SMB services that may have addresses.
 fn candidates(state: &State) -> Vec<Owner> {
-    let up = state.nodes().filter(|(id, node)| {
-        node.state == NodeState::Up && node.drained_at.is_none() && !has_ctdbd(state, *id)
-    });
+    let up = state
+        .nodes()
+        .filter(|(id, node)| node.can_serve() && node.drained_at.is_none() && !has_ctdbd(state, *id));
     up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation }).collect()
 }
 

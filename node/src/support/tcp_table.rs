@@ -12,7 +12,9 @@ pub enum TcpState {
     Established,
     /// It accepts connections.
     Listening,
-    /// It is opening or closing.
+    /// This end has closed it, and the peer has not acknowledged all that was sent.
+    Closing,
+    /// It is opening, or in another state of its close.
     Other,
 }
 
@@ -39,6 +41,7 @@ impl TcpSocket {
         let state = match fields.next()? {
             "01" => TcpState::Established,
             "0A" => TcpState::Listening,
+            "04" | "09" | "0B" => TcpState::Closing,
             _ => TcpState::Other,
         };
         Some(Self { local, remote, state, inode: fields.nth(5)?.parse().ok()? })

@@ -3,7 +3,8 @@
 use statedb::store::log::Position;
 use statedb::{
     ChangeSettings, Command, DatabaseChange, DatabaseCluster, DatabaseMember, Limits, LogId, Mode,
-    Observation, ObservationKind, Origin, SealedRow, Settings, SettingsChange, Silence, Timing, Transaction,
+    Observation, ObservationKind, Origin, SealedRow, Settings, SettingsChange, Silence, StorageChange,
+    Timing, Transaction,
 };
 
 use super::field::*;
@@ -69,6 +70,13 @@ oneofs! {
             OrphanOpens = pb::OrphanOpens { ; opens = durable_file_ids }
             MoveAddress = pb::MoveAddress { address, from, to }
             FromSmbServer = pb::FromSmbServer { origin, request }
+            ChangeStorage = pb::ChangeStorage { after, change; node = node_id }
+            ClientsWait = pb::ClientsWait { owner, wait }
+    }
+    StorageChange = pb::change_storage::Change {
+        empty: Release RequestFence AbandonFence Forget;
+        one:
+            Attach { host } = Attach, BeginFence { by } = BeginFence, ConfirmFence { receipt } = ConfirmFence;
     }
     DatabaseChange = pb::database_change::Change {
         one: Initialize { member } = Initialize;

@@ -45,7 +45,7 @@ enumerations! {
     CloseReason = events::CloseReason {
         Expired, Purged, Operator, Dirty, FileChanged, FileRolledBack,
         FileMissing, OtherDevice, OtherSharePath, SeveralOpens, SambaRefused, UserBudget, ClusterBudget,
-        TooLarge, DiskFull, NotReplicated
+        TooLarge, DiskFull, NotReplicated, FenceFailed
     }
     CreateAction or Opened = pb::CreateAction { Superseded, Opened, Created, Overwritten }
     Durability = pb::Durability { Resilient, Persistent; DurableV1 = V1, DurableV2 = V2 }

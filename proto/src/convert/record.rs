@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use statedb::{
     DeletePending, DeleteState, Node, NodeState, Outcome, Owner, PublicAddress, Record, ServingNode,
+    StorageClient, StorageState,
 };
 
 use super::enumerations::ARBITER_CLUSTER;
@@ -90,8 +91,9 @@ oneof_messages! { Record = pb::Record { record } }
 messages! {
     Node = pb::NodeRecord {
         incarnation, instance, state, first_outstanding, superseded, responses, arbiter, registered_at,
-        dead_incarnations, drained_at
+        dead_incarnations, drained_at, storage, clients_wait
     } + { encode(_) { node_id: 0 } }
+    StorageClient = pb::StorageClient { host, state, incarnation, fencer, receipt, changed_at }
     ServingNode = pb::ShareRecord { owner } + { encode(_) { share: String::new() } }
     DeletePending = pb::DeleteRecord { durable_owner, share, path, image, file_state, state } + {
         encode(pending) { file: None, arbiter: pending.arbiter.encode() }
@@ -106,6 +108,7 @@ messages! {
 }
 oneofs! {
     NodeState = PbNodeState { empty: Up; message: Down = pb::Down { ; since = since_ms } }
+    StorageState = pb::storage_client::State { empty: Released Attached Due Fencing Fenced Unfenced; }
     DeleteState = PbDeleteState { empty: Pending; value: Due; }
 }
 

@@ -114,7 +114,8 @@ impl State {
             self.close_open(id, None);
             return None;
         }
-        if let Some(reason) = open.description.file_state.and_then(|known| known.loss()) {
+        let unfenced = self.is_unfenced(open).then_some(CloseReason::FenceFailed);
+        if let Some(reason) = open.description.file_state.and_then(|known| known.loss()).or(unfenced) {
             self.close_open(id, Some(reason));
             return None;
         }

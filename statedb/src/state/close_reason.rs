@@ -27,6 +27,8 @@ pub enum CloseReason {
     SeveralOpens,
     /// Samba has refused the reclaim for another reason. See Samba's log.
     SambaRefused,
+    /// The storage fence of its node has failed, so a late write may still change its file.
+    FenceFailed,
     /// It is not protected: the opens of its user have used up their budget.
     UserBudget,
     /// It is not protected: the opens of the cluster have used up their budget.
@@ -64,6 +66,7 @@ display_names! { CloseReason:
     OtherSharePath => "other-share-path",
     SeveralOpens => "several-opens",
     SambaRefused => "samba-refused",
+    FenceFailed => "fence-failed",
     UserBudget => "user-budget",
     ClusterBudget => "cluster-budget",
     TooLarge => "too-large",

@@ -14,8 +14,11 @@ use crate::state::display::display_inner;
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
+    /// The storage fence, and timeouts that stand still while clients wait.
+    pub const STORAGE_FENCE: Self = Self(4);
+
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self(3);
+    pub const NEWEST: Self = Self::STORAGE_FENCE;
 }
 
 display_inner!(ClusterVersion);

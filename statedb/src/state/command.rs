@@ -9,6 +9,7 @@ use crate::state::{
     Arbiter, ByteRangeLock, ChangeSettings, CloseReason, ClusterVersion, CreateGuid, DatabaseChange,
     Directory, DurableFileId, FileChanging, FileKey, FileSynced, HookReport, ImageDigest, Incarnation,
     Instance, Millis, NodeId, OpenDescription, Owner, PublicAddress, SettingsChange, ShareName,
+    StorageChange,
 };
 
 /// One entry of the log that changes the state.
@@ -90,6 +91,23 @@ pub enum Command {
     },
     /// Changes the membership or the contents of Samba's cluster databases.
     ChangeDatabases(DatabaseChange),
+    /// A step of the storage fence. Needs [`ClusterVersion::STORAGE_FENCE`].
+    ChangeStorage {
+        /// The node whose client of the storage changes.
+        node: NodeId,
+        /// The client's [`changed_at`](super::StorageClient::changed_at), or 0 if the node has no client.
+        /// With another value, the command has no effect.
+        after: u64,
+        /// The step.
+        change: StorageChange,
+    },
+    /// Sets [`Node::clients_wait`](super::Node::clients_wait). Needs [`ClusterVersion::STORAGE_FENCE`].
+    ClientsWait {
+        /// The SMB service. No effect unless it is up.
+        owner: Owner,
+        /// The new value.
+        wait: bool,
+    },
     /// A request of an SMB server. Fenced by incarnation, and applied exactly once.
     FromSmbServer {
         /// Where it comes from.
@@ -335,6 +353,8 @@ impl fmt::Display for Command {
             },
             Self::ComputeDigest => f.write_str("compute-digest"),
             Self::ChangeDatabases(change) => write!(f, "{change}"),
+            Self::ChangeStorage { node, after, change } => write!(f, "storage {node} {change} after={after}"),
+            Self::ClientsWait { owner, wait } => write!(f, "clients-wait {owner} wait={wait}"),
             Self::Barrier => f.write_str("barrier"),
             Self::Canary => f.write_str("canary"),
             Self::DrainNode { node } => write!(f, "drain-node {node}"),

@@ -263,10 +263,12 @@ impl State {
         }
     }
 
-    /// Removes the evicted members whose SMB services are down.
+    /// Removes the evicted members whose SMB services are down, and fenced at the storage.
     pub(super) fn remove_evicted(&mut self) {
         let mut members = self.databases.cluster.members.clone();
-        members.retain(|member| !member.is_evicted || self.is_service_up(member.node));
+        let may_write =
+            |node| self.is_service_up(node) || self.awaiting_fence().any(|dead| dead.node == node);
+        members.retain(|member| !member.is_evicted || may_write(member.node));
         if members != self.databases.cluster.members {
             let cluster = self.revise();
             (cluster.members, cluster.view) = (members, cluster.view + 1);

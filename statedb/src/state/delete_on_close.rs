@@ -10,8 +10,7 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use crate::state::{
-    Arbiter, EventKind, FileKey, FileState, NodeState, OpenDescription, Outcome, Owner, Rejection, ShareName,
-    Sid, State,
+    Arbiter, EventKind, FileKey, FileState, OpenDescription, Outcome, Owner, Rejection, ShareName, Sid, State,
 };
 
 /// A file that is to be deleted.
@@ -174,7 +173,7 @@ impl State {
         if arbiter == Arbiter::SmbServer {
             return self.serving_node(share).map(|serving| serving.owner).filter(|owner| self.is_up(*owner));
         }
-        let up = self.nodes().find(|(_, node)| node.state == NodeState::Up && node.arbiter == arbiter);
+        let up = self.nodes().find(|(_, node)| node.can_serve() && node.arbiter == arbiter);
         up.map(|(id, node)| Owner { node: id, incarnation: node.incarnation })
     }
 

@@ -3,7 +3,7 @@
 //! The SMB service of a drained node stays up, and disconnects its clients. It gets no further share. Its
 //! clients reclaim their opens through other nodes, as after a lost connection.
 
-use crate::state::{EventKind, NodeId, NodeState, Outcome, Owner, Rejection, State};
+use crate::state::{EventKind, NodeId, Outcome, Owner, Rejection, State, StorageState};
 
 impl State {
     /// Whether a node is drained.
@@ -12,11 +12,11 @@ impl State {
         self.node(node).is_some_and(|node| node.drained_at.is_some())
     }
 
-    /// Whether any undrained node has a live SMB service, so that clients can reclaim their opens. While no
-    /// node has one, the leader stops cluster time, and with it all timeouts.
+    /// Whether any undrained node can serve, so that clients can reclaim their opens. While no
+    /// node can, the leader stops cluster time, and with it all timeouts.
     #[must_use]
     pub fn has_service(&self) -> bool {
-        self.nodes.values().any(|node| node.state == NodeState::Up && node.drained_at.is_none())
+        self.nodes.values().any(|node| node.can_serve() && node.drained_at.is_none())
     }
 
     /// Drains a node. No effect if it is already drained. Refused if all other nodes are drained, because its
@@ -47,6 +47,8 @@ impl State {
 
     /// Sets or clears the drain of a node. Returns the node's newest incarnation.
     fn set_drained(&mut self, id: NodeId, drained_at: Option<u64>) -> Result<Owner, Rejection> {
+        // A release of the storage is valid only for the drain that has emptied the node.
+        self.restate_attached(id, StorageState::Attached);
         let node = self.nodes.get_mut(&id).ok_or(Rejection::NodeNotFound(id))?;
         node.drained_at = drained_at;
         self.changes.nodes.insert(id);

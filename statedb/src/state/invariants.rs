@@ -58,6 +58,7 @@ pub fn step_violations(before: &State, after: &State) -> Vec<String> {
     windows_only_move_forward(before, after, &mut found);
     shares_are_released_before_they_move(before, after, &mut found);
     drained_nodes_get_nothing(before, after, &mut found);
+    nothing_moves_before_the_fence(before, after, &mut found);
     event_numbers_only_grow(before, after, &mut found);
     for open in after.opens() {
         if let Some(earlier) = before.open(open.description.durable_file_id) {
@@ -83,7 +84,7 @@ fn id(open: &Open) -> DurableFileId {
 fn opens_are_held_by_a_live_incarnation(state: &State, found: &mut Vec<String>) {
     for open in state.opens() {
         if let Some(holder) = open.holder()
-            && !state.is_up(holder)
+            && !state.may_write(holder)
             && state.declared_down_at(open).is_none()
         {
             found.push(format!("open {} is {}, and {holder} is not up", id(open), open.state));
@@ -93,7 +94,7 @@ fn opens_are_held_by_a_live_incarnation(state: &State, found: &mut Vec<String>) 
 
 fn dead_incarnations_are_down_and_have_opens(state: &State, found: &mut Vec<String>) {
     for (owner, opens) in state.dead_incarnations() {
-        if state.is_up(owner) || opens == 0 {
+        if state.may_write(owner) || opens == 0 {
             found.push(format!("{owner} is listed as dead, with {opens} opens"));
         }
     }
@@ -138,7 +139,7 @@ fn deadlines_are_within_reach(state: &State, found: &mut Vec<String>) {
 
 fn shares_are_served_by_a_live_incarnation(state: &State, found: &mut Vec<String>) {
     for (share, serving) in state.shares() {
-        if !state.is_up(serving.owner) {
+        if !state.may_write(serving.owner) {
             found.push(format!("share {share} is served by {}, which is not up", serving.owner));
         }
     }
@@ -146,7 +147,7 @@ fn shares_are_served_by_a_live_incarnation(state: &State, found: &mut Vec<String
 
 fn addresses_belong_to_a_live_incarnation(state: &State, found: &mut Vec<String>) {
     for (address, owner) in state.public_addresses() {
-        if !state.is_up(owner) {
+        if !state.may_write(owner) {
             found.push(format!("{address} belongs to {owner}, which is not up"));
         }
     }
@@ -217,7 +218,7 @@ fn deletions_make_progress(state: &State, found: &mut Vec<String>) {
             DeleteState::Pending if state.opens_of_file(file).next().is_none() => {
                 found.push(format!("file {file} has no opens, but its deletion is not due"));
             }
-            DeleteState::Due(Some(owner)) if !state.is_up(owner) => {
+            DeleteState::Due(Some(owner)) if !state.may_write(owner) => {
                 found.push(format!("{owner} has to delete file {file}, and is not up"));
             }
             DeleteState::Pending | DeleteState::Due(_) => {}
@@ -281,6 +282,20 @@ fn shares_are_released_before_they_move(before: &State, after: &State, found: &m
     }
 }
 
+/// An incarnation that awaits its storage fence keeps its shares, and those of its opens that are not closed.
+fn nothing_moves_before_the_fence(before: &State, after: &State, found: &mut Vec<String>) {
+    for dead in after.awaiting_fence() {
+        let held = before.opens().filter(|open| open.holder() == Some(dead));
+        let mut opens = held.filter_map(|open| after.open(id(open)));
+        let mut shares = before.shares().filter(|(_, serving)| serving.owner == dead);
+        if opens.any(|open| open.holder() != Some(dead))
+            || shares.any(|(share, _)| !after.serves(dead, share))
+        {
+            found.push(format!("{dead} has lost an open or a share before its storage fence"));
+        }
+    }
+}
+
 fn drained_nodes_get_nothing(before: &State, after: &State, found: &mut Vec<String>) {
     for (share, later) in after.shares() {
         if before.is_drained(later.owner.node) && before.serving_node(share) != Some(later) {
@@ -306,7 +321,7 @@ fn opens_are_orphans_before_they_move(before: &State, earlier: &Open, later: &Op
     let may_be_fetched = later.arbiter == Arbiter::SmbCluster && earlier.connected_through().is_none();
     if let (Some(from), Some(to)) = (earlier.holder(), later.holder())
         && from != to
-        && before.is_up(from)
+        && before.may_write(from)
         && !may_be_fetched
     {
         found.push(format!("open {} went from {from} straight to {to}", id(later)));

@@ -37,6 +37,7 @@ impl State {
     /// Drops the opens and pending deletions of dead SMB servers, at the switch to observe mode. The work of
     /// this log entry is not bounded, but the switch is rare, and no service lease waits for it.
     pub(super) fn end_protection(&mut self) {
+        self.abandon_fences();
         for id in self.ids_of_opens(|open| open.holder().is_none_or(|holder| !self.is_up(holder))) {
             self.close_open(id, Some(CloseReason::Operator));
         }

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use derive_more::Display;
 
 use crate::state::{
-    Arbiter, EventKind, Incarnation, Instance, NodeId, Origin, Outcome, Owner, Rejection, State, Timestamp,
+    Arbiter, DurableFileId, EventKind, Incarnation, Instance, NodeId, Origin, Outcome, Owner, Rejection,
+    State, StorageClient, StorageState, Timestamp,
 };
 
 /// How many nodes may ever register. A cluster has at most seven, but the ids of removed machines stay known.
@@ -44,7 +45,8 @@ pub struct Node {
     pub arbiter: Arbiter,
     /// Whether its SMB service may act.
     pub state: NodeState,
-    /// The dead incarnations whose opens are not all orphans yet, each with the time of its `NodeDown`.
+    /// The dead incarnations whose opens are not all orphans yet, each with the time of its `NodeDown`, or
+    /// of its storage fence.
     pub dead_incarnations: BTreeMap<Incarnation, Timestamp>,
     /// The log index at which the current incarnation registered. The SMB service with the longest uptime has
     /// the smallest index.
@@ -57,6 +59,10 @@ pub struct Node {
     pub responses: BTreeMap<u64, Outcome>,
     /// The log index of the `DrainNode` command. `None` if the node is not drained.
     pub drained_at: Option<u64>,
+    /// Its client of the storage. `None` if the storage needs no fence.
+    pub storage: Option<StorageClient>,
+    /// Whether clients of its SMB service wait for the sidecar, for CTDB or for the storage.
+    pub clients_wait: bool,
 }
 
 impl Node {
@@ -72,6 +78,8 @@ impl Node {
             first_outstanding: 0,
             responses: BTreeMap::new(),
             drained_at: None,
+            storage: None,
+            clients_wait: false,
         }
     }
 
@@ -172,12 +180,12 @@ impl State {
             self.node_down(id, before.incarnation);
         }
         let incarnation = registered.incarnation;
-        // The dead incarnations and the drain carry over to the new incarnation.
-        let (dead_incarnations, drained_at) = match self.nodes.remove(&id) {
-            Some(before) => (before.dead_incarnations, before.drained_at),
+        // The dead incarnations, the drain and the storage carry over to the new incarnation.
+        let (dead_incarnations, drained_at, storage) = match self.nodes.remove(&id) {
+            Some(before) => (before.dead_incarnations, before.drained_at, before.storage),
             None => Default::default(),
         };
-        self.nodes.insert(id, Node { dead_incarnations, drained_at, ..registered });
+        self.nodes.insert(id, Node { dead_incarnations, drained_at, storage, ..registered });
         self.changes.nodes.insert(id);
         self.assign_unassigned_deletes();
         self.emit(None, EventKind::NodeUp { owner: Owner { node: id, incarnation } });
@@ -208,38 +216,44 @@ impl State {
 
     pub(super) fn node_down(&mut self, id: NodeId, incarnation: Incarnation) -> Outcome {
         let owner = Owner { node: id, incarnation };
-        let (mut disconnected, mut closed) = (Vec::new(), Vec::new());
-        let now = self.now;
+        let (now, protects) = (self.now, self.protects());
         let Ok(node) = self.live_node(owner) else {
-            return Outcome::NodeDown { disconnected, closed };
+            return Outcome::NodeDown { disconnected: Vec::new(), closed: Vec::new() };
         };
-        node.state = NodeState::Down { since: now };
-        node.dead_incarnations.insert(incarnation, now);
+        (node.state, node.clients_wait) = (NodeState::Down { since: now }, false);
         // All further requests of this incarnation are refused, so these responses are not needed any more.
         node.responses.clear();
         self.changes.nodes.insert(id);
 
-        self.release_shares_of(owner);
-        self.free_addresses_of(owner);
+        self.restate_attached(id, if protects { StorageState::Due } else { StorageState::Released });
+        let (disconnected, closed) =
+            if self.may_write(owner) { <_>::default() } else { self.hand_over(owner) };
         // Without protection, emit no `NodeDown` event, because no hook may run and no failover may be
         // reported.
-        if !self.protects() {
-            return Outcome::NodeDown { disconnected, closed: self.forget_opens_of(owner) };
+        if protects {
+            let [waiting, gone, left] =
+                [disconnected.len(), closed.len(), self.opens.counts(owner).len()].map(|len| len as u64);
+            self.emit(None, EventKind::NodeDown { owner, disconnected: waiting, closed: gone, left });
         }
-        let mut left = self.opens.counts(owner).len() as u64;
-        if left <= self.limits.opens_per_entry_max {
-            left = 0;
-            for open in self.opens.held_by(owner) {
-                match self.disconnect_open(open, None) {
-                    Some(_) => disconnected.push(open),
-                    None => closed.push(open),
-                }
-            }
-        }
-        self.reassign_deletes_of(owner);
-        let (waiting, gone) = (disconnected.len() as u64, closed.len() as u64);
-        self.emit(None, EventKind::NodeDown { owner, disconnected: waiting, closed: gone, left });
         Outcome::NodeDown { disconnected, closed }
+    }
+
+    /// Leaves to other nodes what a dead incarnation had. Returns the opens that are orphans now, and those
+    /// that are closed.
+    pub(super) fn hand_over(&mut self, dead: Owner) -> (Vec<DurableFileId>, Vec<DurableFileId>) {
+        if let Some(node) = self.nodes.get_mut(&dead.node) {
+            node.dead_incarnations.insert(dead.incarnation, self.now);
+        }
+        self.release_shares_of(dead);
+        self.free_addresses_of(dead);
+        if !self.protects() {
+            return (Vec::new(), self.forget_opens_of(dead));
+        }
+        let are_few = self.opens.counts(dead).len() as u64 <= self.limits.opens_per_entry_max;
+        let opens = if are_few { self.opens.held_by(dead) } else { Vec::new() };
+        let opens = opens.into_iter().partition(|open| self.disconnect_open(*open, None).is_some());
+        self.reassign_deletes_of(dead);
+        opens
     }
 }
 

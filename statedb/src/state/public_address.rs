@@ -45,7 +45,7 @@ impl State {
     }
 
     /// Moves an address from `from` to `to`; `None` means free. No effect if the address does not belong to
-    /// `from` any more, or if `to` is drained or not up.
+    /// `from` any more, or if `to` is drained or cannot serve.
     pub(super) fn move_address(
         &mut self,
         address: &PublicAddress,
@@ -53,7 +53,12 @@ impl State {
         to: Option<Owner>,
     ) -> Outcome {
         let is_full = from.is_none() && self.public_addresses.len() >= PublicAddress::COUNT_MAX;
-        let may_have_it = |to: Owner| self.is_up(to) && !self.is_drained(to.node) && !is_full;
+        let may_have_it = |to: Owner| {
+            self.is_up(to)
+                && self.node(to.node).is_some_and(|node| node.can_serve() || !self.protects())
+                && !self.is_drained(to.node)
+                && !is_full
+        };
         if from != to && self.address_owner(address) == from && to.is_none_or(may_have_it) {
             self.set_address_owner(address, to);
         }

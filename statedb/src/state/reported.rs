@@ -140,7 +140,7 @@ impl State {
         // through the keeper.
         if let Some(keeper) = open.holder()
             && keeper != owner
-            && !self.has_records_of(owner, open)
+            && !(self.has_records_of(owner, open) && self.is_up(keeper))
         {
             return Err(Rejection::NotOwner { open: id, holder: Some(keeper) });
         }

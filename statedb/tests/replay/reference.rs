@@ -70,7 +70,11 @@ impl Reference {
                     matches!(outcome, Outcome::Rejected(Rejection::NodeDrained(other)) if other != node);
                 assert!(is_last || *outcome == Outcome::Updated, "{command}: {outcome}");
             }
-            Command::UndrainNode { .. } | Command::ReportHook(_) | Command::MoveAddress { .. } => {
+            Command::UndrainNode { .. }
+            | Command::ChangeStorage { .. }
+            | Command::ClientsWait { .. }
+            | Command::ReportHook(_)
+            | Command::MoveAddress { .. } => {
                 assert_eq!(*outcome, Outcome::Updated)
             }
             Command::FromSmbServer { origin, request } => self.answered(origin, request, outcome),

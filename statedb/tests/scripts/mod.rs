@@ -58,7 +58,7 @@ use std::path::{Path, PathBuf};
 use statedb::{
     Arbiter, ChangeSettings, Changes, ClusterVersion, Command, DurableFileId, Incarnation, Instance, Limits,
     Millis, NodeId, OplockState, Origin, Outcome, Owner, PublicAddress, SettingsChange, ShareName, State,
-    Timestamp, Timing,
+    StorageChange, Timestamp, Timing,
 };
 
 use crate::common;
@@ -120,6 +120,7 @@ scripts! {
     settings,
     share_moves,
     smb_cluster,
+    storage_fence,
     unacknowledged_break,
     worked_log,
 }
@@ -213,6 +214,21 @@ impl Runner {
             "node-down" => {
                 let Owner { node, incarnation } = self.owner(args)?;
                 Command::NodeDown { node, incarnation, silence: None }
+            }
+            "storage" => {
+                let node = node_id(args.next_word("the node")?)?;
+                let change = match args.next_word("the change")? {
+                    "attach" => StorageChange::Attach { host: format!("files{node}").into() },
+                    "release" => StorageChange::Release,
+                    "request-fence" => StorageChange::RequestFence,
+                    "begin-fence" => StorageChange::BeginFence { by: args.required("by", node_id)? },
+                    "confirm-fence" => StorageChange::ConfirmFence { receipt: "".into() },
+                    "abandon-fence" => StorageChange::AbandonFence,
+                    other => return Err(format!("there is no change {other}").into()),
+                };
+                let current = self.state.storage(node).map_or(0, |client| client.changed_at);
+                let after = args.take("after", text)?.map_or(Ok(current), |after| after.parse())?;
+                Command::ChangeStorage { node, after, change }
             }
             "expire-opens" => Command::ExpireOpens,
             "drain-node" => Command::DrainNode { node: node_id(args.next_word("the node")?)? },
@@ -322,7 +338,9 @@ impl Runner {
     fn show_changes(&self, before: &State, changes: &Changes, output: &mut String) -> Result<()> {
         for node in &changes.nodes {
             let summary = |state: &State| {
-                state.node(*node).map(|node| (node.incarnation, node.state, node.drained_at.is_some()))
+                state.node(*node).map(|node| {
+                    (node.incarnation, node.state, node.drained_at.is_some(), node.storage.clone())
+                })
             };
             // The stored answer alone is not shown.
             if summary(before) != summary(&self.state) {
@@ -364,7 +382,8 @@ impl Runner {
     fn show_node(&self, id: NodeId, output: &mut String) -> Result<()> {
         let node = self.state.node(id).ok_or("nodes are never forgotten")?;
         let drained = if node.drained_at.is_some() { " drained" } else { "" };
-        Ok(writeln!(output, "node {id}.{} {}{drained}", node.incarnation, node.state)?)
+        let storage = node.storage.as_ref().map(|it| format!(" storage={}", it.state)).unwrap_or_default();
+        Ok(writeln!(output, "node {id}.{} {}{drained}{storage}", node.incarnation, node.state)?)
     }
 
     fn show_share(&self, share: &ShareName, output: &mut String) -> Result<()> {

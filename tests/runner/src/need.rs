@@ -73,6 +73,10 @@ pub enum Need {
     Fuse,
     /// Network namespaces.
     Networks,
+    /// The daemons of CephFS, its clients, FUSE and network namespaces.
+    Ceph,
+    /// The same for GlusterFS.
+    Gluster,
     /// debhelper, and booting copies of this machine with systemd.
     Systemd,
     /// The virtual machine that `tests/linux/make` builds.
@@ -138,6 +142,11 @@ impl Need {
             Self::Xfs => (has("mkfs.xfs"), &["xfsprogs"]),
             Self::Btrfs => (has("mkfs.btrfs"), &["btrfs-progs"]),
             Self::Networks => (has("ip ss"), &["iproute2"]),
+            Self::Ceph => (
+                has("ceph ceph-mon ceph-osd ceph-mds ceph-fuse"),
+                &["ceph-mon", "ceph-osd", "ceph-mds", "ceph-fuse"],
+            ),
+            Self::Gluster => (has("gluster glusterd glusterfs"), &["glusterfs-server"]),
             Self::Systemd => (has("dh make systemctl"), &["debhelper", "systemd"]),
             Self::SambaVersion(version) => {
                 let roots = "${HOLDFAST_SAMBA_ROOTS:-/var/cache/holdfast/samba-roots}";
@@ -170,6 +179,9 @@ impl Need {
             Self::Xfs => ("XFS on a loop device", on_loop_device("xfs")),
             Self::Btrfs => ("btrfs on a loop device", on_loop_device("btrfs")),
             Self::Fuse => ("FUSE", mounting("exec 3<>/dev/fuse")),
+            Self::Ceph | Self::Gluster => {
+                ("FUSE and network namespaces", mounting("unshare --net true <>/dev/fuse"))
+            }
             Self::Networks => ("network namespaces", "unshare --net true".to_owned()),
             Self::Systemd => {
                 let cgroups = "unshare --cgroup mount -t cgroup2 none at";

@@ -6,6 +6,7 @@
 mod everyday;
 mod failover;
 mod peers;
+mod storage;
 
 use std::{fmt, fs, io, net::SocketAddr, os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
 
@@ -22,6 +23,7 @@ use crate::{
 pub use everyday::{EverydayBenchmark, Workload};
 pub use failover::{FailoverBenchmark, Fault, TrialResult};
 pub use peers::{Commits, Peers, PeersError};
+pub use storage::TenFiles;
 
 /// The version of Samba that has its own persistent handles.
 const PERSISTENT_SINCE: &str = "4.25";

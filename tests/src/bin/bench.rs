@@ -29,9 +29,11 @@ use clap::{Parser, ValueEnum};
 use futures::future::try_join_all;
 use harness::{
     benchmark::{
-        Commits, Comparison, EverydayBenchmark, FailoverBenchmark, Fault, Pair, Peers, WORKERS, Workload,
+        Commits, Comparison, EverydayBenchmark, FailoverBenchmark, Fault, Pair, Peers, TenFiles, WORKERS,
+        Workload,
     },
-    cluster::Disks,
+    cluster::{Cluster, ClusterOptions, Disks},
+    cluster_fs::FsKind,
     failover_demo::FailoverDemo,
     samba::SambaTools,
     smb_client::{CreateRequest, LockElement, SmbError, Tree},
@@ -106,6 +108,9 @@ struct Arguments {
     /// path of any root directory with Samba.
     #[arg(long, value_name = "ROOT")]
     samba: Option<String>,
+    /// Instead, compare --deaths of a node with CTDB on this storage. Needs root, and its packages.
+    #[arg(long, value_enum, conflicts_with_all = ["comparisons", "side_by_side", "only", "peers"])]
+    storage: Option<FsKind>,
     /// The timeout of the cluster, as for `holdfast init`.
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
@@ -155,8 +160,11 @@ fn main() -> ExitCode {
 
 async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     println!("Timeout: {}.\n", arguments.profile);
-    if arguments.peers {
-        let mut document = peers(&arguments).await?;
+    if arguments.peers || arguments.storage.is_some() {
+        let mut document = match arguments.storage {
+            Some(kind) => on_storage(&arguments, kind).await?,
+            None => peers(&arguments).await?,
+        };
         document["timing"] = json!(arguments.profile.timing());
         if let Some(path) = &arguments.json {
             fs::write(path, format!("{document:#}\n"))?;
@@ -197,6 +205,38 @@ async fn measure(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
         }
     }
     Ok(if all_is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Kills nodes with all nodes active, and with CTDB alone. A handle that Holdfast loses is an error.
+async fn on_storage(arguments: &Arguments, kind: FsKind) -> Result<Value, Box<dyn Error>> {
+    let tools = arguments.samba.as_deref().map_or_else(SambaTools::find, SambaTools::in_root)?;
+    let options = ClusterOptions::all_active(std::env::current_exe()?, tools).with_profile(arguments.profile);
+    let options = ClusterOptions { fs: Some(kind.into()), ..options };
+    let mut document = json!({});
+    println!("From the death of a node until its client has written to its ten files again:\n");
+    for (name, options) in ["CTDB", "Holdfast"].into_iter().zip(options.plain_and_protected()) {
+        let (mut cluster, mut handles, mut seconds) = (Cluster::start(options).await?, 0, Vec::new());
+        for death in 0..arguments.deaths {
+            let (victim, survivor) = (death % 3, (death + 1) % 3);
+            cluster.start_all().await?;
+            if cluster.has_holdfast() {
+                cluster.wait_for_protection(survivor).await?;
+            }
+            let mut files = TenFiles::open(&cluster, victim, &format!("{death}-")).await?;
+            let began = Instant::now();
+            cluster.kill(victim)?;
+            handles += files.move_to(&cluster, survivor).await?.0;
+            seconds.push(began.elapsed().as_secs_f64());
+            files.share().session().logoff().await?;
+        }
+        let all = 10 * arguments.deaths;
+        println!("{name:<10} {handles} of {all} handles back, after {seconds:.1?} s");
+        if cluster.has_holdfast() && handles < all {
+            return Err("handles were lost".into());
+        }
+        document[name.to_lowercase()] = json!({ "handles": all, "reclaimed": handles, "seconds": seconds });
+    }
+    Ok(document)
 }
 
 /// Measures one comparison. Returns the number of handles that Holdfast has lost.
@@ -565,7 +605,7 @@ async fn failover(
     profile: Profile,
     kills: usize,
 ) -> Result<Value, Box<dyn Error>> {
-    let mut demo = FailoverDemo::start(program, Some(tools), profile).await?;
+    let mut demo = FailoverDemo::start(program, Some(tools), profile, None).await?;
     let mut phases: Vec<(&'static str, Histogram<u64>)> = Vec::new();
     let (mut reclaimed, mut lost) = (0, 0);
     for kill in 0..kills {

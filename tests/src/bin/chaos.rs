@@ -9,6 +9,7 @@ use clap::Parser;
 use harness::{
     chaos::{self, Fault, Options},
     cluster::{ClusterOptions, Release},
+    cluster_fs::FsKind,
     many_clients,
     many_opens::{ManyOpens, Step},
     samba::{DurabilityMode, SambaTools},
@@ -94,6 +95,9 @@ struct Arguments {
     /// Samba's log level.
     #[arg(long, value_name = "LEVEL", default_value_t = 0)]
     log_level: u8,
+    /// Put the shares on a real cluster file system. Needs root, and its packages.
+    #[arg(long, value_enum, conflicts_with_all = ["gray", "resize", "opens_by_grpc", "upgrade_from"])]
+    storage: Option<FsKind>,
     /// The timeout of the cluster, as for `holdfast init`.
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
@@ -147,6 +151,7 @@ impl Arguments {
         if let Some(program) = &self.upgrade_from {
             cluster.release = Release::Build(program.clone());
         }
+        cluster.fs = self.storage.map(Into::into);
         cluster.log.clone_from(&self.log);
         cluster.smbd.log_level = self.log_level;
         Ok(cluster.with_profile(self.profile))
@@ -231,6 +236,7 @@ async fn random_faults(arguments: &Arguments) -> Result<(bool, Value), Box<dyn E
             (true, _) => Fault::DRAINS.to_vec(),
             (_, true) => Fault::GRAY.to_vec(),
             _ if arguments.resize => vec![Fault::Node, Fault::Leader, Fault::PowerCut],
+            _ if arguments.only.is_empty() => arguments.storage.map(Fault::all_on).unwrap_or_default(),
             _ => arguments.only.clone(),
         },
         upgrade_to: match arguments.upgrade {

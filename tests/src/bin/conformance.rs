@@ -8,6 +8,7 @@ use std::{error::Error, fs, path::PathBuf, process::ExitCode, time::Instant};
 use clap::{Parser, ValueEnum};
 use harness::{
     cluster::Clustering,
+    cluster_fs::FsKind,
     conformance::{self, Options, RECLAIM_TESTS, SUITES, ServerOptions},
     proxy::Mode,
     samba::SambaTools,
@@ -50,6 +51,9 @@ struct Arguments {
     /// Number of tests that run at the same time.
     #[arg(long, value_name = "N", default_value_t = 2)]
     jobs: usize,
+    /// Put the shares on a real cluster file system. Needs root, and its packages.
+    #[arg(long, value_enum)]
+    storage: Option<FsKind>,
     /// The timeout of the cluster, as for `holdfast init`.
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
@@ -90,6 +94,7 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
                 Clustering::Separate
             },
             profile: arguments.profile,
+            fs: arguments.storage.map(Into::into),
             kills: arguments.kills,
             log_level: arguments.log_level,
         },

@@ -6,6 +6,7 @@ use std::{error::Error, fs, path::PathBuf, process::ExitCode};
 use clap::Parser;
 use harness::{
     cluster::node_id,
+    cluster_fs::FsKind,
     failover_demo::{DemoResult, FailoverDemo, ReclaimedFile, Transcript, keep_running},
     samba::SambaTools,
 };
@@ -23,6 +24,9 @@ struct Arguments {
     /// Use simulated SMB servers even if Samba is installed.
     #[arg(long)]
     without_samba: bool,
+    /// Put the shares on a real cluster file system. Needs root, and its packages.
+    #[arg(long, value_enum, conflicts_with_all = ["without_samba", "keep"])]
+    storage: Option<FsKind>,
     /// The timeout of the cluster, as for `holdfast init`.
     #[arg(long, value_enum, default_value_t)]
     profile: Profile,
@@ -43,6 +47,7 @@ async fn show(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
     let samba = match SambaTools::find() {
         _ if arguments.without_samba => None,
         Ok(tools) => Some(tools),
+        Err(missing) if arguments.storage.is_some() => return Err(missing.into()),
         Err(missing) => {
             transcript.say("Samba is not installed, so simulated SMB servers show the same over gRPC.");
             transcript.say(&format!("To run a real smbd: {missing}.\n"));
@@ -53,9 +58,16 @@ async fn show(arguments: Arguments) -> Result<ExitCode, Box<dyn Error>> {
         Some(tools) => format!("a real smbd {}", tools.version().unwrap_or_default()),
         None => "a simulated SMB server".to_owned(),
     };
-    transcript.say(&format!("Three nodes on loopback, each a sidecar beside {server}."));
+    let place = arguments.storage.map_or("loopback", |it| if it.is_ceph() { "CephFS" } else { "GlusterFS" });
+    transcript.say(&format!("Three nodes on {place}, each a sidecar beside {server}."));
     transcript.say(&format!("Timeout: {}. A node that is silent for so long is down.", arguments.profile));
-    let mut demo = FailoverDemo::start(std::env::current_exe()?, samba, arguments.profile).await?;
+    let mut demo = FailoverDemo::start(
+        std::env::current_exe()?,
+        samba,
+        arguments.profile,
+        arguments.storage.map(Into::into),
+    )
+    .await?;
     transcript.open_files(&demo);
     let result = demo.kill_and_reclaim().await?;
     transcript.failover(&result);

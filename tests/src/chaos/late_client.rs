@@ -164,7 +164,8 @@ impl LateClient {
             let injected_at =
                 shared.oracle.count(|account| account.injected.as_ref().map(|injected| injected.at));
             if injected_at.is_none_or(|injected_at| injected_at < since) {
-                return true;
+                // Cluster time also stands still whenever any client waits for a cluster file system.
+                return !shared.has_cluster_fs;
             }
             if lives {
                 return false;

@@ -37,6 +37,7 @@ use std::{
 };
 
 use futures::{StreamExt, future::join_all, stream};
+use nix::sys::signal::Signal;
 use proto::pb::ops::v1::StatusResponse;
 use tokio::{net::TcpStream, task::JoinHandle, time};
 
@@ -151,6 +152,9 @@ pub enum ChaosError {
     /// Only power cuts are wanted, and they are impossible.
     #[error("a power cut needs a file system of its own, and this machine cannot mount one")]
     NoPowerCut,
+    /// A fault is wanted that the storage cannot have.
+    #[error("the fault \"{0}\" does not fit --storage")]
+    WrongStorage(Fault),
     /// The files of the share, or the evidence.
     #[error("cannot use {}", path.display())]
     Files {
@@ -163,6 +167,13 @@ pub enum ChaosError {
 
 /// Runs the whole schedule.
 pub async fn run(options: Options) -> Result<Report, ChaosError> {
+    let fits = |fault: &Fault| match options.cluster.fs {
+        Some(fs) => Fault::all_on(fs.kind).contains(fault),
+        None => !fault.is_of_storage(),
+    };
+    if let Some(fault) = options.only.iter().find(|fault| !fits(fault)) {
+        return Err(ChaosError::WrongStorage(*fault));
+    }
     let rounds = schedule::schedule(options.seed, options.rounds, &options.only);
     let has_power_cuts = rounds.iter().any(|round| round.fault == Fault::PowerCut);
     let file_system = (has_power_cuts && FileSystem::Ext4.can_be_mounted()).then_some(FileSystem::Ext4);
@@ -241,13 +252,12 @@ impl Chaos {
             comes_late: role == Role::LateClient,
             ..ClientState::default()
         });
-        let clustered = options.cluster.clustering == Clustering::Ctdb;
         let shared = Arc::new(SharedState::new(
             options.seed,
             credentials,
             nodes,
             shared_opens_come_back,
-            clustered,
+            &options.cluster,
             storage,
             states.collect(),
         ));
@@ -428,7 +438,7 @@ impl Chaos {
     async fn inject_and_wait(&mut self, round: Round, victims: &[usize]) -> Result<(), ChaosError> {
         let mut injected = self.inject(round, victims).await?;
         match round.fault {
-            Fault::Pause => {
+            Fault::Pause | Fault::CutOff => {
                 time::sleep(TIMEOUT).await;
                 self.shared.set_suspects(victims);
             }
@@ -536,6 +546,13 @@ impl Chaos {
                 evicted.clear();
             }
             Fault::Pause => self.cluster.pause(victims[0]),
+            Fault::CutOff => self.cluster.cut_off(victims[0]),
+            Fault::StorageLink => self.cluster.fs().cut_storage_link(victims[0], true),
+            Fault::FrozenMount => self.cluster.fs().signal_client(victims[0], Signal::SIGSTOP),
+            Fault::NodeAndMds => {
+                self.cluster.kill(victims[0])?;
+                self.cluster.fs().fail_mds();
+            }
             Fault::PowerCut => self.cut_power(victims[0])?,
             Fault::Move => {
                 let node = (0..self.cluster.len()).find(|node| !victims.contains(node));
@@ -640,6 +657,10 @@ impl Chaos {
                 }
                 time::sleep(LOOK_INTERVAL).await;
             }
+        }
+        if round.fault.is_of_storage() {
+            self.cluster.rejoin(victims[0]);
+            self.shared.set_suspects(&[]);
         }
         self.cluster.start_all().await?;
         if round.fault.is_a_drain() {

@@ -8,6 +8,8 @@ use std::{fmt, ops::Range, time::Duration};
 use clap::ValueEnum;
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
+use crate::cluster_fs::FsKind;
+
 /// A fault: what fails, and how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Fault {
@@ -53,6 +55,15 @@ pub enum Fault {
     BlockedLog,
     /// The file system with the run directory of a node is full. Needs root.
     FullRun,
+    /// A node is cut off from the others and from the storage, and comes back alive. This and the next three
+    /// need a cluster file system.
+    CutOff,
+    /// Only the link between a node and the storage fails.
+    StorageLink,
+    /// SIGSTOP of the process behind a node's mount.
+    FrozenMount,
+    /// The death of a node, while the MDS of CephFS fails over.
+    NodeAndMds,
     /// SIGTERM of the sidecar, which is started again at once with another release. Only part of an upgrade
     /// ([`Options::upgrade_to`](super::Options::upgrade_to)).
     #[value(skip)]
@@ -88,6 +99,21 @@ impl Fault {
     /// The faults that end no process. While one lasts, another node is killed if `holdfast status` says that
     /// one may fail. They need relays and pipes that change the timing, so a run has them only on request.
     pub const GRAY: [Self; 4] = [Self::LargePackets, Self::HungDisk, Self::BlockedLog, Self::FullRun];
+
+    /// The faults for a cluster file system. There, each death loses the node's caches.
+    pub fn all_on(kind: FsKind) -> Vec<Self> {
+        let usual = Self::DECK.into_iter().map(|(fault, _)| fault).filter(|fault| *fault != Self::PowerCut);
+        let of_mounts = [Self::StorageLink, Self::FrozenMount].into_iter().filter(|_| kind.is_mounted());
+        usual
+            .chain([Self::CutOff])
+            .chain(of_mounts)
+            .chain(kind.is_ceph().then_some(Self::NodeAndMds))
+            .collect()
+    }
+
+    pub(super) fn is_of_storage(self) -> bool {
+        matches!(self, Self::CutOff | Self::StorageLink | Self::FrozenMount | Self::NodeAndMds)
+    }
 
     pub(super) fn is_gray(self) -> bool {
         Self::GRAY.contains(&self)
@@ -131,6 +157,10 @@ impl fmt::Display for Fault {
             Self::HungDisk => "hung disk",
             Self::BlockedLog => "blocked log",
             Self::FullRun => "full run directory",
+            Self::CutOff => "node cut off",
+            Self::StorageLink => "storage link down",
+            Self::FrozenMount => "mount frozen",
+            Self::NodeAndMds => "node and MDS",
             Self::Upgrade => "sidecar upgraded",
             Self::Move => "clients move to one node",
         })
@@ -174,7 +204,7 @@ pub(super) fn schedule(seed: u64, rounds: usize, only: &[Fault]) -> Vec<Round> {
         if deck.is_empty() {
             let wanted = Fault::DECK.iter().filter(|(fault, _)| is_wanted(*fault));
             deck = wanted.flat_map(|&(fault, times)| [fault].repeat(times)).collect();
-            deck.extend(only.iter().filter(|fault| fault.is_gray()));
+            deck.extend(only.iter().filter(|fault| fault.is_gray() || fault.is_of_storage()));
             deck.shuffle(&mut rng);
         }
         let drawn = deck.pop().expect("it was just filled");

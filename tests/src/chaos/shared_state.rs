@@ -63,6 +63,8 @@ pub(super) struct SharedState {
     pub(super) shared_files_opened: Mutex<HashMap<String, Instant>>,
     /// Whether the nodes form one Samba cluster (CTDB).
     pub(super) clustered: bool,
+    /// Whether the shares are on a cluster file system.
+    pub(super) has_cluster_fs: bool,
     /// The storage of each share.
     pub(super) storage: Vec<Arc<Storage>>,
     /// Clients hold it for reading while they enter a share. A power cut holds it for writing.
@@ -119,7 +121,7 @@ impl SharedState {
         credentials: Credentials,
         nodes: Vec<SocketAddr>,
         shared_opens_come_back: bool,
-        clustered: bool,
+        cluster: &crate::cluster::ClusterOptions,
         storage: Vec<Arc<Storage>>,
         states: Vec<ClientState>,
     ) -> Self {
@@ -130,7 +132,8 @@ impl SharedState {
             nodes,
             shared_opens_come_back,
             shared_files_opened: Mutex::default(),
-            clustered,
+            clustered: cluster.clustering == crate::cluster::Clustering::Ctdb,
+            has_cluster_fs: cluster.fs.is_some(),
             storage,
             mounted: RwLock::default(),
             phase: watch::Sender::new(Phase::Work),

@@ -45,6 +45,8 @@ pub struct ServerOptions {
     pub clusterd: bool,
     /// The timeout of the servers with Holdfast.
     pub profile: Profile,
+    /// The cluster file system of the share.
+    pub fs: Option<crate::cluster_fs::FsOptions>,
     /// How many faults one test may cause. If there are several, killed nodes are started again.
     pub kills: usize,
     /// Samba's log level.
@@ -98,12 +100,13 @@ impl Nodes {
                 nodes: NODES,
                 clustering: setup.clustering,
                 clusterd: setup.clusterd,
-                wires: cut_off,
+                wires: cut_off && setup.fs.is_none(),
                 ..options
             },
         };
         let options = ClusterOptions {
             smbd: SmbdOptions { log_level: setup.log_level, ..options.smbd },
+            fs: setup.fs,
             log: SIDECAR_LOG.to_owned(),
             ..options
         };

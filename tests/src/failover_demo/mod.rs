@@ -115,10 +115,12 @@ impl FailoverDemo {
         program: PathBuf,
         samba: Option<SambaTools>,
         profile: Profile,
+        fs: Option<crate::cluster_fs::FsOptions>,
     ) -> Result<Self, DemoError> {
         let has_samba = samba.is_some();
         let mut cluster = Cluster::start(ClusterOptions {
             samba,
+            fs,
             ..ClusterOptions::without_samba(program).with_profile(profile)
         })
         .await?;

@@ -511,7 +511,9 @@ impl Smbd {
 
     /// The process id of the child that serves a client, given by the client's address.
     pub fn child_of(&self, client: SocketAddr) -> Result<i32, SambaError> {
-        let socket = net::socket_of_connection(self.address, client).ok().flatten();
+        let socket = self
+            .pid()
+            .and_then(|pid| net::socket_of_connection(pid.cast_unsigned(), self.address, client).ok()?);
         let child =
             self.process.as_ref().zip(socket).and_then(|(smbd, socket)| smbd.holder_of_socket(socket));
         child.ok_or(SambaError::NoChild { server: self.address, client })

@@ -90,7 +90,7 @@ fn started_by(command: &str, dir: &Path) -> Release {
 }
 
 /// Writes a program that runs this command of a shell.
-fn write_program(path: &Path, command: &str) {
+pub(crate) fn write_program(path: &Path, command: &str) {
     fs::write(path, format!("#!/bin/sh\n{command}\n")).unwrap();
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }

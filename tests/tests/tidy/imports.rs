@@ -11,7 +11,10 @@ use crate::{LAYERS as CRATES, files, is_comment};
 const LAYERS: [(&str, &[&str]); 2] = [
     (
         "node",
-        &["cli", "daemon", "api", "verdict", "config", "smbd", "steering", "history", "cluster", "support"],
+        &[
+            "cli", "daemon", "api", "verdict", "config", "storage", "smbd", "steering", "history", "cluster",
+            "support",
+        ],
     ),
     ("samba/shim", &["records", "module", "connection", "fence", "abi"]),
 ];

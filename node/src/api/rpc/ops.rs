@@ -8,7 +8,10 @@ use proto::pb::events::v1 as events;
 use proto::pb::ops::v1 as pb;
 use proto::pb::ops::v1::change_nodes_request::Change;
 use proto::pb::ops::v1::ops_server::{Ops, OpsServer};
-use statedb::{ChangeSettings, Command, DurableFileId, Millis, NodeId, Outcome, Rejection, Settings, State};
+use statedb::{
+    ChangeSettings, Command, DurableFileId, Millis, NodeId, Outcome, Rejection, Settings, State,
+    StorageChange, StorageState,
+};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -376,6 +379,25 @@ impl Ops for OpsService {
         }
         self.propose_drain(Command::UndrainNode { node: id }).await?;
         Ok(audited(pb::UndrainNodeResponse {}, format!("node_id={id} drained=false")))
+    }
+
+    async fn confirm_fence(
+        &self,
+        request: Request<pb::ConfirmFenceRequest>,
+    ) -> Result<Response<pb::ConfirmFenceResponse>, Status> {
+        let node = NodeId(request.into_inner().node_id);
+        let unfenced = || {
+            let client = self.raft.read(|state| state.storage(node).cloned());
+            client.filter(|client| client.awaits_fence() || client.state == StorageState::Unfenced)
+        };
+        let first = unfenced()
+            .ok_or_else(|| Status::failed_precondition(format!("node {node} needs no storage fence")))?;
+        // Each attempt of another node changes the client.
+        while let Some(client) = unfenced().filter(|client| client.incarnation == first.incarnation) {
+            let change = StorageChange::ConfirmFence { receipt: client.receipt };
+            self.commit(Command::ChangeStorage { node, after: client.changed_at, change }).await?;
+        }
+        Ok(audited(pb::ConfirmFenceResponse {}, format!("node_id={node} fenced=true")))
     }
 
     async fn rebalance_addresses(

@@ -110,6 +110,7 @@ impl Parts {
         if let Transport::Tls(tls) = &self.transport {
             findings.extend(tls.findings());
         }
+        findings.extend(self.storage.findings());
         findings.extend(self.smbd.survey.findings());
         findings.extend(self.smbd.problems.recent_refusals());
         findings
@@ -142,6 +143,7 @@ impl Parts {
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.idle_clients.warnings();
+        warnings.extend(self.smbd.hooks.warnings());
         warnings.extend(self.dfs_warning.get());
         warnings.extend(self.wrong_list_of_nodes());
         warnings.extend(self.own_addresses.warnings());

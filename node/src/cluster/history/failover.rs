@@ -70,9 +70,16 @@ pub(super) fn is_complete(failover: &Failover, state: &State) -> bool {
 /// The failover without its opens, and with its steps in time order.
 pub(super) fn summary(failover: &Failover) -> Failover {
     let mut steps = failover.steps.clone();
-    // Simultaneous steps are sorted by the number of their kind, except that these three kinds come first.
-    let is_first = |kind| matches!(kind, StepKind::Drained | StepKind::QuorumLost | StepKind::QuorumRestored);
-    steps.sort_by_key(|step| (step.unix_ms, !is_first(step.kind()), step.kind));
+    // Simultaneous steps are sorted by the number of their kind, except for these kinds.
+    let rank = |kind| match kind {
+        StepKind::Drained | StepKind::QuorumLost | StepKind::QuorumRestored => StepKind::Unspecified,
+        StepKind::StorageReleased
+        | StepKind::FenceBegun
+        | StepKind::StorageFenced
+        | StepKind::FenceFailed => StepKind::DeclaredDown,
+        other => other,
+    };
+    steps.sort_by_key(|step| (step.unix_ms, rank(step.kind()), step.kind));
     Failover { steps, opens: Vec::new(), ..*failover }
 }
 

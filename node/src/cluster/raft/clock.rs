@@ -8,7 +8,8 @@
 //! are:
 //!
 //! - While nothing commits, whatever the reason, time stands still after [`STEP_MAX`].
-//! - While no SMB service can take clients, time stands still, for at most [`WITHOUT_SERVICE_MAX`].
+//! - While no SMB service can take clients, or clients wait for one, time stands still, for at most
+//!   [`WITHOUT_SERVICE_MAX`].
 //!
 //! The timestamps are in the log, so all replicas agree on them. A timestamp is only valid in the term in
 //! which it was made. If another leader came in between, the timestamp could be ahead of cluster time. So
@@ -33,7 +34,7 @@ pub(super) struct AppliedTime {
     pub(super) time: Timestamp,
     /// When this node applied the entry that advanced cluster time to `time`.
     pub(super) since: Instant,
-    /// See [`statedb::State::has_service`].
+    /// [`statedb::State::has_service`], unless [`statedb::State::clients_wait`].
     pub(super) has_service: bool,
 }
 

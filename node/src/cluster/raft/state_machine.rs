@@ -219,7 +219,7 @@ impl AppliedState {
         AppliedTime {
             time: machine.state.now(),
             since: machine.time_since,
-            has_service: machine.state.has_service(),
+            has_service: machine.state.has_service() && !machine.state.clients_wait(),
         }
     }
 

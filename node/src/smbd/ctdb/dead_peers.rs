@@ -56,9 +56,10 @@ pub(super) async fn watch(replica: Replica, socket: PathBuf, stop: CancellationT
                 let lost: Vec<_> = entries
                     .iter()
                     .filter_map(|entry| match (entry.command(), &entry.outcome) {
-                        (Command::NodeDown { .. }, Outcome::NodeDown { disconnected, .. }) => {
-                            Some(disconnected)
-                        }
+                        (
+                            Command::NodeDown { .. } | Command::ChangeStorage { .. },
+                            Outcome::NodeDown { disconnected, .. },
+                        ) => Some(disconnected),
                         _ => None,
                     })
                     .collect();

@@ -87,13 +87,20 @@ impl OpenLookup {
 
     /// Tells the shim whenever this node may lag behind the log, and forgets the local opens that have moved
     /// to other nodes. Runs until `stop` is cancelled.
-    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
+    pub(super) async fn run(self: Arc<Self>, has_ctdbd: bool, stop: CancellationToken) {
         let mut interval = tokio::time::interval(self.replica.timeouts().now().heartbeat_interval() / 2);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut state_changes = self.replica.state_changes();
         loop {
             tokio::select! {
-                _ = interval.tick() => self.key_filter.set_ask_before_all_reads(self.may_have_missed()),
+                _ = interval.tick() => {
+                    self.key_filter.set_ask_before_all_reads(self.may_have_missed());
+                    // ctdbd recovers without waiting for the storage fence.
+                    if has_ctdbd {
+                        let is_fencing = self.replica.read(|state| state.awaiting_fence().next().is_some());
+                        self.key_filter.set_ask_before_share_modes(is_fencing);
+                    }
+                }
                 received = state_changes.recv() => match received.as_deref() {
                     Ok(StateChange::Applied { changes, .. }) => {
                         let smbd = self.smbd().clone();
@@ -144,6 +151,13 @@ impl OpenLookup {
         if record.lock_holder().is_some_and(|holder| holder.pid == u64::from(connection.pid())) {
             return Ok(());
         }
+        // A fence ends by its own timeout.
+        let is_fenced = |state: &State| {
+            state
+                .awaiting_fence()
+                .all(|dead| state.opens_of_file(file).all(|open| open.holder() != Some(dead)))
+        };
+        self.replica.until(is_fenced).await;
         let placed = async {
             for orphan in orphans {
                 self.wait_until_settled(orphan).await;

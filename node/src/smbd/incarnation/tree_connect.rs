@@ -50,6 +50,9 @@ impl Incarnation {
         if self.gate.keeps_clients_out() {
             return Ok(GateDecision::Drained);
         }
+        if !self.gate.wait_for_storage().await {
+            return Ok(GateDecision::Undecided);
+        }
         self.ctdb.wait_for_deletions().await;
         Ok(match self.gate.take_over(share).await? {
             GateDecision::Enter => self.gate.admit(connect, share),

@@ -18,13 +18,16 @@
 //! while the two differ.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex as SyncMutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::join_all;
 use proto::pb::ops::v1::Cost;
-use statedb::{Directory, NodeId, Outcome, Owner, Rejection, Request, ShareName, State};
+use statedb::{
+    ClusterVersion, Directory, NodeId, Outcome, Owner, Rejection, Request, ShareName, State, StorageState,
+};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info, warn};
@@ -36,11 +39,12 @@ use super::super::installation::SmbdSetup;
 use super::super::local_opens::LocalOpens;
 use super::super::orphans::progress::Reconciled;
 use super::super::problems::Problems;
-use super::mounts::MountTable;
 use super::{Journal, TreeConnect, TreeConnects};
 use crate::cluster::proposer::{Proposer, RequestError};
 use crate::cluster::replica::Replica;
 use crate::smbd::hooks::{HookEvent, Hooks};
+use crate::support::mounts::MountTable;
+use crate::support::pending::Pending;
 
 /// How long a client waits if another node has taken the share during the wait. That is long enough for a
 /// short-lived client of that node, such as a monitoring probe, to leave.
@@ -88,6 +92,9 @@ pub(crate) struct Gate {
     problems: Arc<Problems>,
     mounts: Arc<MountTable>,
     tree_connects: SyncMutex<TreeConnects>,
+    fences_storage: bool,
+    storage_mounts: Arc<[String]>,
+    waiting_clients: Pending,
     journal: Option<Journal>,
     /// The processes whose tree connect waits for the storage.
     held: SyncMutex<BTreeSet<u32>>,
@@ -172,6 +179,9 @@ impl Gate {
             hooks: Arc::clone(&context.hooks),
             problems: Arc::clone(&context.problems),
             mounts,
+            fences_storage: context.fences_storage,
+            storage_mounts: Arc::clone(&context.storage_mounts),
+            waiting_clients: context.waiting_clients.clone(),
             held: SyncMutex::default(),
             tree_connects: SyncMutex::new(tree_connects),
             share_gates: SyncMutex::default(),
@@ -216,6 +226,27 @@ impl Gate {
         }
     }
 
+    /// Holds a tree connect until the cluster knows that it would have to fence this node. Without serving
+    /// nodes, it also waits for all fences: a dead node may have written to any share. False after a timeout.
+    pub(crate) async fn wait_for_storage(&self) -> bool {
+        let is_ready = |state: &State| {
+            let is_attached = match state.storage(self.replica.id()) {
+                Some(own) => own.state == StorageState::Attached,
+                None => {
+                    !self.fences_storage || self.replica.timeouts().version() < ClusterVersion::STORAGE_FENCE
+                }
+            };
+            let is_fenced = self.smbd.topology.has_serving_nodes() || state.awaiting_fence().next().is_none();
+            (is_attached && is_fenced) || !state.protects()
+        };
+        let _waiting = self.waiting_clients.begin();
+        let is_ready = timeout(HELD_MAX, self.replica.until(is_ready)).await.is_ok();
+        if !is_ready {
+            warn!("refusing a tree connect: this node has no storage, or another one is not fenced yet");
+        }
+        is_ready
+    }
+
     /// Runs the hooks that bring the storage of a share to this node, before `smbd` looks for its directory.
     /// This node first becomes the serving node, so no other node uses the storage. No effect without hooks.
     pub(crate) async fn take_over(&self, share: &ShareName) -> Result<GateDecision, RequestError> {
@@ -223,7 +254,9 @@ impl Gate {
             return Ok(GateDecision::Enter);
         }
         let (share_gate, mut held) = (self.share_gate(share), Held::new());
+        let mut waiting = None;
         loop {
+            waiting.get_or_insert_with(|| self.waiting_clients.begin());
             let mut share_gate = share_gate.lock().await;
             if share_gate.has_storage {
                 return Ok(GateDecision::Enter);
@@ -254,7 +287,7 @@ impl Gate {
                     self.release([share.clone()].into()).await?;
                 }
                 other => {
-                    drop(share_gate);
+                    drop((share_gate, waiting.take()));
                     if let Some(refusal) = self.not_served(share, other, log_id.index, &mut held).await {
                         return Ok(refusal);
                     }
@@ -284,6 +317,14 @@ impl Gate {
     ///
     /// A share without durable handles needs no serving node, unless another share may lead to its files.
     pub(crate) async fn enter(&self, share: &ShareName, root: &Root) -> Result<GateDecision, RequestError> {
+        for point in
+            self.storage_mounts.iter().filter(|point| Path::new(root.directory.as_str()).starts_with(point))
+        {
+            if self.mounts.current().await.0.at(point.as_ref()).is_none() {
+                warn!(%share, point, "refusing a tree connect: the storage is not mounted");
+                return Ok(GateDecision::Undecided);
+            }
+        }
         if !self.smbd.topology.has_serving_nodes() {
             return Ok(GateDecision::Enter);
         }
@@ -465,6 +506,7 @@ impl Gate {
     ) -> bool {
         let left = HELD_MAX.saturating_sub(held_since.elapsed());
         let all = join_all(shares.iter().map(|share| self.reconciled.through(Some(share), index)));
+        let _waiting = self.waiting_clients.begin();
         let are_placed = timeout(left, all).await.is_ok();
         if !are_placed {
             self.note_unplaced(shares);

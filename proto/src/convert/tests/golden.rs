@@ -12,7 +12,8 @@ use statedb::{
     Lease, LeaseEpoch, LeaseKey, LeaseState, LeaseVersion, Limits, LocksChange, LogId, Millis, Node, NodeId,
     NodeState, Observation, ObservationKind, Open, OpenDescription, OpenState, Oplock, OplockState, Origin,
     Outcome, Owner, PublicAddress, Reclaim, Record, Rejection, Request, SealedRow, ServingNode, Settings,
-    SettingsChange, ShareAccess, ShareName, Sid, Silence, Timestamp, Timing, Transaction, Update,
+    SettingsChange, ShareAccess, ShareName, Sid, Silence, StorageChange, StorageClient, StorageState,
+    Timestamp, Timing, Transaction, Update,
 };
 
 use super::super::decode;
@@ -248,6 +249,14 @@ fn commands() -> Named<Command> {
         ),
         ("initialize-databases", Command::ChangeDatabases(DatabaseChange::Initialize { member: MEMBER })),
         ("drain-node", Command::DrainNode { node: NodeId(2) }),
+        ("clients-wait", Command::ClientsWait { owner: OWNER, wait: true }),
+        ("storage-attach", change_storage(StorageChange::Attach { host: "files2".into() })),
+        ("storage-release", change_storage(StorageChange::Release)),
+        ("storage-request-fence", change_storage(StorageChange::RequestFence)),
+        ("storage-begin-fence", change_storage(StorageChange::BeginFence { by: NodeId(3) })),
+        ("storage-confirm-fence", change_storage(StorageChange::ConfirmFence { receipt: "receipt".into() })),
+        ("storage-abandon-fence", change_storage(StorageChange::AbandonFence)),
+        ("storage-forget", change_storage(StorageChange::Forget)),
         ("undrain-node", Command::UndrainNode { node: NodeId(2) }),
         ("report-hook", Command::ReportHook(hook)),
         ("upgrade-cluster", change_settings(Some(96), SettingsChange::Upgrade(ClusterVersion(133)))),
@@ -324,6 +333,8 @@ fn records() -> Named<Record> {
         first_outstanding: 38,
         responses: [(38, Outcome::Granted), (39, Outcome::Rejected(fenced()))].into(),
         drained_at: None,
+        storage: None,
+        clients_wait: false,
     };
     let together = Node {
         arbiter: Arbiter::SmbCluster,
@@ -334,6 +345,19 @@ fn records() -> Named<Record> {
     let rejected = (38..).zip(rejections().into_iter().map(Outcome::Rejected)).collect();
     let registered = Node { registered_at: 95, ..node.clone() };
     let drained = Node { drained_at: Some(100), ..node.clone() };
+    let storage = StorageClient {
+        host: "files2".into(),
+        state: StorageState::Fencing,
+        incarnation: Incarnation(141),
+        fencer: Some(NodeId(3)),
+        receipt: "receipt".into(),
+        changed_at: 142,
+    };
+    let waiting = Node { clients_wait: true, ..node.clone() };
+    let with_storage = |state| {
+        let storage = Some(StorageClient { state, ..storage.clone() });
+        Record::Node(NodeId(2), Node { storage, ..waiting.clone() })
+    };
     let dead_incarnations = [(Incarnation(1), Timestamp(96))].into();
     let after_a_death = Node { dead_incarnations, ..node.clone() };
     let with_rejections = Node { responses: rejected, ..node.clone() };
@@ -388,6 +412,12 @@ fn records() -> Named<Record> {
         ),
         ("node-registered-at", Record::Node(NodeId(1), registered)),
         ("node-dead-holders", Record::Node(NodeId(1), after_a_death)),
+        ("node-released", with_storage(StorageState::Released)),
+        ("node-attached", with_storage(StorageState::Attached)),
+        ("node-due", with_storage(StorageState::Due)),
+        ("node-fencing", with_storage(StorageState::Fencing)),
+        ("node-fenced", with_storage(StorageState::Fenced)),
+        ("node-unfenced", with_storage(StorageState::Unfenced)),
         ("node-drained", Record::Node(NodeId(1), drained)),
         ("database-cluster", Record::DatabaseCluster(database_cluster())),
         ("transaction", Record::Transaction(transaction())),
@@ -546,10 +576,11 @@ fn state_of_a_grpc_server_of_0_1_0_is_refused_with_advice() {
     }
 }
 
-fn history_rows() -> [(&'static str, pb::history_record::Row); 5] {
+fn history_rows() -> [(&'static str, pb::history_record::Row); 6] {
     use crate::pb::{events::v1 as events, ops::v1 as ops, smb::v1 as smb};
     use pb::history_record::Row;
     let position = pb::HistoryPosition {
+        clients_wait: false,
         unix_ms: 1,
         now_ms: 2,
         standstill: Some(pb::Period { start_ms: 3, end_ms: 4 }),
@@ -584,6 +615,10 @@ fn history_rows() -> [(&'static str, pb::history_record::Row); 5] {
     };
     let sample = ops::Sample { unix_ms: 1, opens: 2, disconnected: 3, services: 4, requests: 5, lost: 6 };
     [
+        (
+            "position-clients-wait",
+            Row::Position(pb::HistoryPosition { clients_wait: true, ..<_>::default() }),
+        ),
         ("position", Row::Position(position)),
         ("failover", Row::Failover(failover)),
         ("waiting", Row::Waiting(pb::WaitingOpens { failovers: [(1, 7)].into() })),
@@ -613,4 +648,8 @@ fn delete_pending(arbiter: Arbiter, image: &[u8], state: DeleteState) -> DeleteP
         file_state: None,
         state,
     }
+}
+
+fn change_storage(change: StorageChange) -> Command {
+    Command::ChangeStorage { node: NodeId(2), after: 140, change }
 }

@@ -26,7 +26,7 @@ const LEASE_VERSIONS: [LeaseVersion; 2] = [LeaseVersion::V1, LeaseVersion::V2];
 const DURABILITIES: [Durability; 4] =
     [Durability::DurableV1, Durability::DurableV2, Durability::Resilient, Durability::Persistent];
 
-const CLOSE_REASONS: [CloseReason; 16] = [
+const CLOSE_REASONS: [CloseReason; 17] = [
     CloseReason::Expired,
     CloseReason::Purged,
     CloseReason::Operator,
@@ -43,6 +43,7 @@ const CLOSE_REASONS: [CloseReason; 16] = [
     CloseReason::TooLarge,
     CloseReason::DiskFull,
     CloseReason::NotReplicated,
+    CloseReason::FenceFailed,
 ];
 
 fn owner() -> impl Strategy<Value = Owner> {
@@ -412,7 +413,7 @@ pub(super) fn outcome() -> impl Strategy<Value = Outcome> {
 prop_compose! {
     fn node()(
         (incarnation, instance, first_outstanding) in any::<(u64, [u8; 16], u64)>(),
-        registered_at in any::<u64>(),
+        (registered_at, clients_wait) in any::<(u64, bool)>(),
         superseded in
             btree_map(any::<u64>().prop_map(Incarnation), any::<[u8; 16]>().prop_map(Instance), 0..3),
         arbiter in select(&ARBITERS[..]),
@@ -432,6 +433,8 @@ prop_compose! {
             first_outstanding,
             responses,
             drained_at,
+            storage: None,
+            clients_wait,
         }
     }
 }

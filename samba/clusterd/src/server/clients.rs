@@ -27,8 +27,8 @@ use crate::records::{RecordKey, Waiter};
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a process waits without any reply. Samba has no timeout, and would hang for ever without a
-/// quorum. This is longer than any eviction takes.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+/// quorum. This is longer than an eviction takes with its storage fence.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The bytes of messages that a process may leave unread.
 const QUEUED_MAX: usize = 64 << 20;

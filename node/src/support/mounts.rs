@@ -65,16 +65,22 @@ impl MountTable {
         }
     }
 
-    /// See [`Mounts::ways_to`]. Also returns whether the copy was current.
-    pub(super) async fn ways_to(&self, directory: &Directory) -> (BTreeSet<Directory>, bool) {
+    /// The newest copy, and whether it is current.
+    pub(crate) async fn current(&self) -> (Arc<Mounts>, bool) {
         let (changes, mut copy) = (self.changes(), self.copy.subscribe());
         if copy.borrow().0 < changes {
             self.is_wanted.notify_one();
             let _ = timeout(READ_TIMEOUT, copy.wait_for(|(included, _)| *included >= changes)).await;
         }
-        let ((included, mounts), directory) = (copy.borrow().clone(), directory.clone());
+        let (included, mounts) = copy.borrow().clone();
+        (mounts, included >= changes)
+    }
+
+    /// See [`Mounts::ways_to`]. Also returns whether the copy was current.
+    pub(crate) async fn ways_to(&self, directory: &Directory) -> (BTreeSet<Directory>, bool) {
+        let ((mounts, is_current), directory) = (self.current().await, directory.clone());
         // On another thread, because there may be thousands of mounts.
-        (os::run_blocking(move || mounts.ways_to(&directory)).await, included >= changes)
+        (os::run_blocking(move || mounts.ways_to(&directory)).await, is_current)
     }
 
     /// The number of changes until now. Does not block.
@@ -87,20 +93,41 @@ impl MountTable {
 
 /// The mounts, the oldest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Mounts(Vec<Mount>);
+pub(crate) struct Mounts(Vec<Mount>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Mount {
+pub(crate) struct Mount {
     device: u64,
     /// The directory of the file system that is mounted.
-    root: Directory,
-    point: Directory,
+    pub(crate) root: Directory,
+    pub(crate) point: Directory,
+    /// The type of the file system.
+    pub(crate) file_system: String,
+    /// The device, or the server and the volume.
+    pub(crate) source: String,
 }
 
 impl Mounts {
     /// Reads the kernel's list.
-    fn read() -> io::Result<Self> {
+    pub(crate) fn read() -> io::Result<Self> {
         fs::read(MOUNTINFO).map(|mounts| Self::parse(&mounts))
+    }
+
+    /// The file system that is mounted at a directory.
+    pub(crate) fn at(&self, point: &Path) -> Option<&Mount> {
+        self.0.iter().rfind(|mount| Path::new(mount.point.as_str()) == point && mount.file_system != "autofs")
+    }
+
+    /// The mount that has a directory, and those below it.
+    pub(crate) fn with_files_of(&self, directory: &Path) -> impl Iterator<Item = &Mount> {
+        let is_below = move |it: &&Mount| {
+            Path::new(it.point.as_str()).parent().is_some_and(|it| it.starts_with(directory))
+        };
+        directory
+            .ancestors()
+            .find_map(|above| self.at(above))
+            .into_iter()
+            .chain(self.0.iter().filter(is_below))
     }
 
     /// Parses the format of `proc_pid_mountinfo(5)`. Ignores lines of another form.
@@ -113,6 +140,8 @@ impl Mounts {
                 device: makedev(major.parse().ok()?, minor.parse().ok()?),
                 root: Directory::new(&fields.next()?),
                 point: Directory::new(&fields.next()?),
+                file_system: fields.by_ref().skip_while(|field| field != "-").nth(1).unwrap_or_default(),
+                source: fields.next().unwrap_or_default(),
             })
         };
         Self(mounts.split(|byte| *byte == b'\n').filter_map(mount).collect())

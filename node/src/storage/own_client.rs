@@ -1,0 +1,232 @@
+//! This node's client of the storage. Each state of it has one step, which is repeated until it succeeds, and
+//! cancelled if another node changes the state.
+
+use std::future::pending;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use proto::pb::ops::v1::Cost;
+use statedb::{ClusterVersion, NodeId, Owner, State, StorageChange, StorageClient, StorageState};
+use tokio::time::{sleep, timeout};
+use tracing::{error, info, warn};
+
+use super::driver::Driver;
+use super::fencer::LAST_TIMEOUT;
+use super::{POLL_INTERVAL, RELEASE_TIMEOUT, RETRY_INTERVAL, Storage, host_name};
+use crate::smbd::processes;
+use crate::support::health_warning::finding;
+use crate::support::os;
+
+/// For how long a mount must fail, while another node reports no fault, before the clients fail over. A fault
+/// of the whole storage shows in all reports within this time.
+const LEAVES_AFTER: Duration = Duration::from_secs(5);
+
+/// How long a fenced `smbd` may wait for GlusterFS. The fence has a second to spare for this.
+const LAST_WRITE_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// The name under which the error of a step is reported.
+const OWN_CLIENT: &str = "its client of the storage";
+
+/// Whether the cluster fences.
+pub(super) fn is_active(state: &State) -> bool {
+    state.protects() && state.settings().is_some_and(|it| it.version >= ClusterVersion::STORAGE_FENCE)
+}
+
+impl Storage {
+    pub(super) async fn follow_own_client(&self, able: impl Fn() -> Vec<NodeId>) {
+        let (replica, survey, id) = (&self.context.replica, &self.context.survey, self.context.replica.id());
+        // What was unmounted is mounted again in observe mode, too.
+        let is_fenced =
+            |own: &StorageClient| matches!(own.state, StorageState::Fenced | StorageState::Unfenced);
+        let is_active = |state: &State| is_active(state) || state.storage(id).is_some_and(is_fenced);
+        loop {
+            replica.changed(&false, is_active).await;
+            let own = self.client(id);
+            let result = tokio::select! {
+                result = self.step(own.as_ref(), &able) => result,
+                () = self.changed(id, own.as_ref()) => Ok(None),
+                () = replica.changed(&true, is_active) => Ok(None),
+            };
+            let failure =
+                result.as_ref().err().map(|error| format!("it cannot get its storage back: {error:#}"));
+            survey.set(OWN_CLIENT, failure.map(|text| finding(Cost::Service, text)).into());
+            match result {
+                Ok(Some(change)) => {
+                    info!(%change, "reporting the state of this node's storage");
+                    self.change(id, own.as_ref(), change).await;
+                    let _ = timeout(POLL_INTERVAL, self.changed(id, own.as_ref())).await;
+                }
+                Ok(None) => {}
+                Err(_) => sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Does what the state of this node's client asks for. Returns the change to report.
+    async fn step(
+        &self,
+        own: Option<&StorageClient>,
+        able: &impl Fn() -> Vec<NodeId>,
+    ) -> Result<Option<StorageChange>> {
+        let (driver, own) = match (&self.driver, own) {
+            (Some(driver), Some(own)) => (driver, own),
+            (Some(driver), None) => return self.attach(driver).await,
+            (None, Some(own)) if own.state != StorageState::Fencing => {
+                return Ok(Some(StorageChange::Forget));
+            }
+            (None, _) => return pending().await,
+        };
+        let points = self.mounts.points();
+        Ok(Some(match own.state {
+            StorageState::Released => return self.attach(driver).await,
+            StorageState::Attached => {
+                self.serve_until_drained(own, able).await;
+                self.release(driver, own).await?;
+                StorageChange::Release
+            }
+            StorageState::Due => match self.release(driver, own).await {
+                Ok(()) => StorageChange::Release,
+                Err(error) => {
+                    warn!(%error, "cannot release the storage; unmounting it, and requesting a fence");
+                    // First, so that a frozen client is dead when the wait for GlusterFS begins. An error
+                    // shows in the next step.
+                    let _ = timeout(RETRY_INTERVAL, self.mounts.unmount(points)).await;
+                    StorageChange::RequestFence
+                }
+            },
+            StorageState::Fencing => {
+                self.mounts
+                    .unmount(points)
+                    .await
+                    .unwrap_or_else(|error| warn!(%error, "cannot unmount the storage"));
+                // No other node may be left to fence this one. Each of their attempts ends this wait.
+                sleep(if own.fencer.is_some() { LAST_TIMEOUT } else { self.fence_timeout(own.state) }).await;
+                StorageChange::AbandonFence
+            }
+            StorageState::Fenced | StorageState::Unfenced => {
+                self.mounts.unmount(points).await?;
+                timeout(RELEASE_TIMEOUT, until_no_smbd_is_dying())
+                    .await
+                    .context("a killed smbd hangs: reboot")?;
+                driver.lift(&own.host, &own.receipt).await?;
+                self.mounts.mount(points).await?;
+                StorageChange::Release
+            }
+        }))
+    }
+
+    /// Waits until `smbd` may have clients and all mounts work. Replaces a mount that does not.
+    async fn attach(&self, driver: &Driver) -> Result<Option<StorageChange>> {
+        let (replica, id) = (&self.context.replica, self.context.replica.id());
+        let is_wanted = |state: &State| state.is_service_up(id) && !state.is_drained(id);
+        if !replica.read(is_wanted) {
+            self.context.survey.set(OWN_CLIENT, None.into());
+        }
+        loop {
+            replica.changed(&false, is_wanted).await;
+            // SCSI reservations need this after each boot.
+            driver.lift(&host_name(), "").await?;
+            let Some(fault) = self.mounts.fault() else {
+                return Ok(Some(StorageChange::Attach { host: host_name().into() }));
+            };
+            // The last probe may be older than a mount by a hook, or by the boot of the machine.
+            let is_mended = async {
+                while self.mounts.fault().is_some() {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            if timeout(LEAVES_AFTER, is_mended).await.is_err()
+                && fault.may_be_local
+                && replica.read(is_wanted)
+            {
+                let points = [fault.point];
+                self.mounts.unmount(&points).await?;
+                self.mounts.mount(&points).await?;
+            }
+        }
+    }
+
+    /// Returns when a drain has emptied this node. Until then, ends `smbd` if its storage fails only here,
+    /// or if only new mounts can help.
+    async fn serve_until_drained(&self, own: &StorageClient, able: &impl Fn() -> Vec<NodeId>) {
+        let (replica, id) = (&self.context.replica, self.context.replica.id());
+        let mut worse_since = None;
+        loop {
+            sleep(POLL_INTERVAL).await;
+            // The others only wait for GlusterFS, and a node without a quorum does not learn of that. So it
+            // ends a client that still has a request of its fenced `smbd`.
+            let is_cut_off = || !replica.has_quorum() && !self.context.lease.runs();
+            if matches!(self.driver, Some(Driver::Gluster(_)))
+                && is_cut_off()
+                && timeout(LAST_WRITE_TIMEOUT, until_no_smbd_is_dying()).await.is_err()
+                && let Err(error) = self.mounts.unmount(self.mounts.points()).await
+            {
+                warn!(%error, "cannot unmount the storage");
+            }
+            let Some(service) = self.service.get() else { continue };
+            if replica.read(|state| state.node(id)?.drained_at) == Some(service.emptied_for()) {
+                return;
+            }
+            // During a fence, the storage may be waiting for the dead node.
+            let is_better = |other: &NodeId| {
+                *other != id
+                    && replica.read(|it| it.is_service_up(*other) && it.awaiting_fence().next().is_none())
+            };
+            match self.mounts.fault().filter(|fault| {
+                self.mounts.are_all_dead() || (fault.may_be_local && able().iter().any(is_better))
+            }) {
+                None => worse_since = None,
+                Some(_) if worse_since.get_or_insert_with(Instant::now).elapsed() < LEAVES_AFTER => {}
+                Some(fault) => {
+                    error!(
+                        reason = fault.text,
+                        "ending smbd, so that its clients fail over to a node with storage"
+                    );
+                    service.end(Owner { node: id, incarnation: own.incarnation });
+                    worse_since = None;
+                }
+            }
+        }
+    }
+
+    /// Waits until no write of an `smbd` that has ended is in flight.
+    async fn release(&self, driver: &Driver, own: &StorageClient) -> Result<()> {
+        // An agent may reboot this machine, so then a fault gets time to pass.
+        let is_urgent = own.state == StorageState::Due && !matches!(driver, Driver::Agents(_));
+        if let Some(fault) = self.mounts.fault().filter(|fault| fault.may_be_local && is_urgent) {
+            bail!(fault.text);
+        }
+        let released = timeout(RELEASE_TIMEOUT, async {
+            until_no_smbd_is_dying().await;
+            driver.release_dead_processes(false).await?;
+            // A volume that moves is released by hooks.
+            while matches!(driver, Driver::Agents(_)) && self.context.hooks.storage_user().await.is_some() {
+                sleep(POLL_INTERVAL).await;
+            }
+            self.mounts.sync().await
+        });
+        released.await.context("the writes of smbd have not ended")?
+    }
+
+    /// Cleans up after single processes of `smbd` that have crashed.
+    pub(super) async fn follow_crashes(&self) {
+        while let Some(driver) = &self.driver {
+            let crashes = &self.context.crashes;
+            let _ = crashes.subscribe().wait_for(|crashes| crashes.reported > crashes.released).await;
+            let reported = crashes.borrow().reported;
+            if let Err(error) = driver.release_dead_processes(true).await {
+                warn!(%error, "the files of a crashed smbd process stay blocked until the storage's timeout");
+            }
+            crashes.send_modify(|crashes| crashes.released = reported);
+        }
+    }
+}
+
+/// A killed process exits only when its requests to the storage have ended. This sidecar may have been
+/// started since, so it looks at all processes.
+async fn until_no_smbd_is_dying() {
+    let is_any = || processes::named(|name| name.starts_with("smbd")).any(processes::is_ending_or_killed);
+    while os::run_blocking(is_any).await {
+        sleep(POLL_INTERVAL).await;
+    }
+}

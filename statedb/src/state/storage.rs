@@ -1,0 +1,147 @@
+//! The storage fence: the step of a failover between `NodeDown` and the first orphan.
+//!
+//! The end of an SMB service does not stop its machine's client of the storage, which may still have writes
+//! in flight. So a dead incarnation keeps its opens, shares, addresses and its member of the cluster
+//! databases, until its node has released the storage or another node has fenced it.
+//!
+//! ```text
+//!   Released ──► Attached ── NodeDown ──► Due ──► Fencing ──► Fenced or Unfenced
+//!      ▲            │ drained              │ writes ended              │ mounted again
+//!      └────────────┴──────────────────────┴───────────────────────────┘
+//! ```
+//!
+//! Every change is a compare-and-swap, so a late or repeated command has no effect. `Fencing` never leads
+//! straight to `Released`: an attempt that has failed may still have cut the node off.
+
+use std::sync::Arc;
+
+use crate::state::{
+    Node, NodeId, NodeState, Open, Outcome, Owner, State, StorageChange, StorageClient, StorageState,
+};
+
+impl Node {
+    /// Whether its SMB service is up, and has its storage.
+    #[must_use]
+    pub fn can_serve(&self) -> bool {
+        self.state == NodeState::Up
+            && self.storage.as_ref().is_none_or(|it| it.state == StorageState::Attached)
+    }
+}
+
+impl State {
+    /// A node's client of the storage. `None` if its storage needs no fence.
+    #[must_use]
+    pub fn storage(&self, node: NodeId) -> Option<&StorageClient> {
+        self.node(node)?.storage.as_ref()
+    }
+
+    /// The dead incarnations whose writes may still reach the storage.
+    pub fn awaiting_fence(&self) -> impl Iterator<Item = Owner> {
+        self.nodes().filter_map(|(node, known)| {
+            let client = known.storage.as_ref().filter(|client| client.awaits_fence())?;
+            Some(Owner { node, incarnation: client.incarnation })
+        })
+    }
+
+    /// Whether an incarnation is up, or [awaits its fence](Self::awaiting_fence).
+    #[must_use]
+    pub fn may_write(&self, owner: Owner) -> bool {
+        self.is_up(owner) || self.awaiting_fence().any(|dead| dead == owner)
+    }
+
+    /// Whether another node attempts this node's fence. It then fences nobody, so that two nodes do not
+    /// switch each other off.
+    #[must_use]
+    pub fn is_being_fenced(&self, node: NodeId) -> bool {
+        self.storage(node).is_some_and(|client| client.fencer.is_some())
+    }
+
+    /// Whether clients wait for a fence, for a sidecar or for the storage. The leader then stops cluster
+    /// time, as it does [without a service](Self::has_service).
+    #[must_use]
+    pub fn clients_wait(&self) -> bool {
+        self.awaiting_fence().next().is_some() || self.nodes.values().any(|node| node.clients_wait)
+    }
+
+    pub(super) fn set_clients_wait(&mut self, owner: Owner, wait: bool) -> Outcome {
+        if let Ok(node) = self.live_node(owner) {
+            node.clients_wait = wait;
+            self.changes.nodes.insert(owner.node);
+        }
+        Outcome::Updated
+    }
+
+    pub(super) fn change_storage(&mut self, id: NodeId, after: u64, change: &StorageChange) -> Outcome {
+        use {StorageChange as Change, StorageState::*};
+
+        let Some(node) = self.node(id) else { return Outcome::Updated };
+        let (client, is_drained) = (node.storage.as_ref(), node.drained_at.is_some());
+        // The opens of an unfenced incarnation may be closed in several entries.
+        let is_closing =
+            |it: &StorageClient| it.state == Unfenced && node.dead_incarnations.contains_key(&it.incarnation);
+        if client.map_or(0, |it| it.changed_at) != after || client.is_some_and(is_closing) {
+            return Outcome::Updated;
+        }
+        let to = |state, fencer, receipt: &str| {
+            client.map(|it| StorageClient { state, fencer, receipt: receipt.into(), ..it.clone() })
+        };
+        let changed = match (client.map_or(Released, |it| it.state), change) {
+            (Released, Change::Attach { host }) if node.state == NodeState::Up => Some(StorageClient {
+                host: Arc::clone(host),
+                state: Attached,
+                incarnation: node.incarnation,
+                fencer: None,
+                receipt: Arc::default(),
+                changed_at: 0,
+            }),
+            (Attached, Change::Release) if is_drained => to(Released, None, ""),
+            (Due | Fenced | Unfenced, Change::Release) => to(Released, None, ""),
+            (Due | Fencing, Change::RequestFence) => to(Fencing, None, ""),
+            (Due | Fencing, Change::BeginFence { by }) if !self.is_being_fenced(*by) => {
+                to(Fencing, Some(*by), "")
+            }
+            (Due | Fencing | Unfenced, Change::ConfirmFence { receipt }) => to(Fenced, None, receipt),
+            (Due | Fencing, Change::AbandonFence) => to(Unfenced, None, ""),
+            (Released | Attached | Due | Fenced | Unfenced, Change::Forget) => None,
+            _ => return Outcome::Updated,
+        };
+        let dead = self.awaiting_fence().find(|dead| dead.node == id);
+        self.set_storage(id, changed);
+        self.assign_unassigned_deletes();
+        let Some(dead) = dead.filter(|dead| !self.may_write(*dead)) else { return Outcome::Updated };
+        let (disconnected, closed) = self.hand_over(dead);
+        self.remove_evicted();
+        Outcome::NodeDown { disconnected, closed }
+    }
+
+    /// Gives an attached client this state. Even `Attached` invalidates the changes that are in flight.
+    pub(super) fn restate_attached(&mut self, id: NodeId, state: StorageState) {
+        if let Some(client) = self.storage(id).filter(|client| client.state == StorageState::Attached) {
+            self.set_storage(id, Some(StorageClient { state, ..client.clone() }));
+        }
+    }
+
+    /// Gives up all fences, at the switch to observe mode.
+    pub(super) fn abandon_fences(&mut self) {
+        for Owner { node, .. } in self.awaiting_fence().collect::<Vec<_>>() {
+            let after = self.storage(node).map_or(0, |client| client.changed_at);
+            self.change_storage(node, after, &StorageChange::AbandonFence);
+        }
+    }
+
+    /// Whether the fence of an open's holder has failed.
+    pub(super) fn is_unfenced(&self, open: &Open) -> bool {
+        open.holder().is_some_and(|Owner { node, incarnation }| {
+            self.storage(node)
+                .is_some_and(|it| (it.state, it.incarnation) == (StorageState::Unfenced, incarnation))
+        })
+    }
+
+    fn set_storage(&mut self, id: NodeId, client: Option<StorageClient>) {
+        let changed_at = self.applied.map_or(0, |applied| applied.index);
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.storage = client.map(|client| StorageClient { changed_at, ..client });
+            self.changes.nodes.insert(id);
+        }
+    }
+}

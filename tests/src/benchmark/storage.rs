@@ -1,0 +1,64 @@
+//! The death of a node on a cluster file system, with or without Holdfast.
+
+use std::{
+    error::Error,
+    time::{Duration, Instant},
+};
+
+use crate::{
+    cluster::Cluster,
+    smb_client::{Client, CreateRequest, Opened, Tree},
+    workload::reclaim,
+};
+
+/// A client that has written to ten files through durable handles.
+#[derive(Debug)]
+pub struct TenFiles {
+    client: Client,
+    share: Tree,
+    /// Each file contains its name.
+    pub opens: Vec<Opened>,
+}
+
+impl TenFiles {
+    /// Creates the files through a node. Their names begin with `prefix`.
+    pub async fn open(cluster: &Cluster, node: usize, prefix: &str) -> Result<Self, Box<dyn Error>> {
+        let client = Client { request_timeout: wait::LIMIT, ..Client::new(cluster.credentials()) };
+        let ((_, share), mut opens) = (cluster.connect(&client, node).await?, Vec::new());
+        for name in (0..10).map(|number| format!("{prefix}{number}")) {
+            let open = share.create(CreateRequest::durable_v2_with_lease(&name)).await?;
+            open.write(0, name.as_bytes()).await?;
+            opens.push(open);
+        }
+        Ok(Self { client, share, opens })
+    }
+
+    /// The present tree connect.
+    pub fn share(&self) -> &Tree {
+        &self.share
+    }
+
+    /// Connects to a node until it admits the client. Then reclaims each file or opens it anew, and writes to
+    /// it. Returns how many handles are back, and the time for all this. Fails if one lacks its data.
+    pub async fn move_to(
+        &mut self,
+        cluster: &Cluster,
+        node: usize,
+    ) -> Result<(usize, Duration), Box<dyn Error>> {
+        let (began, mut reclaimed) = (Instant::now(), 0);
+        (_, self.share) = wait::try_until!(cluster.connect(&self.client, node).await, "a tree connect")?;
+        for open in &mut self.opens {
+            let name = open.path().to_owned();
+            *open = match reclaim(&self.share, open).await {
+                Ok(open) if open.read(0, name.len().try_into()?).await? == name.as_bytes() => {
+                    reclaimed += 1;
+                    open
+                }
+                Ok(_) => return Err(format!("{name} is back without its data").into()),
+                Err(_) => wait::try_until!(self.share.create(CreateRequest::new(&name)).await, "a new open")?,
+            };
+            open.write(0, name.as_bytes()).await?;
+        }
+        Ok((reclaimed, began.elapsed()))
+    }
+}

@@ -1,0 +1,220 @@
+//! A real CephFS or GlusterFS from the machine's packages. Its daemons have a [`Machine`], and each file
+//! server has one with a client of its own. The harness is a further client. Everything is set up with the
+//! commands of the guides. Needs [`crate::machines::enter_network`].
+
+use std::{
+    fs, io,
+    os::unix::fs::{MetadataExt, PermissionsExt, symlink},
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    sync::Arc,
+};
+
+use nix::sys::signal::Signal;
+
+use crate::{
+    machines::Machine,
+    process::ProcessGroup,
+    samba::{SHARE, SambaSite},
+    storage::Mounted,
+};
+
+const CEPH_GUIDE: &str = include_str!("../../docs/operating/cephfs.md");
+const GLUSTER_GUIDE: &str = include_str!("../../docs/operating/glusterfs.md");
+
+/// The storage, and how Samba reaches it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum FsKind {
+    /// CephFS through ceph-fuse.
+    Cephfs,
+    /// CephFS through Samba's module.
+    CephfsModule,
+    /// GlusterFS through FUSE.
+    Glusterfs,
+    /// GlusterFS through Samba's module.
+    GlusterfsModule,
+}
+
+impl FsKind {
+    /// Whether it is CephFS.
+    pub fn is_ceph(self) -> bool {
+        matches!(self, Self::Cephfs | Self::CephfsModule)
+    }
+
+    /// Whether the file servers mount it.
+    pub fn is_mounted(self) -> bool {
+        matches!(self, Self::Cephfs | Self::Glusterfs)
+    }
+}
+
+/// The parameters of a [`ClusterFs`].
+#[derive(Clone, Copy, Debug)]
+pub struct FsOptions {
+    /// The storage.
+    pub kind: FsKind,
+    /// The type of a GlusterFS volume with three bricks. Empty for a distributed one.
+    pub volume_type: &'static str,
+    /// Whether GlusterFS has the options of the guide, and not its defaults.
+    pub is_tuned: bool,
+    /// Whether the sidecars have `[storage]`.
+    pub is_declared: bool,
+}
+
+impl From<FsKind> for FsOptions {
+    fn from(kind: FsKind) -> Self {
+        Self { kind, volume_type: "replica 3", is_tuned: true, is_declared: true }
+    }
+}
+
+/// The running storage. Its methods panic if a command fails.
+#[derive(Debug)]
+pub struct ClusterFs {
+    options: FsOptions,
+    _own_client: (ProcessGroup, Mounted),
+    /// The machines of the file servers.
+    pub machines: Vec<Arc<Machine>>,
+    /// The machine of the storage's daemons.
+    pub server: Machine,
+    /// Where all machines mount it.
+    pub point: PathBuf,
+}
+
+impl ClusterFs {
+    /// Starts the storage, and moves the shares of a site there.
+    pub async fn start(options: FsOptions, site: &SambaSite, nodes: usize) -> io::Result<Self> {
+        let [point, etc, fstab] = ["storage", "etc-ceph", "fstab"].map(|name| site.dir().join(name));
+        [&point, &etc].into_iter().try_for_each(fs::create_dir)?;
+        let (server, is_ceph) = (Machine::separate(), options.kind.is_ceph());
+        let machines: Vec<_> = (0..nodes).map(|_| Arc::new(Machine::separate())).collect();
+        let (address, at) = (server.address().to_string(), point.display().to_string());
+        let guide = if is_ceph { CEPH_GUIDE } else { GLUSTER_GUIDE };
+        let guide = guide.replace("\\\n", "").replace("/srv/data", &at).replace("gluster1", &address);
+        let lines = |start: &str| {
+            let lines = guide.lines().filter_map(|line| line.strip_prefix("    "));
+            lines.filter(|line| line.starts_with(start)).map(|line| format!("{line}\n")).collect::<String>()
+        };
+        let entry = match (is_ceph, options.is_tuned) {
+            (true, _) => lines("none "),
+            (false, true) => lines(&address),
+            (false, false) => format!("{address}:/data {at} glusterfs acl\n"),
+        };
+        fs::write(&fstab, entry)?;
+        for machine in machines.iter().map(|machine| &**machine).chain([&server]) {
+            machine.sh(&format!(
+                "mount -t tmpfs none /var/log; mkdir /var/log/ceph /var/log/glusterfs /var/log/samba
+                 mount -t tmpfs none /run; mkdir /run/ceph /run/gluster /run/samba
+                 mount --bind {fstab:?} /etc/fstab; if {is_ceph}; then mount --bind {etc:?} /etc/ceph; fi"
+            ));
+        }
+        let mut client = Command::new(if is_ceph { "ceph-fuse" } else { "glusterfs" });
+        if is_ceph {
+            server.sh(&format!(
+                "set {address}\n{}{}",
+                include_str!("cluster_fs/ceph.sh"),
+                lines("ceph auth")
+            ));
+            client
+                .args(["-f", "--fuse_disable_pagecache=true", "-c"])
+                .arg(etc.join("ceph.conf"))
+                .arg("-k")
+                .arg(etc.join("keyring"));
+        } else {
+            // The empty directory also hides the packaged hooks, which would edit /etc/samba/smb.conf.
+            server.sh(&format!(
+                "cp -r /var/lib/glusterd/groups /run; mount -t tmpfs none /var/lib/glusterd
+                 mv /run/groups /var/lib/glusterd; glusterd
+                 gluster() {{ command gluster --mode=script \"$@\"; }}
+                 gluster volume create data {} $(seq -f {address}:/run/brick%g 3) force
+                 {}gluster volume start data",
+                options.volume_type,
+                if options.is_tuned {
+                    lines("gluster volume set")
+                } else {
+                    "gluster volume set data group samba\n".to_owned()
+                },
+            ));
+            client.args(["--no-daemon", "--log-file=/dev/null", "--volfile-id=data", "-s", &address]);
+            client.args(["--attribute-timeout=0", "--entry-timeout=0", "--fopen-keep-cache=off"]);
+            client.arg("--xlator-option=*-md-cache.md-cache-timeout=0");
+        }
+        client.arg(&point).stdout(Stdio::null()).stderr(Stdio::null());
+        let below = point.metadata()?.dev();
+        let _own_client =
+            (ProcessGroup::spawn(client).map_err(io::Error::other)?, Mounted::over(point.clone()));
+        wait::until!(point.metadata().is_ok_and(|it| it.dev() != below), "the mount of the harness");
+        fs::remove_dir(site.share_dir())?;
+        for name in [SHARE, "apart"] {
+            fs::create_dir(point.join(name))?;
+            fs::set_permissions(point.join(name), fs::Permissions::from_mode(0o777))?;
+            symlink(point.join(name), site.dir().join(name))?;
+        }
+        let this = Self { options, _own_client, machines, server, point };
+        (0..nodes).for_each(|node| this.boot(node));
+        Ok(this)
+    }
+
+    /// The lines of `smb.conf` for a share in this directory of the storage.
+    pub(crate) fn share_section(&self, share: &str, directory: &Path) -> String {
+        let path = if self.options.kind.is_mounted() { &self.point } else { Path::new("/") }.join(directory);
+        let module = match self.options.kind {
+            FsKind::Cephfs => "fileid".to_owned(),
+            FsKind::CephfsModule => "ceph\nceph:user_id = samba".to_owned(),
+            FsKind::Glusterfs => "glusterfs_fuse".to_owned(),
+            FsKind::GlusterfsModule => {
+                format!(
+                    "glusterfs\nglusterfs:volume = data\nglusterfs:volfile_server = {}",
+                    self.server.address()
+                )
+            }
+        };
+        format!("[{share}]\npath = {}\nvfs objects = {module}\n", path.display())
+    }
+
+    /// The lines of `[storage]`.
+    pub(crate) fn storage_section(&self) -> Option<String> {
+        let FsOptions { kind, is_declared, .. } = self.options;
+        let mounts = Vec::from_iter(kind.is_mounted().then_some(&self.point));
+        let kind = if kind.is_ceph() { "cephfs" } else { "glusterfs" };
+        is_declared.then(|| format!("kind = {kind:?}\nmounts = {mounts:?}"))
+    }
+
+    /// Drops all packets between a node and the storage, or delivers them again.
+    pub fn cut_storage_link(&self, node: usize, is_cut: bool) {
+        self.machines[node].cut_from(&self.server, is_cut);
+    }
+
+    /// The same between a node and all other machines. Its SMB clients still get its resets, as they would
+    /// from the node that takes over its address.
+    pub fn cut_off(&self, node: usize, is_cut: bool) {
+        self.cut_storage_link(node, is_cut);
+        for (_, other) in self.machines.iter().enumerate().filter(|(other, _)| *other != node) {
+            self.machines[node].cut_from(other, is_cut);
+        }
+    }
+
+    /// The processes behind a node's mount.
+    pub fn clients(&self, node: usize) -> Vec<i32> {
+        self.machines[node].processes(|name| ["ceph-fuse", "glusterfs"].contains(&name))
+    }
+
+    /// Sends a signal to them.
+    pub fn signal_client(&self, node: usize, signal: Signal) {
+        for pid in self.clients(node) {
+            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal);
+        }
+    }
+
+    /// Kills the active MDS, and lets its standby take over. It returns as the next standby.
+    pub fn fail_mds(&self) {
+        self.server.sh("ceph mds fail 0");
+    }
+
+    /// Connects a node's machine, and mounts the storage anew.
+    pub(crate) fn boot(&self, node: usize) {
+        self.cut_off(node, false);
+        if self.options.kind.is_mounted() {
+            self.machines[node]
+                .sh(&format!("umount -cl {0:?} || true; mount {0:?}; mountpoint {0:?}", self.point));
+        }
+    }
+}

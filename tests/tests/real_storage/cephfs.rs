@@ -1,0 +1,113 @@
+//! A real CephFS.
+
+use std::{os::unix::fs::MetadataExt, time::Duration};
+
+use harness::cluster_fs::FsKind::{Cephfs, CephfsModule};
+use harness::workload::reclaim;
+
+use super::*;
+use crate::data_safety::scene::LONG_AGO;
+
+#[test(Samba, Ceph, Gate, Alone)]
+fn a_node_that_is_cut_off_is_fenced_and_comes_back_by_itself() {
+    on(Cephfs, all_active(), async |cluster| {
+        a_node_is_cut_off_and_returns(cluster).await;
+        // The entry of the dead node must outlast any outage. That of the other one is lifted.
+        let lasting = r#"ceph osd blocklist ls | awk "\$2 > \"$(date -Id -d 'next year')\"" | cut -d: -f1"#;
+        assert_eq!(cluster.fs().server.sh(lasting), cluster.fs().machines[1].address().to_string());
+    });
+}
+
+#[test(Samba, Ceph, Ctdb, Manual)]
+fn so_is_one_with_sambas_module_and_ctdb() {
+    on(CephfsModule, with_ctdb(), async |cluster| {
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        cluster.kill(0).unwrap();
+        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
+    });
+}
+
+/// The control.
+#[test(Samba, Ceph, Ctdb, Manual)]
+fn with_ctdb_alone_a_death_blocks_the_files_until_the_session_times_out() {
+    on(Cephfs, with_ctdb().unprotected(), async |cluster| {
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        cluster.kill(0).unwrap();
+        let (reclaimed, time) = files.move_to(cluster, 1).await.unwrap();
+        assert!(reclaimed == 0 && time > Duration::from_secs(35), "{reclaimed} after {time:?}");
+    });
+}
+
+/// As after an upgrade from 0.1.0. The first reclaim waits for the MDS, for longer than the handles' timeout.
+#[test(Samba, Ceph, Manual)]
+fn without_a_fence_the_status_says_what_to_add_and_no_handle_expires_while_its_client_waits() {
+    on(FsOptions { is_declared: false, ..Cephfs.into() }, separate(), async |cluster| {
+        let lines = format!("`[storage]`, `kind = \"cephfs\"`, `mounts = [{:?}]`", cluster.fs().point);
+        until_warned(cluster, &[&lines]).await;
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        let short = CreateRequest::durable_v2_with_lease("short").durable_v2_for(Duration::from_secs(15));
+        let short = files.share().create(short).await.unwrap();
+        cluster.kill(0).unwrap();
+        let (reclaimed, time) = files.move_to(cluster, 1).await.unwrap();
+        assert!(reclaimed == 10 && time > Duration::from_secs(35), "{reclaimed} after {time:?}");
+        reclaim(files.share(), &short).await.unwrap();
+    });
+}
+
+#[test(Samba, Ceph, Manual)]
+fn a_write_time_that_was_set_survives_the_death_of_the_node_and_of_the_mds() {
+    on(Cephfs, separate(), async |cluster| {
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        let copy = files.share().create(CreateRequest::durable_v2_with_lease("copy")).await.unwrap();
+        copy.write(0, b"data").await.unwrap();
+        copy.set_last_write_time(LONG_AGO).await.unwrap();
+        cluster.kill(0).unwrap();
+        cluster.fs().fail_mds();
+        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
+        let _copy = reclaim(files.share(), &copy).await.unwrap();
+        assert_eq!(cluster.site().share_dir().join("copy").metadata().unwrap().mtime(), i64::from(LONG_AGO));
+    });
+}
+
+#[test(Samba, Ceph, Manual)]
+fn the_sessions_of_killed_processes_are_evicted() {
+    on(CephfsModule, separate(), async |cluster| {
+        // Only an eviction can end a session before the test times out.
+        cluster.fs().server.sh("ceph fs set cephfs session_timeout 300");
+        let mut files = TenFiles::open(cluster, 0, "child").await.unwrap();
+        let bystander = TenFiles::open(cluster, 0, "bystander").await.unwrap();
+        cluster.smbd(0).kill_child(files.share().session().client_address()).await.unwrap();
+        assert_eq!(files.move_to(cluster, 0).await.unwrap().0, 10);
+        bystander.opens[0].write(0, b"alive").await.unwrap();
+        smbds_end(cluster).await;
+    });
+}
+
+#[test(Samba, Ceph, Manual)]
+fn a_restart_or_a_drain_costs_no_mount() {
+    on(Cephfs, separate(), smbds_end);
+}
+
+#[test(Samba, Ceph, Manual)]
+fn a_node_whose_mount_fails_hands_its_clients_over_and_mounts_again() {
+    on(Cephfs, separate(), mounts_fail);
+}
+
+#[test(Samba, Ceph, Manual)]
+fn a_reclaim_sees_the_storage_and_not_a_cache() {
+    on(Cephfs, separate(), the_survivor_has_old_caches);
+}
+
+#[test(Samba, Ceph, Manual)]
+fn an_evicted_mount_and_unsafe_settings_are_found() {
+    on(Cephfs, separate(), async |cluster| {
+        let host = cluster.fs().machines[0].sh("hostname");
+        cluster.fs().server.sh(&format!("ceph tell mds.0 client evict client_metadata.hostname={host}"));
+        until_warned(cluster, &["node 1: it cannot use the storage"]).await;
+        until_green(cluster).await;
+        cluster.fs().server.sh("ceph config set mds mds_session_blocklist_on_timeout false");
+        until_warned(cluster, &["run `ceph config set mds mds_session_blocklist_on_timeout true`"]).await;
+        cluster.fs().server.sh("ceph auth caps client.holdfast mon 'allow r' mds 'allow *'");
+        until_warned(cluster, &["it cannot fence other nodes", "osd blocklist"]).await;
+    });
+}

@@ -1,0 +1,99 @@
+//! A real GlusterFS.
+
+use harness::cluster_fs::FsKind::{Glusterfs, GlusterfsModule};
+
+use super::*;
+
+/// A distributed volume has no locks that would keep a second client waiting for the first.
+fn distributed() -> FsOptions {
+    FsOptions { volume_type: "", ..Glusterfs.into() }
+}
+
+#[test(Samba, Gluster, Gate, Alone)]
+fn a_late_write_overwrites_nothing_and_its_node_comes_back_by_itself() {
+    on(distributed(), separate(), a_node_is_cut_off_and_returns);
+}
+
+#[test(Samba, Gluster, Manual)]
+fn neither_with_sambas_module_and_all_nodes_active() {
+    on(GlusterfsModule, all_active(), a_node_is_cut_off_and_returns);
+}
+
+/// The node dies between the rename and the store of the new name.
+#[test(Samba, Gluster, Manual)]
+fn sambas_module_finds_a_file_that_was_being_renamed() {
+    on(GlusterfsModule, separate(), async |cluster| {
+        let (client, dir) = (Client::new(cluster.credentials()), cluster.site().share_dir());
+        fs::create_dir(dir.join("old")).unwrap();
+        crate::data_safety::scene::set_mode(&dir.join("old"), 0o777);
+        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+        let open = share.create(CreateRequest::durable_v2_with_batch(r"old\file")).await.unwrap();
+        cluster.kill_smbd(0).unwrap();
+        // Renaming the file itself would be a change that nobody has announced.
+        fs::rename(dir.join("old"), dir.join("new")).unwrap();
+        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        reclaim(&share, &open).await.unwrap();
+    });
+}
+
+#[test(Samba, Gluster, Manual)]
+fn no_client_enters_the_directory_below_a_missing_mount() {
+    on(distributed(), separate(), async |cluster| {
+        let point = &cluster.fs().point;
+        cluster.fs().machines[0].sh(&format!("umount --lazy {point:?}; mkdir -m 777 {point:?}/share"));
+        cluster.connect(&Client::new(cluster.credentials()), 0).await.expect_err("its files would be hidden");
+    });
+}
+
+/// The control for the fence.
+#[test(Samba, Gluster, Manual)]
+fn without_a_fence_the_late_write_overwrites_newer_data_and_the_status_says_so() {
+    on(FsOptions { is_declared: false, ..distributed() }, separate(), async |cluster| {
+        until_warned(cluster, &["late write can overwrite newer data", "kind = \"glusterfs\""]).await;
+        let (_files, reclaimed) = cut_off_during_a_write(cluster).await;
+        assert_eq!(reclaimed, 10);
+        wait::until!(written_last(cluster) == LATE, "the late write");
+    });
+}
+
+/// The control without Holdfast.
+#[test(Samba, Gluster, Ctdb, Manual)]
+fn with_ctdb_alone_a_death_costs_all_handles() {
+    on(Glusterfs, with_ctdb().unprotected(), async |cluster| {
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        cluster.kill(0).unwrap();
+        assert_eq!(files.move_to(cluster, 1).await.unwrap().0, 0);
+    });
+}
+
+#[test(Samba, Gluster, Manual)]
+fn a_restart_or_a_drain_costs_no_mount() {
+    on(Glusterfs, separate(), smbds_end);
+}
+
+#[test(Samba, Gluster, Manual)]
+fn a_node_whose_mount_fails_hands_its_clients_over_and_mounts_again() {
+    on(Glusterfs, separate(), mounts_fail);
+}
+
+#[test(Samba, Gluster, Manual)]
+fn a_reclaim_sees_the_storage_even_if_the_mount_caches() {
+    let fs = FsOptions { volume_type: "disperse 3", is_tuned: false, ..Glusterfs.into() };
+    on(fs, separate(), the_survivor_has_old_caches);
+}
+
+#[test(Samba, Gluster, Manual)]
+fn unsafe_options_are_found_and_the_printed_commands_correct_them() {
+    on(FsOptions { is_tuned: false, ..distributed() }, separate(), async |cluster| {
+        cluster.fs().server.sh("gluster volume set data performance.write-behind on");
+        let texts = ["write-behind off", "quick-read off", "by 88 s", "attribute-timeout=0,entry-timeout=0"];
+        let warnings = until_warned(cluster, &texts).await.warnings.concat();
+        let commands = warnings.split('`').filter(|text| text.starts_with("gluster volume set"));
+        for command in std::collections::BTreeSet::from_iter(commands) {
+            cluster.fs().server.sh(command);
+        }
+        let is_corrected = |status: &StatusResponse| !status.warnings.concat().contains("gluster volume set");
+        cluster.wait_until("no wrong option", 1, is_corrected).await.unwrap();
+        until_warned(cluster, &["still takes 88 s"]).await;
+    });
+}

@@ -1,0 +1,216 @@
+//! Two file servers with kernels of their own in qemu, with systemd and Holdfast's units. The voter runs
+//! beside the test. A power cut is a SIGKILL of qemu.
+
+use std::{
+    io::{self, Read, Write},
+    net::TcpStream,
+    path::Path,
+    process::Command,
+    thread,
+};
+
+use harness::{
+    cluster_fs::{ClusterFs, FsKind},
+    process::ProcessGroup,
+    samba::SambaSite,
+    workload::{GrantedOpen, PlannedOpen},
+};
+
+use super::*;
+use crate::booted::{SHARE, connect};
+
+const PACKAGES: &[&str] = &["qemu-system-x86", "busybox-static", "udev", "drbd-utils", "ocfs2-tools"];
+const ADDRESSES: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
+
+/// An emulated processor needs a long timeout.
+const TIMEOUT_MS: u64 = 10_000;
+
+struct Guests<'a> {
+    site: &'a SambaSite,
+    /// The two guests, and then the voter.
+    processes: Vec<ProcessGroup>,
+}
+
+/// Runs a script in a guest. The error has its output.
+fn try_on(guest: usize, script: &str) -> io::Result<String> {
+    let (mut shell, mut output) = (TcpStream::connect((ADDRESSES[guest], 23))?, String::new());
+    shell.set_read_timeout(Some(wait::LIMIT))?;
+    shell.write_all(format!("(set -e\n{script}\n) </dev/null 2>&1; echo \" $?\"; exit\n").as_bytes())?;
+    shell.read_to_string(&mut output)?;
+    if output.ends_with(" 0\n") { Ok(output) } else { Err(io::Error::other(output)) }
+}
+
+#[track_caller]
+fn run(guest: usize, script: &str) -> String {
+    try_on(guest, script).unwrap_or_else(|error| panic!("{script}\n{error}"))
+}
+
+fn on_both(script: &str) {
+    thread::scope(|scope| [0, 1].into_iter().for_each(|guest| drop(scope.spawn(move || run(guest, script)))));
+}
+
+impl<'a> Guests<'a> {
+    /// Boots the guests with these disks, and installs Holdfast. `entry` is the line for `/etc/fstab`.
+    fn boot(site: &'a SambaSite, disks: [&str; 2], entry: &str) -> Self {
+        let (mut this, dir) = (Self { site, processes: Vec::new() }, site.dir().display());
+        this.sh("tests/machine/make-kernel");
+        for (number, disk) in (1..).zip(disks) {
+            this.sh(&format!("truncate -s 256M {dir}/{disk}"));
+            this.spawn(&format!("tests/machine/guest files{number} 1{number} {dir} {dir}/{disk}"));
+        }
+        // An unoptimised sidecar would use up an emulated processor. `make test-storage` builds this one.
+        let built = [
+            Path::new(PROGRAM).with_file_name("../release/holdfast"),
+            holdfast_tdb::built_library_path().unwrap(),
+        ];
+        built.iter().for_each(|it| drop(this.sh(&format!("strip -o {dir}/$(basename {it:?}) {it:?}"))));
+        this.sh(&format!("packaging/install {dir} {dir}/root; tar -C {dir}/root -cf {dir}/root.tar usr etc"));
+        wait::blocking_until!(try_on(0, "true").and_then(|_| try_on(1, "true")), "the guests");
+        on_both(&format!(
+            "tar -C / -b 1000 -xf {dir}/root.tar; systemd-sysusers holdfast.conf
+             cp {dir}/users/private/*.tdb /var/lib/samba/private
+             printf '[global]\nnetbios name = HOLDFAST\nload printers = no\nposix locking = no\n[{SHARE}]
+                 path = /srv/data/share\nread only = no\nvfs objects = fileid\n' >/etc/samba/smb.conf
+             mkdir -p /srv/data; echo '{entry}' >/etc/fstab; systemctl daemon-reload"
+        ));
+        this
+    }
+
+    fn command(script: &str) -> Command {
+        let mut command = Command::new("sh");
+        command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).args(["-ec", script]);
+        command
+    }
+
+    fn sh(&self, script: &str) -> String {
+        let output = Self::command(script).output().unwrap();
+        assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    fn spawn(&mut self, command: &str) {
+        self.processes.push(ProcessGroup::spawn(Self::command(&format!("exec {command}"))).unwrap());
+    }
+
+    /// Forms the cluster. The first guest must have the storage, which `holdfast init` has to recognise.
+    fn start(&mut self, kind: &str) {
+        let (dir, [one, two]) = (self.site.dir().display(), ADDRESSES);
+        run(
+            0,
+            &format!(
+                "mkdir -pm 777 /srv/data/share; sync; cd /etc/holdfast
+             holdfast init --node files1={one} --node files2={two} --voter vote=192.0.2.1
+             grep '^kind = .{kind}.' holdfast.toml
+             sed -i 's/^node_down_after_ms.*/node_down_after_ms = {TIMEOUT_MS}/' *.toml machines/*/*.toml
+             cp -r machines {dir}"
+            ),
+        );
+        run(1, &format!("cp -r {dir}/machines/files2/. /etc/holdfast"));
+        self.sh(&format!(
+            "cd {dir}/machines/vote
+             sed -E -i \"s/^# (tls|operator_socket) /\\1 /; s,/(etc|run|var/lib)/holdfast,$PWD,\" holdfast.toml"
+        ));
+        self.spawn(&format!("{dir}/holdfast run --config {dir}/machines/vote/holdfast.toml"));
+        on_both(
+            "systemctl enable --now holdfast; until holdfast ready; do sleep 3; done; systemctl start smbd",
+        );
+        self.until_status("Every durable handle is protected");
+    }
+
+    fn holdfast(&self, verb: &str) -> String {
+        let dir = self.site.dir().display();
+        self.sh(&format!("{dir}/holdfast {verb} --config {dir}/machines/vote/holdfast.toml 2>&1 || true"))
+    }
+
+    fn until_status(&self, text: &str) {
+        wait::blocking_until!(wait::is(self.holdfast("status"), |status| status.contains(text)), "{text}");
+    }
+
+    /// Ten handles at a guest, with data and locks, must be back at the other one after `fault`.
+    async fn fail_over(&mut self, from: usize, fault: impl FnOnce(&mut Self)) {
+        let client = Client { request_timeout: wait::LIMIT, ..Client::new(self.site.credentials()) };
+        let ((_session, share), mut opens) =
+            (connect(&client, ADDRESSES[from]).await, Vec::<GrantedOpen>::new());
+        for name in (0..10).map(|number| format!("{from}-{number}")) {
+            let request = CreateRequest::durable_v2_with_lease(&name).durable_v2_for(Duration::from_secs(30));
+            let open =
+                PlannedOpen { request, lock: true, write: Some(name.into()) }.open(&share).await.unwrap();
+            assert!(open.locked && open.written.is_some(), "{open:?}");
+            opens.push(open);
+        }
+        fault(self);
+        let (session, share) = connect(&client, ADDRESSES[1 - from]).await;
+        for open in opens {
+            let open = open.reclaim(&share).await;
+            open.unwrap_or_else(|it| panic!("{it:?}\n{}", self.holdfast("failovers show")))
+                .close()
+                .await
+                .unwrap();
+        }
+        session.logoff().await.unwrap();
+        eprintln!("{}", self.holdfast("failovers show"));
+    }
+}
+
+#[test(Samba, Packages(PACKAGES), Networks, Manual, Alone)]
+fn on_drbd_an_outdated_standby_is_found_and_all_handles_survive_a_power_cut() {
+    in_network(async {
+        let (site, [one, two]) = (SambaSite::new(samba()).unwrap(), ADDRESSES);
+        let mut guests = Guests::boot(&site, ["disk1", "disk2"], "/dev/drbd0 /srv/data ext4 noauto");
+        // The handler stands for a power switch: 7 means that the peer is off.
+        on_both(&format!(
+            "echo 'global {{ usage-count no; }} resource r0 {{
+                 device /dev/drbd0; disk /dev/vda; meta-disk internal; net {{ protocol C; ping-timeout 50; }}
+                 disk {{ fencing resource-and-stonith; }} handlers {{ fence-peer \"exit 7\"; }}
+                 on files1 {{ address {one}:7789; }} on files2 {{ address {two}:7789; }} }}' >/etc/drbd.conf
+             install -D /usr/share/doc/holdfast/deploy/hooks/drbd /etc/holdfast/hooks.d/50-drbd
+             modprobe drbd; drbdadm create-md r0; drbdadm up r0; drbdadm wait-connect r0"
+        ));
+        run(
+            0,
+            "drbdadm new-current-uuid --clear-bitmap r0; drbdadm primary r0; mkfs.ext4 /dev/drbd0; mount /srv/data",
+        );
+        guests.start("drbd");
+        run(1, "drbdadm disconnect r0");
+        guests.until_status("a DRBD replica cannot take over");
+        assert!(guests.holdfast("nodes drain 1").contains("DRBD"));
+        run(1, "drbdadm adjust all");
+        guests.until_status("Every durable handle is protected");
+        guests.fail_over(0, |guests| guests.processes[0].kill().unwrap()).await;
+    });
+}
+
+/// With its default threshold, OCFS2 is frozen for longer than the handles' timeout.
+#[test(Samba, Packages(PACKAGES), Networks, Manual, Alone)]
+fn on_ocfs2_all_handles_survive_a_power_cut() {
+    in_network(async {
+        let (site, [one, two]) = (SambaSite::new(samba()).unwrap(), ADDRESSES);
+        let mut guests = Guests::boot(&site, ["disk", "disk"], "/dev/vda /srv/data ocfs2 noauto");
+        on_both(&format!(
+            "modprobe -a ocfs2 ocfs2_stack_o2cb ocfs2_dlmfs; mkdir -p /dlm; mount -t ocfs2_dlmfs none /dlm
+             mountpoint /sys/kernel/config || mount -t configfs none /sys/kernel/config
+             o2cb add-cluster files; o2cb add-node --ip {one} files files1; o2cb add-node --ip {two} files files2
+             o2cb register-cluster files"
+        ));
+        run(0, "mkfs.ocfs2 -q -b 4K -C 4K -N 2 -J size=16M /dev/vda");
+        on_both("mount /srv/data");
+        guests.start("self-fencing");
+        guests.fail_over(0, |guests| guests.processes[0].kill().unwrap()).await;
+    });
+}
+
+#[test(Samba, Ceph, Packages(PACKAGES), Manual, Alone)]
+fn the_kernels_client_of_cephfs_is_fenced_and_systemd_mounts_it_again() {
+    in_network(async {
+        let site = SambaSite::new(samba()).unwrap();
+        let _ceph = ClusterFs::start(FsKind::Cephfs.into(), &site, 0).await.unwrap();
+        let mut guests = Guests::boot(&site, ["disk1", "disk2"], ":/ /srv/data ceph name=samba,_netdev");
+        on_both(&format!("cp {}/etc-ceph/* /etc/ceph; systemctl start /srv/data", site.dir().display()));
+        guests.start("cephfs");
+        guests.fail_over(0, |guests| drop(guests.sh("ip link set files1 nomaster"))).await;
+        assert!(guests.holdfast("failovers show").contains("is fenced at the storage"));
+        guests.sh("ip link set files1 master bridge");
+        guests.until_status("Every durable handle is protected");
+        guests.fail_over(1, |guests| guests.processes[1].kill().unwrap()).await;
+    });
+}

@@ -1,0 +1,186 @@
+//! The storage's part in a failover. `make test-storage` runs all of these.
+
+mod cephfs;
+mod fence_agents;
+mod glusterfs;
+mod kernels;
+mod waiting;
+
+use std::{fs, time::Duration};
+
+use harness::{
+    benchmark::TenFiles,
+    cluster::{Cluster, ClusterOptions},
+    cluster_fs::FsOptions,
+    machines,
+    smb_client::{Client, CreateRequest},
+    workload::reclaim,
+};
+use nix::sys::signal::Signal;
+use proto::pb::ops::v1::{FailoverStepKind as Step, StatusResponse};
+use tokio::runtime;
+
+use crate::{PROGRAM, samba};
+
+fn separate() -> ClusterOptions {
+    ClusterOptions::with_samba(PROGRAM, samba())
+}
+
+fn all_active() -> ClusterOptions {
+    ClusterOptions::all_active(PROGRAM, samba())
+}
+
+fn with_ctdb() -> ClusterOptions {
+    ClusterOptions::with_ctdb(PROGRAM, samba())
+}
+
+/// Runs a test in a network of its own.
+fn in_network(test: impl Future<Output = ()>) {
+    machines::enter_network().unwrap();
+    runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
+}
+
+/// Runs a test on a cluster file system. If that is set up as its guide says, the status must be green.
+fn on(fs: impl Into<FsOptions>, options: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster)) {
+    let fs = fs.into();
+    in_network(async {
+        let mut logged = Logged(Cluster::start(ClusterOptions { fs: Some(fs), ..options }).await.unwrap());
+        if logged.0.has_holdfast() && fs.is_declared && fs.is_tuned {
+            until_green(&mut logged.0).await;
+        }
+        test(&mut logged.0).await;
+    });
+}
+
+/// Prints the logs of the sidecars if the test fails.
+struct Logged(Cluster);
+
+impl Drop for Logged {
+    fn drop(&mut self) {
+        for node in (0..self.0.len()).filter(|_| std::thread::panicking()) {
+            eprintln!("node {node}:\n{}", self.0.sidecar_log(node));
+        }
+    }
+}
+
+/// Waits until all nodes serve and agree that all is well. Restarts a fenced `smbd`, as systemd does.
+async fn until_green(cluster: &mut Cluster) {
+    for node in (0..cluster.len()).rev() {
+        wait::until!(
+            {
+                cluster.restart_fenced().await;
+                let status = cluster.status(node).await.unwrap();
+                let is_green = status.is_protected && status.nodes.iter().all(|it| it.up && it.can_take_over);
+                wait::is(status.warnings, |_| is_green)
+            },
+            "a green status"
+        );
+    }
+}
+
+/// Waits for a warning with all these texts, which must cost the protection.
+async fn until_warned(cluster: &mut Cluster, texts: &[&str]) -> StatusResponse {
+    let warns = |status: &StatusResponse| texts.iter().all(|text| status.warnings.concat().contains(text));
+    let status = cluster.wait_until(&format!("the warnings {texts:?}"), 1, warns).await.unwrap();
+    assert!(!status.is_protected, "{status:?}");
+    status
+}
+
+/// Moves a client with all its handles. The newest failover must have had `step` before any reclaim.
+async fn fail_over(cluster: &mut Cluster, files: &mut TenFiles, node: usize, step: Step) {
+    assert_eq!(files.move_to(cluster, node).await.unwrap().0, 10);
+    let failover = cluster.wait_for_failover(node, |it| it.reclaimed == 10).await.unwrap();
+    let mut before = failover.steps.iter().map(|it| it.kind()).take_while(|it| *it != Step::FirstReclaimed);
+    assert!(before.any(|it| it == step), "no {step:?}: {failover:?}");
+}
+
+const LATE: &[u8] = b"late";
+const NEWER: &[u8] = b"next";
+
+/// Node 0 loses its link to the storage during a WRITE, and then all links. Its client writes newer data
+/// through node 1, and node 0 is connected again. Returns the files, and how many handles were reclaimed.
+async fn cut_off_during_a_write(cluster: &mut Cluster) -> (TenFiles, usize) {
+    let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+    wait::let_pass("Samba's update of the write times, which would block the WRITE", Duration::from_secs(4))
+        .await;
+    files.opens[0].write(5, b"last").await.unwrap();
+    cluster.fs().cut_storage_link(0, true);
+    let write = tokio::time::timeout(Duration::from_millis(500), files.opens[0].write(5, LATE));
+    write.await.expect_err("the WRITE waits for the storage");
+    cluster.fs().cut_off(0, true);
+    let (reclaimed, _) = files.move_to(cluster, 1).await.unwrap();
+    files.opens[0].write(5, NEWER).await.unwrap();
+    files.opens[0].flush().await.unwrap();
+    cluster.fs().cut_off(0, false);
+    (files, reclaimed)
+}
+
+fn written_last(cluster: &Cluster) -> Vec<u8> {
+    fs::read(cluster.site().share_dir().join("file0")).unwrap().split_off(5)
+}
+
+/// The late write is lost, and node 0 comes back by itself: it takes the handles when node 1 dies.
+async fn a_node_is_cut_off_and_returns(cluster: &mut Cluster) {
+    let (mut files, reclaimed) = cut_off_during_a_write(cluster).await;
+    assert_eq!(reclaimed, 10);
+    until_green(cluster).await;
+    cluster.kill(1).unwrap();
+    fail_over(cluster, &mut files, 0, Step::StorageFenced).await;
+    assert_eq!(written_last(cluster), NEWER);
+}
+
+/// Only the mount of the serving node fails, in three ways. Each time, it is replaced.
+async fn mounts_fail(cluster: &mut Cluster) {
+    let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+    for (node, signal) in [(0, None), (1, Some(Signal::SIGSTOP)), (2, Some(Signal::SIGKILL))] {
+        wait::let_pass("Samba's update of the write times, whose sync would fail", Duration::from_secs(4))
+            .await;
+        match signal {
+            Some(signal) => cluster.fs().signal_client(node, signal),
+            None => cluster.fs().cut_storage_link(node, true),
+        }
+        until_warned(cluster, &[&format!("node {}: it cannot use the storage", node + 1)]).await;
+        fail_over(cluster, &mut files, (node + 1) % 3, Step::StorageFenced).await;
+        cluster.fs().cut_storage_link(node, false);
+        until_green(cluster).await;
+    }
+}
+
+/// Neither the end of `smbd` nor a drain is a reason for a fence.
+async fn smbds_end(cluster: &mut Cluster) {
+    let clients = |cluster: &Cluster| [0, 1, 2].map(|node| cluster.fs().clients(node));
+    let (mut files, before) = (TenFiles::open(cluster, 0, "file").await.unwrap(), clients(cluster));
+    cluster.restart_smbd(0).await.unwrap();
+    fail_over(cluster, &mut files, 0, Step::StorageReleased).await;
+    cluster.kill_smbd(0).unwrap();
+    fail_over(cluster, &mut files, 1, Step::StorageReleased).await;
+    cluster.drain(1).await.unwrap();
+    fail_over(cluster, &mut files, 2, Step::Drained).await;
+    cluster.undrain(1).await.unwrap();
+    // The shutdown of a machine.
+    cluster.smbd_mut(2).stop().await.unwrap();
+    cluster.stop_sidecar(2).await.unwrap();
+    fail_over(cluster, &mut files, 1, Step::StorageReleased).await;
+    assert_eq!(clients(cluster), before);
+}
+
+/// Node 1 has the files in its caches. One is then written by its owner, and one by another program.
+async fn the_survivor_has_old_caches(cluster: &mut Cluster) {
+    let client = Client::new(cluster.credentials());
+    let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+    let [own, foreign] = ["own", "foreign"].map(CreateRequest::durable_v2_with_lease);
+    let (own, foreign) = (share.create(own).await.unwrap(), share.create(foreign).await.unwrap());
+    for open in [&own, &foreign] {
+        open.write(0, LATE).await.unwrap();
+    }
+    let dir = cluster.site().share_dir();
+    cluster.fs().machines[1].sh(&format!("cat {dir:?}/*"));
+    own.write(0, NEWER).await.unwrap();
+    cluster.kill_smbd(0).unwrap();
+    let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+    assert_eq!(reclaim(&share, &own).await.unwrap().read(0, 4).await.unwrap(), NEWER);
+    wait::let_pass("the last announcement", Duration::from_secs(1)).await;
+    cluster.fs().machines[1].sh(&format!("cat {dir:?}/foreign"));
+    fs::write(dir.join("foreign"), NEWER).unwrap();
+    reclaim(&share, &foreign).await.expect_err("its client has a stale cache");
+}
