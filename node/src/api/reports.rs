@@ -125,13 +125,15 @@ mod tests {
     #[tokio::test]
     async fn a_clock_is_wrong_only_by_what_the_round_trip_does_not_explain() {
         let reports = Reports::default();
-        for (ahead_ms, expected) in [(-1_000, 0..=0), (60_000, 50_000..=60_000), (-60_000, -58_000..=-50_000)]
-        {
+        for (ahead_ms, expected) in [(-1_000, 0), (60_000, 60_000), (-60_000, -58_000)] {
+            let began = Instant::now();
             let report =
                 NodeReport { unix_ms: os::unix_ms().saturating_add_signed(ahead_ms), ..report(1, None) };
             reports.replace([(NodeId(1), report)].into(), Instant::now() - Duration::from_secs(2)).await;
             let measured = reports.known().of_nodes[&NodeId(1)].clock_ahead_ms;
-            assert!(expected.contains(&measured), "{ahead_ms}: {measured}");
+            // The clocks run on between their readings, and these are rounded.
+            let error_max = began.elapsed().as_millis() + 2;
+            assert!(u128::from(measured.abs_diff(expected)) <= error_max, "{ahead_ms}: {measured}");
         }
     }
 }
