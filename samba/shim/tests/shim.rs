@@ -14,7 +14,7 @@ use support::{CTDB_HEADER, FENCE_TICK, Program, Rig, TRACKED, clustered, service
 
 /// A lease that is longer than any test.
 const LONG: Duration = Duration::from_secs(60);
-const SHORT: Duration = Duration::from_millis(800);
+const SHORT: Duration = Duration::from_secs(2);
 
 const SIGKILL: i32 = 9;
 const SIGSTOP: i32 = 19;
