@@ -31,6 +31,8 @@ const MONITOR_TIMEOUT: Duration = Duration::from_secs(40);
 /// The reason of a fault whose probe has not returned.
 const HANGS: &str = "it does not answer";
 
+const NOT_MOUNTED: &str = "it is not mounted";
+
 /// The options of `stat` for the two probes. statfs(2) is never cached, and waits for no other client. But it
 /// also succeeds on an evicted client of CephFS, which only a request for attributes shows.
 const STATFS: &str = "--file-system";
@@ -78,6 +80,16 @@ impl OwnMounts {
         self.faults().values().max_by_key(|fault| fault.may_be_local).cloned()
     }
 
+    /// The points at which a new mount may do better.
+    pub(super) fn replaceable(&self) -> Vec<String> {
+        self.faults().values().filter(|fault| fault.may_be_local).map(|fault| fault.point.clone()).collect()
+    }
+
+    /// Whether some mount has no fault.
+    pub(super) fn does_any_work(&self) -> bool {
+        self.points.iter().any(|point| self.faults().values().all(|fault| fault.point != *point))
+    }
+
     /// Whether a probe of each mount has ended with an error.
     pub(super) fn are_all_dead(&self) -> bool {
         let has_failed = |fault: &&Fault| fault.may_be_local && !fault.text.ends_with(HANGS);
@@ -95,7 +107,7 @@ impl OwnMounts {
         loop {
             // A probe that hangs may be unkillable, so no second one is started.
             let mut result = pin!(async {
-                ensure!(mount_at(point).await?.is_some(), "it is not mounted");
+                ensure!(mount_at(point).await?.is_some(), NOT_MOUNTED);
                 stdout_of(&["stat", probe, "--format=%i %s", point], "", Duration::MAX).await
             });
             let began = Instant::now();
@@ -147,20 +159,30 @@ impl OwnMounts {
         Ok(())
     }
 
-    pub(super) async fn mount(&self, points: &[String]) -> Result<()> {
-        for point in points {
-            // A FUSE client must not inherit the priority of this process.
-            let nicer = (-rustix::process::getpriority_process(None)?).max(0).to_string();
-            let words: &[&str] = if is_in_a_unit() {
-                &["systemctl", "start", point]
-            } else {
-                &["nice", "-n", &nicer, "mount", point]
-            };
-            stdout_of(words, "", PROGRAM_TIMEOUT).await?;
-            // The helper of ceph-fuse reports no failure.
-            ensure!(mount_at(point).await?.is_some(), "`{}` has mounted nothing", words.join(" "));
-            self.forget_probes(point);
+    /// Mounts those that are missing. One that fails does not keep the others from being mounted.
+    pub(super) async fn mount_missing(&self) -> Result<()> {
+        join_all(Vec::from_iter(self.points.iter().map(|point| self.mount(point))))
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    async fn mount(&self, point: &str) -> Result<()> {
+        if mount_at(point).await?.is_some() {
+            return Ok(());
         }
+        self.note(point, STATFS, NOT_MOUNTED, true);
+        // A FUSE client must not inherit the priority of this process.
+        let nicer = (-rustix::process::getpriority_process(None)?).max(0).to_string();
+        let words: &[&str] = if is_in_a_unit() {
+            &["systemctl", "start", point]
+        } else {
+            &["nice", "-n", &nicer, "mount", point]
+        };
+        stdout_of(words, "", PROGRAM_TIMEOUT).await?;
+        // The helper of ceph-fuse reports no failure.
+        ensure!(mount_at(point).await?.is_some(), "`{}` has mounted nothing", words.join(" "));
+        self.forget_probes(point);
         Ok(())
     }
 
@@ -181,8 +203,9 @@ impl OwnMounts {
     }
 }
 
-/// `holdfast.service` has a mount namespace of its own, and its end would kill a FUSE client.
-const OUTSIDE_THE_UNIT: [&str; 5] = ["systemd-run", "--quiet", "--wait", "--pipe", "--collect"];
+/// `holdfast.service` has a mount namespace of its own, and its end would kill a FUSE client. `--wait` would
+/// need D-Bus.
+const OUTSIDE_THE_UNIT: [&str; 4] = ["systemd-run", "--quiet", "--collect", "--service-type=oneshot"];
 
 fn is_in_a_unit() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()

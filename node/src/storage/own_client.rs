@@ -32,6 +32,10 @@ pub(super) fn is_active(state: &State) -> bool {
     state.protects() && state.settings().is_some_and(|it| it.version >= ClusterVersion::STORAGE_FENCE)
 }
 
+fn may_have_clients(state: &State, node: NodeId) -> bool {
+    state.is_service_up(node) && !state.is_drained(node)
+}
+
 impl Storage {
     pub(super) async fn follow_own_client(&self, able: impl Fn() -> Vec<NodeId>) {
         let (replica, survey, id) = (&self.context.replica, &self.context.survey, self.context.replica.id());
@@ -70,7 +74,7 @@ impl Storage {
     ) -> Result<Option<StorageChange>> {
         let (driver, own) = match (&self.driver, own) {
             (Some(driver), Some(own)) => (driver, own),
-            (Some(driver), None) => return self.attach(driver).await,
+            (Some(driver), None) => return self.attach(driver, able).await,
             (None, Some(own)) if own.state != StorageState::Fencing => {
                 return Ok(Some(StorageChange::Forget));
             }
@@ -78,9 +82,19 @@ impl Storage {
         };
         let points = self.mounts.points();
         Ok(Some(match own.state {
-            StorageState::Released => return self.attach(driver).await,
+            StorageState::Released => return self.attach(driver, able).await,
             StorageState::Attached => {
-                self.serve_until_drained(own, able).await;
+                let mount_the_rest = async {
+                    // Without a lease, this node may have been fenced already.
+                    while !self.context.lease.runs() || self.mounts.mount_missing().await.is_err() {
+                        sleep(RETRY_INTERVAL).await;
+                    }
+                    pending().await
+                };
+                tokio::select! {
+                    () = self.serve_until_drained(own, able) => {}
+                    () = mount_the_rest => {}
+                }
                 self.release(driver, own).await?;
                 StorageChange::Release
             }
@@ -109,16 +123,25 @@ impl Storage {
                     .await
                     .context("a killed smbd hangs: reboot")?;
                 driver.lift(&own.host, &own.receipt).await?;
-                self.mounts.mount(points).await?;
+                let (mounted, replica) = (self.mounts.mount_missing().await, &self.context.replica);
+                // A node that may have clients does not wait for all mounts. Its next step retries them.
+                if !replica.read(|state| is_active(state) && may_have_clients(state, replica.id())) {
+                    mounted?;
+                }
                 StorageChange::Release
             }
         }))
     }
 
-    /// Waits until `smbd` may have clients and all mounts work. Replaces a mount that does not.
-    async fn attach(&self, driver: &Driver) -> Result<Option<StorageChange>> {
+    /// Waits until `smbd` may have clients and all mounts work. Replaces a mount that does not. If no other
+    /// node is better, one working mount is enough: the shares there must not wait for the others.
+    async fn attach(
+        &self,
+        driver: &Driver,
+        able: &impl Fn() -> Vec<NodeId>,
+    ) -> Result<Option<StorageChange>> {
         let (replica, id) = (&self.context.replica, self.context.replica.id());
-        let is_wanted = |state: &State| state.is_service_up(id) && !state.is_drained(id);
+        let is_wanted = |state: &State| may_have_clients(state, id);
         if !replica.read(is_wanted) {
             self.context.survey.set(OWN_CLIENT, None.into());
         }
@@ -126,24 +149,31 @@ impl Storage {
             replica.changed(&false, is_wanted).await;
             // SCSI reservations need this after each boot.
             driver.lift(&host_name(), "").await?;
-            let Some(fault) = self.mounts.fault() else {
-                return Ok(Some(StorageChange::Attach { host: host_name().into() }));
-            };
+            if self.mounts.fault().is_none() {
+                break;
+            }
             // The last probe may be older than a mount by a hook, or by the boot of the machine.
             let is_mended = async {
                 while self.mounts.fault().is_some() {
                     sleep(POLL_INTERVAL).await;
                 }
             };
-            if timeout(LEAVES_AFTER, is_mended).await.is_err()
-                && fault.may_be_local
-                && replica.read(is_wanted)
-            {
-                let points = [fault.point];
-                self.mounts.unmount(&points).await?;
-                self.mounts.mount(&points).await?;
+            if timeout(LEAVES_AFTER, is_mended).await.is_ok() || !replica.read(is_wanted) {
+                continue;
             }
+            self.mounts.unmount(&self.mounts.replaceable()).await?;
+            if self.mounts.does_any_work() && !self.is_another_better(able) {
+                break;
+            }
+            self.mounts.mount_missing().await?;
         }
+        Ok(Some(StorageChange::Attach { host: host_name().into() }))
+    }
+
+    /// Whether another node serves without any fault.
+    fn is_another_better(&self, able: &impl Fn() -> Vec<NodeId>) -> bool {
+        let (replica, able) = (&self.context.replica, able());
+        replica.read(|state| able.iter().any(|other| *other != replica.id() && state.is_service_up(*other)))
     }
 
     /// Returns when a drain has emptied this node. Until then, ends `smbd` if its storage fails only here,
@@ -168,13 +198,13 @@ impl Storage {
                 return;
             }
             // During a fence, the storage may be waiting for the dead node.
-            let is_better = |other: &NodeId| {
-                *other != id
-                    && replica.read(|it| it.is_service_up(*other) && it.awaiting_fence().next().is_none())
-            };
-            match self.mounts.fault().filter(|fault| {
-                self.mounts.are_all_dead() || (fault.may_be_local && able().iter().any(is_better))
-            }) {
+            let is_worse =
+                || replica.read(|it| it.awaiting_fence().next().is_none()) && self.is_another_better(able);
+            match self
+                .mounts
+                .fault()
+                .filter(|fault| self.mounts.are_all_dead() || (fault.may_be_local && is_worse()))
+            {
                 None => worse_since = None,
                 Some(_) if worse_since.get_or_insert_with(Instant::now).elapsed() < LEAVES_AFTER => {}
                 Some(fault) => {

@@ -317,9 +317,12 @@ impl Gate {
     ///
     /// A share without durable handles needs no serving node, unless another share may lead to its files.
     pub(crate) async fn enter(&self, share: &ShareName, root: &Root) -> Result<GateDecision, RequestError> {
-        for point in
-            self.storage_mounts.iter().filter(|point| Path::new(root.directory.as_str()).starts_with(point))
-        {
+        let path = Path::new(root.directory.as_str());
+        // With Samba's modules, `/` is the root of the storage, and not that of this machine.
+        let has_files = |point: &&String| {
+            path.starts_with(point) || (path.parent().is_some() && Path::new(point).starts_with(path))
+        };
+        for point in self.storage_mounts.iter().filter(has_files) {
             if self.mounts.current().await.0.at(point.as_ref()).is_none() {
                 warn!(%share, point, "refusing a tree connect: the storage is not mounted");
                 return Ok(GateDecision::Undecided);
