@@ -49,6 +49,14 @@ fn on_both(script: &str) {
     thread::scope(|scope| [0, 1].into_iter().for_each(|guest| drop(scope.spawn(move || run(guest, script)))));
 }
 
+impl Drop for Guests<'_> {
+    fn drop(&mut self) {
+        for guest in (0..2).filter(|_| thread::panicking()) {
+            eprintln!("{}", try_on(guest, "journalctl -n 150").unwrap_or_else(|error| error.to_string()));
+        }
+    }
+}
+
 impl<'a> Guests<'a> {
     /// Boots the guests with these disks, and installs Holdfast. `entry` is the line for `/etc/fstab`.
     fn boot(site: &'a SambaSite, disks: [&str; 2], entry: &str) -> Self {
@@ -102,6 +110,7 @@ impl<'a> Guests<'a> {
              holdfast init --node files1={one} --node files2={two} --voter vote=192.0.2.1
              grep '^kind = .{kind}.' holdfast.toml
              sed -i 's/^node_down_after_ms.*/node_down_after_ms = {TIMEOUT_MS}/' *.toml machines/*/*.toml
+             sed -i 's/^# fence_timeout_ms.*/fence_timeout_ms = 120000/' *.toml machines/*/*.toml
              cp -r machines {dir}"
             ),
         );
@@ -117,9 +126,10 @@ impl<'a> Guests<'a> {
         self.until_status("Every durable handle is protected");
     }
 
+    /// The output of a command at the voter. The pause leaves the processors to the guests.
     fn holdfast(&self, verb: &str) -> String {
         let dir = self.site.dir().display();
-        self.sh(&format!("{dir}/holdfast {verb} --config {dir}/machines/vote/holdfast.toml 2>&1 || true"))
+        self.sh(&format!("! {dir}/holdfast {verb} --config {dir}/machines/vote/holdfast.toml 2>&1; sleep 1"))
     }
 
     fn until_status(&self, text: &str) {
@@ -132,7 +142,7 @@ impl<'a> Guests<'a> {
         let ((_session, share), mut opens) =
             (connect(&client, ADDRESSES[from]).await, Vec::<GrantedOpen>::new());
         for name in (0..10).map(|number| format!("{from}-{number}")) {
-            let request = CreateRequest::durable_v2_with_lease(&name).durable_v2_for(Duration::from_secs(30));
+            let request = CreateRequest::durable_v2_with_lease(&name).durable_v2_for(Duration::from_secs(45));
             let open =
                 PlannedOpen { request, lock: true, write: Some(name.into()) }.open(&share).await.unwrap();
             assert!(open.locked && open.written.is_some(), "{open:?}");
@@ -172,7 +182,7 @@ fn on_drbd_an_outdated_standby_is_found_and_all_handles_survive_a_power_cut() {
         );
         guests.start("drbd");
         run(1, "drbdadm disconnect r0");
-        guests.until_status("a DRBD replica cannot take over");
+        guests.until_status("(files2): a DRBD replica cannot take over");
         assert!(guests.holdfast("nodes drain 1").contains("DRBD"));
         run(1, "drbdadm adjust all");
         guests.until_status("Every durable handle is protected");
@@ -203,9 +213,13 @@ fn on_ocfs2_all_handles_survive_a_power_cut() {
 fn the_kernels_client_of_cephfs_is_fenced_and_systemd_mounts_it_again() {
     in_network(async {
         let site = SambaSite::new(samba()).unwrap();
-        let _ceph = ClusterFs::start(FsKind::Cephfs.into(), &site, 0).await.unwrap();
+        let ceph = ClusterFs::start(FsKind::Cephfs.into(), &site, 0).await.unwrap();
+        // Only the fence can end a session in time.
+        ceph.server.sh("ceph fs set cephfs session_timeout 300");
         let mut guests = Guests::boot(&site, ["disk1", "disk2"], ":/ /srv/data ceph name=samba,_netdev");
         on_both(&format!("cp {}/etc-ceph/* /etc/ceph; systemctl start /srv/data", site.dir().display()));
+        // The first start of Python takes longer than a command of the fence may.
+        on_both("ceph --id holdfast tell mds.0 session ls");
         guests.start("cephfs");
         guests.fail_over(0, |guests| drop(guests.sh("ip link set files1 nomaster"))).await;
         assert!(guests.holdfast("failovers show").contains("is fenced at the storage"));
