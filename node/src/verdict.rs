@@ -27,8 +27,8 @@ const DISK_FREE_MIN: u64 = 512 * 1024 * 1024;
 /// the applied indexes in the reports of healthy nodes differ by less than this.
 const BEHIND_MAX: u64 = 10_000;
 
-/// How far the clocks of two file servers may differ. A reclaim compares the times of a file with those that
-/// another node has announced. Synchronised clocks differ by milliseconds.
+/// How far the clocks of two file servers may differ. A change time in the future can hide a change by
+/// another program from a reclaim. Synchronised clocks differ by milliseconds.
 const CLOCKS_APART_MAX_MS: u64 = 2_000;
 
 /// What one node knows of the cluster.
@@ -80,8 +80,6 @@ impl Verdict {
         let mut all = Vec::from_iter((!has_quorum).then(|| without_quorum(&nodes)));
         let applied = nodes.iter().filter_map(|node| node.report.as_ref()?.applied_index);
         let newest = applied.max().unwrap_or_default();
-        let clocks = clocks_apart(&nodes);
-        let differences = || differences.iter().chain(&clocks);
         // If Holdfast moves the addresses, nothing starts smbd on a standby. A cluster manager would.
         let moves_addresses =
             !free_addresses.is_empty() || nodes.iter().any(|node| !node.public_addresses.is_empty());
@@ -89,7 +87,7 @@ impl Verdict {
         for node in &mut nodes {
             let mut own = findings_about(node, newest, disk_sync_max);
             own.extend((!is_starting).then(|| standby(node, moves_addresses, are_all_active)).flatten());
-            let shared = differences().filter(|difference| difference.nodes.contains(&node.node_id));
+            let shared = differences.iter().filter(|difference| difference.nodes.contains(&node.node_id));
             let shared = shared.map(|difference| &difference.finding);
             let findings: Vec<_> = own.iter().chain(shared).collect();
             judge_node(node, has_quorum, &findings);
@@ -97,7 +95,8 @@ impl Verdict {
             node.can_take_over &= node.up || !(moves_addresses || are_all_active);
             all.append(&mut own);
         }
-        all.extend(differences().map(|difference| difference.finding.clone()));
+        all.extend(differences.iter().map(|difference| difference.finding.clone()));
+        all.extend(clocks_apart(&nodes));
         if !free_addresses.is_empty() && nodes.iter().any(|node| node.up && node.drain.is_none()) {
             let free = free_addresses.join(", ");
             let text = format!("clients cannot connect to {free}: no node has taken this public address");
@@ -293,8 +292,8 @@ fn why_unreported(node: &NodeStatus) -> String {
     format!("the sidecar of node {id} {since}: check that its machine is up and the port is reachable")
 }
 
-/// The two file servers whose clocks differ most, if they differ too much.
-fn clocks_apart(nodes: &[NodeStatus]) -> Option<Difference> {
+/// The two file servers whose clocks differ most, if they differ too much. Both can still take over.
+fn clocks_apart(nodes: &[NodeStatus]) -> Option<Finding> {
     let servers = || nodes.iter().filter(|node| has_reported(node) && is_file_server(node));
     let behind = servers().min_by_key(|node| node.clock_ahead_ms)?;
     let ahead = servers().max_by_key(|node| node.clock_ahead_ms)?;
@@ -306,6 +305,6 @@ fn clocks_apart(nodes: &[NodeStatus]) -> Option<Difference> {
             apart_ms / 1000,
             behind.node_id
         );
-        Difference { nodes: [ahead.node_id, behind.node_id].into(), finding: finding(Cost::Protection, text) }
+        finding(Cost::Protection, text)
     })
 }

@@ -17,6 +17,8 @@
 //! | `sync` | syncs of files and directories |
 //! | `unsynced` | which files of this machine have changes that are not synced |
 //! | `stamp` | the state of a file, and its comparison |
+//! | `storage_clock` | the clock that gives files their times |
+//! | `dead_mount` | errors that wait for a failover |
 //!
 //! Samba handles all requests of a process in one thread, so the state here is local to that thread.
 
@@ -25,6 +27,7 @@
 mod changes;
 mod create_contexts;
 mod create_file;
+mod dead_mount;
 mod deletion;
 mod durability;
 mod files;
@@ -34,6 +37,7 @@ mod reclaim;
 mod response;
 mod stamp;
 mod sticky_time;
+mod storage_clock;
 mod sync;
 mod tree_connect;
 mod unsynced;

@@ -449,7 +449,7 @@ impl Fsp {
     }
 
     /// Whether the file is reached through FUSE, the kernel's client of CephFS, or a library.
-    pub(crate) fn is_remote(self) -> bool {
+    fn is_remote(self) -> bool {
         /// From linux/magic.h.
         const CEPH_SUPER_MAGIC: libc::c_long = 0x00C3_6400;
 
@@ -460,6 +460,12 @@ impl Fsp {
                 libc::fstatfs(fsp_get_pathref_fd(self), &mut found) == 0
                     && [libc::FUSE_SUPER_MAGIC, CEPH_SUPER_MAGIC].contains(&found.f_type)
             }
+    }
+
+    /// Whether the file is remote, and not known to be on GlusterFS. FUSE does not name its file system.
+    pub(crate) fn may_be_on_cephfs(self) -> bool {
+        ![c"glusterfs", c"glusterfs_fuse"].into_iter().any(|name| self.conn().has_module(name))
+            && self.is_remote()
     }
 
     /// Drops what the kernel has cached of the data of a remote file, which another node may have changed.

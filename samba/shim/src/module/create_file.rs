@@ -45,6 +45,8 @@ thread_local! {
     static STORED: Cell<u32> = const { Cell::new(0) };
     /// The handle of the last CREATE, and its CreateAction.
     static ACTION: Cell<Option<(Fsp, c_int)>> = const { Cell::new(None) };
+    /// The time of day at which the last CREATE began, in ns.
+    static BEGAN_NS: Cell<i64> = const { Cell::new(0) };
     /// The file of the open that most recently became durable, if its report may be deferred.
     static DEFERRABLE: Cell<Option<FileId>> = const { Cell::new(None) };
     /// The open that most recently became durable. Its handle is set only until its CREATE ends.
@@ -150,6 +152,7 @@ pub(super) unsafe extern "C" fn create_file(
     }
     // Samba calls this function again for the streams of a file.
     let outer = IS_OPENING.replace(of_client.is_some());
+    let began_ns = frame::time_of_day_ns();
     // SAFETY: passed through.
     let status = unsafe {
         vfs::smb_vfs_call_create_file(
@@ -183,6 +186,7 @@ pub(super) unsafe extern "C" fn create_file(
         [Part::Inode, Part::Entry].into_iter().for_each(|part| unsynced::note(fsp.file_id(), part));
     }
     ACTION.set(opened.zip(action));
+    BEGAN_NS.set(began_ns);
     status
 }
 
@@ -228,7 +232,8 @@ pub(super) unsafe extern "C" fn durable_cookie(
             if share.is_relaxed && only_opens && fsp.has_write_caching() {
                 DEFERRABLE.set(Some(fsp.file_id()));
             }
-            durability::protect(fsp, STORED.get(), share, ACTION.get() == Some((fsp, CREATED))).ok()
+            let created_after_ns = (ACTION.get() == Some((fsp, CREATED))).then(|| BEGAN_NS.get());
+            durability::protect(fsp, STORED.get(), share, created_after_ns).ok()
         }
         Ok(None) => Some(FileState::default()),
         Err(_) => None,

@@ -29,10 +29,11 @@ use frame::page::now_ns;
 use frame::{FileStamp, FileState, Reply, Request, time_of_day_ns};
 
 use super::files::{self, Announced, File, Open};
-use super::stamp::Found;
+use super::stamp::{Found, is_announced_behind};
 use super::sync::{NOT_STARTED, Plan, Synced, Waiter};
 use super::tree_connect::Protected;
 use super::unsynced::{self, Part};
+use super::{dead_mount, storage_clock};
 use crate::abi::smbd::{self, FileId, Flag, Fsp};
 use crate::abi::syslog::Problem;
 use crate::abi::tevent::Events;
@@ -86,11 +87,19 @@ thread_local! {
     static IS_POLLING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Starts protecting the file of an open that has become durable. `is_new` says whether the open has just
-/// created the file. Returns the file state that the cluster records with the open.
-pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, is_new: bool) -> Result<FileState, libc::c_int> {
+/// Starts protecting the file of an open that has become durable. If the open has created the file,
+/// `created_after_ns` is the time of day before that. Returns the file state that the cluster records.
+pub(super) fn protect(
+    fsp: Fsp,
+    id: u32,
+    share: Protected,
+    created_after_ns: Option<i64>,
+) -> Result<FileState, libc::c_int> {
     let file = fsp.file_id();
     let synced = Found::of(fsp).ok_or(libc::EIO)?.stamp;
+    if let Some(began_ns) = created_after_ns {
+        read_clock(file, began_ns, synced);
+    }
     add(fsp, id, share, synced);
     // Committing the new open marks only that open as dirty, so announce for the file's other opens.
     if files::with(file, |known| known.is_dirty() && known.opens.len() > 1) == Some(true) {
@@ -102,8 +111,8 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, is_new: bool) -> Resu
     let announced = files::with(file, |known| {
         // Announce in advance the writes that usually follow the creation of a file. This is safe, because no
         // other client has the new file open.
-        if is_new {
-            let until_ns = known.storage_time_ns().saturating_add(ANNOUNCED_FOR_NS);
+        if created_after_ns.is_some() {
+            let until_ns = horizon_ns(file);
             known.announced = Announced { until_ns, changes_data: true, ..known.announced };
         }
         known.announced.is_dirty |= known.is_dirty();
@@ -116,10 +125,10 @@ pub(super) fn protect(fsp: Fsp, id: u32, share: Protected, is_new: bool) -> Resu
     Ok(FileState { synced, changing_until_ns: until_ns, is_dirty, root_device: share.root_device })
 }
 
-/// Like [`protect`], for a reclaimed open. `known` is the file state that the cluster has recorded.
-pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &FileState) {
+/// Like [`protect`], for a reclaimed open. The cluster has `known`, and the file is in state `found`.
+pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &FileState, found: FileStamp) {
     let file = fsp.file_id();
-    add(fsp, id, share, known.synced);
+    add(fsp, id, share, found);
     let is_unsynced = files::with(file, |known| {
         // Force a new announcement: the cluster has not marked the reclaimed open as dirty yet.
         known.announced.is_dirty = false;
@@ -133,6 +142,56 @@ pub(super) fn protect_reclaimed(fsp: Fsp, id: u32, share: Protected, known: &Fil
             let _ = sync_now(file);
         }
     }
+    if is_announced_behind(known) && known.synced.change_time_ns > horizon_ns(file) && fsp.may_be_on_cephfs()
+    {
+        // The file still has two times: see `report`.
+        files::with(file, |own| own.note_stamp(known.synced));
+    } else if is_announced_behind(known) || known.changing_until_ns > horizon_ns(file) {
+        withdraw(file, known.changing_until_ns);
+    }
+}
+
+/// When a new announcement for a file would end.
+fn horizon_ns(file: FileId) -> i64 {
+    storage_clock::now_ns(file).saturating_add(ANNOUNCED_FOR_NS)
+}
+
+/// Ends an announcement that was made by another clock, and would hide the changes of other programs.
+fn withdraw(file: FileId, until_ns: i64) {
+    let own = files::with(file, |known| (known.reported, mem::take(&mut known.announced.until_ns)));
+    let Some((synced, own_until_ns)) = own else { return };
+    // The report names no open, so dirty ones stay dirty.
+    connection::ask(&Request::Synced { file: file.key(), opens: Vec::new(), until_ns, synced }, Vec::new());
+    if own_until_ns != 0 {
+        announce(file, Change::WriteTime, 0);
+    }
+}
+
+/// Reads the storage's clock from the result of a change that began at the time of day `began_ns`.
+fn read_clock(file: FileId, began_ns: i64, changed: FileStamp) {
+    if storage_clock::read(file, began_ns, changed.change_time_ns) {
+        let all = files::all(|all| Vec::from_iter(all.iter().map(|(id, it)| (*id, it.announced.until_ns))));
+        for (file, until_ns) in all.into_iter().filter(|(file, until_ns)| *until_ns > horizon_ns(*file)) {
+            withdraw(file, until_ns);
+        }
+    }
+}
+
+/// Does that if [`before_change`] has prepared for it, and the file has a new change time by now.
+fn read_clock_after_change(file: FileId) {
+    let before = files::with(file, |known| Some((known.before_change_ns?, known.highest_change_time_ns)));
+    if let Some(((began_ns, before_ns), highest_ns)) = before.flatten()
+        && let Some(stamp) = stamp_of(file).filter(|it| ![before_ns, highest_ns].contains(&it.change_time_ns))
+    {
+        files::with(file, |known| known.before_change_ns = None);
+        read_clock(file, began_ns, stamp);
+    }
+}
+
+fn stamp_of(file: FileId) -> Option<FileStamp> {
+    let stamp = keeping_errno(|| any_open(file).and_then(Found::of))?.stamp;
+    files::with(file, |known| known.note_stamp(stamp));
+    Some(stamp)
 }
 
 /// Adds a durable open of a file in state `stamp`. If another process has left unsynced changes in the file,
@@ -148,7 +207,8 @@ fn add(fsp: Fsp, id: u32, share: Protected, stamp: FileStamp) {
         known.opens.push(open);
         known.is_strict |= !share.is_relaxed;
         known.is_persistent |= share.is_persistent;
-        known.note_clock(stamp);
+        known.note_stamp(stamp);
+        known.reported = stamp;
         if is_unsynced {
             known.note_change(Change::Data);
         }
@@ -203,6 +263,15 @@ impl Drop for Forgets {
 /// Announces a change that is about to be made.
 pub(super) fn before_change(file: FileId, change: Change) {
     unsynced::note(file, Part::Inode);
+    // An earlier change could still give the file an earlier time.
+    let is_at_rest = |known: &mut File| {
+        known.before_change_ns.is_none() && !known.is_writing() && known.changes == known.synced
+    };
+    if storage_clock::is_due(file) && files::with(file, is_at_rest) == Some(true) {
+        let began_ns = time_of_day_ns();
+        let before = stamp_of(file).map(|stamp| (began_ns, stamp.change_time_ns));
+        files::with(file, |known| known.before_change_ns = before);
+    }
     // An announcement may expire while it waits for the cluster, as during an election. Each retry covers a
     // longer time, so that the loop also ends if all commits are slow.
     let mut valid_for_ns = ANNOUNCED_FOR_NS;
@@ -279,14 +348,8 @@ pub(super) fn directory_changes(file: FileId, directory: CString) {
 /// Notes a change, and returns whether it has to be synced before it is acknowledged.
 fn note_change(file: FileId, change: Change) -> bool {
     unsynced::note(file, Part::Inode);
-    if files::with(file, |known| known.has_read_clock) == Some(false)
-        && let Some(found) = keeping_errno(|| any_open(file).and_then(Found::of))
-    {
-        files::with(file, |known| {
-            known.note_clock(found.stamp);
-            known.has_read_clock = change == Change::Data;
-        });
-    }
+    read_clock_after_change(file);
+    files::with(file, |known| known.is_behind = known.highest_change_time_ns > horizon_ns(file));
     // Announce again: the change may have been slow, or a FLUSH may have made the opens clean meanwhile.
     announce(file, change, 0);
     if files::with(file, |known| known.note_change(change)).is_some() {
@@ -313,14 +376,15 @@ fn announce(file: FileId, change: Change, within_ns: i64) {
 fn announce_for(file: FileId, change: Change, within_ns: i64, valid_for_ns: i64) -> bool {
     let own = files::with(file, |known| {
         let is_dirty = known.has_failed || (!known.is_strict && change != Change::WriteTime);
-        (known.announced, known.storage_time_ns(), is_dirty)
+        (known.announced, is_dirty)
     });
     let key = file.key();
     if own.is_none() && !fence::page().is_some_and(|page| page.may_track_file(&key)) {
         return false;
     }
     let of_other = || OTHERS.with(|others| others.borrow().get(&file).copied()).unwrap_or_default();
-    let (before, time_ns, is_dirty) = own.unwrap_or_else(|| (of_other(), time_of_day_ns(), false));
+    let (before, is_dirty) = own.unwrap_or_else(|| (of_other(), false));
+    let time_ns = storage_clock::now_ns(file);
     let changes_data = change == Change::Data;
     let is_covered = before.until_ns >= time_ns.saturating_add(within_ns)
         && (before.changes_data || !changes_data)
@@ -417,6 +481,7 @@ fn begin_sync(file: FileId, through: Option<Fsp>, waits: bool) -> Option<(Plan, 
 
 /// Notes the result of a sync that covers the file's first `changes` changes.
 fn end_sync(file: FileId, changes: u64, synced: Synced) -> Synced {
+    synced.unwrap_or_else(dead_mount::hold_back);
     // Wait for any background sync first: the kernel reports an error to only one of two concurrent syncs.
     end_background_sync(file);
     files::with(file, |known| match synced {
@@ -467,6 +532,7 @@ fn sync_waiting(file: FileId) {
         drop(syncing);
         let synced = for_client(file, end_sync(file, changes, synced));
         // Announce again, because a network file system sets the change time when it receives the data.
+        read_clock_after_change(file);
         announce(file, Change::Data, 0);
         finish(synced);
         sync_waiting(file);
@@ -506,15 +572,26 @@ fn take_error(file: FileId) -> Synced {
 
 /// Reports to the cluster that the first `changes` changes are synced. `synced` is the resulting file state.
 /// Does nothing if a client has changed the file since.
-fn report(file: FileId, changes: u64, synced: FileStamp) {
+fn report(file: FileId, changes: u64, mut synced: FileStamp) {
+    read_clock_after_change(file);
+    // Then CephFS may have either machine's change time, whichever its client here shows. So both stay
+    // valid: the higher one as the file's state, and the lower one as an announcement.
+    let has_two_times = files::with(file, |known| known.is_behind) == Some(true)
+        && any_open(file).is_some_and(Fsp::may_be_on_cephfs);
     let request = files::with(file, |known| {
-        known.note_clock(synced);
+        known.note_stamp(synced);
+        if has_two_times {
+            synced.change_time_ns = known.highest_change_time_ns;
+        }
         (known.of_clients <= changes && !known.has_failed).then(|| {
             (known.announced.is_dirty, known.write_time_ns) = (false, Some(synced.write_time_ns));
             // Keep the announcement if a write is in flight, or if Samba has updated the write time
             // meanwhile.
             let is_at_rest = known.changes == changes && !known.is_writing();
             let until_ns = if is_at_rest { mem::take(&mut known.announced).until_ns } else { 0 };
+            let until_ns = if has_two_times { 0 } else { until_ns };
+            known.before_change_ns.take_if(|_| is_at_rest);
+            known.reported = synced;
             Request::Synced { file: file.key(), opens: known.open_ids(), until_ns, synced }
         })
     });
@@ -643,13 +720,8 @@ impl File {
         }
     }
 
-    fn note_clock(&mut self, stamp: FileStamp) {
-        self.clock_ahead_ns = self.clock_ahead_ns.max(stamp.change_time_ns.saturating_sub(time_of_day_ns()));
-    }
-
-    /// Estimates the storage's clock: the local time plus the largest lead observed so far.
-    fn storage_time_ns(&self) -> i64 {
-        time_of_day_ns().saturating_add(self.clock_ahead_ns)
+    fn note_stamp(&mut self, stamp: FileStamp) {
+        self.highest_change_time_ns = self.highest_change_time_ns.max(stamp.change_time_ns);
     }
 
     fn is_writing(&self) -> bool {

@@ -47,10 +47,14 @@ pub(super) struct File {
     pub(super) announced: Announced,
     /// Whether other processes may have changed the file while its open was deferred.
     pub(super) was_untracked: bool,
-    /// The largest observed lead of the storage's clock over this machine's clock.
-    pub(super) clock_ahead_ns: i64,
-    /// Whether that lead was measured after a change of the data. An older change time only bounds it.
-    pub(super) has_read_clock: bool,
+    /// The file state that this process has last found or reported as synced.
+    pub(super) reported: FileStamp,
+    /// The highest change time that this process has seen on the file.
+    pub(super) highest_change_time_ns: i64,
+    /// Whether that time was in the future at this process's last change: another machine's clock is ahead.
+    pub(super) is_behind: bool,
+    /// The time of day and the change time before a change from which the storage's clock is to be read.
+    pub(super) before_change_ns: Option<(i64, i64)>,
     /// The write time that was last reported to the cluster.
     pub(super) write_time_ns: Option<i64>,
     /// The number of changes so far.

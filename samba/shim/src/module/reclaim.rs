@@ -99,11 +99,19 @@ pub(super) unsafe extern "C" fn durable_reconnect(
         fsp.drop_cached_data();
         let Some(known) = known else {
             (share.is_relaxed, share.is_persistent) = (false, true);
-            return durability::protect(fsp, id, share, false)
+            return durability::protect(fsp, id, share, None)
                 .map_or_else(|_| fence::end_process(), |_| status);
         };
-        durability::protect_reclaimed(fsp, id, share, &known);
-        let by_storage = Found::of(fsp).is_some_and(|found| found.has_lost_write_time(known.synced));
+        let found = Found::of(fsp);
+        let mut stamp = found.map_or(known.synced, |found| found.stamp);
+        // After an unreported change, the change time cannot show who has raised the write time.
+        let is_raised = stamp.write_time_ns > known.synced.write_time_ns;
+        let by_storage = found.is_some_and(|found| found.has_lost_write_time(known.synced))
+            || (is_raised && fsp.has(Flag::WriteTimeForced) && fsp.may_be_on_cephfs());
+        if by_storage {
+            stamp.write_time_ns = known.synced.write_time_ns;
+        }
+        durability::protect_reclaimed(fsp, id, share, &known, stamp);
         sticky_time::restore(fsp, known.synced.write_time_ns, by_storage);
     } else if known.is_some() {
         let now = UNIX_EPOCH_NT + time_of_day_ns().cast_unsigned() / 100;

@@ -123,7 +123,7 @@ fn report_handles() {
     // CephFS can lose a write time that a client has set, and a reclaim restores only a reported one.
     let is_sticky = |open: &files::Open| examined == Some(open.fsp) && open.reported.is_write_time_sticky;
     if files::all(|files| files.values().flat_map(|file| &file.opens).any(is_sticky)) {
-        examined.filter(|fsp| fsp.is_remote()).into_iter().for_each(durability::settle_now);
+        examined.filter(|fsp| fsp.may_be_on_cephfs()).into_iter().for_each(durability::settle_now);
     }
     for (fsp, request) in changed {
         sticky_time::after_set_info(fsp);

@@ -8,8 +8,9 @@
 
 use frame::{FileStamp, FileState, Refusal};
 
+use super::dead_mount;
 use crate::abi::smbd::{Fsp, Stat};
-use crate::abi::vfs;
+use crate::abi::{errno, vfs};
 
 /// A program that sets the access time to the present also sets the change time. The two differ by at most
 /// one tick of the kernel's clock.
@@ -29,12 +30,18 @@ fn nanoseconds(seconds: i64, nanoseconds: i64) -> i64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds)
 }
 
+/// Whether changes are announced by a machine whose clock is behind the file's change time.
+pub(super) fn is_announced_behind(known: &FileState) -> bool {
+    (1..known.synced.change_time_ns).contains(&known.changing_until_ns)
+}
+
 impl Found {
     /// Reads the metadata of an open file through the modules of its share.
     pub(super) fn of(fsp: Fsp) -> Option<Self> {
         let mut stat = Stat::zeroed();
         // SAFETY: the file is open, and `stat` is writable.
         if unsafe { vfs::smb_vfs_call_fstat(fsp.conn().top().next(), fsp, &raw mut stat) } != 0 {
+            dead_mount::hold_back(errno());
             return None;
         }
         let [access_time_ns, write_time_ns, change_time_ns] =
@@ -69,6 +76,12 @@ impl Found {
     pub(super) fn compare(&self, known: &FileState) -> Result<(), Refusal> {
         let (found, synced, until_ns) = (self.stamp, known.synced, known.changing_until_ns);
         let has_same_data = (found.size, found.write_time_ns) == (synced.size, synced.write_time_ns);
+        // GlusterFS never lowers a change time, and CephFS does so only for some changes.
+        if is_announced_behind(known)
+            && (found.change_time_ns <= until_ns || found.change_time_ns == synced.change_time_ns)
+        {
+            return Ok(());
+        }
         if found.change_time_ns < synced.change_time_ns {
             return Err(Refusal::FileRolledBack);
         }
@@ -122,6 +135,10 @@ mod tests {
             ("written after the own writes", 30, (9, 31, 31), 31, changed),
             ("the same with the write time set back", 30, (9, 29, 31), 1, changed),
             ("older than the own writes", 30, (7, 10, 19), 1, rolled_back),
+            ("own writes by a clock that is behind", 5, (9, 4, 4), 1, Ok(())),
+            ("the same, and the storage keeps the later time", 5, (9, 10, 20), 1, Ok(())),
+            ("written afterwards by that clock", 5, (9, 6, 6), 1, rolled_back),
+            ("or by the other one", 5, (9, 21, 21), 1, changed),
         ] {
             let known = FileState {
                 synced: stamp(7, 10, 20),

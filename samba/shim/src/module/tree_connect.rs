@@ -147,6 +147,12 @@ pub(super) fn any() -> bool {
     TREE_CONNECTS.with(|all| !all.borrow().is_empty())
 }
 
+/// Whether the client has entered a protected share.
+pub(super) fn any_protected() -> bool {
+    let is_protected = |conn: &Conn| matches!(gate_of(*conn).map(Cell::get), Some(Gate::Entered(_)));
+    TREE_CONNECTS.with(|all| all.borrow().values().any(is_protected))
+}
+
 /// Notes that the client has named a previous session (MS-SMB2 3.3.5.5.3).
 pub(super) fn client_reconnects() {
     IS_RECONNECTING.set(true);

@@ -1,0 +1,97 @@
+//! The clock that gives files their times, for each file system.
+//!
+//! On most storage that is the clock of the machine that changes the file; on NFS it is the server's. It is
+//! read from the change times that this process causes. An older change time says nothing about it, because
+//! another machine may have made that change.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::mem::ManuallyDrop;
+
+use frame::{page, time_of_day_ns};
+
+use crate::abi::smbd::FileId;
+
+const NS_PER_S: i64 = 1_000_000_000;
+
+/// The clock is read again at the first change after this time.
+const READING_LASTS_NS: u64 = 1_000_000_000;
+
+/// The kernel takes file times from a coarse clock, which lags on a busy virtual machine.
+const LAG_MAX_NS: i64 = 250_000_000;
+
+#[derive(Clone, Copy, Default)]
+struct Reading {
+    /// How far the clock is ahead of this process's time of day.
+    lead_ns: i64,
+    /// On the clock of [`page::now_ns`].
+    expires_ns: u64,
+}
+
+thread_local! {
+    /// By device.
+    static READINGS: ManuallyDrop<RefCell<BTreeMap<u64, Reading>>> =
+        const { ManuallyDrop::new(RefCell::new(BTreeMap::new())) };
+}
+
+fn reading(file: FileId) -> Reading {
+    READINGS.with(|all| all.borrow().get(&file.device).copied()).unwrap_or_default()
+}
+
+/// The change time that a file would get now, in ns since 1970.
+pub(super) fn now_ns(file: FileId) -> i64 {
+    time_of_day_ns().saturating_add(reading(file).lead_ns)
+}
+
+/// Whether the next change of a file should be used to [`read`] the clock.
+pub(super) fn is_due(file: FileId) -> bool {
+    page::now_ns() >= reading(file).expires_ns
+}
+
+/// Notes a change time that a file has got since `began_ns`, a time of day. Returns whether [`now_ns`] has
+/// gone back.
+pub(super) fn read(file: FileId, began_ns: i64, change_time_ns: i64) -> bool {
+    let before = reading(file).lead_ns;
+    let lead_ns = lead(before, [began_ns, time_of_day_ns()], change_time_ns);
+    let reading = Reading { lead_ns, expires_ns: page::now_ns() + READING_LASTS_NS };
+    READINGS.with(|all| all.borrow_mut().insert(file.device, reading));
+    lead_ns < before
+}
+
+/// The lead that explains a change time and is nearest to the known one. No lead at all is preferred.
+fn lead(known_ns: i64, [began_ns, ended_ns]: [i64; 2], change_time_ns: i64) -> i64 {
+    // Some file systems have no fractions of a second.
+    let rounding = if change_time_ns % NS_PER_S == 0 { NS_PER_S } else { 0 };
+    let least = change_time_ns.saturating_sub(ended_ns);
+    let most = change_time_ns.saturating_sub(began_ns - rounding);
+    match known_ns {
+        _ if least <= 0 && most >= -LAG_MAX_NS => 0,
+        _ if most < known_ns.saturating_sub(LAG_MAX_NS) => most,
+        _ => known_ns.max(least),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lead_changes_only_if_a_change_time_contradicts_it() {
+        const MS: i64 = 1_000_000;
+        for (case, known, change_time, expected) in [
+            ("the same clock", 0, 400_905, 0),
+            ("a coarse one", 0, 400_800, 0),
+            ("whole seconds", 0, 400_000, 0),
+            ("ahead", 0, 401_305, 395),
+            ("behind", 0, 100_905, -299_995),
+            ("still behind, and coarse", -300_000, 100_800, -300_000),
+            ("corrected by NTP", 300_000, 400_905, 0),
+        ] {
+            assert_eq!(
+                lead(known * MS, [400_900 * MS, 400_910 * MS], change_time * MS),
+                expected * MS,
+                "{case}"
+            );
+        }
+    }
+}
