@@ -14,6 +14,7 @@ use nix::sys::signal::Signal;
 
 use crate::{
     machines::Machine,
+    preload::Preload,
     process::ProcessGroup,
     samba::{SHARE, SambaSite},
     storage::Mounted,
@@ -27,7 +28,7 @@ const GLUSTER_GUIDE: &str = include_str!("../../docs/operating/glusterfs.md");
 pub enum FsKind {
     /// CephFS through ceph-fuse.
     Cephfs,
-    /// CephFS through Samba's module.
+    /// CephFS through Samba's module: `ceph_new` since Samba 4.21, else `ceph`.
     CephfsModule,
     /// GlusterFS through FUSE.
     Glusterfs,
@@ -54,6 +55,8 @@ pub struct FsOptions {
     pub kind: FsKind,
     /// The type of a GlusterFS volume with three bricks. Empty for a distributed one.
     pub volume_type: &'static str,
+    /// Whether the bricks are on the file servers. A death only cuts a brick off.
+    pub has_local_bricks: bool,
     /// Whether GlusterFS has the options of the guide, and not its defaults.
     pub is_tuned: bool,
     /// Whether the sidecars have `[storage]`.
@@ -62,7 +65,7 @@ pub struct FsOptions {
 
 impl From<FsKind> for FsOptions {
     fn from(kind: FsKind) -> Self {
-        Self { kind, volume_type: "replica 3", is_tuned: true, is_declared: true }
+        Self { kind, volume_type: "replica 3", has_local_bricks: false, is_tuned: true, is_declared: true }
     }
 }
 
@@ -70,6 +73,7 @@ impl From<FsKind> for FsOptions {
 #[derive(Debug)]
 pub struct ClusterFs {
     options: FsOptions,
+    ceph_module: &'static str,
     _own_client: (ProcessGroup, Mounted),
     /// The machines of the file servers.
     pub machines: Vec<Arc<Machine>>,
@@ -120,11 +124,23 @@ impl ClusterFs {
                 .arg(etc.join("keyring"));
         } else {
             // The empty directory also hides the packaged hooks, which would edit /etc/samba/smb.conf.
+            let start = "cp -r /var/lib/glusterd/groups /run; mount -t tmpfs none /var/lib/glusterd
+                mv /run/groups /var/lib/glusterd; glusterd";
+            server.sh(start);
+            let mut bricks = format!("$(seq -f {address}:/run/brick%g 3)");
+            if options.has_local_bricks {
+                bricks =
+                    machines.iter().map(|machine| format!("{}:/run/brick ", machine.address())).collect();
+                for (peers, machine) in (1..).zip(&machines) {
+                    machine.sh(start);
+                    server.sh(&format!("gluster peer probe {}", machine.address()));
+                    let joined = || server.sh("gluster peer status").matches("Peer in Cluster").count();
+                    wait::until!(joined() == peers, "the new peer");
+                }
+            }
             server.sh(&format!(
-                "cp -r /var/lib/glusterd/groups /run; mount -t tmpfs none /var/lib/glusterd
-                 mv /run/groups /var/lib/glusterd; glusterd
-                 gluster() {{ command gluster --mode=script \"$@\"; }}
-                 gluster volume create data {} $(seq -f {address}:/run/brick%g 3) force
+                "gluster() {{ command gluster --mode=script \"$@\"; }}
+                 gluster volume create data {} {bricks} force
                  {}gluster volume start data",
                 options.volume_type,
                 if options.is_tuned {
@@ -148,7 +164,8 @@ impl ClusterFs {
             fs::set_permissions(point.join(name), fs::Permissions::from_mode(0o777))?;
             symlink(point.join(name), site.dir().join(name))?;
         }
-        let this = Self { options, _own_client, machines, server, point };
+        let ceph_module = if site.tools().release() < (4, 21) { "ceph" } else { "ceph_new" };
+        let this = Self { options, ceph_module, _own_client, machines, server, point };
         (0..nodes).for_each(|node| this.boot(node));
         Ok(this)
     }
@@ -158,7 +175,9 @@ impl ClusterFs {
         let path = if self.options.kind.is_mounted() { &self.point } else { Path::new("/") }.join(directory);
         let module = match self.options.kind {
             FsKind::Cephfs => "fileid".to_owned(),
-            FsKind::CephfsModule => "ceph\nceph:user_id = samba".to_owned(),
+            FsKind::CephfsModule => {
+                format!("{0}\n{0}:user_id = samba\n{0}:config_file = /etc/ceph/ceph.conf", self.ceph_module)
+            }
             FsKind::Glusterfs => "glusterfs_fuse".to_owned(),
             FsKind::GlusterfsModule => {
                 format!(
@@ -202,6 +221,17 @@ impl ClusterFs {
         for pid in self.clients(node) {
             let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal);
         }
+    }
+
+    /// Puts the clock of a node's machine this many seconds ahead, for the processes that start from now on.
+    /// The Samba of a root directory keeps the true time.
+    pub fn set_clock(&self, node: usize, ahead_s: i32) {
+        let clock = Preload::clock(ahead_s).expect("the library compiles");
+        self.machines[node].sh(&format!(
+            "test -e /run/etc || (cp -a /etc /run; mount --bind /run/etc /etc)
+             install {:?} /run/clock.so; echo /run/clock.so >/etc/ld.so.preload",
+            clock.variable().1
+        ));
     }
 
     /// Kills the active MDS, and lets its standby take over. It returns as the next standby.

@@ -23,6 +23,11 @@ impl Preload {
         Ok(Self(dir))
     }
 
+    /// A library that puts the time of day this many seconds forward.
+    pub fn clock(ahead_s: i32) -> io::Result<Self> {
+        Self::compile(&format!("#define AHEAD {ahead_s}\n{}", include_str!("preload/clock.c")))
+    }
+
     /// The environment variable that preloads it.
     pub fn variable(&self) -> (String, String) {
         (LD_PRELOAD.to_owned(), self.0.path().join("preload.so").display().to_string())

@@ -30,14 +30,14 @@ mod worker;
 
 use std::{
     fs, io,
-    os::unix::fs::PermissionsExt,
+    os::unix::fs::{PermissionsExt, chown},
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use futures::{StreamExt, future::join_all, stream};
-use nix::sys::signal::Signal;
+use nix::{sys::signal::Signal, unistd::User};
 use proto::pb::ops::v1::StatusResponse;
 use tokio::{net::TcpStream, task::JoinHandle, time};
 
@@ -58,6 +58,7 @@ use self::{
 };
 use crate::{
     cluster::{Cluster, ClusterError, ClusterOptions, Clustering, Release, node_id},
+    cluster_fs::FsKind,
     process::ProcessError,
     samba::{DurabilityMode, SHARE, SambaError},
     smb_client::{Client, CreateRequest},
@@ -263,6 +264,9 @@ impl Chaos {
         ));
         let registers: Vec<_> = shares.iter().map(|share| Arc::new(Register::of_share(share))).collect();
         let pages: Vec<_> = shares.iter().map(|share| Arc::new(Page::new(format!("{share}-page")))).collect();
+        // The module `ceph` of Samba 4.17 fails the CLOSE after a write to another user's file.
+        let has_ceph_module = options.cluster.fs.is_some_and(|fs| fs.kind == FsKind::CephfsModule);
+        let owner = User::from_name(&site.credentials().user).ok().flatten().filter(|_| has_ceph_module);
         // Files that several clients use exist from the start, so that no power cut undoes their creation.
         for (number, share) in shares.iter().enumerate() {
             let contested = registers[number].iter().map(Register::path).chain([pages[number].path()]);
@@ -271,6 +275,7 @@ impl Chaos {
                 let created = fs::write(&path, "");
                 created
                     .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o666)))
+                    .and_then(|()| chown(&path, owner.as_ref().map(|user| user.uid.as_raw()), None))
                     .map_err(failed(&path))?;
             }
         }
@@ -549,6 +554,11 @@ impl Chaos {
             Fault::CutOff => self.cluster.cut_off(victims[0]),
             Fault::StorageLink => self.cluster.fs().cut_storage_link(victims[0], true),
             Fault::FrozenMount => self.cluster.fs().signal_client(victims[0], Signal::SIGSTOP),
+            Fault::CrashedMount => self.cluster.fs().signal_client(victims[0], Signal::SIGKILL),
+            Fault::SkewedClock => {
+                self.cluster.kill(victims[0])?;
+                self.cluster.fs().set_clock(victims[0], if round.aim.is_multiple_of(2) { 300 } else { -300 });
+            }
             Fault::NodeAndMds => {
                 self.cluster.kill(victims[0])?;
                 self.cluster.fs().fail_mds();
@@ -614,6 +624,11 @@ impl Chaos {
             KnownFile::empty(path, Presence::Must, history)
         }));
         files.iter_mut().for_each(KnownFile::allow_for_power_cuts);
+        // An eviction replaces the write times of files that were just closed, also without Holdfast. Those
+        // of open files are checked at each reclaim.
+        if self.options.cluster.fs.is_some_and(|fs| fs.kind.is_ceph()) {
+            files.iter_mut().for_each(|file| file.write_time = None);
+        }
         let deadline = Instant::now() + DELETE_TIMEOUT;
         let look =
             |last| files::check(&folders, &files, &self.shared.oracle, last).map_err(failed(site.dir()));

@@ -55,13 +55,17 @@ pub enum Fault {
     BlockedLog,
     /// The file system with the run directory of a node is full. Needs root.
     FullRun,
-    /// A node is cut off from the others and from the storage, and comes back alive. This and the next three
+    /// A node is cut off from the others and from the storage, and comes back alive. This and the next five
     /// need a cluster file system.
     CutOff,
     /// Only the link between a node and the storage fails.
     StorageLink,
     /// SIGSTOP of the process behind a node's mount.
     FrozenMount,
+    /// SIGKILL of that process.
+    CrashedMount,
+    /// The death of a node, which boots with a clock that is five minutes ahead or behind, and keeps it.
+    SkewedClock,
     /// The death of a node, while the MDS of CephFS fails over.
     NodeAndMds,
     /// SIGTERM of the sidecar, which is started again at once with another release. Only part of an upgrade
@@ -103,16 +107,26 @@ impl Fault {
     /// The faults for a cluster file system. There, each death loses the node's caches.
     pub fn all_on(kind: FsKind) -> Vec<Self> {
         let usual = Self::DECK.into_iter().map(|(fault, _)| fault).filter(|fault| *fault != Self::PowerCut);
-        let of_mounts = [Self::StorageLink, Self::FrozenMount].into_iter().filter(|_| kind.is_mounted());
+        let of_mounts = [Self::StorageLink, Self::FrozenMount, Self::CrashedMount]
+            .into_iter()
+            .filter(|_| kind.is_mounted());
         usual
-            .chain([Self::CutOff])
+            .chain([Self::CutOff, Self::SkewedClock])
             .chain(of_mounts)
             .chain(kind.is_ceph().then_some(Self::NodeAndMds))
             .collect()
     }
 
     pub(super) fn is_of_storage(self) -> bool {
-        matches!(self, Self::CutOff | Self::StorageLink | Self::FrozenMount | Self::NodeAndMds)
+        matches!(
+            self,
+            Self::CutOff
+                | Self::StorageLink
+                | Self::FrozenMount
+                | Self::CrashedMount
+                | Self::SkewedClock
+                | Self::NodeAndMds
+        )
     }
 
     pub(super) fn is_gray(self) -> bool {
@@ -160,6 +174,8 @@ impl fmt::Display for Fault {
             Self::CutOff => "node cut off",
             Self::StorageLink => "storage link down",
             Self::FrozenMount => "mount frozen",
+            Self::CrashedMount => "mount crashed",
+            Self::SkewedClock => "node, with another clock",
             Self::NodeAndMds => "node and MDS",
             Self::Upgrade => "sidecar upgraded",
             Self::Move => "clients move to one node",

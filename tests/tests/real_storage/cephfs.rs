@@ -27,6 +27,17 @@ fn so_is_one_with_sambas_module_and_ctdb() {
     });
 }
 
+#[test(SambaVersion("4.22"), Ceph, Manual)]
+fn and_one_with_the_module_ceph_new() {
+    on(CephfsModule, separate(), async |cluster| {
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        cluster.kill_smbd(0).unwrap();
+        fail_over(cluster, &mut files, 1, Step::StorageReleased).await;
+        cluster.kill(1).unwrap();
+        fail_over(cluster, &mut files, 2, Step::StorageFenced).await;
+    });
+}
+
 /// The control.
 #[test(Samba, Ceph, Ctdb, Manual)]
 fn with_ctdb_alone_a_death_blocks_the_files_until_the_session_times_out() {
@@ -61,11 +72,17 @@ fn a_write_time_that_was_set_survives_the_death_of_the_node_and_of_the_mds() {
         let copy = files.share().create(CreateRequest::durable_v2_with_lease("copy")).await.unwrap();
         copy.write(0, b"data").await.unwrap();
         copy.set_last_write_time(LONG_AGO).await.unwrap();
+        let left = CreateRequest::durable_v2_with_lease("left").durable_v2_for(Duration::from_secs(5));
+        let _left = files.share().create(left).await.unwrap();
         cluster.kill(0).unwrap();
         cluster.fs().fail_mds();
         fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
         let _copy = reclaim(files.share(), &copy).await.unwrap();
         assert_eq!(cluster.site().share_dir().join("copy").metadata().unwrap().mtime(), i64::from(LONG_AGO));
+        wait::until!(
+            cluster.opens(1).await.unwrap().len() == 11,
+            "the expiry: time runs again after the fence"
+        );
     });
 }
 

@@ -19,6 +19,53 @@ fn neither_with_sambas_module_and_all_nodes_active() {
     on(GlusterfsModule, all_active(), a_node_is_cut_off_and_returns);
 }
 
+#[test(Samba, Gluster, Manual)]
+fn a_node_dies_together_with_its_brick() {
+    on(FsOptions { has_local_bricks: true, ..Glusterfs.into() }, all_active(), async |cluster| {
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        let survivors = cluster.smbd(1).pid();
+        cluster.kill(0).unwrap();
+        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
+        cluster.start_node(0).await.unwrap();
+        until_green(cluster).await;
+        assert_eq!(cluster.smbd(1).pid(), survivors, "a mount that waits for a brick is no reason to leave");
+    });
+}
+
+/// The second volume fails on all nodes, and cannot be mounted again. A frozen one would block each tree
+/// connect in Samba's module `glusterfs_fuse`, which examines all mounts of the machine.
+#[test(Samba, Gluster, Manual)]
+fn a_failed_volume_stops_no_share_on_another_one() {
+    on(distributed(), separate(), async |cluster| {
+        let server = cluster.fs().server.address();
+        cluster.fs().server.sh(&format!(
+            "gluster volume create other {server}:/run/brick force; gluster volume start other
+             echo {server}:/other /run/other glusterfs defaults >>/etc/fstab"
+        ));
+        for node in 0..3 {
+            let file = cluster.config_file(node);
+            cluster.fs().machines[node].sh(&format!(
+                r#"mkdir /run/other; mount /run/other; sed -i 's,^mounts = .,&"/run/other"\, ,' {file:?}"#
+            ));
+            cluster.smbd_mut(node).stop().await.unwrap();
+            cluster.stop_sidecar(node).await.unwrap();
+            cluster.start_node(node).await.unwrap();
+        }
+        until_green(cluster).await;
+        let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+        cluster.fs().server.sh("gluster --mode=script volume stop other");
+        until_warned(cluster, &["node 1: it cannot use the storage at /run/other"]).await;
+        cluster.kill_smbd(0).unwrap();
+        cluster.start_smbd(0).await.unwrap();
+        fail_over(cluster, &mut files, 1, Step::StorageFenced).await;
+        cluster.kill(1).unwrap();
+        fail_over(cluster, &mut files, 0, Step::StorageFenced).await;
+        cluster.fs().server.sh("gluster volume start other");
+        cluster.fs().machines[0].sh("until mountpoint /run/other; do sleep 1; done");
+        files.opens[0].write(5, NEWER).await.unwrap();
+    });
+}
+
 /// The node dies between the rename and the store of the new name.
 #[test(Samba, Gluster, Manual)]
 fn sambas_module_finds_a_file_that_was_being_renamed() {

@@ -1,6 +1,7 @@
 //! The storage's part in a failover. `make test-storage` runs all of these.
 
 mod cephfs;
+mod clocks;
 mod fence_agents;
 mod glusterfs;
 mod kernels;
@@ -88,7 +89,7 @@ async fn until_warned(cluster: &mut Cluster, texts: &[&str]) -> StatusResponse {
 
 /// Moves a client with all its handles. The newest failover must have had `step` before any reclaim.
 async fn fail_over(cluster: &mut Cluster, files: &mut TenFiles, node: usize, step: Step) {
-    assert_eq!(files.move_to(cluster, node).await.unwrap().0, 10);
+    assert_eq!(files.move_to(cluster, node).await.unwrap().0, 10, "handles at node {node}");
     let failover = cluster.wait_for_failover(node, |it| it.reclaimed == 10).await.unwrap();
     let mut before = failover.steps.iter().map(|it| it.kind()).take_while(|it| *it != Step::FirstReclaimed);
     assert!(before.any(|it| it == step), "no {step:?}: {failover:?}");
@@ -129,17 +130,17 @@ async fn a_node_is_cut_off_and_returns(cluster: &mut Cluster) {
     assert_eq!(written_last(cluster), NEWER);
 }
 
-/// Only the mount of the serving node fails, in three ways. Each time, it is replaced.
+/// Only the mount of the serving node fails, in three ways. Its client gets no error, and it is replaced.
 async fn mounts_fail(cluster: &mut Cluster) {
     let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
     for (node, signal) in [(0, None), (1, Some(Signal::SIGSTOP)), (2, Some(Signal::SIGKILL))] {
-        wait::let_pass("Samba's update of the write times, whose sync would fail", Duration::from_secs(4))
-            .await;
         match signal {
             Some(signal) => cluster.fs().signal_client(node, signal),
             None => cluster.fs().cut_storage_link(node, true),
         }
-        until_warned(cluster, &[&format!("node {}: it cannot use the storage", node + 1)]).await;
+        let warning = [&*format!("node {}: it cannot use the storage", node + 1)];
+        let (written, _) = tokio::join!(files.opens[0].write(5, LATE), until_warned(cluster, &warning));
+        assert_eq!(written.unwrap_err().status(), None);
         fail_over(cluster, &mut files, (node + 1) % 3, Step::StorageFenced).await;
         cluster.fs().cut_storage_link(node, false);
         until_green(cluster).await;

@@ -1,0 +1,73 @@
+//! Clocks that are five minutes apart cost no handle.
+
+use harness::{cluster_fs::FsKind, preload::Preload};
+
+use super::*;
+
+/// As on NFS, another clock than that of `smbd` gives the files their times. No foreign change is hidden.
+#[test(Samba, Long)]
+async fn if_the_storage_has_its_own_clock() {
+    for seconds in [-300, 300] {
+        let (clock, mut options) = (Preload::clock(seconds).unwrap(), separate());
+        options.smbd.env.push(clock.variable());
+        let mut cluster = Cluster::start(options).await.unwrap();
+        let (client, dir) = (Client::new(cluster.credentials()), cluster.site().share_dir());
+        let (_session, share) = cluster.connect(&client, 0).await.unwrap();
+        for name in ["own", "foreign"] {
+            share.create(CreateRequest::new(name)).await.unwrap().close().await.unwrap();
+        }
+        wait::let_pass("an announcement, so that the files are old", Duration::from_secs(1)).await;
+        let mut opens = Vec::new();
+        for name in ["foreign", "own", "new"] {
+            opens.push(share.create(CreateRequest::durable_v2_with_lease(name)).await.unwrap());
+            opens.last().unwrap().write(0, LATE).await.unwrap();
+        }
+        cluster.kill_smbd(0).unwrap();
+        wait::let_pass("the last announcement", Duration::from_secs(3)).await;
+        fs::write(dir.join("foreign"), NEWER).unwrap();
+        let (_session, share) = cluster.connect(&client, 1).await.unwrap();
+        for open in opens {
+            let result = reclaim(&share, &open).await;
+            assert_eq!(result.is_ok(), open.path() != "foreign", "{seconds} s, {}: {result:?}", open.path());
+        }
+    }
+}
+
+/// Here each node gives the files its own time. The handles move to ever earlier clocks, and then back.
+async fn nodes_differ(cluster: &mut Cluster) {
+    for (node, seconds) in [(0, 300), (2, -300)] {
+        cluster.smbd_mut(node).stop().await.unwrap();
+        cluster.stop_sidecar(node).await.unwrap();
+        cluster.kill(node).unwrap();
+        cluster.fs().set_clock(node, seconds);
+        cluster.start_node(node).await.unwrap();
+    }
+    until_warned(cluster, &["the clock of node 1 is"]).await;
+    let mut files = TenFiles::open(cluster, 0, "file").await.unwrap();
+    let written = cluster.site().share_dir().join("file0").metadata().unwrap().modified().unwrap();
+    written.elapsed().expect_err("the file has the time of its node");
+    for node in 0..3 {
+        // A rename sets the change time in another way than a write. Two files come to rest, and two do not.
+        for (first, pause) in [(0, Duration::from_secs(4)), (2, Duration::ZERO)] {
+            files.opens[first].write(5, NEWER).await.unwrap();
+            let name = files.opens[first + 1].path().to_owned();
+            for name in ["moved", &name] {
+                files.opens[first + 1].rename(name, false).await.unwrap();
+            }
+            wait::let_pass("Samba's update of the write times, and their report", pause).await;
+        }
+        cluster.kill(node).unwrap();
+        fail_over(cluster, &mut files, (node + 1) % 3, Step::StorageFenced).await;
+        cluster.start_node(node).await.unwrap();
+    }
+}
+
+#[test(Samba, Ceph, Manual)]
+fn on_cephfs() {
+    on(FsKind::Cephfs, separate(), nodes_differ);
+}
+
+#[test(Samba, Gluster, Manual)]
+fn on_glusterfs() {
+    on(FsKind::Glusterfs, separate(), nodes_differ);
+}
